@@ -200,7 +200,7 @@ def compile_decoder(
     state = init.abstract(nnx.to_pure_dict(params))
     for_gpus = platform(mesh) == "gpu"
     lowered = step.lower(state, {"x": tokens, "y": tokens})
-    compiled = lowered.compile(gpus.WITHOUT_GPUS | gpus.QUICKLY if for_gpus else None)
+    compiled = lowered.compile(gpus.WITHOUT_GPUS | gpus.FAST_COMPILE_OPTIONS if for_gpus else None)
     found = [i for i in overlap(compiled, mesh) if i.collective.payload_bytes > LOSS_BYTES]
     temporary_bytes = compiled.memory_analysis().temp_size_in_bytes
     return Schedule(found, program_flops(compiled), 1, temporary_bytes)
@@ -238,7 +238,9 @@ def on_gpus(chip: str, codec: Compression) -> Schedule:
 def show_gpus() -> None:
     """Prints the megabytes that overlap with products, for each chip and exchange."""
     if not gpus.has_cuda_plugin():
-        print(f"benchmarks.overlap: skipped, JAX's CUDA plugin is not installed: {gpus.INSTALL}")
+        print(
+            f"benchmarks.overlap: skipped, JAX's CUDA plugin is not installed: {gpus.INSTALL_HINT}"
+        )
         return
     jax.config.update("jax_platforms", "cpu")
     print(f"{BILLION.num_params:,} parameters on eight GPUs: MB behind products")

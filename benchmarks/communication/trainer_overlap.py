@@ -110,7 +110,7 @@ def compile_step(mesh_name: str, optimizer_name: str, num_layers: int, unordered
             precision="bfloat16",
             remat="none",
             memory=math.inf,
-            compiler_options=gpus.QUICKLY | combined,
+            compiler_options=gpus.FAST_COMPILE_OPTIONS | combined,
         )
         compiled = trainer.lower().compile()
     found, memory = overlap(compiled, mesh), compiled.memory_analysis()
@@ -137,7 +137,7 @@ def main() -> None:
     if unknown := set(arguments.cases) - set(cases):
         parser.error(f"unknown case {min(unknown)!r}; expected one of {', '.join(cases)}")
     if not gpus.has_cuda_plugin():
-        print(f"trainer_overlap: skipped, JAX's CUDA plugin is not installed: {gpus.INSTALL}")
+        print(f"trainer_overlap: skipped, JAX's CUDA plugin is not installed: {gpus.INSTALL_HINT}")
         return
     jax.config.update("jax_platforms", "cpu")
     for case in arguments.cases or cases:

@@ -29,7 +29,7 @@ from jdml.sharding import (
     compiling_without_gpus,
     gpu_devices,
 )
-from jdml.sharding.programs.gpus import QUICKLY
+from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
 
 NUM_GPUS = 8
@@ -78,7 +78,7 @@ def main(
                 fsdp_codec=codec,
             )
             lowered, start = trainer.lower(), time.process_time()
-            compiled = lowered.compile(WITHOUT_GPUS | QUICKLY | ASYNCHRONOUS_ON_GPU)
+            compiled = lowered.compile(WITHOUT_GPUS | FAST_COMPILE_OPTIONS | ASYNCHRONOUS_ON_GPU)
         seconds = time.process_time() - start
         over_fsdp = [x for x in collectives(compiled, trainer.mesh) if x.axes != ("model",)]
         sent, memory = sum(bytes_per_axis(over_fsdp).values()), peak_bytes(compiled)

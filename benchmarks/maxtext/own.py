@@ -18,8 +18,8 @@ from flax import nnx
 from benchmarks.maxtext.programs import save
 from jdml.cli.train import with_model
 from jdml.models import Transformer
-from jdml.recipes.build.memory import lower_step
 from jdml.recipes.options import parse
+from jdml.recipes.preflight.memory import lower_step
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.recipes.pretrain.defaults import PretrainDefaults
 from jdml.sharding import compiling_without_gpus, gpu_devices

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from jdml.sharding.programs import hlo
-from jdml.sharding.programs.flops import flops
+from jdml.sharding.programs.flops import instruction_flops
 from jdml.sharding.programs.loops import known_trip_count
 
-_FREE = hlo.NO_WORK | {"partition-id", "replica-id", "opt-barrier", "add-dependency"}
+_FREE = hlo.NO_OP_OPCODES | {"partition-id", "replica-id", "opt-barrier", "add-dependency"}
 _COLLECTIVES = ("all-", "reduce-scatter", "collective-", "async-", "ragged-all-to-all")
 _READ_A_PART = ("dynamic-slice", "slice", "gather")
 _WRITE_A_PART = ("dynamic-update-slice", "scatter")
@@ -38,16 +38,16 @@ def kernels(text: str) -> list[Kernel]:
     Raises:
       ValueError: a loop has no known length.
     """
-    return list(_walk(hlo.parse(text).frame, 1))
+    return list(_walk(hlo.parse(text).entry_frame, 1))
 
 
-def _walk(frame: hlo.Frame, runs: int) -> Iterator[Kernel]:
+def _walk(frame: hlo.CallFrame, runs: int) -> Iterator[Kernel]:
     for this in frame.computation.instructions.values():
         if this.opcode in ("while", "call", "conditional"):
             turns = known_trip_count(this) if this.opcode == "while" else 1
             if turns is None:
                 raise ValueError(f"the loop {this.name} has no known length")
-            called = (name for name, role in hlo.called(this) if role != "condition")
+            called = (name for name, role in hlo.get_callees(this) if role != "condition")
             frames = (frame.enter(this, name) for name in called)
             yield from min((list(_walk(one, runs * turns)) for one in frames), key=len)
         elif not (
@@ -56,16 +56,16 @@ def _walk(frame: hlo.Frame, runs: int) -> Iterator[Kernel]:
             or this.opcode.endswith("-done")
         ):
             moved = _moved(frame.module, frame.computation, this)
-            yield Kernel(this, runs, runs * flops(frame, this), runs * moved)
+            yield Kernel(this, runs, runs * instruction_flops(frame, this), runs * moved)
 
 
-def _moved(module: hlo.Module, computation: hlo.Computation, this: hlo.Instruction) -> int:
+def _moved(module: hlo.HloModule, computation: hlo.Computation, this: hlo.Instruction) -> int:
     """Bytes of operands and results; a slice and an update in place count only their part."""
     operands = [computation.instructions[name].num_bytes for name in this.operands]
     if this.opcode in ("fusion", "fusion-start"):
-        return _moved_by_fusion(module.computations[this.refers("calls")[0]])
+        return _moved_by_fusion(module.computations[this.get_references("calls")[0]])
     if this.target.startswith("__cublas"):  # the second result is its workspace
-        return sum(operands) + hlo.arrays(this.type)[0].num_bytes
+        return sum(operands) + hlo.parse_arrays(this.type)[0].num_bytes
     if this.opcode in _READ_A_PART:
         return 2 * this.num_bytes
     if this.opcode == "dynamic-update-slice":

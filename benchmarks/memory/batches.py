@@ -22,7 +22,7 @@ import tyro
 import jdml
 from benchmarks.maxtext.roofline import kernels
 from benchmarks.memory.models import Clip, Form, Gpt2, Llama, contrastive, cross_entropy
-from jdml.plan.compiler.program import compile_for
+from jdml.plan.compiler.program import compile_for_mesh
 from jdml.sharding import collectives, gpu_devices
 from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.programs.memory import peak_bytes
@@ -49,7 +49,7 @@ def measure(row: str, form: Form, **options: Any) -> jdml.Trainer:
     trainer = jdml.Trainer(
         lambda: model(depth, form), loss_fn, optimizer, batch, devices=gpu_devices(*gpus), **options
     )
-    compiled = compile_for(trainer.lower, trainer.mesh, is_attached=False)
+    compiled = compile_for_mesh(trainer.lower, trainer.mesh, is_attached=False)
     flops = sum(kernel.flops for kernel in kernels(compiled.as_text()))
     print(
         f"{row} {options or ''}: a GPU holds {peak_bytes(compiled) / 1e9:.1f} GB, computes "
@@ -78,7 +78,7 @@ def main(
         if beside == "undivided":
             measure(row, form, mesh=mesh, accumulate=1, remat="none")
         elif beside == "averaged":
-            count = trainer._state.chosen.plan.accumulate.value
+            count = trainer._state.planned_step.plan.accumulate.value
             measure(row, form, mesh=mesh, accumulate=count, loss_per_part=True)
 
 

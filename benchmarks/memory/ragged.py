@@ -20,9 +20,9 @@ import jdml
 from jdml.rewrite import mixed_precision
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.flops import program_flops
-from jdml.sharding.programs.gpus import QUICKLY
+from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.choose.mesh import describe
+from jdml.trainer.planning.mesh import describe_mesh
 
 EXPERTS, WIDTH, HIDDEN, CHOSEN = 128, 2048, 768, 8
 SHAPES = {
@@ -108,14 +108,16 @@ def main(num_tokens: int = 16384) -> None:
     """
 
     def show(name: str, lowered: jax.stages.Lowered, num_gpus: int, tokens: int) -> None:
-        memory, work = figures(lowered.compile(WITHOUT_GPUS | QUICKLY), num_gpus, tokens)
+        memory, work = figures(
+            lowered.compile(WITHOUT_GPUS | FAST_COMPILE_OPTIONS), num_gpus, tokens
+        )
         print(f"{name}, {tokens:,} tokens: {memory / 1e9:.1f} GB, {work:.3f} times the operations")
 
     with compiling_without_gpus():
         show("jax.jit on one GPU", plain_step(num_tokens), 1, num_tokens)
         for num_gpus, tokens in ((1, num_tokens), (8, num_tokens), (8, 8 * num_tokens)):
             trainer = trainer_for(num_gpus, tokens)
-            show(f"Trainer on {describe(trainer.mesh)}", trainer.lower(), num_gpus, tokens)
+            show(f"Trainer on {describe_mesh(trainer.mesh)}", trainer.lower(), num_gpus, tokens)
 
 
 if __name__ == "__main__":

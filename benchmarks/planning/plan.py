@@ -25,10 +25,15 @@ from jdml.models.transformer.presets import llama3
 from jdml.partition.pipeline.timetable import BRANCHES
 from jdml.plan import Case, Compiled, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.compiler.program import no_compiler
-from jdml.plan.decoder.work import ChipFlops, pairs_of, predict_work
-from jdml.plan.report.tables import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis
-from jdml.plan.ticks import ticks_of
+from jdml.plan.compiler.program import explain_missing_compiler
+from jdml.plan.decoder.flops import ChipFlops, count_attention_pairs, predict_flops
+from jdml.plan.report.tables import (
+    MEMORY_CATEGORIES,
+    compiled_bytes_by_axis,
+    compiled_traffic,
+    predicted_bytes_by_axis,
+)
+from jdml.plan.ticks import get_pipeline_ticks
 from jdml.runtime.storage import replace_text
 
 RECORD = Path(__file__).resolve().parents[2] / "tests/plan/compiled.json"
@@ -121,10 +126,10 @@ CASES = {**SMALL, **FURTHER, **SCALE, **GPUS}
 def entry_of(found: Compiled) -> dict[str, Any]:
     """The entry of a program in the record."""
     return {
-        "memory": {name: getattr(found.memory, name) for name in CLASSES},
+        "memory": {name: getattr(found.memory, name) for name in MEMORY_CATEGORIES},
         "flops": found.flops,
         "collectives": compiled_traffic(found),
-        "sent_by_axis": compiled_by_axis(found),
+        "sent_by_axis": compiled_bytes_by_axis(found),
         "compile_seconds": round(found.seconds, 1),
         "compile_cpu_seconds": round(found.cpu_seconds, 1),
     }
@@ -132,11 +137,11 @@ def entry_of(found: Compiled) -> dict[str, Any]:
 
 def listed_flops(case: Case, layout: Layout) -> float:
     """FLOPs in the text of a program; in a pipeline every tick counts as B with the loss."""
-    work = predict_work(case.on_chip(layout))
+    work = predict_flops(case.on_chip(layout))
     if layout.stage == 1:
         return work.total - _in_kernels(case, layout, work)
-    ticks = ticks_of(layout)
-    share = ticks.number / ticks.runs(BRANCHES.index("B"))
+    ticks = get_pipeline_ticks(layout)
+    share = ticks.num_ticks / ticks.count_ops(BRANCHES.index("B"))
     return share * (work.backward + work.head)
 
 
@@ -144,7 +149,7 @@ def _in_kernels(case: Case, layout: Layout, work: ChipFlops) -> float:
     """FLOPs of fused attention and of experts' products, which the compilers hide in kernels."""
     config = case.config
     if config.attention == "auto":
-        pairs = pairs_of(config, layout, case.seq) * case.batch / layout.samples
+        pairs = count_attention_pairs(config, layout, case.seq) * case.batch / layout.samples
         scores = pairs * config.num_heads * config.head_dim * config.num_layers / layout.model
         return (4 + 14 + 4 * (config.recomputes == "full")) * scores
     if config.num_experts is None:
@@ -152,7 +157,7 @@ def _in_kernels(case: Case, layout: Layout, work: ChipFlops) -> float:
     met = case.config.experts_per_token
     one_more = dataclasses.replace(case.config, experts_per_token=met + 1)
     step = dataclasses.replace(case.on_chip(layout), config=one_more)
-    return met * (predict_work(step).total - work.total)
+    return met * (predict_flops(step).total - work.total)
 
 
 def read_record() -> dict[str, Any]:
@@ -179,7 +184,7 @@ def table_of(record: dict[str, Any]) -> Table:
             f"{held / 1e9:.3f}",
             f"{predicted.memory.total / held:.3f}",
             f"{sent / 1e6:,.0f}",
-            f"{sum(sent_by_axis(predicted).values()) / sent:.3f}",
+            f"{sum(predicted_bytes_by_axis(predicted).values()) / sent:.3f}",
             f"{entry['flops'] / 1e9:,.0f}",
             f"{listed_flops(case, layout) / entry['flops']:.3f}",
             f"{max(row.get('largest', 0) for row in entry['collectives']) / 1e6:,.1f}",
@@ -252,7 +257,7 @@ def main() -> None:
     if not options.show:
         for name in options.names or SMALL:
             case, layout = CASES[name]
-            if reason := no_compiler(case.topology):
+            if reason := explain_missing_compiler(case.topology):
                 print(f"{name}: skipped, {reason}")
                 continue
             entry = entry_of(case.compile(layout))

@@ -26,10 +26,10 @@ from typing import NamedTuple
 from benchmarks.harness.machine import machine
 from benchmarks.recipes.best_model import held_out_loss, read_answers
 from jdml.cli.environment import tuned
-from jdml.models.pretrained.hub import local_path
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.options import Count, NameOrPath, Options, run
 from jdml.recipes.resolve.run_metadata import saved_options
+from jdml.weight_files.hub import local_path
 
 _FIRST_STEP = re.compile(r"fine-tuning +1/")
 

@@ -34,7 +34,7 @@ from jdml.sharding import (
     compiling_without_gpus,
     gpu_devices,
 )
-from jdml.sharding.programs.gpus import QUICKLY
+from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.train import make_step
 
@@ -168,7 +168,7 @@ def lower_parts(parts: Any, ends: Any, layer: Any, batch: Any, mesh: Mesh) -> ja
 
 def measure(lowered: jax.stages.Lowered, mesh: Mesh) -> tuple[str, str]:
     """The gigabytes on a GPU, and the megabytes that it sends in a step."""
-    compiled = lowered.compile(WITHOUT_GPUS | QUICKLY)
+    compiled = lowered.compile(WITHOUT_GPUS | FAST_COMPILE_OPTIONS)
     sent = sum(bytes_per_axis(collectives(compiled, mesh)).values())
     return f"{peak_bytes(compiled) / 1e9:.2f}", f"{sent / 1e6:.0f}"
 

@@ -14,7 +14,7 @@ from benchmarks.harness.worker import Job
 from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, TransformerConfig, pipeline_parts
 from jdml.partition.pipeline import pipeline
-from jdml.plan.layout import codecs_of, schedule_of
+from jdml.plan.layout import get_pipeline_codecs, parse_schedule
 from jdml.sharding import make_mesh, no_mesh, presets
 from jdml.train import make_evaluate, make_step
 
@@ -44,8 +44,8 @@ class Worker(JaxTrainer):
             self.mesh,
             num_layers=self.config.num_layers,
             micro_batches=int(micro_batches),
-            schedule=schedule_of(schedule),
-            **codecs_of(codec),
+            schedule=parse_schedule(schedule),
+            **get_pipeline_codecs(codec),
         )
 
     def place(self, tokens: Any) -> Any:

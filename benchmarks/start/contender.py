@@ -16,7 +16,7 @@ from flax import nnx
 
 from benchmarks.start.model import VOCABULARY, Decoder, loss_fn
 from jdml import Trainer
-from jdml.sharding.auto.choose import MIN_SIZE
+from jdml.sharding.auto.weight_sharding import MIN_SIZE
 
 WIDTH = 128
 

@@ -28,7 +28,9 @@ Variant = Literal["jdml", "jit", "by-hand"]
 LEARNING_RATE = 0.1
 # These options skip the optimization of kernels, and change neither collectives nor buffers.
 _QUICKLY = {"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes": True}
-_ON_GPUS = gpus.WITHOUT_GPUS | gpus.QUICKLY | {"xla_gpu_force_compilation_parallelism": 1}
+_ON_GPUS = (
+    gpus.WITHOUT_GPUS | gpus.FAST_COMPILE_OPTIONS | {"xla_gpu_force_compilation_parallelism": 1}
+)
 
 
 class Figures(NamedTuple):

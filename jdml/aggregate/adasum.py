@@ -19,7 +19,7 @@ from jdml.communicate.codecs.reductions import bits_of, float_of
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.collectives.payloads import Uncompressed, gather, in_chunks, key_of, scatter
 from jdml.communicate.wire import varying_axes
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 
 _EXPONENT = 0x7F800000
 
@@ -126,7 +126,7 @@ def _combine(
     shares = jax.lax.optimization_barrier(codec.decode_rows(received, length))
 
     # Inner products are summed over the workers' chunks and over the shards of the other axes.
-    axes = tuple(sorted(varying_axes(shares) | set(axes_of(axis))))
+    axes = tuple(sorted(varying_axes(shares) | set(entry_to_axes(axis))))
     sums = adaptive_sum(jnp.split(shares[:, : ends[-1]], ends[:-1], axis=1), axes)
     chunk = jnp.pad(jnp.concatenate(sums), (0, length - ends[-1]))[None]
 

@@ -18,7 +18,7 @@ from jdml.aggregate.relabel import AutoRoute, Relabel, RelabelTraffic, Share
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.payloads import key_of
 from jdml.sharding import Rules
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.platforms import platform
 
 Batch = Mapping[str, PyTree]
@@ -144,8 +144,8 @@ def distill_ensemble(
             "feedback and reducers are not supported, because each round encodes the outputs of "
             "other samples."
         )
-    missing = [axis for axis in axes_of(workers) if axis not in mesh.axis_names]
-    if missing or not axes_of(workers):
+    missing = [axis for axis in entry_to_axes(workers) if axis not in mesh.axis_names]
+    if missing or not entry_to_axes(workers):
         raise ValueError(
             f"distill_ensemble: workers={workers!r}, but the mesh has axes {mesh.axis_names}."
         )

@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.communicate import mark_varying
-from jdml.partition.subnets import cut, draw_subnets, join
+from jdml.partition.subnets import draw_subnets, extract_subnet, merge_subnets
 
 Round = Callable[[PyTree, PyTree, jax.Array], tuple[PyTree, jax.Array]]
 
@@ -44,7 +44,7 @@ def independent_subnets(
         ``[kept]``.
       tx: An Optax optimizer that does not communicate.
       mesh: The mesh; ``axis`` is its only axis longer than 1.
-      names: For each leaf of the parameters the names of its dims (``jdml.partition.subnets.cut``).
+      names: For each leaf of the parameters the names of its dims (``jdml.partition.subnets.extract_subnet``).
       sizes: Units of each hidden layer.
       axis: The worker axis.
       backbone: Share of each hidden layer that all workers have.
@@ -79,7 +79,7 @@ def independent_subnets(
         # All parameters are marked as varying over the workers, also those that all workers share.
         # Otherwise JAX would sum their gradients over the workers.
         whole = mark_varying(params, axis)
-        own = cut(whole, names, {name: rows[me] for name, rows in subnets.units.items()})
+        own = extract_subnet(whole, names, {name: rows[me] for name, rows in subnets.units.items()})
         step_key = jax.random.fold_in(step_key, me)
 
         def step(carry: PyTree, x: PyTree) -> tuple[PyTree, jax.Array]:
@@ -94,7 +94,7 @@ def independent_subnets(
         state = mark_varying(tx.init(own), axis)
         (own, _), losses = jax.lax.scan(step, (own, state), (batches, jnp.arange(num_steps)))
         parts = jax.tree.map(lambda x: jax.lax.all_gather(x, axis, to="invarying"), own)
-        return join(params, names, parts, subnets.units), jax.lax.pmean(losses, axis)
+        return merge_subnets(params, names, parts, subnets.units), jax.lax.pmean(losses, axis)
 
     return jax.shard_map(
         on_worker, mesh=mesh, in_specs=(P(), P(None, axis), P()), out_specs=(P(), P())

@@ -23,14 +23,14 @@ from jdml.communicate import Wire, all_gather, exchange_mean, on_shards, reduce_
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.compression import Compression, keeps_errors
 from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of
-from jdml.tracing.walk import equations, shape_of
+from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, name_of
+from jdml.tracing.walk import get_shape, walk_equations
 
 Flat = dict[str, jax.Array]
 """Leaves by their paths."""
 _KEEPS_SLICES = {
-    *(Kind.ELEMENTWISE, Kind.ANNOTATION, Kind.SOURCE, Kind.RANDOM),
-    *(Kind.REARRANGE, Kind.GATHER),  # as of a table of learning rates, or a broadcast scalar
+    *(OpKind.ELEMENTWISE, OpKind.ANNOTATION, OpKind.SOURCE, OpKind.RANDOM),
+    *(OpKind.REARRANGE, OpKind.GATHER),  # as of a table of learning rates, or a broadcast scalar
     *CONTROL_FLOW,
 }
 """The kinds of operations that combine no elements of an array."""
@@ -223,13 +223,13 @@ def check_elementwise(inner: optax.GradientTransformationExtraArgs, owned: PyTre
         return inner.update(owned, inner.init(owned), owned, value=jnp.zeros(()))
 
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), owned)
-    traced = list(equations(jax.make_jaxpr(update)(shapes)))
+    traced = list(walk_equations(jax.make_jaxpr(update)(shapes)))
     names = {
         name_of(equation)
         for equation in traced
-        if kind_of(equation) not in _KEEPS_SLICES and any(map(shape_of, equation.invars))
+        if get_op_kind(equation) not in _KEEPS_SLICES and any(map(get_shape, equation.invars))
     }
-    if names and Kind.COLLECTIVE not in map(kind_of, traced):
+    if names and OpKind.COLLECTIVE not in map(get_op_kind, traced):
         raise ValueError(
             "parameter_server: the inner optimizer is not elementwise: it uses "
             f"{', '.join(sorted(names))}. Each worker has only its slice of a leaf, so the workers "

@@ -25,7 +25,7 @@ from jdml.communicate.collectives.gather_scatter import all_gather, reduce_scatt
 from jdml.communicate.collectives.payloads import key_of
 from jdml.communicate.transport import permute
 from jdml.sharding import Rules, use_rules
-from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 
 Route = Literal["outputs", "parameters"]
@@ -72,7 +72,7 @@ class Relabel:
     @property
     def num_workers(self) -> int:
         """K."""
-        return num_parts(self.workers, self.mesh)
+        return count_shards(self.workers, self.mesh)
 
     def __call__(self, params: PyTree, inputs: Sequence[PyTree], key: jax.Array | None) -> Any:
         route = self.exchange(params, inputs).route
@@ -139,7 +139,7 @@ class Relabel:
         for path, x in leaves_with_paths(params):
             spec = getattr(getattr(x, "sharding", None), "spec", P())
             stacked = bool(x.ndim) and x.shape[0] == self.num_workers
-            if not stacked or axes_of(next(iter(spec), None)) != axes_of(self.workers):
+            if not stacked or entry_to_axes(next(iter(spec), None)) != entry_to_axes(self.workers):
                 raise ValueError(
                     f"distill_ensemble: params leaf {path!r} of shape {x.shape} and spec {spec} is "
                     f"not stored per worker; expected a dim 0 of size {self.num_workers} that is "
@@ -169,8 +169,8 @@ class Relabel:
                     f"{self.workers!r}."
                 )
             spec = getattr(getattr(x, "sharding", None), "spec", P())
-            of_dim_0 = set(axes_of(next(iter(spec), None)))
-            if self.common_inputs and of_dim_0 & set(axes_of(self.workers)):
+            of_dim_0 = set(entry_to_axes(next(iter(spec), None)))
+            if self.common_inputs and of_dim_0 & set(entry_to_axes(self.workers)):
                 raise ValueError(
                     f"distill_ensemble(common_inputs=True): inputs leaf {path!r} is divided over "
                     f"the workers ({spec}). Replicate it (PartitionSpec()), or leave out "
@@ -334,7 +334,7 @@ class Relabel:
     def _rules_context(self) -> contextlib.AbstractContextManager[None]:
         if self.rules is None:
             return contextlib.nullcontext()
-        return use_rules(self.mesh, self.rules, hide=axes_of(self.workers))
+        return use_rules(self.mesh, self.rules, hide=entry_to_axes(self.workers))
 
 
 def _specs(params: PyTree) -> tuple[P, ...]:

@@ -24,7 +24,7 @@ from jdml.communicate.collectives.payloads import Axis, finite
 from jdml.communicate.frequency import check_every
 from jdml.communicate.transport import gather_rows
 from jdml.communicate.wire import mark_varying, note_new_params, varying_axes
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 
 Arrays = list[jax.Array]
@@ -214,7 +214,7 @@ def _between_tiles(spec: PartitionSpec, shape: Shape) -> PartitionSpec:
         taken[d] += [name] * fits
         return fits
 
-    moving = [a for d, entry in enumerate(spec) for a in axes_of(entry) if not place(a, d)]
+    moving = [a for d, entry in enumerate(spec) for a in entry_to_axes(entry) if not place(a, d)]
     for name in moving:
         any(place(name, d) for d in range(len(shape)))
     return PartitionSpec(*(tuple(names) or None for names in taken))

@@ -18,9 +18,9 @@ from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.check.result import Check, CheckResult, compared, relative_error, skipped
 from jdml.models import Transformer, TransformerConfig, training_loss
-from jdml.recipes.build.memory import lower_step
 from jdml.recipes.layout import DeviceLayout, LayoutOptions, MeshConfig
 from jdml.recipes.layout.layout import choose_layout
+from jdml.recipes.preflight.memory import lower_step
 from jdml.runtime.storage import remove
 from jdml.sharding import no_mesh, shard, specs
 from jdml.sharding.host_arrays import broadcast_from_first

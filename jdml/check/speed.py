@@ -18,10 +18,10 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.check.result import Check, CheckResult, skipped
 from jdml.models import Transformer, TransformerConfig
-from jdml.plan.chips.hardware import chip_of
-from jdml.recipes.build.memory import lower_step
+from jdml.plan.chips.hardware import find_chip
 from jdml.recipes.layout import LayoutOptions, MeshConfig
 from jdml.recipes.layout.layout import choose_layout, flops_per_token
+from jdml.recipes.preflight.memory import lower_step
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import init, make_mesh
 from jdml.sharding.host_arrays import broadcast_from_first
@@ -61,7 +61,7 @@ ON_ACCELERATORS = Sizes(8192, 1 << 26, _WIDE, 2, 2048)
 def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:
     """The measurements, on all devices at once, so that the slowest decides."""
     sizes = ON_CPUS if devices[0].platform == "cpu" else ON_ACCELERATORS
-    chip = chip_of(devices[0].device_kind)
+    chip = find_chip(devices[0].device_kind)
     peak = chip.flops if chip and dtype != "float32" else None  # the data sheet's is for 16 bits
     mesh = make_mesh({"data": len(devices)}, devices=devices)
     return [

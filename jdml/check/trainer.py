@@ -16,7 +16,7 @@ from rich.console import Console
 
 from jdml.check.result import Check, CheckResult, compared, skipped
 from jdml.trainer import Trainer
-from jdml.trainer.debug.rounding import least_tolerance
+from jdml.trainer.debug.rounding import min_tolerance
 
 NAME = "trainer: convolutions"
 WIDTH = 128
@@ -68,7 +68,7 @@ def checks(devices: Sequence[Any]) -> list[Check]:
         names = {path: f"the gradient of {path}" for path in found.errors}
         errors = (found.other_errors | found.errors).items()
         # An error that rounding may hide has not been shown to be small.
-        limits = found.tolerances | dict.fromkeys(found.undecided, least_tolerance(0))
+        limits = found.tolerances | dict.fromkeys(found.undecided, min_tolerance(0))
         return compared({names.get(x, x): (error, limits[x]) for x, error in errors})
 
     remedy = "Give Trainer mesh={'data': -1}, and call its verify() with your own model."

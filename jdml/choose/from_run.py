@@ -7,7 +7,7 @@ from pathlib import Path
 import jax.numpy as jnp
 
 from jdml.train.monitor.metrics_log import read_metrics
-from jdml.train.saving.inputs import saved_per_worker
+from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 
@@ -54,7 +54,7 @@ def read_run(folder: Path) -> MeasuredRun:
     # The first steps connect the workers, and the last one may average their models.
     first, last = rows[(len(rows) - 2) // 2], rows[max(len(rows) - 2, 1)]
     count = last["step"] - first["step"]
-    leaves, own = record["leaves"], saved_per_worker(record)
+    leaves, own = record["leaves"], get_per_worker_paths(record)
     sizes = {path: math.prod(x["shape"][path in own :]) for path, x in leaves.items()}
     config = record["config"] if isinstance(record["config"], dict) else {}
     is_of_command, has_frozen = "begun" in config, bool(record.get("inputs", {}).get("frozen"))
@@ -83,5 +83,5 @@ def _size_of_data(record: Json) -> int:
     """Runs of jdml 0.5 and before show it only in a worker dim."""
     if "layout" in record:
         return record["layout"]["mesh"].get("data", 1)
-    shapes = (record["leaves"][path]["shape"] for path in saved_per_worker(record))
+    shapes = (record["leaves"][path]["shape"] for path in get_per_worker_paths(record))
     return max((shape[0] for shape in shapes if shape), default=1) if "inputs" in record else 1

@@ -10,17 +10,17 @@ from typing import Annotated
 import jax
 import numpy as np
 
-from jdml.models.pretrained.write_arrays import write_npz
 from jdml.recipes.options import CountOrNone, NewFile, check, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.runtime import storage
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.host_arrays import is_key
 from jdml.train import Checkpointer
-from jdml.train.privacy.guarantee import VOID, is_void
+from jdml.train.privacy.guarantee import VOID_MESSAGE, is_void
 from jdml.train.saving import orbax, record
 from jdml.train.saving.folder import arrays_path
-from jdml.train.saving.reading import matching
+from jdml.train.saving.reading import filter_leaves
+from jdml.weight_files.write_arrays import write_npz
 
 Folder = Annotated[Path, POSITIONAL]
 Only = tuple[str, ...]
@@ -66,9 +66,9 @@ class Show:
         print(f"step {about['step']}, saved with jdml {version} and jax {about['jax']}")
         _note_guarantee(about)
         for name in ("config", "data", "metrics"):
-            for line in record.as_lines(about[name]):
+            for line in record.format_config(about[name]):
                 print(f"{name}.{line}")
-        named = matching(about["leaves"], self.only) if self.only else about["leaves"]
+        named = filter_leaves(about["leaves"], self.only) if self.only else about["leaves"]
         for path, leaf in named.items():
             print(f"{path}  {leaf['dtype']}{leaf['shape']}")
 
@@ -144,7 +144,7 @@ class Export:
         print(f"{counted(len(arrays), 'array')} written to {self.file}")
         _note_guarantee(saved.metadata(step))
         # A checkpoint does not say which axis had the workers, only how its arrays were sharded.
-        rows = orbax.one_row_each(arrays_path(saved.folder, step))
+        rows = orbax.find_per_worker_candidates(arrays_path(saved.folder, step))
         if paths := [path for path in arrays if path in rows and path.split("/")[0] == "params"]:
             print(
                 f"Dim 0 of {len(paths)} of them, such as {paths[0]!r} "
@@ -189,7 +189,7 @@ def _step(saved: Checkpointer, step: int | None) -> int:
 
 def _note_guarantee(about: record.Json) -> None:
     if is_void(about):
-        print(f"Warning: step {about['step']}: {VOID}.", file=sys.stderr)
+        print(f"Warning: step {about['step']}: {VOID_MESSAGE}.", file=sys.stderr)
 
 
 def _bytes(leaf: record.Json) -> int:

@@ -15,7 +15,7 @@ import jax
 from jdml.models import write_text
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
 from jdml.models.transformer.config import Dtype
-from jdml.plan.decoder.layers import replicated_names
+from jdml.plan.decoder.layers import get_kv_rule_overrides
 from jdml.recipes.export.load import ModelChoice, open_trained
 from jdml.recipes.export.placement import Placement
 from jdml.recipes.options import Count, Fraction, NotNegative, Seed, run
@@ -100,7 +100,7 @@ def _write(config: Config) -> None:
         temperature=config.temperature,
         top_p=config.top_p or None,
     )
-    replicated = replicated_names(trained.model.config, mesh.shape["model"])
+    replicated = get_kv_rule_overrides(trained.model.config, mesh.shape["model"])
     length = len(tokenizer.prompt(prompt) if answers else tokenizer.encode(prompt))
     with use_rules(mesh, rules.replace(batch=None, **replicated)):
         for (news,) in texts:

@@ -18,12 +18,12 @@ from jdml.islands.inspection.verify import Verdict, verify
 from jdml.islands.job import Job
 from jdml.islands.store import DamagedError
 from jdml.islands.store.encryption import write_key
-from jdml.models.pretrained.write_arrays import write_npz
 from jdml.recipes.options import CountOrNone, Folder, NewFile, Options, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.recipes.privacy.statement import card, guarantee_of_job, promise, remove_card
 from jdml.runtime.printable import printable
 from jdml.runtime.storage import replace_text
+from jdml.weight_files.write_arrays import write_npz
 
 Store = Annotated[Path, POSITIONAL]
 

@@ -10,7 +10,6 @@ from typing import Any
 import jax
 
 from jdml.models import TransformerConfig
-from jdml.models.pretrained.folder import CONFIG, read_json
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.transformer import presets
 from jdml.models.transformer.config import DIVIDED, Attention, config_of
@@ -19,10 +18,11 @@ from jdml.plan.chips.topology import parse_topology
 from jdml.plan.decoder.case import Case
 from jdml.plan.layout import PipelineCodec, parse_layout
 from jdml.plan.planner import make_plan
-from jdml.plan.report.picture import draw
-from jdml.plan.report.tables import outcome, show, to_json, wide_console
+from jdml.plan.report.plot import draw
+from jdml.plan.report.tables import describe_compile_result, show, to_json, wide_console
 from jdml.recipes.options import Count, CountOrNone, NewFile, check, run
 from jdml.runtime.storage import replace_text
+from jdml.weight_files.folder import CONFIG, read_json
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ def main(options: Options) -> None:
         case,
         options.compile,
         [parse_layout(text, options.schedule) for text in options.mesh],
-        lambda layout, result: console.print(outcome(layout, result), markup=False),
+        lambda layout, result: console.print(describe_compile_result(layout, result), markup=False),
     )
     show(plan, console)
     if options.json is not None:

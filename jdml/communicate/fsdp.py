@@ -15,9 +15,9 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives import all_gather, all_to_all, reduce_scatter_mean
 from jdml.communicate.wire import mark_varying
 from jdml.sharding import Rules
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.gathered import GATHER_SCOPE
-from jdml.sharding.quantized.marks import Request
+from jdml.sharding.quantized.marks import QuantizationRequest
 
 Exchange = Callable[[jax.Array], jax.Array]
 
@@ -58,8 +58,8 @@ def compress_fsdp(
     for given in (codec, gradients):
         check_fsdp_codec("compress_fsdp", given)
     has_batch = rules.activations.knows_any(("batch",))
-    shards_batch = not has_batch or axis in axes_of(rules.activations.axis("batch"))
-    stored = [axes_of(own) for name, own in rules.table if name != "batch"]
+    shards_batch = not has_batch or axis in entry_to_axes(rules.activations.axis("batch"))
+    stored = [entry_to_axes(own) for name, own in rules.table if name != "batch"]
     shards_weights = rules.patterns or rules.inferred or any(axis in own for own in stored)
     if not (shards_batch and shards_weights):
         raise ValueError(
@@ -78,7 +78,7 @@ def check_fsdp_codec(caller: str, codec: object) -> None:
         )
 
 
-def fsdp_request(axis: str, weights: Codec | None, gradients: Codec | None) -> Request:
+def fsdp_request(axis: str, weights: Codec | None, gradients: Codec | None) -> QuantizationRequest:
     """Asks a step for these codecs; None sends the values as they are."""
 
     def bytes_per_element(codec: Codec | None) -> float:
@@ -86,7 +86,9 @@ def fsdp_request(axis: str, weights: Codec | None, gradients: Codec | None) -> R
         return 4 if codec is None else codec.payload_bytes(length) / length
 
     collectives = _Collectives(axis, weights, gradients)
-    return Request(collectives, bytes_per_element(weights), bytes_per_element(gradients))
+    return QuantizationRequest(
+        collectives, bytes_per_element(weights), bytes_per_element(gradients)
+    )
 
 
 @dataclasses.dataclass(frozen=True)

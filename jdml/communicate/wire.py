@@ -17,8 +17,8 @@ from jax.interpreters import batching, mlir
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.communicate.cargo import Cargo
-from jdml.sharding.fit import axes_of
+from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import path_str
 from jdml.sharding.region import varying_axes as varying_axes
 
@@ -106,7 +106,7 @@ class Wire:
         default=None, metadata={"static": True}
     )
     one_message: OneMessage | None = dataclasses.field(default=None, metadata={"static": True})
-    cargo: Cargo | None = dataclasses.field(default=None, metadata={"static": True})
+    cargo: PiggybackedMetrics | None = dataclasses.field(default=None, metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:
@@ -165,7 +165,7 @@ def mark_varying(tree: PyTree, axis: str | tuple[str, ...]) -> PyTree:
     """Marks every leaf as varying over the workers in JAX's types; the values do not change."""
 
     def mark(x: jax.Array) -> jax.Array:
-        missing = tuple(a for a in axes_of(axis) if a not in varying_axes(x))
+        missing = tuple(a for a in entry_to_axes(axis) if a not in varying_axes(x))
         return jax.lax.pcast(x, missing, to="varying") if missing else x
 
     return jax.tree.map(mark, tree)
@@ -173,7 +173,7 @@ def mark_varying(tree: PyTree, axis: str | tuple[str, ...]) -> PyTree:
 
 def varies(x: jax.Array, axis: str | tuple[str, ...]) -> bool:
     """Whether ``x`` may vary along ``axis`` according to its JAX type (inside ``shard_map``)."""
-    return not varying_axes(x).isdisjoint(axes_of(axis))
+    return not varying_axes(x).isdisjoint(entry_to_axes(axis))
 
 
 def claim_equal(x: jax.Array, axis: str | tuple[str, ...]) -> jax.Array:
@@ -186,7 +186,7 @@ def claim_equal(x: jax.Array, axis: str | tuple[str, ...]) -> jax.Array:
     The caller must guarantee that ``x`` is bit-identical on all workers. If it is not, the workers
     silently continue with different values.
     """
-    varying = varying_axes(x) & set(axes_of(axis))
+    varying = varying_axes(x) & set(entry_to_axes(axis))
     return _claim.bind(x, axes=tuple(sorted(varying))) if varying else x
 
 

@@ -24,7 +24,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.attention.form import KEPT
-from jdml.sharding.region import alike
+from jdml.sharding.region import unify_varying_axes
 
 CHUNK = 64
 """Positions in a chunk."""
@@ -73,7 +73,7 @@ def gated_delta_rule(
         return _scaled(from_start[..., -1], state) + key.mT @ _scaled(to_end, written), output
 
     chunks = (query, key, value, strength, from_start, decay[..., -1, :], inverse, scores)
-    first: Any = alike(state, *chunks)[0]
+    first: Any = unify_varying_axes(state, *chunks)[0]
     last, output = jax.lax.scan(step, first, chunks)
     output = jnp.moveaxis(output, (0, 3), (1, 2)).reshape(batch, -1, heads, value_dim)
     return output[:, :seq], last

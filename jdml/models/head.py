@@ -31,16 +31,21 @@ from jax.sharding import Mesh
 
 from jdml.models.lookup import POSITIONS, fsdp_axes
 from jdml.sharding.constrain import current_context
-from jdml.sharding.fit import num_parts
-from jdml.sharding.gathered import fsdp_codec
-from jdml.sharding.one_by_one import one_by_one
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.gathered import current_fsdp_codec
 from jdml.sharding.platforms import first_device
-from jdml.sharding.region import Stored, alike, axes_of_name, manual
+from jdml.sharding.region import (
+    ParamDimNames,
+    get_activation_axes,
+    logical_shard_map,
+    unify_varying_axes,
+)
 from jdml.sharding.rules import FsdpCodec
-from jdml.sharding.torus import sum_scattered
+from jdml.sharding.sequential_vmap import sequential_under_vmap
+from jdml.sharding.torus import torus_reduce_scatter
 
 HIDDEN = (*POSITIONS, "embed")
-KERNEL = Stored(("embed", "vocab"))
+KERNEL = ParamDimNames(("embed", "vocab"))
 
 
 @dataclass(frozen=True)
@@ -72,7 +77,7 @@ class HeadSharding:
         device = first_device()
         if device.platform != "gpu" or self.codec is not None:
             return False
-        tokens = math.prod(hidden.shape[:2]) // num_parts(self.rows, self.mesh)
+        tokens = math.prod(hidden.shape[:2]) // count_shards(self.rows, self.mesh)
         memory = getattr(device, "device_memory_bytes_limit", 0)
         return has_room(memory, tokens, len(kernel), self.num_own)
 
@@ -142,11 +147,14 @@ def head_sharding(
     mesh = current_context("head_sharding")[0]
     if mesh is None:
         return None
-    embed, codec = fsdp_axes(mesh, kernel.shape[1], len(kernel), hidden.shape[:2]), fsdp_codec()
+    embed, codec = (
+        fsdp_axes(mesh, kernel.shape[1], len(kernel), hidden.shape[:2]),
+        current_fsdp_codec(),
+    )
     if not embed or (codec is not None and embed != (codec.axis,)):
         return None
-    batch, seq, vocab = map(axes_of_name, (*POSITIONS, "vocab"))
-    num_own = kernel.shape[1] // num_parts(vocab, mesh)
+    batch, seq, vocab = map(get_activation_axes, (*POSITIONS, "vocab"))
+    num_own = kernel.shape[1] // count_shards(vocab, mesh)
     return HeadSharding(mesh, (*batch, *seq), embed, vocab, num_own, num_pieces, num_chunks, codec)
 
 
@@ -165,13 +173,13 @@ def sharded_head_losses(
       head: from :func:`head_sharding`, with the same rules.
     """
     # Both regions are created here, because the backward pass may be traced outside ``use_rules``.
-    forward = manual(
-        one_by_one(functools.partial(_forward, head)),
+    forward = logical_shard_map(
+        sequential_under_vmap(functools.partial(_forward, head)),
         [KERNEL, HIDDEN, POSITIONS],
         [POSITIONS, POSITIONS],
     )
-    backward = manual(
-        one_by_one(functools.partial(_backward, head)),
+    backward = logical_shard_map(
+        sequential_under_vmap(functools.partial(_backward, head)),
         [KERNEL, HIDDEN, POSITIONS, POSITIONS, POSITIONS],
         [KERNEL, HIDDEN],
     )
@@ -205,7 +213,9 @@ def _forward(
         return (jnp.logaddexp(carry[0], log_sum), carry[1] + of_target), None
 
     zeros = jnp.zeros(chunks[1].shape, jnp.float32)
-    log_sum, of_target = alike(jnp.full_like(zeros, -jnp.inf), zeros, pieces, hidden, targets)[:2]
+    log_sum, of_target = unify_varying_axes(
+        jnp.full_like(zeros, -jnp.inf), zeros, pieces, hidden, targets
+    )[:2]
     (log_sum, of_target), _ = jax.lax.scan(
         piece, (log_sum, of_target), (pieces, jnp.arange(len(pieces)))
     )
@@ -215,7 +225,7 @@ def _forward(
         others, of_target = jax.lax.psum(sums, head.vocab)
         log_sum = largest + jnp.log(others)
     log_sum, of_target = (_unchunk(x, targets.shape) for x in (log_sum, of_target))
-    vocab_size = head.num_own * num_parts(head.vocab, head.mesh)
+    vocab_size = head.num_own * count_shards(head.vocab, head.mesh)
     inside = (targets >= 0) & (targets < vocab_size)
     return jnp.where(inside, log_sum - of_target, jnp.nan), log_sum
 
@@ -247,13 +257,13 @@ def _backward(
             of_whole = of_whole + product(hidden.T, of_logits)
             return (of_whole, of_hidden.at[place].add(product(of_logits, whole.T))), None
 
-        of_whole, of_hidden, *_ = alike(
+        of_whole, of_hidden, *_ = unify_varying_axes(
             jnp.zeros(whole.shape, jnp.float32), of_hidden, whole, *chunks
         )
         turns = (jnp.arange(head.num_chunks), chunks)
         (of_whole, of_hidden), _ = jax.lax.scan(chunk, (of_whole, of_hidden), turns)
         if head.codec is None:
-            of_piece = sum_scattered(of_whole, head.embed, head.mesh)
+            of_piece = torus_reduce_scatter(of_whole, head.embed, head.mesh)
         else:  # in blocks along embed, see ``Transformer.with_head``
             of_piece = head.codec.sum_scattered(of_whole.T, 1).T
         return of_hidden, jax.lax.psum(of_piece, others) if others else of_piece
@@ -261,7 +271,7 @@ def _backward(
     def summed(x: jax.Array) -> jax.Array:
         return (jax.lax.psum(x, head.vocab) if head.vocab else x).astype(hidden.dtype)
 
-    of_hidden, *_ = alike(jnp.zeros(chunks[0].shape, jnp.float32), pieces, *chunks)
+    of_hidden, *_ = unify_varying_axes(jnp.zeros(chunks[0].shape, jnp.float32), pieces, *chunks)
     of_hidden, of_pieces = jax.lax.scan(piece, of_hidden, (pieces, jnp.arange(len(pieces))))
     of_hidden = jax.lax.map(summed, of_hidden)
     return head.join(of_pieces).astype(kernel.dtype), _unchunk(of_hidden, hidden.shape)

@@ -17,9 +17,14 @@ from jax.sharding import Mesh
 
 from jdml.sharding import AxesExcept
 from jdml.sharding.constrain import current_context, manual_axes
-from jdml.sharding.fit import num_parts
-from jdml.sharding.gathered import fsdp_codec
-from jdml.sharding.region import Stored, axes_of_name, axes_of_stored, manual
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.gathered import current_fsdp_codec
+from jdml.sharding.region import (
+    ParamDimNames,
+    get_activation_axes,
+    get_param_axes,
+    logical_shard_map,
+)
 
 POSITIONS = ("batch", AxesExcept("seq", "vocab"))
 SMALL_VOCABULARY = 4096
@@ -38,7 +43,7 @@ def divided_axes(table: jax.Array, tokens: jax.Array) -> tuple[str, ...]:
     if mesh is None or tokens.ndim != 2 or len(table) <= SMALL_VOCABULARY:
         return ()
     embed = fsdp_axes(mesh, len(table), table.shape[1], tokens.shape)
-    return embed if set(embed) <= set(axes_of_name("batch")) else ()
+    return embed if set(embed) <= set(get_activation_axes("batch")) else ()
 
 
 def fsdp_axes(
@@ -48,14 +53,14 @@ def fsdp_axes(
 
     Returns () for other layouts, or if an axis is manual or does not divide its dim.
     """
-    embed, vocab = axes_of_stored("embed"), axes_of_stored("vocab")
-    batch, seq = map(axes_of_name, POSITIONS)
+    embed, vocab = get_param_axes("embed"), get_param_axes("vocab")
+    batch, seq = map(get_activation_axes, POSITIONS)
     sizes = zip((vocab, embed, batch, seq), (vocab_size, embed_dim, *positions), strict=True)
     is_usual = (
-        not any(size % num_parts(axes, mesh) for axes, size in sizes)
+        not any(size % count_shards(axes, mesh) for axes, size in sizes)
         and set(embed) <= {*batch, *seq}
-        and vocab == axes_of_name("vocab")
-        and not axes_of_name("embed")
+        and vocab == get_activation_axes("vocab")
+        and not get_activation_axes("embed")
         and not manual_axes().intersection((*batch, *seq, *vocab))
     )
     return embed if is_usual else ()
@@ -72,8 +77,8 @@ def exchanged_rows(
       dtype: dtype of the result.
       axes: from :func:`divided_axes`.
     """
-    vocab = axes_of_stored("vocab")
-    num_words, codec = len(table), fsdp_codec()
+    vocab = get_param_axes("vocab")
+    num_words, codec = len(table), current_fsdp_codec()
 
     def on_device(table: jax.Array, tokens: jax.Array) -> jax.Array:
         wanted = jax.lax.all_gather(tokens, axes, tiled=True)
@@ -89,5 +94,7 @@ def exchanged_rows(
         inside = (tokens >= 0) & (tokens < num_words)
         return jnp.where(inside[..., None], rows, jnp.nan)
 
-    region = manual(on_device, [Stored(("vocab", "embed")), POSITIONS], (*POSITIONS, "embed"))
+    region = logical_shard_map(
+        on_device, [ParamDimNames(("vocab", "embed")), POSITIONS], (*POSITIONS, "embed")
+    )
     return region(table, tokens)

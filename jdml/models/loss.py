@@ -28,10 +28,10 @@ from jax.custom_derivatives import SymbolicZero
 from jdml.models.head import head_sharding, sharded_head_losses
 from jdml.models.lookup import POSITIONS, SMALL_VOCABULARY
 from jdml.models.products import is_on_one_cpu
-from jdml.sharding.constrain import current_context, manual_axes, stored_rules
-from jdml.sharding.gathered import fsdp_codec
+from jdml.sharding.constrain import current_context, current_param_rules, manual_axes
+from jdml.sharding.gathered import current_fsdp_codec
 from jdml.sharding.platforms import platform
-from jdml.sharding.region import alike, axes_of_name
+from jdml.sharding.region import get_activation_axes, unify_varying_axes
 
 CHUNK_SIZE = 128
 """Positions in a chunk on CPUs and TPUs. Chunks of a multiple of this length are never padded."""
@@ -151,7 +151,7 @@ def loss_of_hidden(
             return sum_of_parts(total_of_table, kernel.T, parts, needed)
         return sum_of_parts(total, kernel, parts, needed)
 
-    if not hasattr(model, "with_head") or fsdp_codec() is None:
+    if not hasattr(model, "with_head") or current_fsdp_codec() is None:
         return in_chunks(model.head_kernel(), hidden, targets, weights) / count
     sums = model.with_head(lambda *arrays: in_chunks(*arrays)[None], hidden, targets, weights)
     return jnp.sum(sums) / count
@@ -180,7 +180,7 @@ def _num_chunks(size: int | None, positions: tuple[int, ...], vocab: int, pieces
     batch, seq = positions
     if size is not None:
         return -(-seq // size)
-    has_rules = stored_rules() is not None
+    has_rules = current_param_rules() is not None
     if platform() != "gpu":
         return num_chunks(seq, vocab)
 
@@ -188,7 +188,9 @@ def _num_chunks(size: int | None, positions: tuple[int, ...], vocab: int, pieces
         mesh = current_context("next_token_loss").mesh if has_rules else None
         if mesh is None:
             return 1
-        return math.prod(mesh.shape[axis] for axis in set(axes_of_name(name)) - manual_axes())
+        return math.prod(
+            mesh.shape[axis] for axis in set(get_activation_axes(name)) - manual_axes()
+        )
 
     of_batch, of_seq, of_vocab = map(parts, (*POSITIONS, "vocab"))
     logits = -(-batch * seq * vocab // (of_batch * of_seq * of_vocab * pieces))
@@ -285,7 +287,7 @@ def sum_of_parts(
     # Tracing f finds the other arrays that it uses. A function with its own derivative must receive
     # them as arguments.
     traced = jax.make_jaxpr(f)(shared, *(x[0] for x in parts))
-    arrays = alike(shared, *traced.consts, *parts)
+    arrays = unify_varying_axes(shared, *traced.consts, *parts)
     num_whole = len(arrays) - len(parts)
 
     def value(arrays: Any) -> jax.Array:
@@ -293,7 +295,7 @@ def sum_of_parts(
         return jax.core.eval_jaxpr(traced.jaxpr, others, shared, *arrays[num_whole:])[0]
 
     def zero(arrays: Any) -> jax.Array:
-        return alike(jnp.zeros(()), arrays[0])[0]
+        return unify_varying_axes(jnp.zeros(()), arrays[0])[0]
 
     @jax.custom_jvp
     def total(arrays: Any, needed: jax.Array | None) -> jax.Array:

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
-from jdml.sharding.constrain import current_context, manual_axes, stored_rules
+from jdml.sharding.constrain import current_context, current_param_rules, manual_axes
 from jdml.sharding.platforms import platform
 
 PART = 512
@@ -31,7 +31,7 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 def is_on_one_cpu() -> bool:
     """Whether the arrays here are whole, so that dividing the tokens moves no data."""
-    if stored_rules() is None or platform() != "cpu":
+    if current_param_rules() is None or platform() != "cpu":
         return False
     mesh = current_context("product").mesh
     return mesh is None or all(n == 1 or axis in manual_axes() for axis, n in mesh.shape.items())

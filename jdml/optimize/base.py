@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding
 
-from jdml.sharding.rules import axes_of
+from jdml.sharding.rules import entry_to_axes
 
 Params = Any
 State = Any
@@ -260,7 +260,7 @@ def mesh_axes(rows: Any) -> tuple[str, ...]:
     for leaf in jax.tree.leaves(rows):
         placed = None if isinstance(leaf, jax.core.Tracer) else getattr(leaf, "sharding", None)
         if isinstance(placed, NamedSharding):
-            axes = [axis for entry in placed.spec for axis in axes_of(entry)]
+            axes = [axis for entry in placed.spec for axis in entry_to_axes(entry)]
             found |= {axis: None for axis in axes if placed.mesh.shape[axis] > 1}
     return tuple(found)
 

@@ -89,7 +89,7 @@ def choose_partition(n: int, d: int, nnz: int, workers: int, *, dtype: Any = np.
         )
     size = np.dtype(dtype).itemsize
     grids = [(s, workers // s) for s in range(1, workers + 1) if workers % s == 0]
-    found = [_division(n, d, nnz, grid, size) for grid in grids if grid[0] <= n and grid[1] <= d]
+    found = [_make_split(n, d, nnz, grid, size) for grid in grids if grid[0] <= n and grid[1] <= d]
     if not found:
         raise ValueError(
             f"choose_partition: {workers} workers cannot form a grid with at most {n} parts of the "
@@ -102,10 +102,10 @@ def choose_partition(n: int, d: int, nnz: int, workers: int, *, dtype: Any = np.
     for division in found:
         kinds.setdefault(division.by, division)
     candidates = tuple(kinds.values())
-    return Choice(candidates[0], candidates, tuple(_reasons(n, d, nnz, workers, candidates)))
+    return Choice(candidates[0], candidates, tuple(_explain_choice(n, d, nnz, workers, candidates)))
 
 
-def _division(n: int, d: int, nnz: int, grid: tuple[int, int], size: int) -> DataSplit:
+def _make_split(n: int, d: int, nnz: int, grid: tuple[int, int], size: int) -> DataSplit:
     s, f = grid
     by = "sample" if f == 1 else "feature" if s == 1 else "both"
     margins, parameters = -(-n // s), -(-d // f)
@@ -118,7 +118,7 @@ def _division(n: int, d: int, nnz: int, grid: tuple[int, int], size: int) -> Dat
     )
 
 
-def _reasons(n, d, nnz, workers, candidates):
+def _explain_choice(n, d, nnz, workers, candidates):
     if workers == 1:
         yield "One worker sends nothing."
         return

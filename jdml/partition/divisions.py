@@ -33,11 +33,11 @@ def contiguous(
     Raises:
       ValueError: there are more workers than samples, or the weights are invalid.
     """
-    check_division("contiguous", "samples", num_samples, num_workers)
+    check_partition_args("contiguous", "samples", num_samples, num_workers)
     samples = np.arange(num_samples, dtype=np.int64)
     if weights is None:
         return np.array_split(samples, num_workers)
-    running = np.cumsum(checked_weights("contiguous", "samples", weights, num_samples))
+    running = np.cumsum(validate_weights("contiguous", "samples", weights, num_samples))
     if not running[-1]:
         return np.array_split(samples, num_workers)
     aims = running[-1] * np.arange(1, num_workers) / num_workers
@@ -82,18 +82,18 @@ def shuffle_split(
     Reference: Meng, Chen, Wang, Ma & Liu, "Convergence analysis of distributed stochastic gradient
     descent with shuffling", 2019.
     """
-    check_division("shuffle_split", "samples", num_samples, num_workers, seed)
+    check_partition_args("shuffle_split", "samples", num_samples, num_workers, seed)
     check_choice("shuffle_split", "reshuffle", reshuffle, ("global", "local"))
     if epoch < 0:
         raise ValueError(f"shuffle_split(epoch={epoch}): epochs count from 0.")
     order = permutation(num_samples, seed, epoch if reshuffle == "global" else 0)
     parts = np.array_split(order, num_workers)
     if reshuffle == "local" and epoch:
-        parts = [reordered(part, seed, epoch, k) for k, part in enumerate(parts)]
+        parts = [shuffle_worker_samples(part, seed, epoch, k) for k, part in enumerate(parts)]
     return parts
 
 
-def reordered(part: Indices, seed: int, epoch: int, worker: int) -> Indices:
+def shuffle_worker_samples(part: Indices, seed: int, epoch: int, worker: int) -> Indices:
     """Shuffles one worker's samples; the order depends on (seed, epoch, worker)."""
     return generator(seed, epoch, worker).permutation(part)
 
@@ -119,7 +119,7 @@ def with_replacement(
         than samples.
     """
     if size is None:
-        check_division("with_replacement", "samples", num_samples, num_workers, seed)
+        check_partition_args("with_replacement", "samples", num_samples, num_workers, seed)
     elif min(size, num_samples, num_workers) < 1:
         raise ValueError(
             f"with_replacement(num_samples={num_samples}, num_workers={num_workers}, size={size}): "
@@ -156,13 +156,13 @@ def stratified(labels: npt.ArrayLike, num_workers: int, seed: int = 0) -> list[I
     labels = np.asarray(labels)
     if labels.ndim != 1:
         raise ValueError(f"stratified: labels of shape {labels.shape}; expected [num_samples].")
-    check_division("stratified", "samples", len(labels), num_workers, seed)
+    check_partition_args("stratified", "samples", len(labels), num_workers, seed)
     shuffled = permutation(len(labels), seed, 0)
     dealt = shuffled[np.argsort(labels[shuffled], kind="stable")]
     return [np.sort(dealt[k::num_workers]) for k in range(num_workers)]
 
 
-def check_division(caller: str, what: str, num: int, num_workers: int, seed: int = 0) -> None:
+def check_partition_args(caller: str, what: str, num: int, num_workers: int, seed: int = 0) -> None:
     """Raises ``ValueError`` unless ``num`` items can be divided over ``num_workers`` workers."""
     if num_workers < 1:
         raise ValueError(f"{caller}(num_workers={num_workers}): expected at least one worker.")
@@ -175,7 +175,7 @@ def check_division(caller: str, what: str, num: int, num_workers: int, seed: int
         raise ValueError(f"{caller}(seed={seed}): expected 0 .. 2**64 - 1.")
 
 
-def checked_weights(
+def validate_weights(
     caller: str, what: str, weights: npt.ArrayLike, num: int
 ) -> npt.NDArray[np.float64]:
     """Converts weights to f64 ``[num]``.

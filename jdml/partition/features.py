@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from jdml._checks import check_choice, check_number
-from jdml.partition.divisions import Indices, check_division, checked_weights, contiguous
+from jdml.partition.divisions import Indices, check_partition_args, contiguous, validate_weights
 from jdml.partition.samples import permutation
 
 
@@ -36,9 +36,9 @@ def contiguous_features(
     Raises:
       ValueError: there are more workers than features, or ``nonzeros`` is invalid.
     """
-    check_division("contiguous_features", "features", num_features, num_workers)
+    check_partition_args("contiguous_features", "features", num_features, num_workers)
     if nonzeros is not None:
-        nonzeros = checked_weights("contiguous_features", "features", nonzeros, num_features)
+        nonzeros = validate_weights("contiguous_features", "features", nonzeros, num_features)
     return contiguous(num_features, num_workers, nonzeros)
 
 
@@ -68,8 +68,8 @@ def balanced_features(nonzeros: npt.ArrayLike, num_workers: int) -> list[Indices
         raise ValueError(
             f"balanced_features: counts of shape {costs.shape}; expected [num_features]."
         )
-    check_division("balanced_features", "features", len(costs), num_workers)
-    costs = checked_weights("balanced_features", "features", costs, len(costs))
+    check_partition_args("balanced_features", "features", len(costs), num_workers)
+    costs = validate_weights("balanced_features", "features", costs, len(costs))
     order = np.argsort(-costs, kind="stable")
     num_full = int(np.count_nonzero(costs))
     owner = np.empty(len(costs), np.int64)
@@ -129,7 +129,7 @@ def coordinate_blocks(
     Raises:
       ValueError: there are more blocks than coordinates.
     """
-    check_division(
+    check_partition_args(
         "coordinate_blocks", "coordinates", num_coordinates, num_blocks, 0 if seed is None else seed
     )
     if seed is None:

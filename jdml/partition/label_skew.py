@@ -8,7 +8,7 @@ import numpy.typing as npt
 from jdml._checks import check_number
 from jdml.partition.samples import Indices
 
-_TRIES = 1000
+_MAX_ATTEMPTS = 1000
 
 
 def label_skew(
@@ -50,22 +50,22 @@ def label_skew(
             f"min_samples={min_samples}."
         )
     random = np.random.Generator(np.random.Philox(key=np.array([seed, 0], dtype=np.uint64)))
-    for _ in range(_TRIES):
+    for _ in range(_MAX_ATTEMPTS):
         owner = np.empty(len(labels), np.int64)
         for label in np.unique(labels):
             samples = random.permutation(np.flatnonzero(labels == label))
-            owner[samples] = _owners(len(samples), num_workers, alpha, random)
+            owner[samples] = _assign_workers(len(samples), num_workers, alpha, random)
         counts = np.bincount(owner, minlength=num_workers)
         if np.min(counts) >= min_samples:
             return [np.flatnonzero(owner == k) for k in range(num_workers)]
     raise ValueError(
-        f"label_skew: in {_TRIES} random draws with alpha={alpha}, one of {num_workers} workers "
+        f"label_skew: in {_MAX_ATTEMPTS} random draws with alpha={alpha}, one of {num_workers} workers "
         f"always had fewer than {min_samples} samples. Use a larger alpha, fewer workers or a "
         "smaller min_samples."
     )
 
 
-def _owners(
+def _assign_workers(
     num_samples: int, num_workers: int, alpha: float, random: np.random.Generator
 ) -> Indices:
     """The worker of each sample of one label, int64 ``[num_samples]``, in random proportions."""

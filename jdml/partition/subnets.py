@@ -24,7 +24,7 @@ from jdml._checks import check_number
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 
-Names = tuple[str | None, ...]
+DimNames = tuple[str | None, ...]
 
 
 class Subnets(NamedTuple):
@@ -88,7 +88,7 @@ def draw_subnets(
     return Subnets(units, scales)
 
 
-def cut(params: PyTree, names: PyTree, units: Mapping[str, jax.Array]) -> PyTree:
+def extract_subnet(params: PyTree, names: PyTree, units: Mapping[str, jax.Array]) -> PyTree:
     """Extracts one worker's parameters: the entries that connect its units.
 
     Args:
@@ -101,9 +101,9 @@ def cut(params: PyTree, names: PyTree, units: Mapping[str, jax.Array]) -> PyTree
       ValueError: a leaf has another number of dims than names, or no dim belongs to one of the
         hidden layers.
     """
-    named = _names_of(params, names, units)
+    named = _validate_dim_names(params, names, units)
 
-    def one(x: jax.Array, dims: Names) -> jax.Array:
+    def one(x: jax.Array, dims: DimNames) -> jax.Array:
         for dim, name in enumerate(dims):
             if name is not None and name in units:
                 x = jnp.take(x, units[name], axis=dim)
@@ -112,7 +112,9 @@ def cut(params: PyTree, names: PyTree, units: Mapping[str, jax.Array]) -> PyTree
     return jax.tree.map(one, params, named)
 
 
-def join(params: PyTree, names: PyTree, subnets: Sequence[PyTree], units: PyTree) -> PyTree:
+def merge_subnets(
+    params: PyTree, names: PyTree, subnets: Sequence[PyTree], units: PyTree
+) -> PyTree:
     """Merges the workers' trained subnets into the whole network.
 
     A parameter that one worker has is taken from that worker. A parameter that all workers have
@@ -125,9 +127,9 @@ def join(params: PyTree, names: PyTree, subnets: Sequence[PyTree], units: PyTree
       subnets: The workers' parameters, stacked: leaves ``[workers, ...]``.
       units: By layer, int32 ``[workers, kept]``.
     """
-    named = _names_of(params, names, units)
+    named = _validate_dim_names(params, names, units)
 
-    def one(x: jax.Array, dims: Names, parts: jax.Array) -> jax.Array:
+    def one(x: jax.Array, dims: DimNames, parts: jax.Array) -> jax.Array:
         def indices(k: Any) -> tuple[jax.Array, ...]:
             rows = [
                 units[name][k] if name in units else jnp.arange(size)
@@ -148,7 +150,7 @@ def join(params: PyTree, names: PyTree, subnets: Sequence[PyTree], units: PyTree
     return jax.tree.map(one, params, named, subnets)
 
 
-def _names_of(params: PyTree, names: PyTree, units: Mapping[str, Any]) -> PyTree:
+def _validate_dim_names(params: PyTree, names: PyTree, units: Mapping[str, Any]) -> PyTree:
     leaves = leaves_with_paths(params)
     found = jax.tree.leaves(names, is_leaf=lambda x: isinstance(x, tuple))
     if len(leaves) != len(found):

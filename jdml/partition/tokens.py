@@ -27,9 +27,9 @@ TOKEN_SUFFIXES = (".bin", ".npy", ".npz")
 
 # Number of tokens that are checked before training; each batch is checked again when it is drawn.
 MAX_SAMPLED = 1 << 24
-_BLOCK = 1 << 14
-_HEADER = 1024
-_REQUESTS = 16  # to a bucket, at the same time
+_BLOCK_TOKENS = 1 << 14
+_HEADER_BYTES = 1024
+_MAX_PARALLEL_REQUESTS = 16  # to a bucket, at the same time
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -82,7 +82,7 @@ class RemoteTokens(np.lib.mixins.NDArrayOperatorsMixin):
     def windows(self, starts: Iterable[int], length: int) -> npt.NDArray[Any]:
         """The ``length`` tokens from each start on, ``[starts, length]``; one request for each."""
         parts = [self[int(start) : int(start) + length] for start in starts]
-        with concurrent.futures.ThreadPoolExecutor(_REQUESTS) as threads:
+        with concurrent.futures.ThreadPoolExecutor(_MAX_PARALLEL_REQUESTS) as threads:
             return np.stack(list(threads.map(np.asarray, parts)))
 
 
@@ -118,7 +118,7 @@ def read_tokens(path: str | os.PathLike[str], dtype: npt.DTypeLike | None = None
     if isinstance(file, str):
         with fetched(file) as copy:
             return read_tokens(copy, dtype)
-    wanted = None if dtype is None else _integer(np.dtype(dtype), file)
+    wanted = None if dtype is None else _validate_integer_dtype(np.dtype(dtype), file)
     try:
         raw = without_compression(file).suffix.lower() == ".bin"
         read = _map_bin if raw and not first_bytes(file).startswith(NPY) else _map_npy
@@ -139,8 +139,8 @@ def open_tokens(
     url = existing(path, "token file")
     if isinstance(url, Path) or Path(url).suffix.lower() not in (".bin", ".npy"):
         return read_tokens(path, dtype)
-    wanted = None if dtype is None else _integer(np.dtype(dtype), url)
-    num_bytes, header = size_of(url) or 0, read_between(url, 0, _HEADER)
+    wanted = None if dtype is None else _validate_integer_dtype(np.dtype(dtype), url)
+    num_bytes, header = size_of(url) or 0, read_between(url, 0, _HEADER_BYTES)
     if url.lower().endswith(".bin") and not header.startswith(NPY):
         stored = _raw_dtype(url, wanted, num_bytes)
         tokens = RemoteTokens(url, stored, 0, num_bytes // stored.itemsize)
@@ -170,7 +170,7 @@ def check_ids(tokens: Tokens, vocab_size: int, name: str, position: int = 0) -> 
       name: Name of the data in the error message.
       position: Offset of ``tokens`` within that data, for the position in the error message.
     """
-    for start, block in sampled_blocks(tokens.reshape(-1)):
+    for start, block in sample_blocks(tokens.reshape(-1)):
         low, high = int(np.min(block)), int(np.max(block))
         if low < 0 or high >= vocab_size:
             bad = low if low < 0 else high
@@ -182,15 +182,15 @@ def check_ids(tokens: Tokens, vocab_size: int, name: str, position: int = 0) -> 
             )
 
 
-def sampled_blocks(tokens: Tokens | RemoteTokens) -> Iterator[tuple[int, Tokens]]:
+def sample_blocks(tokens: Tokens | RemoteTokens) -> Iterator[tuple[int, Tokens]]:
     """Yields ``(start, block)``: all of a short array, or 16 M tokens spread over a long one."""
-    num_blocks = -(-tokens.size // _BLOCK)
-    num_sampled = min(num_blocks, MAX_SAMPLED // _BLOCK)
+    num_blocks = -(-tokens.size // _BLOCK_TOKENS)
+    num_sampled = min(num_blocks, MAX_SAMPLED // _BLOCK_TOKENS)
     for k in np.linspace(0, num_blocks - 1, num_sampled).round().astype(np.int64).tolist():
-        yield k * _BLOCK, np.asarray(tokens[k * _BLOCK : (k + 1) * _BLOCK])
+        yield k * _BLOCK_TOKENS, np.asarray(tokens[k * _BLOCK_TOKENS : (k + 1) * _BLOCK_TOKENS])
 
 
-def _integer(dtype: np.dtype[Any], file: Path | str) -> np.dtype[Any]:
+def _validate_integer_dtype(dtype: np.dtype[Any], file: Path | str) -> np.dtype[Any]:
     if not np.issubdtype(dtype, np.integer):
         raise ValueError(
             f"{file}: token ids are integers, got dtype {dtype}; expected one such as uint16."
@@ -199,7 +199,7 @@ def _integer(dtype: np.dtype[Any], file: Path | str) -> np.dtype[Any]:
 
 
 def _map_npy(file: Path, dtype: np.dtype[Any] | None) -> Tokens:
-    data = _unpacked(file)
+    data = _decompress(file)
     try:
         if data is not None:
             tokens = np.load(io.BytesIO(data), allow_pickle=False)
@@ -224,7 +224,7 @@ def _check_npy(
 ) -> None:
     if len(shape) != 1:
         raise ValueError(f"{file}: expected one dim of token ids, got shape {shape}.")
-    _integer(stored, file)
+    _validate_integer_dtype(stored, file)
     if dtype is not None and dtype.newbyteorder("=") != stored.newbyteorder("="):
         raise ValueError(
             f"{file} contains {stored}, but dtype {dtype} was passed; leave the dtype out, "
@@ -233,7 +233,7 @@ def _check_npy(
 
 
 def _map_bin(file: Path, dtype: np.dtype[Any] | None) -> Tokens:
-    data = _unpacked(file)
+    data = _decompress(file)
     num_bytes = file.stat().st_size if data is None else len(data)
     dtype = _raw_dtype(file, dtype, num_bytes)
     if not num_bytes:  # an empty file cannot be mapped
@@ -255,7 +255,7 @@ def _raw_dtype(file: Path | str, dtype: np.dtype[Any] | None, num_bytes: int) ->
     return dtype if dtype.byteorder == ">" else dtype.newbyteorder("<")
 
 
-def _unpacked(file: Path) -> bytes | None:
+def _decompress(file: Path) -> bytes | None:
     """The content of a compressed file; None for another."""
     if without_compression(file) == file:  # the first bytes of a raw file can have any value
         return None

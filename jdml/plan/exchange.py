@@ -32,11 +32,11 @@ class Transfer:
     busy: float = 1.0
 
 
-def all_gathered(size: int, payload: float) -> float:
+def all_gather_bytes(size: int, payload: float) -> float:
     """Bytes that each of ``size`` chips sends in an all-gather of shards of ``payload`` bytes."""
     return (size - 1) * payload
 
 
-def all_reduced(size: int, payload: float) -> float:
+def all_reduce_bytes(size: int, payload: float) -> float:
     """Bytes that each of ``size`` chips sends in an all-reduce of arrays of ``payload`` bytes."""
     return 2 * (size - 1) / size * payload

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 AXES = ("data", "stage", "fsdp", "expert", "seq", "model")
 """Ordered from the axis that tolerates the slowest network to the one that needs the fastest."""
-_ALWAYS = ("data", "fsdp", "model")
+_BASIC_AXES = ("data", "fsdp", "model")
 
 SCHEDULES = ("gpipe", "1f1b", "interleaved:CHUNKS", "zero_bubble")
 PipelineCodec = Literal["none", "bf16", "int8", "fp8", "int4"]
@@ -60,7 +60,7 @@ class Layout:
     def sizes(self) -> dict[str, int]:
         """Sizes of the mesh axes: ``data``, ``fsdp`` and ``model``, and others of size above 1."""
         sizes = {name: getattr(self, name) for name in AXES}
-        return {name: size for name, size in sizes.items() if size > 1 or name in _ALWAYS}
+        return {name: size for name, size in sizes.items() if size > 1 or name in _BASIC_AXES}
 
     @property
     def num_chips(self) -> int:
@@ -74,7 +74,7 @@ class Layout:
     @property
     def chunks(self) -> int:
         """Number of parts of the stack of layers in each stage."""
-        return schedule_of(self.schedule).chunks
+        return parse_schedule(self.schedule).chunks
 
     def has_sizes(self, sizes: Mapping[str, int]) -> bool:
         """Whether these axes have these sizes."""
@@ -124,7 +124,7 @@ class Layout:
 
 
 @cache
-def schedule_of(name: str) -> Schedule:
+def parse_schedule(name: str) -> Schedule:
     """The schedule for ``gpipe``, ``1f1b``, ``interleaved:2`` or ``zero_bubble``.
 
     Raises:
@@ -142,7 +142,7 @@ def schedule_of(name: str) -> Schedule:
     return interleaved(int(match[1]))
 
 
-def codecs_of(name: PipelineCodec) -> dict[str, Any]:
+def get_pipeline_codecs(name: PipelineCodec) -> dict[str, Any]:
     """The arguments ``codec`` and ``ends_codec`` of ``pipeline`` for a codec's name.
 
     The tables' gradients get at least 8 bits, because they go straight into the optimizer.
@@ -173,7 +173,7 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
     pairs = [re.fullmatch(r"(\w+)=(\d+)", part.strip()) for part in text.split(",")]
     sizes: dict[str, Any]
     if match is not None:
-        sizes = dict(zip(_ALWAYS, map(int, match.groups()), strict=True))
+        sizes = dict(zip(_BASIC_AXES, map(int, match.groups()), strict=True))
     else:
         sizes = {pair[1]: int(pair[2]) for pair in pairs if pair is not None}
         if None in pairs or len(sizes) < len(pairs) or not sizes.keys() <= {*AXES, "micro_batches"}:
@@ -191,7 +191,7 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
     return Layout(**sizes, schedule=schedule)
 
 
-def split_refusal(layout: Layout, topology: Topology, batch: int) -> str | None:
+def find_size_conflict(layout: Layout, topology: Topology, batch: int) -> str | None:
     """The reason why a layout does not divide the chips or the batch, or None."""
     if layout.num_chips != topology.num_chips:
         return f"{layout} is {layout.num_chips} chips, {topology} has {topology.num_chips}"
@@ -222,14 +222,14 @@ def split_refusal(layout: Layout, topology: Topology, batch: int) -> str | None:
     return None
 
 
-def factorisations(
-    num_chips: int, axes: list[str], most: dict[str, int]
+def enumerate_factorizations(
+    num_chips: int, axes: list[str], max_sizes: dict[str, int]
 ) -> Iterator[dict[str, int]]:
     """Axis sizes whose product is the number of chips; the last axis takes the remaining factor."""
     if len(axes) == 1:
         yield {axes[0]: num_chips}
         return
-    for size in range(1, min(num_chips, most.get(axes[0], num_chips)) + 1):
+    for size in range(1, min(num_chips, max_sizes.get(axes[0], num_chips)) + 1):
         if num_chips % size == 0:
-            for rest in factorisations(num_chips // size, axes[1:], most):
+            for rest in enumerate_factorizations(num_chips // size, axes[1:], max_sizes):
                 yield {axes[0]: size, **rest}

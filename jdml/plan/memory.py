@@ -39,5 +39,5 @@ class MeasuredMemory(NamedTuple):
     """
 
     size: float
-    refusal: str = ""
+    compiler_error: str = ""
     fixed: float = 0

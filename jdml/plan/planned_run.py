@@ -8,7 +8,7 @@ from jax.sharding import Mesh
 
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.chips.topology import Topology
-from jdml.plan.compiler.program import Compiled, DoesNotFit, compile_step, mesh_of
+from jdml.plan.compiler.program import Compiled, DoesNotFit, compile_step, make_topology_mesh
 from jdml.plan.layout import Layout
 from jdml.plan.roofline import Prediction
 from jdml.runtime.wording import format_bytes
@@ -88,7 +88,7 @@ class PlannedRun(abc.ABC):
           ValueError: this machine cannot compile for the topology.
           DoesNotFit: the program needs more memory than the chip has.
         """
-        compiled = compile_step(self, layout, mesh_of(self.topology, layout))
+        compiled = compile_step(self, layout, make_topology_mesh(self.topology, layout))
         missing = compiled.memory.total - self.topology.chip.memory
         if missing > 0 and not self.topology.is_tpu:  # only TPU's compiler refuses such a program
             raise DoesNotFit(

@@ -5,14 +5,14 @@ import math
 from collections.abc import Callable, Sequence
 
 from jdml.plan.compiler.process import CompileResult, try_compiling
-from jdml.plan.compiler.program import Compiled, no_compiler
+from jdml.plan.compiler.program import Compiled, explain_missing_compiler
 from jdml.plan.layout import Layout
 from jdml.plan.planned_run import PlannedRun
 from jdml.plan.roofline import Prediction
 from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.runtime.wording import format_bytes
 
-_MOST_DOUBLINGS = 6
+_MAX_DOUBLINGS = 6
 """How often the number of chips is doubled in the search for a number on which a run fits."""
 
 
@@ -47,7 +47,7 @@ class Plan:
         reasons = " ".join(f"{layout}: {error}" for layout, error in self.compiled.items())
         raise ValueError(
             f"no compiled mesh fits. {reasons} What would help: a larger num_compiled; "
-            + remedies(self.case, self.ranked[0])
+            + suggest_remedies(self.case, self.ranked[0])
         )
 
 
@@ -71,9 +71,9 @@ def make_plan(
     """
     found = search_mesh([PredictedMeshes(case.layouts(only), case.predict)], MeshPreference())
     if found.best is None:
-        raise ValueError(_why_no_mesh_fits(case, found.smallest))
-    ranked = found.ranked if only else _one_of_each_mesh(found.ranked)
-    reason = no_compiler(case.topology) if num_compiled else None
+        raise ValueError(_explain_no_fit(case, found.smallest))
+    ranked = found.ranked if only else _keep_best_per_mesh(found.ranked)
+    reason = explain_missing_compiler(case.topology) if num_compiled else None
     note = f"By formulas only: {reason}." if reason else ""
     compiled: dict[Layout, CompileResult] = {}
     for one in ranked[: 0 if note else num_compiled]:
@@ -85,7 +85,7 @@ def make_plan(
     return Plan(case, tuple(ranked), compiled, note.strip())
 
 
-def _one_of_each_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
+def _keep_best_per_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
     """The best of those layouts that differ only in their number of micro-batches."""
     best: dict[Layout, Prediction] = {}
     for one in ranked:
@@ -93,7 +93,7 @@ def _one_of_each_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
     return list(best.values())
 
 
-def _why_no_mesh_fits(case: PlannedRun, best: Prediction) -> str:
+def _explain_no_fit(case: PlannedRun, best: Prediction) -> str:
     """An error message with the missing bytes of the mesh that needs least, and suggestions."""
     excess = best.memory.total - best.capacity
     missing = f"{excess:,} bytes" if case.has_commands else format_bytes(excess)
@@ -102,48 +102,48 @@ def _why_no_mesh_fits(case: PlannedRun, best: Prediction) -> str:
         f"{case.summary.batch}: {best.layout} needs the least memory, "
         f"{format_bytes(best.memory.total)} per chip, {missing} "
         f"more than the available {format_bytes(best.capacity)}. "
-        f"{case.largest_arrays(best.layout)}What would help: {remedies(case, best)}"
+        f"{case.largest_arrays(best.layout)}What would help: {suggest_remedies(case, best)}"
     )
 
 
-def remedies(case: PlannedRun, now: Prediction, needed: float | None = None) -> str:
+def suggest_remedies(case: PlannedRun, current: Prediction, needed: float | None = None) -> str:
     """A list of the changes that save memory; those that make the run fit come first.
 
     ``needed`` is the bytes on a chip, if the compiler has measured them.
     """
-    memory, layout = now.memory, now.layout
+    memory, layout = current.memory, current.layout
     sufficient: list[str] = []
     found: list[str] = []
     state = memory.parameters + memory.gradients + memory.optimiser
-    if state > now.capacity and case.has_commands:
+    if state > current.capacity and case.has_commands:
         found.append("adapters in place of all weights (jdml finetune --dry-run counts them)")
     for change, run in case.smaller_runs(layout):
         if run.refusal(layout) is None:
             then = run.predict(layout)
             if (saved := memory.total - then.memory.total) > 0:
-                enough = ", which is enough" if then.fits and not now.fits else ""
+                enough = ", which is enough" if then.fits and not current.fits else ""
                 if enough and not case.has_commands:  # the costs of any loss are rougher
                     enough += " by the estimate"
                 corrected = saved * max((needed or 0) / memory.total, 1)
                 line = f"{change} (saves {format_bytes(corrected)}{enough})"
                 (sufficient if enough else found).append(line)
-    larger = None if now.fits else _enough_chips(case)
+    larger = None if current.fits else _find_larger_topology(case)
     (sufficient if larger else found).append(
         f"more chips ({f'it fits on {larger}; ' if larger else ''}parameters, gradients and "
-        f"optimizer take {format_bytes(state)} here, and are sharded over {_dividing(layout)})"
+        f"optimizer take {format_bytes(state)} here, and are sharded over {_describe_model_axes(layout)})"
     )
     if case.topology.is_gpu and not case.topology.devices:
         option = "--memory-share (jdml train and finetune take 0.9 of a GPU)"
         found.append(f"a larger {option if case.has_commands else 'memory_share'}")
-    if not (sufficient or now.fits):
+    if not (sufficient or current.fits):
         size = format_bytes(needed) if needed else f"about {format_bytes(memory.total)}"
         sufficient.append(f"chips with room for {size} (no other change is enough by itself)")
     return "; ".join([*sufficient, *found])
 
 
-def _enough_chips(case: PlannedRun) -> str | None:
+def _find_larger_topology(case: PlannedRun) -> str | None:
     """The first doubling of the chips on which a mesh without a pipeline fits, with that mesh."""
-    for _ in range(_MOST_DOUBLINGS):
+    for _ in range(_MAX_DOUBLINGS):
         case = dataclasses.replace(case, topology=case.topology.doubled())  # type: ignore[type-var]
         try:
             layouts = case.layouts()
@@ -155,7 +155,7 @@ def _enough_chips(case: PlannedRun) -> str | None:
     return None
 
 
-def _dividing(layout: Layout) -> str:
+def _describe_model_axes(layout: Layout) -> str:
     """The axes that shard the model, with their product."""
     names = [name for name in ("stage", "fsdp", "expert", "model") if name in layout.sizes]
     return f"{' × '.join(names)} = {math.prod(layout.sizes[name] for name in names)}"

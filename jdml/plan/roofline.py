@@ -17,7 +17,7 @@ Model", 2025.
 import math
 from dataclasses import dataclass
 
-from jdml.plan.chips.topology import HOP_SECONDS, SLOW_SECONDS, Topology
+from jdml.plan.chips.topology import DCN_HOP_SECONDS, HOP_SECONDS, Topology
 from jdml.plan.exchange import Transfer
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
@@ -94,7 +94,7 @@ def roofline(
 ) -> Prediction:
     """The prediction for a step without a pipeline, from what one chip does in it."""
     chip = topology.chip
-    timed = [(one, *_seconds(one, topology, layout)) for one in exchanges]
+    timed = [(one, *_estimate_transfer_seconds(one, topology, layout)) for one in exchanges]
     return Prediction(
         layout=layout,
         flops=flops,
@@ -111,30 +111,32 @@ def roofline(
     )
 
 
-def _seconds(one: Transfer, topology: Topology, layout: Layout) -> tuple[float, float]:
+def _estimate_transfer_seconds(
+    transfer: Transfer, topology: Topology, layout: Layout
+) -> tuple[float, float]:
     """Time of an exchange inside slices or nodes, and then between them.
 
     An exchange with a neighbor uses one link. In an all-to-all on a torus, data crosses n / 4
     links on average along a dim of size n.
     """
-    axes, chip = one.axis.split("+"), topology.chip
+    axes, chip = transfer.axis.split("+"), topology.chip
     spans = [layout.spans(topology)[axis] for axis in axes]
     inside, across = (math.prod(numbers) for numbers in zip(*spans, strict=True))
     size = inside * across
-    share = 1.0 if one.pattern == "neighbour" else (across - 1) / (size - 1)
-    sent = one.sent_bytes / one.busy
+    share = 1.0 if transfer.pattern == "neighbour" else (across - 1) / (size - 1)
+    sent = transfer.sent_bytes / transfer.busy
     slow = sent * share if across > 1 else 0.0
-    fast = sent if one.pattern == "neighbour" else sent - slow
+    fast = sent if transfer.pattern == "neighbour" else sent - slow
     links = topology.links(layout.sizes)
     # A sum over several axes uses the links of all.
     speed = sum(links[axis] for axis in axes) if topology.is_tpu else chip.link_bandwidth
     hops = 2 * (inside - 1)
-    if one.pattern == "neighbour":
+    if transfer.pattern == "neighbour":
         speed, hops = chip.link_bandwidth, 1
-    elif one.pattern == "all-to-all" and topology.is_tpu:
+    elif transfer.pattern == "all-to-all" and topology.is_tpu:
         speed /= max(min(inside, max(topology.shape)) / 4, 1)
-    fast_seconds = fast / speed + one.times * hops * HOP_SECONDS if inside > 1 else 0.0
+    fast_seconds = fast / speed + transfer.times * hops * HOP_SECONDS if inside > 1 else 0.0
     if across == 1:
         return fast_seconds, 0.0
-    slow_hops = 1 if one.pattern == "neighbour" else 2 * (across - 1)
-    return fast_seconds, slow / chip.slow_bandwidth + one.times * slow_hops * SLOW_SECONDS
+    slow_hops = 1 if transfer.pattern == "neighbour" else 2 * (across - 1)
+    return fast_seconds, slow / chip.slow_bandwidth + transfer.times * slow_hops * DCN_HOP_SECONDS

@@ -1,4 +1,4 @@
-"""All that is decided about a training step, as frozen data. ``jdml.trainer.build`` follows it."""
+"""All that is decided about a training step, as frozen data. ``jdml.trainer.compilation`` follows it."""
 
 import dataclasses
 from typing import Generic, Literal, NamedTuple, TypeVar
@@ -8,11 +8,11 @@ from jax.sharding import Mesh
 from jdml._typing import PyTree
 from jdml.rewrite import LayerPipeline
 from jdml.rewrite.attention.report import AttentionReport
-from jdml.sharding.quantized.marks import Request
+from jdml.sharding.quantized.marks import QuantizationRequest
 
 T_co = TypeVar("T_co", covariant=True)
 
-Chooser = Literal["user", "jdml"]
+DecisionSource = Literal["user", "jdml"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,23 +27,23 @@ class Decision(Generic[T_co]):
     """
 
     value: T_co
-    chosen_by: Chooser
+    chosen_by: DecisionSource
     reason: str = ""
     effects: tuple[str, ...] = ()
 
 
-def chooser(is_given: object) -> Chooser:
+def get_decision_source(is_given: object) -> DecisionSource:
     """Who decides on an option that is given, or left open."""
     return "user" if is_given else "jdml"
 
 
-class Recomputation(NamedTuple):
+class RematLevel(NamedTuple):
     """The arguments of ``remat_blocks``: the share of whole layers, and the others' policy."""
 
     fraction: float = 0.0
     others: Literal["none", "dots"] = "none"
 
-    def described(self, num_blocks: int) -> str:
+    def describe(self, num_blocks: int) -> str:
         """What the backward pass recomputes of so many layers."""
         whole = f"{round(self.fraction * num_blocks)} of {num_blocks} layers are recomputed"
         if self.others == "none":
@@ -53,7 +53,7 @@ class Recomputation(NamedTuple):
         return "every layer is recomputed except for its matmuls"
 
 
-NO_RECOMPUTATION = Recomputation()
+NO_REMAT = RematLevel()
 
 
 class MemoryPolicy(NamedTuple):
@@ -66,7 +66,7 @@ class MemoryPolicy(NamedTuple):
     """
 
     accumulate: int = 1
-    remat: Recomputation = NO_RECOMPUTATION
+    remat: RematLevel = NO_REMAT
     pieces: int = 1
 
 
@@ -100,7 +100,7 @@ class FusedAttention(NamedTuple):
 
     min_length: int | None
     report: AttentionReport
-    has_strips: bool = False
+    has_query_blocks: bool = False
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -126,9 +126,9 @@ class StepPlan:
     sequence: Decision[bool]
     stages: Decision[LayerPipeline | None]
     attention: Decision[FusedAttention]
-    fsdp_exchange: Decision[Request | None]
+    fsdp_exchange: Decision[QuantizationRequest | None]
     accumulate: Decision[int]
-    remat: Decision[Recomputation]
+    remat: Decision[RematLevel]
     pieces: Decision[int]
     memory: StepMemory | None = None
 

@@ -10,8 +10,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from jdml.partition.pipeline.timetable import BRANCHES, busiest, routes_of, timetable
-from jdml.plan.layout import Layout, schedule_of
+from jdml.partition.pipeline.timetable import (
+    BRANCHES,
+    find_busiest_stage,
+    make_routes,
+    make_timetable,
+)
+from jdml.plan.layout import Layout, parse_schedule
 
 
 class PipelineTicks(NamedTuple):
@@ -33,39 +38,39 @@ class PipelineTicks(NamedTuple):
     messages: int = 0
 
     @property
-    def number(self) -> int:
+    def num_ticks(self) -> int:
         return int(self.kinds.shape[0])
 
-    def runs(self, kind: int) -> int:
+    def count_ops(self, kind: int) -> int:
         """Number of operations of a kind that a stage runs."""
         return int(np.sum(self.kinds[:, 0] == kind))
 
-    def waiting(self, forward: float, backward: float) -> float:
+    def compute_bubble_time(self, forward: float, backward: float) -> float:
         """Time that a stage waits in a step, in seconds or any other unit.
 
         Args:
           forward: Time that a stage spends on F in a step, for all micro-batches together.
           backward: Time that it spends on B and W; if the schedule separates W, each takes half.
         """
-        splits = bool(self.runs(BRANCHES.index("W")))
+        splits = bool(self.count_ops(BRANCHES.index("W")))
         times = [0.0, forward, backward / (2 if splits else 1), backward / 2 if splits else 0.0]
-        each = np.array([t / max(self.runs(kind), 1) for kind, t in enumerate(times)])
+        each = np.array([t / max(self.count_ops(kind), 1) for kind, t in enumerate(times)])
         span = float(np.sum(np.max(each[self.kinds], axis=1)))
         return max(span - forward - backward, 0.0)
 
 
-def ticks_of(layout: Layout) -> PipelineTicks:
+def get_pipeline_ticks(layout: Layout) -> PipelineTicks:
     """The ticks of the pipeline in this layout."""
-    return _ticks_of(layout.schedule, layout.stage, layout.micro_batches)
+    return _compute_ticks(layout.schedule, layout.stage, layout.micro_batches)
 
 
 @functools.lru_cache(maxsize=512)
-def _ticks_of(schedule: str, num_stages: int, micro_batches: int) -> PipelineTicks:
-    made = schedule_of(schedule)
-    table = timetable(made.orders(num_stages, micro_batches))
-    routes = routes_of(table)
-    stage = busiest(routes, num_stages)
-    permutations = sum(int(np.count_nonzero(route.taken)) for route in routes)
-    messages = sum(sum(route.sends(stage)) for route in routes)
+def _compute_ticks(schedule: str, num_stages: int, micro_batches: int) -> PipelineTicks:
+    made = parse_schedule(schedule)
+    table = make_timetable(made.orders(num_stages, micro_batches))
+    routes = make_routes(table)
+    stage = find_busiest_stage(routes, num_stages)
+    permutations = sum(int(np.count_nonzero(route.index_by_tick)) for route in routes)
+    messages = sum(sum(route.count_sends(stage)) for route in routes)
     kinds = table.columns["branch"]
     return PipelineTicks(kinds, table.slots, made.chunks, permutations, messages)

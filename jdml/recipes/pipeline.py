@@ -19,10 +19,6 @@ from typing import Any, NamedTuple
 import jax
 
 from jdml.models import Transformer, check_export
-from jdml.recipes.build.checks import announce, check_job
-from jdml.recipes.build.dry_run import dry_run
-from jdml.recipes.build.fit import fit_to_memory
-from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import preview
 from jdml.recipes.export.save import dtype_to_save, save_result
@@ -31,6 +27,10 @@ from jdml.recipes.job.job import Job, first_console
 from jdml.recipes.job.options import OptionsT
 from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.layout.training import DecoderProgram
+from jdml.recipes.preflight.checks import announce, check_job
+from jdml.recipes.preflight.dry_run import dry_run
+from jdml.recipes.preflight.fit_memory import fit_to_memory
+from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.recipes.resolve.jobs import CommandDefaults
 from jdml.recipes.resolve.run_metadata import clean_cache_on_error
 from jdml.recipes.run.summary import closing_lines

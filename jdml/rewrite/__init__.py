@@ -1,7 +1,7 @@
 """Rewrites the traced loss of an unchanged model: each function takes a loss and returns one."""
 
 from jdml.rewrite.attention import explain_attention, fuse_attention
-from jdml.rewrite.pieces.cut import in_pieces
+from jdml.rewrite.chunking.transform import in_pieces
 from jdml.rewrite.precision import mixed_precision
 from jdml.rewrite.quantize import quantize_fsdp
 from jdml.rewrite.ragged.group import group_ragged_dots

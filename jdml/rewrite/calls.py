@@ -33,8 +33,8 @@ def with_rewritten_jaxpr(
 
     @functools.wraps(function)
     def rewritten(*args: Any, **kwargs: Any) -> Any:
-        leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_node)
-        nodes = {position: x for position, x in enumerate(leaves) if _is_node(x)}
+        leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_nnx_node)
+        nodes = {position: x for position, x in enumerate(leaves) if _is_nnx_node(x)}
         graphdef, state = nnx.split(nodes)
         arrays = {position: x for position, x in enumerate(leaves) if _is_array(x)}
 
@@ -42,10 +42,10 @@ def with_rewritten_jaxpr(
             copies = nnx.merge(graphdef, state, copy=True)
             given = {**dict(enumerate(leaves)), **arrays, **copies}
             args, kwargs = jax.tree.unflatten(structure, given.values())
-            return function(*args, **kwargs), _changed(state, nnx.state(copies))
+            return function(*args, **kwargs), _find_changed_variables(state, nnx.state(copies))
 
-        call = trace_call(pure, arrays, state, traces_numbers=True)
-        num_first = len(jax.tree.leaves(args[:1], is_leaf=_is_node))
+        call = trace_call(pure, arrays, state, trace_all_leaves=True)
+        num_first = len(jax.tree.leaves(args[:1], is_leaf=_is_nnx_node))
         is_weight = [
             position < num_first
             for by_position in (arrays, state)
@@ -62,7 +62,7 @@ def with_rewritten_jaxpr(
     return cast(Function, rewritten)
 
 
-def _is_node(x: Any) -> bool:
+def _is_nnx_node(x: Any) -> bool:
     """NNX objects are no plain pytrees: they can share variables, and are changed in place."""
     return isinstance(x, nnx.Pytree | nnx.Variable)
 
@@ -71,7 +71,7 @@ def _is_array(x: Any) -> bool:
     return isinstance(x, jax.Array | np.ndarray)
 
 
-def _changed(before: nnx.State, after: nnx.State) -> nnx.State:
+def _find_changed_variables(before: nnx.State, after: nnx.State) -> nnx.State:
     """The variables that are new, or hold other arrays than before."""
 
     def identities(variable: Var) -> list[int]:

@@ -14,16 +14,23 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import check_choice
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
-from jdml.tracing.flow import NO_LABELS, Labels, follow
-from jdml.tracing.interpret import equations_of
-from jdml.tracing.positions import find_positions, num_terms
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, Kind, kind_of, name_of
-from jdml.tracing.walk import AnyJaxpr, bodies, dtype_of, equations, rewritten, source_line
+from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.precision_sensitivity import find_precision_sensitivity, get_contraction_size
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, name_of
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    get_bodies,
+    get_dtype,
+    rewrite_jaxpr,
+    source_line,
+    walk_equations,
+)
 
 Precision = Literal["bfloat16", "float16"]
 
-_PRODUCTS = (Kind.MATMUL, Kind.CONVOLUTION)
-_WITH_OWN_RULES = (*CUSTOM_DERIVATIVES, "custom_vmap_call")
+_CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION)
+_CUSTOM_RULE_CALLS = (*CUSTOM_DERIVATIVES, "custom_vmap_call")
 """Calls whose bodies are not what runs under ``jax.grad``."""
 
 
@@ -52,90 +59,98 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         # Calls of a jitted function share its body, and only one of them may compute angles.
-        jaxpr = rewritten(
-            jaxpr, lambda x: [x.replace() if _is_float32_product(x) else x], _has_own_rules
+        jaxpr = rewrite_jaxpr(
+            jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], _has_custom_rules
         )
-        chosen = set(map(id, find_products(jaxpr, is_weight).cast))
-        return rewritten(
-            jaxpr, lambda x: _cast(x, dtype) if id(x) in chosen else [x], _has_own_rules
+        chosen = set(map(id, plan_precision(jaxpr, is_weight).to_cast))
+        return rewrite_jaxpr(
+            jaxpr,
+            lambda x: _cast_contraction(x, dtype) if id(x) in chosen else [x],
+            _has_custom_rules,
         )
 
     return with_rewritten_jaxpr(loss_fn, rewrite)
 
 
-class Reason(enum.Enum):
+class Float32Reason(enum.Enum):
     """Why a product with weights stays in float32; a value continues "float32 stays there, "."""
 
-    OWN = "for a precision or a derivative of its own"
+    USER_DEFINED = "for a precision or a derivative of its own"
     POSITIONS = "for angles or positions"
-    NO_SUM = "for a product without a sum"
+    NO_CONTRACTION = "for a product without a sum"
 
 
-class Products(NamedTuple):
+class PrecisionPlan(NamedTuple):
     """The float32 products that get 16 bits, and the lines of those with weights that do not."""
 
-    cast: list[JaxprEqn]
-    kept: dict[Reason, list[str]]
+    to_cast: list[JaxprEqn]
+    float32_lines: dict[Float32Reason, list[str]]
 
 
-def find_products(jaxpr: AnyJaxpr, is_weight: list[bool]) -> Products:
+def plan_precision(jaxpr: AnyJaxpr, is_weight: list[bool]) -> PrecisionPlan:
     """What :func:`mixed_precision` does with a traced function."""
     cast: dict[int, JaxprEqn] = {}
-    kept: dict[Reason, set[int]] = {reason: set() for reason in Reason}
-    of_positions = find_positions(jaxpr).products
+    kept: dict[Float32Reason, set[int]] = {reason: set() for reason in Float32Reason}
+    of_positions = find_precision_sensitivity(jaxpr).matmul_ids
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         if not any(operands):
             return [NO_LABELS] * len(equation.outvars)
-        if _has_own_rules(equation):
-            if any(map(_is_float32_product, equations(bodies(equation)[0].jaxpr))):
-                kept[Reason.OWN].add(id(equation))
+        if _has_custom_rules(equation):
+            if any(map(_is_float32_contraction, walk_equations(get_bodies(equation)[0].jaxpr))):
+                kept[Float32Reason.USER_DEFINED].add(id(equation))
             return [NO_LABELS.union(*operands)] * len(equation.outvars)
-        if kind_of(equation) in _PRODUCTS and _is_float32_product(equation):
+        if get_op_kind(equation) in _CONTRACTION_KINDS and _is_float32_contraction(equation):
             if equation.params["precision"] not in (None, (jax.lax.Precision.DEFAULT,) * 2):
-                kept[Reason.OWN].add(id(equation))
+                kept[Float32Reason.USER_DEFINED].add(id(equation))
             elif id(equation) in of_positions:
-                kept[Reason.POSITIONS].add(id(equation))
-            elif num_terms(equation) == 1:  # no faster in 16 bits, and often positions times slopes
-                kept[Reason.NO_SUM].add(id(equation))
+                kept[Float32Reason.POSITIONS].add(id(equation))
+            elif (
+                get_contraction_size(equation) == 1
+            ):  # no faster in 16 bits, and often positions times slopes
+                kept[Float32Reason.NO_CONTRACTION].add(id(equation))
             else:
                 cast[id(equation)] = equation
         return None
 
-    follow(jaxpr, [frozenset({"weights"}) if x else NO_LABELS for x in is_weight], rule)
+    propagate_labels(jaxpr, [frozenset({"weights"}) if x else NO_LABELS for x in is_weight], rule)
     lines = {
-        reason: list(dict.fromkeys(_lines_of(jaxpr, ids, "an unknown line")))
+        reason: list(dict.fromkeys(_find_source_lines(jaxpr, ids, "an unknown line")))
         for reason, ids in kept.items()
         if ids
     }
-    return Products(list(cast.values()), lines)
+    return PrecisionPlan(list(cast.values()), lines)
 
 
-def _lines_of(jaxpr: AnyJaxpr, wanted: Collection[int], around: str) -> Iterator[str]:
+def _find_source_lines(
+    jaxpr: AnyJaxpr, equation_ids: Collection[int], caller_line: str
+) -> Iterator[str]:
     """The lines of the equations with these ids; one inside a library has that of its call."""
     for equation in jaxpr.eqns:
-        if id(equation) in wanted:
-            yield source_line(equation) or around
-        for body in bodies(equation):
-            yield from _lines_of(body.jaxpr, wanted, source_line(equation) or around)
+        if id(equation) in equation_ids:
+            yield source_line(equation) or caller_line
+        for body in get_bodies(equation):
+            yield from _find_source_lines(
+                body.jaxpr, equation_ids, source_line(equation) or caller_line
+            )
 
 
-def _has_own_rules(equation: JaxprEqn) -> bool:
-    return name_of(equation) in _WITH_OWN_RULES
+def _has_custom_rules(equation: JaxprEqn) -> bool:
+    return name_of(equation) in _CUSTOM_RULE_CALLS
 
 
-def _is_float32_product(equation: JaxprEqn) -> bool:
-    if kind_of(equation) not in (*_PRODUCTS, Kind.KERNEL):
+def _is_float32_contraction(equation: JaxprEqn) -> bool:
+    if get_op_kind(equation) not in (*_CONTRACTION_KINDS, OpKind.KERNEL):
         return False
-    operands = [dtype_of(x) for x in equation.invars[:2]]
-    return jnp.float32 in operands and dtype_of(equation.outvars[0]) == jnp.float32
+    operands = [get_dtype(x) for x in equation.invars[:2]]
+    return jnp.float32 in operands and get_dtype(equation.outvars[0]) == jnp.float32
 
 
-def _cast(equation: JaxprEqn, dtype: Precision) -> list[JaxprEqn]:
+def _cast_contraction(equation: JaxprEqn, dtype: Precision) -> list[JaxprEqn]:
     def product(left: jax.Array, right: jax.Array, *group_sizes: jax.Array) -> jax.Array:
         # With a result in 16 bits, the matmuls of the backward pass get such operands too.
         params = equation.params | {"preferred_element_type": jnp.dtype(dtype)}
         operands = left.astype(dtype), right.astype(dtype), *group_sizes
         return equation.primitive.bind(*operands, **params).astype(jnp.float32)
 
-    return equations_of(product, equation)
+    return trace_replacement(product, equation)

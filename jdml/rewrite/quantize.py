@@ -9,10 +9,10 @@ from jax.extend.core import ClosedJaxpr
 from jdml._checks import refuse
 from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import check_fsdp_codec, fsdp_request
-from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
-from jdml.sharding.layer_scan import is_taken_over
-from jdml.sharding.quantized.marks import Mark, Request, marked
+from jdml.sharding.layer_scan import is_scan_overridden
+from jdml.sharding.quantized.marks import QuantizationRequest, WeightMark, mark_weight
 from jdml.tracing.interpret import evaluate
 
 
@@ -50,14 +50,14 @@ def quantize_fsdp(
         )
     if not callable(loss_fn):
         refuse("quantize_fsdp", "loss_fn", loss_fn, "a function")
-    return with_request(loss_fn, fsdp_request(axis, codec, gradients))
+    return with_quantization_marks(loss_fn, fsdp_request(axis, codec, gradients))
 
 
-def with_request(loss_fn: Function, request: Request) -> Function:
+def with_quantization_marks(loss_fn: Function, request: QuantizationRequest) -> Function:
     """The loss, with a mark of this request on each floating-point weight."""
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        if is_taken_over():
+        if is_scan_overridden():
             raise ValueError(
                 "quantize_fsdp does not work with in_backward, which takes over the scan of the "
                 "layers. Put the exchange first in the chain instead."
@@ -68,7 +68,7 @@ def with_request(loss_fn: Function, request: Request) -> Function:
             positions = (position for position, flag in enumerate(is_weight) if flag)
             for number, position in enumerate(positions):
                 if jnp.issubdtype(inputs[position].dtype, jnp.floating):
-                    inputs[position] = marked(inputs[position], Mark(request, number))
+                    inputs[position] = mark_weight(inputs[position], WeightMark(request, number))
             return evaluate(jaxpr, inputs)
 
         return jax.make_jaxpr(with_marks)(*jaxpr.in_avals)

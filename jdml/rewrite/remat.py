@@ -14,27 +14,27 @@ from jax.sharding import Mesh
 from jdml._checks import check_choice, check_number, refuse
 from jdml._internals.equations import checkpoint_around
 from jdml.models.attention.form import KEPT
-from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.runtime.warn import log_once_per_job
-from jdml.sharding.layer_scan import is_taken_over
+from jdml.sharding.layer_scan import is_scan_overridden
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.platforms import platform
-from jdml.tracing.blocks import TracedBlock, find_blocks
-from jdml.tracing.flow import inputs_of, variables
+from jdml.tracing.dataflow import collect_inputs, filter_variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.ragged import RAGGED_MATMULS
+from jdml.tracing.remat_blocks import TracedBlock, find_blocks
 from jdml.tracing.residuals import activation_bytes
 from jdml.tracing.walk import (
     AnyJaxpr,
     JaxprT,
-    bodies,
-    equations,
+    get_bodies,
+    get_scan_counts,
     open_jaxpr,
-    scan_counts,
-    with_body,
-    with_equations,
+    replace_body,
+    replace_equations,
+    walk_equations,
 )
 
 _log = logging.getLogger("jdml.rewrite")
@@ -96,27 +96,29 @@ def remat_blocks(
         refuse("remat_blocks", "loss_fn", loss_fn, "a function")
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        if is_taken_over():
+        if is_scan_overridden():
             raise ValueError(
                 "remat_blocks does not work with in_backward, which takes over the scan of the "
                 "layers. Put jax.checkpoint around the layer that scan_layers gets instead."
             )
-        groups = recomputable(jaxpr, is_weight)
-        if not groups and not any(map(is_checkpoint, equations(jaxpr))):
+        groups = find_remat_groups(jaxpr, is_weight)
+        if not groups and not any(map(is_checkpoint, walk_equations(jaxpr))):
             log_once_per_job(
                 _log,
                 "Nothing is recomputed, because that would save no memory in any layer.",
             )
-        chosen = {x: _Policies(others, x.iterations) for x in groups if others != "none"}
+        chosen = {x: _BlockPolicies(others, x.iterations) for x in groups if others != "none"}
         if policy != others:
-            counts = choose_blocks(groups, fraction)
-            chosen |= {x: _Policies(policy, count, others) for x, count in counts.items()}
-        return _checkpointed(jaxpr, {x: chosen[group] for group in chosen for x in group.blocks})
+            counts = choose_remat_groups(groups, fraction)
+            chosen |= {x: _BlockPolicies(policy, count, others) for x, count in counts.items()}
+        return _insert_checkpoints(
+            jaxpr, {x: chosen[group] for group in chosen for x in group.blocks}
+        )
 
     return with_rewritten_jaxpr(loss_fn, rewrite) if fraction or others != "none" else loss_fn
 
 
-def saves_dots(primitive: Primitive, *operands: Any, **params: Any) -> bool:
+def dots_policy(primitive: Primitive, *operands: Any, **params: Any) -> bool:
     """The policy ``"dots"``, for ``jax.checkpoint``. Attention's scores have batch dims."""
     policies = jax.checkpoint_policies
     return (
@@ -141,36 +143,36 @@ def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
     return {"xla_disable_hlo_passes": "cse_barrier_expander"}
 
 
-class Group(NamedTuple):
+class RematGroup(NamedTuple):
     """Layers that are recomputed together: a single one, or all in an iteration of a scan."""
 
     blocks: tuple[TracedBlock, ...]
     iterations: int
 
 
-def recomputable(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Group]:
+def find_remat_groups(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[RematGroup]:
     """The layers whose recomputation saves memory; those that save most come first."""
     blocks = find_blocks(jaxpr, is_weight)
     # The backward pass begins with the head, which would be recomputed right after it ran.
-    if blocks and not blocks[-1].is_layer and _ends_the_loss(jaxpr, blocks[-1]):
+    if blocks and not blocks[-1].is_layer and _is_after_last_checkpoint(jaxpr, blocks[-1]):
         blocks.pop()
     by_loop: dict[Any, list[TracedBlock]] = collections.defaultdict(list)
     for block in blocks:
-        depth = _loop_depth(block)
+        depth = _find_scan_depth(block)
         by_loop[block if depth is None else block.path[: depth + 1]].append(block)
     groups = [
-        Group(tuple(listed), 1 if isinstance(key, TracedBlock) else key[-1].length)
+        RematGroup(tuple(listed), 1 if isinstance(key, TracedBlock) else key[-1].length)
         for key, listed in by_loop.items()
     ]
 
-    def saved_by_iteration(group: Group) -> float:
-        saved = (x.runs * activation_bytes(x.residuals) for x in group.blocks)
+    def saved_by_iteration(group: RematGroup) -> float:
+        saved = (x.num_runs * activation_bytes(x.residuals) for x in group.blocks)
         return sum(saved) / group.iterations
 
     return sorted((x for x in groups if x.iterations), key=saved_by_iteration, reverse=True)
 
 
-def choose_blocks(groups: Sequence[Group], fraction: float) -> dict[Group, int]:
+def choose_remat_groups(groups: Sequence[RematGroup], fraction: float) -> dict[RematGroup, int]:
     """The first groups, each with its number of recomputed iterations."""
     # Rounding must not turn 3 / 10 of 10 layers into 4.
     remaining = math.ceil(round(fraction * sum(x.iterations for x in groups), 6))
@@ -182,19 +184,19 @@ def choose_blocks(groups: Sequence[Group], fraction: float) -> dict[Group, int]:
     return chosen
 
 
-def _loop_depth(block: TracedBlock) -> int | None:
+def _find_scan_depth(block: TracedBlock) -> int | None:
     """The position of the outermost scan in the layer's path."""
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
-def _ends_the_loss(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
+def _is_after_last_checkpoint(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
     """Whether no checkpoint of the model follows the layer."""
-    first = block.path[0].number if block.path else block.numbers[-1]
-    later = with_equations(jaxpr, jaxpr.eqns[first + 1 :])
-    return not any(map(is_checkpoint, equations(later)))
+    first = block.path[0].equation_index if block.path else block.indices[-1]
+    later = replace_equations(jaxpr, jaxpr.eqns[first + 1 :])
+    return not any(map(is_checkpoint, walk_equations(later)))
 
 
-class _Policies(NamedTuple):
+class _BlockPolicies(NamedTuple):
     """A layer's policy in so many first iterations of its scan, and in the others."""
 
     first: str
@@ -202,27 +204,31 @@ class _Policies(NamedTuple):
     others: str = "none"
 
 
-def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, _Policies], depth: int = 0) -> JaxprT:
+def _insert_checkpoints(
+    jaxpr: JaxprT, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int = 0
+) -> JaxprT:
     """The jaxpr with checkpoints around these layers, whose paths reach it at ``depth``."""
-    inner: dict[int, dict[TracedBlock, _Policies]] = collections.defaultdict(dict)
+    inner: dict[int, dict[TracedBlock, _BlockPolicies]] = collections.defaultdict(dict)
     for block, policies in chosen.items():
         if len(block.path) > depth:
-            inner[block.path[depth].number][block] = policies
+            inner[block.path[depth].equation_index][block] = policies
     new = dict(enumerate(jaxpr.eqns))
     for number, blocks in inner.items():
-        new[number] = _with_checkpointed_bodies(new[number], blocks, depth)
-    last_read = {x: i for i, equation in enumerate(jaxpr.eqns) for x in variables(equation.invars)}
-    last_read |= dict.fromkeys(variables(open_jaxpr(jaxpr).outvars), len(jaxpr.eqns))
+        new[number] = _insert_checkpoints_in_bodies(new[number], blocks, depth)
+    last_read = {
+        x: i for i, equation in enumerate(jaxpr.eqns) for x in filter_variables(equation.invars)
+    }
+    last_read |= dict.fromkeys(filter_variables(open_jaxpr(jaxpr).outvars), len(jaxpr.eqns))
     own = [block for block in chosen if len(block.path) == depth]
     for block in own:
-        *others, last = block.numbers
+        *others, last = block.indices
         made = (x for equation in block.equations for x in equation.outvars)
         outputs = [x for x in made if last_read.get(x, -1) > last]
         # XLA would merge the recomputation with the forward pass, unless they are in two loops. The
         # barrier against that also makes it recompute the layers of one loop one after the other.
         is_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
-        inputs = inputs_of(block.equations)
-        policy = saves_dots if chosen[block].first == "dots" else None
+        inputs = collect_inputs(block.equations)
+        policy = dots_policy if chosen[block].first == "dots" else None
         new[last] = checkpoint_around(
             open_jaxpr(jaxpr),
             inputs,
@@ -233,28 +239,30 @@ def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, _Policies], depth:
         )
         for number in others:
             del new[number]
-    return with_equations(jaxpr, list(new.values()))
+    return replace_equations(jaxpr, list(new.values()))
 
 
-def _with_checkpointed_bodies(
-    equation: JaxprEqn, chosen: Mapping[TracedBlock, _Policies], depth: int
+def _insert_checkpoints_in_bodies(
+    equation: JaxprEqn, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int
 ) -> JaxprEqn:
     new = equation
-    for position, body in enumerate(bodies(equation)):
-        inside = {x: chosen[x] for x in chosen if x.path[depth].body == position}
-        new = with_body(new, body._replace(jaxpr=_checkpointed(body.jaxpr, inside, depth + 1)))
+    for position, body in enumerate(get_bodies(equation)):
+        inside = {x: chosen[x] for x in chosen if x.path[depth].body_index == position}
+        new = replace_body(
+            new, body._replace(jaxpr=_insert_checkpoints(body.jaxpr, inside, depth + 1))
+        )
     block, (_, iterations, others) = next(iter(chosen.items()))
-    if depth != _loop_depth(block) or iterations == equation.params["length"]:
+    if depth != _find_scan_depth(block) or iterations == equation.params["length"]:
         return new
     if others != "none":
-        throughout = _Policies(others, equation.params["length"])
-        equation = _with_checkpointed_bodies(equation, dict.fromkeys(chosen, throughout), depth)
+        throughout = _BlockPolicies(others, equation.params["length"])
+        equation = _insert_checkpoints_in_bodies(equation, dict.fromkeys(chosen, throughout), depth)
     return _split_scan(new, equation, iterations)
 
 
 def _split_scan(first: JaxprEqn, second: JaxprEqn, count: int) -> JaxprEqn:
     """An equation that runs ``count`` iterations of one scan, and the others of an equal one."""
-    num_constants, num_carries = scan_counts(first)
+    num_constants, num_carries = get_scan_counts(first)
     num_whole, length = num_constants + num_carries, first.params["length"]
     parts = [(first, count), (second, length - count)]
     order = (1, 0) if first.params["reverse"] else (0, 1)

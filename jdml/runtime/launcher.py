@@ -16,7 +16,7 @@ from typing import IO, Any
 
 from jdml.runtime.exit_on_failure import DIVERGED, note_failure
 from jdml.runtime.full_disk import TolerantStream
-from jdml.runtime.noise import without_noise
+from jdml.runtime.log_filter import without_noise
 from jdml.runtime.wording import counted
 
 _GRACE_SECONDS = 3.0  # from asking a process to end until killing it, after another has failed

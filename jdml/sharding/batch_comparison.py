@@ -36,7 +36,7 @@ class BatchSummary(NamedTuple):
 
     types: dict[str, str]
     shared: dict[str, str]
-    rows: dict[str, str]
+    examples: dict[str, str]
     error: str = ""
 
 
@@ -54,7 +54,7 @@ class BatchComparison:
     """
 
     def __init__(self, caller: str) -> None:
-        self._caller, self._what = caller, f"a batch of {caller}"
+        self._caller, self._description = caller, f"a batch of {caller}"
         self._host_names: list[str] = []
         self.unchecked: list[BatchSummary] = []
         self.num_invalid = 0
@@ -128,22 +128,24 @@ class BatchComparison:
     ) -> Callable[[], list[list[BatchSummary]] | None]:
         """The result returns the upcoming batches of each process, or None if they are equal."""
         num_used, own, self.unchecked = len(self.unchecked), [*self.unchecked, *upcoming], []
-        is_unanimous = vote((num_used, own), self._what, not is_early) if votes else lambda: False
+        is_unanimous = (
+            vote((num_used, own), self._description, not is_early) if votes else lambda: False
+        )
 
         def gathered() -> list[list[BatchSummary]] | None:
             if is_unanimous():
                 return None
-            reports = all_gather((socket.gethostname(), num_used, own), self._what)
+            reports = all_gather((socket.gethostname(), num_used, own), self._description)
             self._host_names = [name for name, _, _ in reports]
             by_process = [[BatchSummary(*x) for x in batches] for _, _, batches in reports]
             are_in_step = all(used == num_used < len(batches) for _, used, batches in reports)
             if not are_in_step or any(x[:num_used] != own[:num_used] for x in by_process):
-                self._raise_first_fault(by_process, num_used, error)
+                self._raise_first_mismatch(by_process, num_used, error)
             return [batches[num_used:] for batches in by_process]
 
         return gathered
 
-    def _raise_first_fault(
+    def _raise_first_mismatch(
         self, by_process: list[list[BatchSummary]], num_used: int, error: BaseException | None
     ) -> NoReturn:
         """Raises the error for the first batch in which the processes differ."""
@@ -155,7 +157,7 @@ class BatchComparison:
                 break
             self.check_types(summaries)
             self.check_shared(summaries)
-            if any(x.rows != summaries[0].rows for x in summaries):
+            if any(x.examples != summaries[0].examples for x in summaries):
                 raise JobError(
                     f"{self._caller}: the processes' first batches were equal, but later ones were "
                     "not, so rows were left out. If each process passes its own rows, say so with "
@@ -172,7 +174,7 @@ class BatchComparison:
         failed = [number for number, x in enumerate(summaries) if x.error]
         # An error of the user's loader keeps its type and its traceback in its own process.
         if error and not isinstance(error, JobError) and jax.process_index() in failed:
-            raise named_after_host(error)
+            raise add_host_note(error)
         if failed:
             number = failed[0]
             raise JobError(
@@ -181,7 +183,7 @@ class BatchComparison:
             )
 
 
-def named_after_host(error: BaseException) -> BaseException:
+def add_host_note(error: BaseException) -> BaseException:
     """Adds a note with this process's number and host name to an error of its data."""
     error.add_note(
         f"This is the data of process {jax.process_index()} (host {socket.gethostname()})."

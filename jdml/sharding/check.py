@@ -15,12 +15,12 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.sharding.fit import axes_of, fit, shape_of
+from jdml.sharding.divisibility import entry_to_axes, fit_spec, get_leaf_shape
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 
-_MOST = 8  # maximum number of wrong arrays in a message
-UPDATE = "JDML_UPDATE_SNAPSHOTS"
+_MAX_LISTED = 8  # maximum number of wrong arrays in a message
+UPDATE_SNAPSHOTS_VARIABLE = "JDML_UPDATE_SNAPSHOTS"
 
 
 def check(tree: PyTree, specs: PyTree, mesh: Mesh | Sizes) -> None:
@@ -38,7 +38,7 @@ def check(tree: PyTree, specs: PyTree, mesh: Mesh | Sizes) -> None:
     mesh = as_mesh("check", mesh)
     tree = as_pytree(tree)
     leaves = [
-        (path, shape_of(leaf), getattr(leaf, "sharding", None))
+        (path, get_leaf_shape(leaf), getattr(leaf, "sharding", None))
         for path, leaf in leaves_with_paths(tree)
     ]
     _compare(leaves, broadcast_specs(specs, tree), mesh, "place them with shard(tree, mesh, specs)")
@@ -96,7 +96,7 @@ def assert_matches_snapshot(
     leaves = leaves_with_paths(as_pytree(specs))
     text = "".join(sorted(f"{path}: {_snapshot_text(leaf)}\n" for path, leaf in leaves))
     if update is None:
-        update = os.environ.get(UPDATE, "") not in ("", "0")
+        update = os.environ.get(UPDATE_SNAPSHOTS_VARIABLE, "") not in ("", "0")
     if update or not file.exists():
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")
@@ -107,7 +107,7 @@ def assert_matches_snapshot(
             known.splitlines(), text.splitlines(), "snapshot", "now", lineterm="", n=0
         )
         raise AssertionError(
-            f"the layout differs from {file}; if this is intended, run again with {UPDATE}=1:\n"
+            f"the layout differs from {file}; if this is intended, run again with {UPDATE_SNAPSHOTS_VARIABLE}=1:\n"
             + "\n".join(diff)
         )
 
@@ -131,33 +131,33 @@ def _compare(
         if spec is None:
             continue
         num_asked += 1
-        fit(path, shape, spec, mesh)
+        fit_spec(path, shape, spec, mesh)
         target = NamedSharding(mesh, spec)
         if not isinstance(obtained, Sharding):
             wrong.append(f"{path}: requested {spec}, but the array is on the host, not on a device")
         elif obtained != target and not obtained.is_equivalent_to(target, len(shape)):
-            wrong.append(f"{path}: {_difference(shape, target, obtained)}")
+            wrong.append(f"{path}: {_describe_difference(shape, target, obtained)}")
     if wrong:
         raise ValueError(
             f"{len(wrong)} of {num_asked} arrays do not have the requested sharding:\n  "
-            + abridged(wrong, _MOST, "\n  ")
+            + abridged(wrong, _MAX_LISTED, "\n  ")
             + f"\nTo correct this, {remedy}; or request the sharding that was obtained."
         )
 
 
-def _difference(shape: tuple[int, ...], asked: NamedSharding, obtained: Sharding) -> str:
+def _describe_difference(shape: tuple[int, ...], asked: NamedSharding, obtained: Sharding) -> str:
     """Describes the first dim that differs, and the mesh axes of its requested sharding."""
-    have = spec_text(obtained)
+    have = format_sharding(obtained)
     want_shard, have_shard = asked.shard_shape(shape), obtained.shard_shape(shape)
     spec = asked.spec
     for dim, size in enumerate(shape):
         if want_shard[dim] == have_shard[dim]:
             continue
-        axes = axes_of(spec[dim]) if dim < len(spec) else ()
+        axes = entry_to_axes(spec[dim]) if dim < len(spec) else ()
         over = f"over axis {' × '.join(map(repr, axes))} in " if axes else ""
         return (
-            f"dim {dim} of shape {shape}: requested {over}{_parts(size, want_shard[dim])}, "
-            f"obtained {_parts(size, have_shard[dim])}; requested {spec}, obtained {have}"
+            f"dim {dim} of shape {shape}: requested {over}{_describe_shards(size, want_shard[dim])}, "
+            f"obtained {_describe_shards(size, have_shard[dim])}; requested {spec}, obtained {have}"
         )
     if obtained.device_set != asked.device_set:
         return (
@@ -167,11 +167,11 @@ def _difference(shape: tuple[int, ...], asked: NamedSharding, obtained: Sharding
     return f"shape {shape}: requested {spec}, obtained {have}: same parts, on other devices"
 
 
-def _parts(size: int, part: int) -> str:
+def _describe_shards(size: int, part: int) -> str:
     return "whole" if size == part else f"{-(-size // part)} parts"
 
 
-def spec_text(sharding: Any) -> str:
+def format_sharding(sharding: Any) -> str:
     """A short description of a sharding."""
     if isinstance(sharding, NamedSharding):
         return str(sharding.spec)
@@ -184,7 +184,7 @@ def _snapshot_text(leaf: Any) -> str:
     sharding = leaf.sharding if isinstance(leaf, jax.Array) else leaf
     spec = sharding.spec if isinstance(sharding, NamedSharding) else sharding
     if not isinstance(spec, P):
-        return spec_text(spec)
+        return format_sharding(spec)
     entries = list(spec)
     while entries and entries[-1] is None:  # P("data") and P("data", None) are the same layout
         entries.pop()

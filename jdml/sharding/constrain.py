@@ -18,13 +18,13 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.errors import Failure
-from jdml.sharding.explicit import is_explicit_around, with_auto_axes
-from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.divisibility import entry_to_axes, fit_spec
+from jdml.sharding.explicit import is_explicit_mesh_set, with_auto_axes
 from jdml.sharding.mesh import Sizes, as_mesh
-from jdml.sharding.rules import Axis, OnIndivisible, Rules, entry_of
+from jdml.sharding.rules import Axis, OnIndivisible, Rules, axes_to_entry
 
 
-class Context(NamedTuple):
+class RulesContext(NamedTuple):
     """The arguments of ``use_rules``.
 
     Attributes:
@@ -37,11 +37,11 @@ class Context(NamedTuple):
     mesh: Mesh | None
     rules: Rules
     hide: frozenset[str]
-    stored: Rules
+    param_rules: Rules
 
 
 _context = jax.make_user_context(None)
-_NO_MESH = Context(None, Rules(), frozenset(), Rules())
+_NO_MESH = RulesContext(None, Rules(), frozenset(), Rules())
 
 
 @contextmanager
@@ -59,24 +59,30 @@ def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Ite
       hide: mesh axes that are already mapped (``vmap(spmd_axis_name=...)``); specs leave them out.
     """
     auto_mesh = with_auto_axes(as_mesh("use_rules", mesh))
-    context = Context(auto_mesh, rules.activations, frozenset(hide), rules)
+    context = RulesContext(auto_mesh, rules.activations, frozenset(hide), rules)
     unknown = context.hide - set(auto_mesh.axis_names)
     if unknown:
         raise ValueError(
             f"use_rules: cannot hide {sorted(unknown)}, the mesh has {auto_mesh.axis_names}"
         )
-    with _context(context), nnx.use_eager_sharding(False), logical_axis_rules(_for_linen(context)):
+    with (
+        _context(context),
+        nnx.use_eager_sharding(False),
+        logical_axis_rules(_make_linen_rules(context)),
+    ):
         yield
 
 
-def _for_linen(context: Context) -> tuple[tuple[str, Axis], ...]:
+def _make_linen_rules(context: RulesContext) -> tuple[tuple[str, Axis], ...]:
     """The rules for activations, then those that Linen already has, on the axes that are free."""
     assert context.mesh is not None
     free = set(context.mesh.axis_names) - context.hide
     table = dict(reversed(context.rules.table))
     pairs = [(name, axis) for name, axis in context.rules.table if axis == table[name]]
     pairs += [(name, axis) for name, axis in get_logical_axis_rules() if name not in table]
-    return tuple((name, entry_of(a for a in axes_of(axis) if a in free)) for name, axis in pairs)
+    return tuple(
+        (name, axes_to_entry(a for a in entry_to_axes(axis) if a in free)) for name, axis in pairs
+    )
 
 
 def call_in_mesh(function: Callable[..., Any], mesh: Mesh, *args: Any) -> Any:
@@ -132,11 +138,11 @@ def constrain(x: jax.Array, *names: Any) -> jax.Array:
         raise ValueError(f"{where}: {error}") from None
     manual = manual_axes()
     policy: OnIndivisible = "replicate" if rules.on_indivisible == "replicate" else "error"
-    spec = fit(where, x.shape, without(spec, hide | manual), mesh, policy)
+    spec = fit_spec(where, x.shape, remove_spec_axes(spec, hide | manual), mesh, policy)
     if P.UNCONSTRAINED in spec and manual.issuperset(mesh.axis_names):
         return x  # no automatic axis is left, and JAX refuses unconstrained dims in this case
     try:
-        if is_explicit_around():
+        if is_explicit_mesh_set():
             return jax.sharding.reshard(x, spec)
         # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
         return jax.lax.with_sharding_constraint(x, spec if manual else NamedSharding(mesh, spec))
@@ -149,7 +155,7 @@ def constrain(x: jax.Array, *names: Any) -> jax.Array:
         ) from None
 
 
-def current_context(where: str) -> Context:
+def current_context(where: str) -> RulesContext:
     """The current rules; raises a ``ValueError`` that begins with ``where`` if there are none."""
     context = _context.value
     if context is None:
@@ -160,7 +166,7 @@ def current_context(where: str) -> Context:
     return context
 
 
-def stored_rules() -> Rules | None:
+def current_param_rules() -> Rules | None:
     """The current rules for parameters; None if there are none."""
     return None if _context.value is None else _context.value.stored
 
@@ -178,7 +184,7 @@ def automatic_axes() -> tuple[str, ...]:
     return tuple(axis for axis in mesh.auto_axes if mesh.shape[axis] > 1)
 
 
-def without(spec: P, hidden: frozenset[str]) -> P:
+def remove_spec_axes(spec: P, hidden: frozenset[str]) -> P:
     """The spec without these axes."""
     if not hidden:
         return spec
@@ -186,7 +192,7 @@ def without(spec: P, hidden: frozenset[str]) -> P:
         *(
             entry
             if entry is None or entry is P.UNCONSTRAINED
-            else entry_of(axis for axis in axes_of(entry) if axis not in hidden)
+            else axes_to_entry(axis for axis in entry_to_axes(entry) if axis not in hidden)
             for entry in spec
         )
     )

@@ -67,7 +67,7 @@ def split_count(metrics: Any) -> tuple[Any, Any]:
     return {name: x for name, x in metrics.items() if name != _COUNT}, metrics[_COUNT]
 
 
-def times(tree: PyTree, weight: jax.Array) -> PyTree:
+def multiply_by_weight(tree: PyTree, weight: jax.Array) -> PyTree:
     """Multiplies every leaf, in at least float32; where the weight is 0 even NaN becomes 0.
 
     Args:
@@ -82,6 +82,6 @@ def times(tree: PyTree, weight: jax.Array) -> PyTree:
     return jax.tree.map(one, tree)
 
 
-def over(tree: PyTree, total: jax.Array) -> PyTree:
+def divide_by_count(tree: PyTree, total: jax.Array) -> PyTree:
     """Divides weighted sums by the total count; if nothing was counted, they stay 0."""
     return jax.tree.map(lambda x: x / jnp.where(total == 0, 1.0, total), tree)

@@ -16,14 +16,14 @@ from rich.text import Text
 from jdml._typing import PyTree
 from jdml.runtime.console import PortableConsole
 from jdml.runtime.wording import counted, format_bytes
-from jdml.sharding.check import spec_text
-from jdml.sharding.fit import AnyMesh, Note, num_parts, padded_shape, shape_of
+from jdml.sharding.check import format_sharding
+from jdml.sharding.divisibility import AnyMesh, Note, count_shards, get_leaf_shape, padded_shape
 from jdml.sharding.mesh import Sizes, as_any_mesh
-from jdml.sharding.paths import as_pytree, leaves_with_paths, with_specs
+from jdml.sharding.paths import as_pytree, leaves_with_paths, leaves_with_specs
 from jdml.sharding.rules import OnIndivisible, Rules
 from jdml.sharding.specs import specs_with_notes
 
-_BESIDE_PATHS = 90
+_OTHER_COLUMNS_WIDTH = 90
 """Characters that the other columns of a table get at least."""
 
 
@@ -125,34 +125,41 @@ def describe(
     if (mesh is None) != (rules is None):
         raise ValueError("describe takes mesh and rules (or specs) together, or neither")
     if mesh is None:
-        rows = [_placed(path, leaf) for path, leaf in leaves_with_paths(tree)]
+        rows = [_row_from_array(path, leaf) for path, leaf in leaves_with_paths(tree)]
         placed = [getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(tree)]
         counts = [one.num_devices for one in placed if isinstance(one, Sharding)]
         return Description(tuple(rows), tuple(notes), max(counts, default=1), flag_bytes)
     specs = rules
     if isinstance(rules, Rules):
         specs, notes = specs_with_notes(tree, mesh, rules, on_indivisible)
-    rows = [_planned(path, leaf, spec, mesh) for path, leaf, spec in with_specs(tree, specs)]
+    rows = [
+        _row_from_spec(path, leaf, spec, mesh)
+        for path, leaf, spec in leaves_with_specs(tree, specs)
+    ]
     return Description(tuple(rows), tuple(notes), mesh.size, flag_bytes)
 
 
-def _placed(path: str, leaf: Any) -> Row:
-    sharding, shape = getattr(leaf, "sharding", None), shape_of(leaf)
+def _row_from_array(path: str, leaf: Any) -> Row:
+    sharding, shape = getattr(leaf, "sharding", None), get_leaf_shape(leaf)
     if isinstance(sharding, NamedSharding):
-        return _planned(path, leaf, sharding.spec, sharding.mesh)
+        return _row_from_spec(path, leaf, sharding.spec, sharding.mesh)
     if not isinstance(sharding, Sharding):
-        return _row(path, shape, leaf, "host", 1, 1)
+        return _make_row(path, shape, leaf, "host", 1, 1)
     shard = math.prod(sharding.shard_shape(shape))
     parts = math.prod(shape) // shard if shard else 1
-    return _row(path, shape, leaf, spec_text(sharding), sharding.num_devices, parts)
+    return _make_row(path, shape, leaf, format_sharding(sharding), sharding.num_devices, parts)
 
 
-def _planned(path: str, leaf: Any, spec: P, mesh: AnyMesh) -> Row:
-    parts = math.prod(num_parts(entry, mesh) for entry in spec)
-    return _row(path, padded_shape(shape_of(leaf), spec, mesh), leaf, str(spec), mesh.size, parts)
+def _row_from_spec(path: str, leaf: Any, spec: P, mesh: AnyMesh) -> Row:
+    parts = math.prod(count_shards(entry, mesh) for entry in spec)
+    return _make_row(
+        path, padded_shape(get_leaf_shape(leaf), spec, mesh), leaf, str(spec), mesh.size, parts
+    )
 
 
-def _row(path: str, shape: tuple[int, ...], leaf: Any, spec: str, devices: int, parts: int) -> Row:
+def _make_row(
+    path: str, shape: tuple[int, ...], leaf: Any, spec: str, devices: int, parts: int
+) -> Row:
     dtype = leaf.dtype if hasattr(leaf, "dtype") else np.asarray(leaf).dtype
     size, replicated = math.prod(shape) * dtype.itemsize, devices > 1 and parts == 1
     return Row(path, shape, str(dtype), spec, size, size // parts, devices // parts, replicated)
@@ -168,7 +175,7 @@ def as_text(renderable: RenderableType) -> str:
         if isinstance(part, Table) and part.show_header:
             paths = part.columns[0]
             paths.no_wrap = True
-            width = max([width, *(len(str(path)) + _BESIDE_PATHS for path in paths.cells)])
+            width = max([width, *(len(str(path)) + _OTHER_COLUMNS_WIDTH for path in paths.cells)])
     console = PortableConsole(width=width, color_system=None, force_terminal=False)
     with console.capture() as capture:
         console.print(renderable)

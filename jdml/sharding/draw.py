@@ -10,9 +10,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from jdml.sharding.check import spec_text
+from jdml.sharding.check import format_sharding
 from jdml.sharding.describe import as_text
-from jdml.sharding.fit import shape_of
+from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.mesh import Sizes, as_mesh
 
 
@@ -34,7 +34,7 @@ def show(
     Returns:
       The drawing as text; each cell lists the devices that store the part, as ``0,4`` or ``0-3``.
     """
-    shape = shape_of(x)
+    shape = get_leaf_shape(x)
     sharding = getattr(x, "sharding", None) if sharding is None else sharding
     if not isinstance(sharding, Sharding):
         raise ValueError(f"show: the array of shape {shape} is on no device; pass sharding=")
@@ -48,18 +48,18 @@ def show(
     if any(not 0 <= dim < len(shape) for dim in dims) or len(set(dims)) < len(dims):
         raise ValueError(f"show: dims={dims}; expected different dims of an array of shape {shape}")
     rows, columns = (*dims, None, None)[:2] if len(dims) != 1 else (None, dims[0])
-    cells = _cells(sharding, shape, counts, dims[:2])
-    title = f"shape {shape}, {spec_text(sharding)}"
+    cells = _make_device_grid(sharding, shape, counts, dims[:2])
+    title = f"shape {shape}, {format_sharding(sharding)}"
     for dim, count in enumerate(counts):
         if dim not in dims and count > 1:
             title += f"; dim {dim} at part 1 of {count}"
     if file is not None:
-        _png(cells, title, rows, columns, Path(file))
+        _save_png(cells, title, rows, columns, Path(file))
     table = Table(box=box.SQUARE, show_header=False, show_lines=True)
     for _ in cells[0]:
         table.add_column(justify="center")
     for row in cells:
-        table.add_row(*map(_ids, row))
+        table.add_row(*map(_format_ids, row))
     caption = [] if rows is None else [Text(f"rows: dim {rows}, columns: dim {columns}")]
     return as_text(Group(Text(title), table, *caption))
 
@@ -101,7 +101,7 @@ def describe_mesh(mesh: Mesh | Sizes) -> str:
     return as_text(Group(*parts))
 
 
-def _cells(
+def _make_device_grid(
     sharding: Sharding, shape: tuple[int, ...], counts: list[int], dims: tuple[int, ...]
 ) -> np.ndarray:
     """[rows, columns]: for each part along ``dims``, the ids of its devices as a tuple."""
@@ -115,13 +115,15 @@ def _cells(
     return np.atleast_2d(parts.transpose(*others, *dims)[(0,) * len(others) + (...,)])
 
 
-def _ids(ids: tuple[int, ...]) -> str:
+def _format_ids(ids: tuple[int, ...]) -> str:
     if len(ids) > 2 and ids == tuple(range(ids[0], ids[-1] + 1)):
         return f"{ids[0]}-{ids[-1]}"
     return ",".join(map(str, ids))
 
 
-def _png(cells: np.ndarray, title: str, rows: int | None, columns: int | None, file: Path) -> None:
+def _save_png(
+    cells: np.ndarray, title: str, rows: int | None, columns: int | None, file: Path
+) -> None:
     if file.suffix != ".png":
         raise ValueError(f"show: file must end in .png, got {file}")
     from matplotlib.figure import Figure
@@ -132,7 +134,7 @@ def _png(cells: np.ndarray, title: str, rows: int | None, columns: int | None, f
     axes = figure.subplots()
     axes.imshow(color, cmap="tab20", aspect="auto", vmin=0, vmax=19)
     for (row, column), ids in np.ndenumerate(cells):
-        axes.text(column, row, _ids(ids), ha="center", va="center")
+        axes.text(column, row, _format_ids(ids), ha="center", va="center")
     axes.set(title=title, xticks=[], yticks=[])
     axes.set_ylabel("" if rows is None else f"dim {rows}")
     axes.set_xlabel("" if columns is None else f"dim {columns}")

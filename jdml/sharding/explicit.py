@@ -52,7 +52,7 @@ def with_explicit_axes(mesh: Mesh) -> Mesh:
     return with_axis_types(mesh, (AxisType.Explicit,) * len(mesh.axis_names))
 
 
-def is_explicit_around() -> bool:
+def is_explicit_mesh_set() -> bool:
     """Whether ``jax.set_mesh`` has set a mesh with Explicit axes for this call."""
     return AxisType.Explicit in jax.sharding.get_abstract_mesh().axis_types
 
@@ -63,7 +63,7 @@ def has_explicit_axes(x: Any) -> bool:
     return isinstance(sharding, NamedSharding) and AxisType.Explicit in sharding.mesh.axis_types
 
 
-def retyped(tree: PyTree, mesh: Mesh | None = None) -> PyTree:
+def convert_axis_types(tree: PyTree, mesh: Mesh | None = None) -> PyTree:
     """The tree with Auto axes; or its arrays on the axes of ``mesh`` with the types of these."""
     leaves, treedef = jax.tree.flatten(tree)
     for i, x in enumerate(leaves):
@@ -81,12 +81,12 @@ def retyped(tree: PyTree, mesh: Mesh | None = None) -> PyTree:
     return jax.tree.unflatten(treedef, leaves)
 
 
-def for_caller(tree: PyTree, mesh: Mesh, explicit: bool = False) -> PyTree:
+def restore_axis_types(tree: PyTree, mesh: Mesh, explicit: bool = False) -> PyTree:
     """Results on ``mesh`` with the axis types of ``jax.set_mesh``, or else Explicit if asked."""
     around = jax.sharding.get_abstract_mesh()
     if around.axis_names == mesh.axis_names and AxisType.Explicit in around.axis_types:
-        return retyped(tree, with_axis_types(mesh, around.axis_types))
-    return retyped(tree, with_explicit_axes(mesh)) if explicit and around.empty else tree
+        return convert_axis_types(tree, with_axis_types(mesh, around.axis_types))
+    return convert_axis_types(tree, with_explicit_axes(mesh)) if explicit and around.empty else tree
 
 
 @contextlib.contextmanager
@@ -95,10 +95,10 @@ def on_auto_axes(mesh: Mesh, args: PyTree, explicit: bool = False) -> Iterator[P
 
     ``explicit`` says that arguments may have Explicit axes although no such mesh is set.
     """
-    if not is_explicit_around():
-        yield retyped(args) if explicit else args
+    if not is_explicit_mesh_set():
+        yield convert_axis_types(args) if explicit else args
         return
-    args = retyped(args)
+    args = convert_axis_types(args)
     with jax.set_mesh(mesh):
         yield args
 
@@ -109,7 +109,9 @@ def call_on_auto_axes(function: Any, mesh: Mesh, *args: PyTree, explicit: bool =
         return function(*args)
 
 
-def call_as_written(on_auto_axes: Callable[[], Any], on_explicit_axes: Callable[[], Any]) -> Any:
+def call_with_explicit_fallback(
+    on_auto_axes: Callable[[], Any], on_explicit_axes: Callable[[], Any]
+) -> Any:
     """Traces a user's function with Auto axes, or with Explicit ones if it needs them.
 
     Only tracing shows which axes a function needs. Auto axes come first, because a function that
@@ -123,7 +125,7 @@ def call_as_written(on_auto_axes: Callable[[], Any], on_explicit_axes: Callable[
     return on_explicit_axes()
 
 
-def with_first_layout(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> Any:
+def try_layouts(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> Any:
     """``trace(layout)`` with the first layout of its arguments that a function's types accept."""
     errors = []
     for layout in layouts:
@@ -142,12 +144,12 @@ def call_on_explicit_axes(function: Any, mesh: Mesh, args: PyTree, specs: PyTree
         return jax.sharding.explicit_axes(function, axes=axes, in_sharding=specs)(*args)
 
 
-def batch_specs(axes: tuple[str, ...]) -> list[P]:
+def candidate_batch_specs(axes: tuple[str, ...]) -> list[P]:
     """The layouts that a function may expect of a batch: over all axes, over one, or none."""
     return list(dict.fromkeys([P(axes or None), *map(P, axes), P(None)]))
 
 
-def spec_of(x: Any) -> P:
+def get_array_spec(x: Any) -> P:
     """The spec of an array or its shape; that of a replicated array if it lies on no mesh."""
     sharding = getattr(x, "sharding", None)
     return sharding.spec if isinstance(sharding, NamedSharding) else P()

@@ -28,13 +28,26 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.constrain import current_context, manual_axes, stored_rules, use_rules, without
-from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.constrain import (
+    current_context,
+    current_param_rules,
+    manual_axes,
+    remove_spec_axes,
+    use_rules,
+)
+from jdml.sharding.divisibility import entry_to_axes, fit_spec
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.region import MeshAxes, Names, Stored, alike, axes_of_name, manual
+from jdml.sharding.region import (
+    MeshAxes,
+    Names,
+    ParamDimNames,
+    get_activation_axes,
+    logical_shard_map,
+    unify_varying_axes,
+)
 from jdml.sharding.rules import FsdpCodec
-from jdml.sharding.specs import specs_of_part
-from jdml.tracing.walk import AnyJaxpr, equations, scope_of
+from jdml.sharding.specs import get_submodule_specs
+from jdml.tracing.walk import AnyJaxpr, get_name_stack, walk_equations
 
 GATHER_SCOPE = "jdml.fsdp_codec"
 """The ``jax.named_scope`` of compressed gathers, by which a step sees that there are any."""
@@ -69,7 +82,7 @@ def call_gathered(
       ValueError: with a codec: the devices do not divide dim 0 of an input, a result is a scalar,
         or another axis follows that of FSDP on a weight's dim.
     """
-    codec = fsdp_codec()
+    codec = current_fsdp_codec()
     if codec is None:
         return function(weights, *inputs)
     mesh, _, hide, rules = current_context("call_gathered")
@@ -81,14 +94,17 @@ def call_gathered(
 
     found, treedef = leaves_with_paths(weights), jax.tree.structure(weights)
     if names is None:
-        specs = jax.tree.leaves(specs_of_part(weights, mesh, rules))
+        specs = jax.tree.leaves(get_submodule_specs(weights, mesh, rules))
     else:
         policy = rules.on_indivisible
         specs = [
-            fit(path, x.shape, rules.spec(own, mesh.axis_names), mesh, policy)
+            fit_spec(path, x.shape, rules.spec(own, mesh.axis_names), mesh, policy)
             for (path, x), own in zip(found, jax.tree.leaves(names), strict=True)
         ]
-    copies = [_copies(*leaf, spec, codec, groups) for leaf, spec in zip(found, specs, strict=True)]
+    copies = [
+        _gather_per_device(*leaf, spec, codec, groups)
+        for leaf, spec in zip(found, specs, strict=True)
+    ]
 
     def of_group(copies: list[jax.Array | None], inputs: PyTree) -> PyTree:
         leaves = [x if copy is None else copy for (_, x), copy in zip(found, copies, strict=True)]
@@ -116,32 +132,34 @@ def call_gathered(
     return jax.tree.map(joined, mapped(copies, jax.tree.map(divided, inputs)))
 
 
-def manual_gathered(
+def shard_map_gathered(
     function: Callable[..., Any], inputs: list[Names], weights: list[Names], outputs: Names
 ) -> Callable[..., Any]:
     """``manual(function, inputs + weights, outputs)``; the rules' codec gathers the weights."""
-    codec = fsdp_codec()
+    codec = current_fsdp_codec()
     if codec is None:
-        return manual(function, inputs + weights, outputs)
+        return logical_shard_map(function, inputs + weights, outputs)
     mesh, _, _, rules = current_context("manual_gathered")
     assert mesh is not None
-    dims = [_sharded_dim(str(own), rules.spec(own, mesh.axis_names), codec) for own in weights]
+    dims = [_find_fsdp_dim(str(own), rules.spec(own, mesh.axis_names), codec) for own in weights]
 
     def on_device(*arrays: jax.Array) -> Any:
         given, shards = arrays[: len(inputs)], arrays[len(inputs) :]
         whole = (
-            own if dim is None else codec.gather(alike(own, *given)[0], dim)
+            own if dim is None else codec.gather(unify_varying_axes(own, *given)[0], dim)
             for own, dim in zip(shards, dims, strict=True)
         )
         return function(*given, *whole)
 
-    stored = [own if dim is None else Stored(own) for own, dim in zip(weights, dims, strict=True)]
-    return manual(on_device, inputs + stored, outputs)
+    stored = [
+        own if dim is None else ParamDimNames(own) for own, dim in zip(weights, dims, strict=True)
+    ]
+    return logical_shard_map(on_device, inputs + stored, outputs)
 
 
-def fsdp_codec() -> FsdpCodec | None:
+def current_fsdp_codec() -> FsdpCodec | None:
     """The codec of the current rules, if its axis is automatic and shards the batch here."""
-    rules = stored_rules()
+    rules = current_param_rules()
     codec = None if rules is None else rules.fsdp_codec
     return codec if codec is not None and codec.axis in _batch_axes(codec) else None
 
@@ -153,7 +171,7 @@ def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: AnyJa
             f"{caller}: the rules have a codec for FSDP, but the mesh has no axis {codec.axis!r} "
             "of several devices. Add one, or leave out compress_fsdp."
         )
-    elif not any(GATHER_SCOPE in scope_of(equation) for equation in equations(jaxpr)):
+    elif not any(GATHER_SCOPE in get_name_stack(equation) for equation in walk_equations(jaxpr)):
         warn_once_per_job(
             f"{caller}: the rules have a codec for FSDP, but the loss gathers no weight through "
             "it, so weights and gradients are sent uncompressed. Call each layer through "
@@ -163,18 +181,18 @@ def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: AnyJa
 
 def _batch_axes(codec: FsdpCodec) -> tuple[str, ...]:
     rules = current_context("call_gathered").rules
-    axes = axes_of_name("batch" if rules.knows_any(("batch",)) else codec.axis)
+    axes = get_activation_axes("batch" if rules.knows_any(("batch",)) else codec.axis)
     return tuple(axis for axis in axes if axis not in manual_axes())
 
 
-def _copies(
+def _gather_per_device(
     path: str, weight: jax.Array, spec: P, codec: FsdpCodec, groups: tuple[str, ...]
 ) -> jax.Array | None:
     """[devices of ``groups``, *weight.shape]; None for a weight that is left to the compiler."""
     if weight.ndim < 2 or not jnp.issubdtype(weight.dtype, jnp.floating):
         return None
     stored = P(*spec, *[None] * (weight.ndim - len(spec)))
-    dim = _sharded_dim(path, stored, codec)
+    dim = _find_fsdp_dim(path, stored, codec)
     if dim is None:
         return None
 
@@ -183,14 +201,14 @@ def _copies(
         own = jax.lax.pcast(own, groups[:-1], to="varying") if groups[:-1] else own
         return codec.gather(own, dim)[None]
 
-    whole = MeshAxes((groups, *without(stored, frozenset({codec.axis}))))
-    return manual(on_device, [MeshAxes(stored)], whole)(weight)
+    whole = MeshAxes((groups, *remove_spec_axes(stored, frozenset({codec.axis}))))
+    return logical_shard_map(on_device, [MeshAxes(stored)], whole)(weight)
 
 
-def _sharded_dim(path: str, spec: P, codec: FsdpCodec) -> int | None:
+def _find_fsdp_dim(path: str, spec: P, codec: FsdpCodec) -> int | None:
     """The dim that the axis of FSDP shards, if any."""
-    dim = next((dim for dim, entry in enumerate(spec) if codec.axis in axes_of(entry)), None)
-    if dim is not None and axes_of(spec[dim])[-1] != codec.axis:
+    dim = next((dim for dim, entry in enumerate(spec) if codec.axis in entry_to_axes(entry)), None)
+    if dim is not None and entry_to_axes(spec[dim])[-1] != codec.axis:
         raise ValueError(
             f"compress_fsdp: dim {dim} of {path} is sharded over {spec[dim]}; the axis of FSDP, "
             f"{codec.axis!r}, must be the last of them"

@@ -15,12 +15,12 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._typing import PyTree
 from jdml.runtime.fingerprint import flatten
 from jdml.runtime.hosts import compare_tables
-from jdml.sharding.explicit import retyped
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.mesh import Sizes, as_mesh
-from jdml.sharding.paths import leaves_with_paths, with_specs
+from jdml.sharding.paths import leaves_with_paths, leaves_with_specs
 
-_SENT_AT_ONCE = 1 << 28  # bytes per broadcast, because XLA counts elements in 32 bits
+_MAX_BROADCAST_BYTES = 1 << 28  # bytes per broadcast, because XLA counts elements in 32 bits
 
 
 def broadcast_from_first(tree: PyTree, timeout: float = 60.0) -> PyTree:
@@ -38,7 +38,7 @@ def broadcast_from_first(tree: PyTree, timeout: float = 60.0) -> PyTree:
       The same tree with NumPy arrays; numbers, keys and strings keep their types.
     """
     leaves, structure = jax.tree.flatten(tree)
-    arrays = [_bytes_of(path, leaf) for path, leaf in leaves_with_paths(tree)]
+    arrays = [_to_numpy(path, leaf) for path, leaf in leaves_with_paths(tree)]
     if jax.process_count() > 1:
         table = {
             path: "str" if isinstance(leaf, str) else f"{array.dtype}{list(array.shape)}"
@@ -59,7 +59,8 @@ def broadcast_from_first(tree: PyTree, timeout: float = 60.0) -> PyTree:
             for leaf, part, x in zip(leaves, parts, arrays, strict=True)
         ]
     return jax.tree.unflatten(
-        structure, [_like(leaf, array) for leaf, array in zip(leaves, arrays, strict=True)]
+        structure,
+        [_restore_leaf_type(leaf, array) for leaf, array in zip(leaves, arrays, strict=True)],
     )
 
 
@@ -69,13 +70,13 @@ def broadcast_bytes(arrays: list[np.ndarray], sizes: list[int], source: int) -> 
     received = np.zeros(sum(sizes), np.uint8)
     if is_source and arrays:
         received = np.concatenate([np.frombuffer(x.tobytes(), np.uint8) for x in arrays])
-    for start in range(0, received.size, _SENT_AT_ONCE):
-        part = slice(start, start + _SENT_AT_ONCE)
+    for start in range(0, received.size, _MAX_BROADCAST_BYTES):
+        part = slice(start, start + _MAX_BROADCAST_BYTES)
         received[part] = multihost_utils.broadcast_one_to_all(received[part], is_source)
     return np.split(received, np.cumsum(sizes)[:-1]) if sizes else []
 
 
-def _bytes_of(path: str, leaf: Any) -> np.ndarray:
+def _to_numpy(path: str, leaf: Any) -> np.ndarray:
     if isinstance(leaf, str):
         return np.frombuffer(leaf.encode(), np.uint8)
     array = np.asarray(jax.random.key_data(leaf) if is_key(leaf) else leaf)
@@ -92,7 +93,7 @@ def is_key(leaf: Any) -> bool:
     return isinstance(leaf, jax.Array) and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
-def _like(leaf: Any, array: np.ndarray) -> Any:
+def _restore_leaf_type(leaf: Any, array: np.ndarray) -> Any:
     if isinstance(leaf, str):
         return array.tobytes().decode()
     if is_key(leaf):
@@ -111,24 +112,24 @@ def is_abstract(x: Any) -> bool:
     return isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct)
 
 
-def dtype_of(x: Any) -> Any:
+def get_canonical_dtype(x: Any) -> Any:
     """``jnp.result_type(x)``, which would take much longer for each array of each batch."""
     if isinstance(x, np.ndarray | jax.Array) and not getattr(x, "weak_type", False):
         return jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
     return jnp.result_type(x)
 
 
-def type_of(x: Any) -> str:
+def format_array_type(x: Any) -> str:
     """The dtype and shape that JAX sees, as in ``float32[8, 3]``; it also marks a global array."""
-    return f"{'global ' * is_global(x)}{_name_of(dtype_of(x))}{list(np.shape(x))}"
+    return f"{'global ' * is_global(x)}{_get_dtype_name(get_canonical_dtype(x))}{list(np.shape(x))}"
 
 
 @functools.cache  # NumPy builds the name in Python, which a short step would notice
-def _name_of(dtype: Any) -> str:
+def _get_dtype_name(dtype: Any) -> str:
     return str(dtype)
 
 
-def digest_of(x: Any) -> str:
+def compute_checksum(x: Any) -> str:
     """A checksum of a number, or of an array that this process holds whole."""
     array = np.ascontiguousarray(jax.random.key_data(x) if is_key(x) else x)
     return f"{zlib.crc32(array.reshape(-1).view(np.uint8).data):08x}"
@@ -150,13 +151,13 @@ def axes_across_processes(mesh: Mesh) -> tuple[str, ...]:
 
 
 @functools.lru_cache(maxsize=256)
-def rows_of_process(sharding: NamedSharding, shape: tuple[int, ...], dim: int) -> np.ndarray:
+def get_local_indices(sharding: NamedSharding, shape: tuple[int, ...], dim: int) -> np.ndarray:
     """The indices along a dim of a global array that this process's devices hold, ascending."""
     parts: Any = sharding.addressable_devices_indices_map(shape).values()
     return np.unique(np.concatenate([np.arange(shape[dim])[index[dim]] for index in parts]))
 
 
-def put(x: Any, sharding: NamedSharding) -> jax.Array:
+def put_local_shards(x: Any, sharding: NamedSharding) -> jax.Array:
     """Like ``jax.device_put``, but each process only copies the shards of its own devices.
 
     ``device_put`` gathers a host array from all processes, to assert that they have the same.
@@ -166,7 +167,7 @@ def put(x: Any, sharding: NamedSharding) -> jax.Array:
         return jax.device_put(x, sharding)
     with jax.set_mesh(None):
         if is_key(x):
-            data = put(jax.random.key_data(x), sharding)
+            data = put_local_shards(jax.random.key_data(x), sharding)
             return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
         array = np.asarray(x)
         if not array.ndim and jax.typeof(x).weak_type:  # only jit keeps the type of a number weak
@@ -189,12 +190,12 @@ def to_host(tree: PyTree) -> PyTree:
         if not is_global(x) or x.is_fully_replicated:
             return x
         with jax.set_mesh(None):
-            return multihost_utils.process_allgather(retyped(x), tiled=True)
+            return multihost_utils.process_allgather(convert_axis_types(x), tiled=True)
 
     return jax.device_get(jax.tree.map(whole, tree))
 
 
-def lies_on(x: Any, mesh: Mesh) -> bool:
+def is_on_mesh(x: Any, mesh: Mesh) -> bool:
     """Whether ``x`` is an array, or its shape, on the devices of the mesh."""
     sharding = getattr(x, "sharding", None)
     return isinstance(sharding, NamedSharding) and (
@@ -205,7 +206,7 @@ def lies_on(x: Any, mesh: Mesh) -> bool:
 def is_placed(x: Any, mesh: Mesh) -> bool:
     """Whether ``x`` was put on the mesh; ``jax.set_mesh`` replicates every new array there."""
     is_set = not jax.sharding.get_abstract_mesh().empty and not isinstance(x, jax.Ref)
-    return lies_on(x, mesh) and not (is_set and x.sharding.is_fully_replicated)
+    return is_on_mesh(x, mesh) and not (is_set and x.sharding.is_fully_replicated)
 
 
 def global_batch(local: PyTree, mesh: Mesh | Sizes, spec: PyTree | None = None) -> PyTree:
@@ -228,11 +229,13 @@ def global_batch(local: PyTree, mesh: Mesh | Sizes, spec: PyTree | None = None) 
     mesh = as_mesh("global_batch", mesh)
     if spec is None:
         spec = PartitionSpec(mesh.axis_names[0])
-    placed = [_place(path, x, mesh, own) for path, x, own in with_specs(local, spec)]
+    placed = [
+        _make_global_array(path, x, mesh, own) for path, x, own in leaves_with_specs(local, spec)
+    ]
     return jax.tree.unflatten(jax.tree.structure(local), placed)
 
 
-def _place(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) -> jax.Array:
+def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) -> jax.Array:
     sharding = NamedSharding(mesh, spec)
     if isinstance(leaf, jax.Array) and leaf.sharding.is_equivalent_to(sharding, leaf.ndim):
         return leaf
@@ -251,7 +254,7 @@ def _place(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) -> jax.Array:
             "from the devices of all processes"
         )
     for dim, entry in enumerate(spec):
-        axes = axes_of(entry)
+        axes = entry_to_axes(entry)
         if not axes:
             continue
         places = np.stack(np.unravel_index(np.flatnonzero(here), mesh.devices.shape))

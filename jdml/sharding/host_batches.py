@@ -31,22 +31,22 @@ from jdml.sharding.batch_comparison import (
     BatchComparison,
     BatchSummary,
     ComparisonResult,
-    named_after_host,
+    add_host_note,
 )
+from jdml.sharding.divisibility import count_shards, entry_to_axes, get_leaf_shape
 from jdml.sharding.explicit import with_auto_axes
-from jdml.sharding.fit import axes_of, num_parts, shape_of
 from jdml.sharding.host_arrays import (
     axes_across_processes,
-    digest_of,
+    compute_checksum,
+    format_array_type,
+    get_local_indices,
     is_abstract,
     is_global,
-    put,
-    rows_of_process,
+    put_local_shards,
     spans_all_processes,
-    type_of,
 )
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.rules import Axis, Rules, entry_of
+from jdml.sharding.rules import Axis, Rules, axes_to_entry
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 
 HostBatch = Literal["auto", "local", "global"]
@@ -56,7 +56,7 @@ _log = logging.getLogger("jdml.sharding")
 MAX_UNCHECKED = 10_000
 """After this many batches the processes compare them in any case, to bound their list."""
 
-_Drawn = tuple[PyTree, BaseException | None]
+_BatchOrError = tuple[PyTree, BaseException | None]
 """A batch, or None and the reason."""
 
 
@@ -85,12 +85,16 @@ class BatchPlacer:
         mesh: Mesh,
         axes: Axis,
         host_batch: HostBatch,
-        dims_of: Callable[[PyTree], Sequence[int | None]],
+        get_sample_dims: Callable[[PyTree], Sequence[int | None]],
         may_wait: bool = True,
     ) -> None:
         check_choice(caller, "host_batch", host_batch, get_args(HostBatch))
-        self.caller, self.mesh, self.axes = caller, with_auto_axes(mesh), entry_of(axes_of(axes))
-        self.host_batch, self.dims_of = host_batch, dims_of
+        self.caller, self.mesh, self.axes = (
+            caller,
+            with_auto_axes(mesh),
+            axes_to_entry(entry_to_axes(axes)),
+        )
+        self.host_batch, self.get_sample_dims = host_batch, get_sample_dims
         self.is_active = spans_all_processes(self.mesh)
         self.may_wait = may_wait
         self._is_reading = False
@@ -99,15 +103,15 @@ class BatchPlacer:
         self._layouts: dict[tuple[tuple[int, ...], int], tuple[NamedSharding, NamedSharding]] = {}
         self.restart()
 
-    def restart(self, say: Callable[[str], object] | None = None) -> None:
+    def restart(self, log: Callable[[str], object] | None = None) -> None:
         """Forgets the earlier batches, for another source of them; ``say`` shows its lines."""
         self.is_local = self.is_active and self.host_batch == "local"
-        self._say = say or self._log
-        self._known: set[tuple[tuple[str, str], ...]] = set()
+        self._report = log or self._warn_once
+        self._known_types: set[tuple[tuple[str, str], ...]] = set()
         self.comparison = BatchComparison(self.caller)
 
     @contextlib.contextmanager
-    def waiting(self) -> Iterator[None]:
+    def allow_waiting(self) -> Iterator[None]:
         """Sets ``may_wait``, for a caller that communicates after every local step anyway."""
         before, self.may_wait = self.may_wait, True
         try:
@@ -132,9 +136,9 @@ class BatchPlacer:
     def __call__(self, batch: PyTree) -> PyTree:
         if not self.is_active or any(map(is_abstract, jax.tree.leaves(batch))):
             return batch
-        return self.begin([batch])[0]()
+        return self.start_placing([batch])[0]()
 
-    def begin(
+    def start_placing(
         self,
         batches: Sequence[PyTree],
         error: BaseException | None = None,
@@ -155,14 +159,14 @@ class BatchPlacer:
           For each batch, a function that waits and gives the global batch; call them in order. A
           last one raises ``error``, where that of the other processes raises a ``ValueError``.
         """
-        drawn: list[_Drawn] = [(batch, None) for batch in batches]
+        drawn: list[_BatchOrError] = [(batch, None) for batch in batches]
         if error is not None:
             drawn.append((None, error))
 
         def finish(batch: PyTree, summaries: ComparisonResult) -> PyTree:
             if (found := summaries()) is not None:
                 self.comparison.check_types(found)
-                self.decide(found)
+                self.resolve_differences(found)
             return self.place(batch, are_copies) if self.is_active else batch
 
         pairs = zip(drawn, self._compare(drawn, always, is_early), strict=True)
@@ -175,47 +179,47 @@ class BatchPlacer:
         return self._compare([(batch, error)], always, is_early=False)[0]()
 
     def _compare(
-        self, drawn: Sequence[_Drawn], always: bool, is_early: bool
+        self, drawn: Sequence[_BatchOrError], always: bool, is_early: bool
     ) -> list[ComparisonResult]:
         if not self.is_active:
             return [functools.partial(_raise_if_any, error) for _, error in drawn]
-        own, error = [self._summary(*x) for x in drawn], drawn[-1][1]
+        own, error = [self._summarize(*x) for x in drawn], drawn[-1][1]
         needs_no_check = (
             error is None
-            and all(tuple(x.types.items()) in self._known for x in own)
+            and all(tuple(x.types.items()) in self._known_types for x in own)
             and len(self.comparison.unchecked) < MAX_UNCHECKED
         )
         if self.may_wait:
             is_on_hosts = not all(map(is_global, jax.tree.leaves([batch for batch, _ in drawn])))
             # Global arrays of one shape leave nothing to disagree about.
-            votes = always or is_on_hosts or len(self._known) > 1
+            votes = always or is_on_hosts or len(self._known_types) > 1
         elif self._is_reading:
             # The group votes first, so that all its processes stop if one of them does.
             is_silent = self._groups is not None and vote_in_groups(own, self._groups)
             votes = not (is_silent and needs_no_check)
         else:  # in a custom loop, any local step may exchange
             votes = False
-            if len(self._known) > 1:
+            if len(self._known_types) > 1:
                 order.note_shapes(repr([x.types for x in own]))
 
         # A process that does not vote cannot expect the others to listen to its error.
         if not votes and (needs_no_check or error is not None):
             if not self.may_wait:
                 self.comparison.unchecked += own
-            return [functools.partial(_raise_if_any, x and named_after_host(x)) for _, x in drawn]
+            return [functools.partial(_raise_if_any, x and add_host_note(x)) for _, x in drawn]
 
         def noting_types(mine: BatchSummary, result: ComparisonResult) -> list[BatchSummary] | None:
             found = result()
             # In all processes or in none, because it decides on votes.
             if all(summary.types == mine.types for summary in found or ()):
-                self._known.add(tuple(mine.types.items()))
+                self._known_types.add(tuple(mine.types.items()))
             return found
 
         mark_meeting()
         results = self.comparison.start(own, error, votes=votes, is_early=is_early)
         return [functools.partial(noting_types, *x) for x in zip(own, results, strict=True)]
 
-    def confirm(self) -> None:
+    def check_used_batches(self) -> None:
         """Compares the batches that local steps have used; call it before any communication.
 
         Raises:
@@ -232,24 +236,24 @@ class BatchPlacer:
         finally:
             order.note_shapes(None)
 
-    def decide(self, summaries: Sequence[BatchSummary]) -> None:
+    def resolve_differences(self, summaries: Sequence[BatchSummary]) -> None:
         """Draws the conclusions from values that differ between the processes."""
         self.comparison.check_shared(summaries)
         present = {number: x for number, x in enumerate(summaries) if x.types}
-        digests = [(x.types, x.rows) for x in summaries]
+        digests = [(x.types, x.examples) for x in summaries]
         if self.is_local or all(x == digests[0] for x in digests):
             return
         if self.host_batch == "global":
-            self._say(
+            self._report(
                 "host_batch='global', but the processes pass different batches; each device takes "
                 "its rows from the batch of its own process, and the other rows are left out"
             )
             return
         self.is_local = True
-        self._say("the processes pass different batches, which together form the global batch")
+        self._report("the processes pass different batches, which together form the global batch")
         twins = [number for number, x in present.items() if digests.count(digests[number]) > 1]
         if twins:
-            self._say(
+            self._report(
                 f"processes {abridged(twins, 8)} pass the same rows as another one, so these count "
                 "several times; give each its own, or join them with jdml.sharding.global_batch"
             )
@@ -257,7 +261,7 @@ class BatchPlacer:
     def place(self, batch: PyTree, is_copy: bool = False) -> PyTree:
         """The global arrays of a batch that has been compared; they may share a copy's memory."""
         leaves, structure = jax.tree.flatten(batch)
-        pairs = zip(leaves, self.dims_of(batch), strict=True)
+        pairs = zip(leaves, self.get_sample_dims(batch), strict=True)
         placed = [self._place_leaf(x, dim, is_copy) for x, dim in pairs]
         return jax.tree.unflatten(structure, placed)
 
@@ -265,12 +269,12 @@ class BatchPlacer:
         if is_global(x):
             return x
         if dim is None or not self.is_local:
-            return put(x, self.sharding(shape_of(x), dim))
-        shape = self._joined_shape(shape_of(x), dim)
+            return put_local_shards(x, self.sharding(get_leaf_shape(x), dim))
+        shape = self._get_global_shape(get_leaf_shape(x), dim)
         if (shape, dim) not in self._layouts:  # a short step would notice the search
-            self._layouts[shape, dim] = self.sharding(shape, dim), self.own_sharding(shape, dim)
+            self._layouts[shape, dim] = self.sharding(shape, dim), self.local_sharding(shape, dim)
         wanted, own = self._layouts[shape, dim]
-        array, rows = np.asarray(x), rows_of_process(own, shape, dim)
+        array, rows = np.asarray(x), get_local_indices(own, shape, dim)
 
         def shard(index: Any) -> np.ndarray:
             start, stop, _ = index[dim].indices(shape[dim])
@@ -285,55 +289,57 @@ class BatchPlacer:
 
     def sharding(self, shape: tuple[int, ...], dim: int | None) -> NamedSharding:
         """The samples split over the axes, or replicated if the axes do not divide them."""
-        is_divided = dim is not None and shape[dim] % num_parts(self.axes, self.mesh) == 0
+        is_divided = dim is not None and shape[dim] % count_shards(self.axes, self.mesh) == 0
         return NamedSharding(self.mesh, sample_spec(dim if is_divided else None, self.axes))
 
-    def own_sharding(self, shape: tuple[int, ...], dim: int) -> NamedSharding:
+    def local_sharding(self, shape: tuple[int, ...], dim: int) -> NamedSharding:
         """A sharding of the joined leaf in which each process holds only its own rows."""
         across = axes_across_processes(self.mesh)
         rows = shape[dim] // jax.process_count()
         # An axis such as "model" can span processes without sharding the batch.
-        for axes in (axes_of(self.axes), across):
-            if shape[dim] % num_parts(axes, self.mesh) == 0:
-                sharding = NamedSharding(self.mesh, sample_spec(dim, entry_of(axes)))
-                if len(rows_of_process(sharding, shape, dim)) == rows:
+        for axes in (entry_to_axes(self.axes), across):
+            if shape[dim] % count_shards(axes, self.mesh) == 0:
+                sharding = NamedSharding(self.mesh, sample_spec(dim, axes_to_entry(axes)))
+                if len(get_local_indices(sharding, shape, dim)) == rows:
                     return sharding
         raise ValueError(
             f"{self.caller}: each process passes {rows} rows, which its "
             f"{len(self.mesh.local_devices)} devices cannot share; pass a multiple of that."
         )
 
-    def abstract(self, batch: PyTree) -> PyTree:
+    def to_global_shapes(self, batch: PyTree) -> PyTree:
         """For ``lower``: the global shapes, if the batches are known to be local."""
 
         def joined(x: Any, dim: int | None) -> Any:
             if dim is None or is_global(x) or is_abstract(x):
                 return x
-            shape = self._joined_shape(shape_of(x), dim)
+            shape = self._get_global_shape(get_leaf_shape(x), dim)
             sharding = self.sharding(shape, dim)
             return jax.ShapeDtypeStruct(shape, jnp.result_type(x), sharding=sharding)
 
         if not self.is_local:
             return batch
-        leaves = map(joined, jax.tree.leaves(batch), self.dims_of(batch))
+        leaves = map(joined, jax.tree.leaves(batch), self.get_sample_dims(batch))
         return jax.tree.unflatten(jax.tree.structure(batch), leaves)
 
-    def _joined_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
+    def _get_global_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
         return (*shape[:dim], shape[dim] * jax.process_count(), *shape[dim + 1 :])
 
-    def _summary(self, batch: PyTree, error: BaseException | None) -> BatchSummary:
+    def _summarize(self, batch: PyTree, error: BaseException | None) -> BatchSummary:
         summary = BatchSummary({}, {}, {}, "" if error is None else describe_error(error))
         if batch is None:
             return summary
         # A user who says "global" is trusted, but told if the very first batches differ.
-        compares_rows = not self.is_local and (self.host_batch == "auto" or not self._known)
-        for (path, x), dim in zip(leaves_with_paths(batch), self.dims_of(batch), strict=True):
-            summary.types[path] = type_of(x)
+        compares_rows = not self.is_local and (self.host_batch == "auto" or not self._known_types)
+        for (path, x), dim in zip(
+            leaves_with_paths(batch), self.get_sample_dims(batch), strict=True
+        ):
+            summary.types[path] = format_array_type(x)
             if not is_global(x) and (dim is None or compares_rows):
-                (summary.shared if dim is None else summary.rows)[path] = digest_of(x)
+                (summary.shared if dim is None else summary.examples)[path] = compute_checksum(x)
         return summary
 
-    def _log(self, line: str) -> None:
+    def _warn_once(self, line: str) -> None:
         if jax.process_index() == 0 and line not in self._logged:
             self._logged.add(line)
             _log.warning("%s: %s.", self.caller, line)
@@ -353,18 +359,20 @@ def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: Py
     dims_of = functools.partial(resolve_sample_dims, "example batch", sample_dims=sample_dims)
     mesh = Mesh(np.array(jax.devices()), ("devices",))
     placer = BatchPlacer("example batch", mesh, "devices", host_batch, dims_of)
-    placer.restart(say=lambda line: None)  # the step says it
+    placer.restart(log=lambda line: None)  # the step says it
     if placer.is_active and not any(map(is_abstract, jax.tree.leaves(batch))):
         if (found := placer.compare(batch, None, always=True)) is not None:
             placer.comparison.check_types(found)
-            placer.decide(found)
-        batch = placer.abstract(batch)
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(shape_of(x), jnp.result_type(x)), batch)
+            placer.resolve_differences(found)
+        batch = placer.to_global_shapes(batch)
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(get_leaf_shape(x), jnp.result_type(x)), batch
+    )
 
 
 def default_batch_axes(mesh: Mesh, rules: Rules | None) -> Axis:
     """The axes of ``"batch"`` in the rules; else ``"data"`` and ``"fsdp"``; else the first axis."""
     if rules is not None and rules.activations.knows_any(("batch",)):
         return rules.activations.axis("batch")
-    usual = entry_of(axis for axis in ("data", "fsdp") if axis in mesh.shape)
+    usual = axes_to_entry(axis for axis in ("data", "fsdp") if axis in mesh.shape)
     return usual or mesh.axis_names[0]

@@ -24,17 +24,17 @@ from jdml.runtime import fingerprint
 from jdml.runtime.exit_on_failure import DisagreementError
 from jdml.runtime.messages import agree, all_gather, differences
 from jdml.runtime.vote import vote
-from jdml.sharding.explicit import retyped, with_auto_axes
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.explicit import convert_axis_types, with_auto_axes
 from jdml.sharding.host_arrays import (
     axes_across_processes,
     broadcast_from_first,
-    digest_of,
+    compute_checksum,
+    format_array_type,
     is_abstract,
     is_global,
     is_key,
     spans_all_processes,
-    type_of,
 )
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
@@ -48,7 +48,7 @@ _CONSTANT = "stablehlo.constant"
 _FUNCTION = re.compile(r"\s*func\.func \w+ (@\w+)")
 
 
-def same_on_all_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
+def sync_across_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
     """The tree with the values of the first process wherever the processes have different ones.
 
     A line names these leaves. Only digests are compared, and only what differs is sent. Every
@@ -62,16 +62,18 @@ def same_on_all_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
     if not leaves or not spans_all_processes(mesh) or any(map(is_abstract, leaves)):
         return tree
     check_same_types(caller, dict(named), mesh)
-    digests = all_gather([None if is_global(x) else digest_of(x) for x in leaves], "its weights")
+    digests = all_gather(
+        [None if is_global(x) else compute_checksum(x) for x in leaves], "its weights"
+    )
     on_hosts = [i for i, found in enumerate(zip(*digests, strict=True)) if len(set(found)) > 1]
     if on_hosts:
         with jax.set_mesh(None):
             received = broadcast_from_first([leaves[i] for i in on_hosts])
         for i, x in zip(on_hosts, received, strict=True):
             leaves[i] = x
-    on_devices = _with_differing_replicas(leaves)
+    on_devices = _find_differing_replicas(leaves)
     for i in on_devices:
-        leaves[i] = _first_replica(leaves[i])
+        leaves[i] = _broadcast_first_replica(leaves[i])
     if (changed := sorted(on_hosts + on_devices)) and jax.process_index() == 0:
         _log.warning(
             "%s: the processes have different values of %s, as from different seeds; all now have "
@@ -85,10 +87,10 @@ def same_on_all_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
 def check_same_types(caller: str, weights: Mapping[str, Any], mesh: Mesh) -> None:
     """Raises ``ValueError`` in every process if their weights differ in paths, shapes or dtypes."""
     if spans_all_processes(mesh):
-        agree(caller, "weights", {path: type_of(x) for path, x in weights.items()})
+        agree(caller, "weights", {path: format_array_type(x) for path, x in weights.items()})
 
 
-def tuning_alone(mesh: Mesh) -> dict[str, Any]:
+def local_autotuning_options(mesh: Mesh) -> dict[str, Any]:
     """Compiler options for a program that may differ between processes, as an initializer's seed.
 
     GPUs otherwise share the tuning of its kernels, and wait a day for results that never come.
@@ -102,7 +104,7 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
     if not spans_all_processes(mesh):
         return
     table = {
-        path: f"{type_of(x)} with checksum {digest_of(x)}"
+        path: f"{format_array_type(x)} with checksum {compute_checksum(x)}"
         for path, x in leaves_with_paths(tree)
         if not is_global(x) and not is_abstract(x)
     }
@@ -126,7 +128,9 @@ def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
     table = {line: "once" if counts[line] == 1 else f"{counts[line]} times" for line in ordered}
     for number, x in enumerate(constant_arguments(lowered)):
         if not is_global(x):
-            table[f"closed-over array {number}, {type_of(x)}"] = f"checksum {digest_of(x)}"
+            table[f"closed-over array {number}, {format_array_type(x)}"] = (
+                f"checksum {compute_checksum(x)}"
+            )
     if found := differences(table, "a comparison of programs"):
         raise DisagreementError(
             f"{caller}: the processes have traced different programs ({abridged(found, 2, ' | ')})."
@@ -168,11 +172,11 @@ def _count_lines(text: str) -> collections.Counter[str]:
 def _replica_axes(x: jax.Array) -> tuple[str, ...]:
     """The mesh axes along which the devices hold copies of the same shard."""
     sharding: Any = x.sharding
-    used = {axis for entry in sharding.spec for axis in axes_of(entry)}
+    used = {axis for entry in sharding.spec for axis in entry_to_axes(entry)}
     return tuple(axis for axis in sharding.mesh.axis_names if axis not in used)
 
 
-def _with_differing_replicas(leaves: list[Any]) -> list[int]:
+def _find_differing_replicas(leaves: list[Any]) -> list[int]:
     by_mesh = collections.defaultdict(list)
     for i, x in enumerate(leaves):
         if not (is_global(x) and isinstance(x, jax.Array) and hasattr(x.sharding, "mesh")):
@@ -184,8 +188,10 @@ def _with_differing_replicas(leaves: list[Any]) -> list[int]:
     found = []
     for mesh, numbers in by_mesh.items():
         with jax.set_mesh(None):
-            arrays = retyped([leaves[i] for i in numbers])
-            sums = np.asarray(_checksums(mesh, tuple(x.sharding.spec for x in arrays))(*arrays))
+            arrays = convert_axis_types([leaves[i] for i in numbers])
+            sums = np.asarray(
+                _make_checksum_fn(mesh, tuple(x.sharding.spec for x in arrays))(*arrays)
+            )
         for i, of_devices in zip(numbers, sums.T, strict=True):
             dims = tuple(map(mesh.axis_names.index, _replica_axes(leaves[i])))
             if np.ptp(of_devices.reshape(mesh.devices.shape), axis=dims).any():
@@ -194,7 +200,7 @@ def _with_differing_replicas(leaves: list[Any]) -> list[int]:
 
 
 @functools.cache
-def _checksums(mesh: Mesh, specs: tuple[P, ...]) -> Callable[..., jax.Array]:
+def _make_checksum_fn(mesh: Mesh, specs: tuple[P, ...]) -> Callable[..., jax.Array]:
     """A program from arrays to the checksums of their shards, ``[devices, arrays]``."""
 
     def of_shards(*shards: jax.Array) -> jax.Array:
@@ -208,14 +214,14 @@ def _checksums(mesh: Mesh, specs: tuple[P, ...]) -> Callable[..., jax.Array]:
 
 def _checksum(x: jax.Array) -> jax.Array:
     """A sum of the bits with odd weights, which a change of any one element alters."""
-    x = _widened(x)
+    x = _widen(x)
     parts = [x.real, x.imag] if jnp.iscomplexobj(x) else [x]
     bits = jnp.concatenate([jax.lax.bitcast_convert_type(p, jnp.uint32).ravel() for p in parts])
     bits ^= bits >> 16  # otherwise the changes of two signs would cancel
     return jnp.sum(bits * (2 * jax.lax.iota(jnp.uint32, bits.size) + 1), dtype=jnp.uint32)
 
 
-def _widened(x: jax.Array) -> jax.Array:
+def _widen(x: jax.Array) -> jax.Array:
     """The same values with at least 32 bits each, which all devices can add."""
     if jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
         return jax.random.key_data(x)
@@ -224,18 +230,20 @@ def _widened(x: jax.Array) -> jax.Array:
     return x.astype(jnp.float32 if jnp.issubdtype(x.dtype, jnp.floating) else jnp.int32)
 
 
-def _first_replica(x: jax.Array) -> jax.Array:
+def _broadcast_first_replica(x: jax.Array) -> jax.Array:
     """The array in which every copy of a shard is that of the first device that holds it."""
     with jax.set_mesh(None):
-        auto = retyped(x)
-        copy = _copier(auto.sharding.mesh, auto.sharding.spec, _replica_axes(x))(auto)
+        auto = convert_axis_types(x)
+        copy = _make_broadcast_fn(auto.sharding.mesh, auto.sharding.spec, _replica_axes(x))(auto)
         return jax.device_put(copy, x.sharding)
 
 
 @functools.cache
-def _copier(mesh: Mesh, spec: P, axes: tuple[str, ...]) -> Callable[[jax.Array], jax.Array]:
+def _make_broadcast_fn(
+    mesh: Mesh, spec: P, axes: tuple[str, ...]
+) -> Callable[[jax.Array], jax.Array]:
     def of_shard(x: jax.Array) -> jax.Array:
-        first = jax.lax.psum(jnp.where(jax.lax.axis_index(axes) == 0, _widened(x), 0), axes)
+        first = jax.lax.psum(jnp.where(jax.lax.axis_index(axes) == 0, _widen(x), 0), axes)
         if is_key(x):
             return jax.random.wrap_key_data(first, impl=jax.random.key_impl(x))
         return first.astype(x.dtype)

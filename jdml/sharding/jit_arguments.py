@@ -13,13 +13,13 @@ from flax import nnx
 
 from jdml._checks import refuse
 from jdml._typing import PyTree
-from jdml.sharding.fit import shape_of
+from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.sharding.specs import holds_optimizer
 
 
-class Call(NamedTuple):
+class CallArguments(NamedTuple):
     """The arguments of a call, with NNX objects separated and replaced by None in ``args``.
 
     ``args`` ends with the values of ``keywords``, and ``names`` has a name for each argument.
@@ -33,38 +33,44 @@ class Call(NamedTuple):
     keywords: tuple[str, ...]
 
     @classmethod
-    def of(
+    def from_call(
         cls,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         parameters: dict[str, int],
         static: Collection[int | str],
-    ) -> "Call":
+    ) -> "CallArguments":
         """``static`` has positions and names, which :func:`parameter_positions` connects."""
         unnamed = (f"args[{i}]" for i in range(len(parameters), len(args)))
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
         modules, others = {}, []
         for i, (name, x) in enumerate(zip(names, (*args, *kwargs.values()), strict=True)):
-            if _is_marked(static, i, name, len(args), parameters):
-                x = _Static(x)
+            if _is_selected(static, i, name, len(args), parameters):
+                x = _StaticLeaf(x)
             elif holds_modules(x) or isinstance(x, nnx.Variable):
                 modules[i], x = x, None
             others.append(wrap_static(x))
         graphdef, variables = nnx.split(tuple(modules.values())) if modules else (None, ())
         return cls(modules, graphdef, variables, tuple(others), names, tuple(kwargs))
 
-    def structure(self) -> tuple[Any, ...]:
+    def cache_key(self) -> tuple[Any, ...]:
         """What two calls share if one compiled program can serve both."""
         leaves, treedef = jax.tree.flatten(self.args)
-        return self.graphdef, *self.modules, self.keywords, treedef, tuple(map(shape_of, leaves))
+        return (
+            self.graphdef,
+            *self.modules,
+            self.keywords,
+            treedef,
+            tuple(map(get_leaf_shape, leaves)),
+        )
 
-    def marked(self, marks: Collection[int | str], parameters: dict[str, int]) -> list[int]:
+    def select_indices(self, marks: Collection[int | str], parameters: dict[str, int]) -> list[int]:
         """The numbers of the arguments whose position or name is among ``marks``."""
         num_positional = len(self.args) - len(self.keywords)
         return [
             i
             for i, name in enumerate(self.names)
-            if _is_marked(marks, i, name, num_positional, parameters)
+            if _is_selected(marks, i, name, num_positional, parameters)
         ]
 
     def check_not_deleted(self) -> None:
@@ -80,7 +86,7 @@ class Call(NamedTuple):
             )
 
 
-def _is_marked(
+def _is_selected(
     marks: Collection[int | str],
     number: int,
     name: str,
@@ -120,7 +126,7 @@ def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
-class _Static:
+class _StaticLeaf:
     """A leaf that JAX cannot trace, such as the activation function in an Equinox model."""
 
     value: Any
@@ -133,8 +139,8 @@ def wrap_static(tree: PyTree) -> PyTree:
     def wrapped(x: Any) -> Any:
         # As in eqx.filter_jit: its numbers are settings, such as the rate of a dropout.
         if isinstance(x, equinox_module):
-            return jax.tree.map(lambda leaf: leaf if _is_array(leaf) else _Static(leaf), x)
-        return x if _is_array(x) or isinstance(x, numbers.Number) else _Static(x)
+            return jax.tree.map(lambda leaf: leaf if _is_array(leaf) else _StaticLeaf(leaf), x)
+        return x if _is_array(x) or isinstance(x, numbers.Number) else _StaticLeaf(x)
 
     return jax.tree.map(wrapped, tree, is_leaf=lambda x: isinstance(x, equinox_module))
 
@@ -147,45 +153,45 @@ def unwrap_static(tree: PyTree) -> PyTree:
     """The inverse of :func:`wrap_static`."""
 
     def is_static(x: Any) -> bool:
-        return isinstance(x, _Static)
+        return isinstance(x, _StaticLeaf)
 
     return jax.tree.map(lambda x: x.value if is_static(x) else x, tree, is_leaf=is_static)
 
 
-def returned_state(args: tuple[Any, ...], outputs: tuple[Any, ...]) -> dict[int, int]:
+def find_returned_state(args: tuple[Any, ...], outputs: tuple[Any, ...]) -> dict[int, int]:
     """Number of each state argument → its position among the outputs."""
     positions: dict[int, int] = {}
-    kinds = [_kind(x) for x in outputs]
+    kinds = [_get_signature(x) for x in outputs]
     for number, x in enumerate(args):
-        kind = _kind(x)
+        kind = _get_signature(x)
         places = [
             p for p, other in enumerate(kinds) if other == kind and p not in positions.values()
         ]
         # An autoencoder returns the shapes of its batch. Parameters can have such shapes too, but
         # they come first, before a batch, and their moving average has their structure.
-        like_first = number == 0 or (kind == _kind(args[0]) and not hasattr(x, "shape"))
+        like_first = number == 0 or (kind == _get_signature(args[0]) and not hasattr(x, "shape"))
         if kind[1] and places and (not could_be_batch(x) or (like_first and len(args) > 1)):
             positions[number] = places[0]
     return positions
 
 
-def uncertain_state(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
+def find_unsafe_to_donate(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
     """Those of the returned arguments that the caller may still need, and that are not donated.
 
     They could be a batch, or have a twin that does not come back, as a target network is.
     """
-    others = [_kind(x) for i, x in enumerate(args) if i not in returned]
-    return [i for i in returned if could_be_batch(args[i]) or _kind(args[i]) in others]
+    others = [_get_signature(x) for i, x in enumerate(args) if i not in returned]
+    return [i for i in returned if could_be_batch(args[i]) or _get_signature(args[i]) in others]
 
 
-def read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
+def find_read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
     """The arguments that do not come back, but are weights: a teacher, or a model to evaluate."""
-    states = [_kind(args[i]) for i in returned]
+    states = [_get_signature(args[i]) for i in returned]
 
     def is_weights(x: PyTree) -> bool:
         # A batch may have several first dims too, such as the nodes and edges of graphs.
         is_flax = any("params/" in path or "/kernel" in path for path, _ in leaves_with_paths(x))
-        return is_flax or _kind(x) in states or holds_optimizer(x) is not None
+        return is_flax or _get_signature(x) in states or holds_optimizer(x) is not None
 
     return [
         i
@@ -194,7 +200,7 @@ def read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> list[
     ]
 
 
-def likely_weights(call: Call, batches: Collection[str]) -> list[int]:
+def guess_weight_arguments(call: CallArguments, batches: Collection[str]) -> list[int]:
     """The arguments that are state or weights, as far as that shows without tracing the step."""
     has_batch_later = not call.modules and len(call.args) > 1
     return [
@@ -204,7 +210,7 @@ def likely_weights(call: Call, batches: Collection[str]) -> list[int]:
     ]
 
 
-def sample_dims_of(
+def get_argument_sample_dims(
     names: Sequence[str], data: Sequence[PyTree], given: Mapping[str, PyTree]
 ) -> list[list[int | None]]:
     """For each argument of data, the dim of the samples in each leaf; None for a shared leaf."""
@@ -224,18 +230,18 @@ def sample_dims_of(
 
 def could_be_batch(tree: PyTree) -> bool:
     """Whether all arrays have the same first dim, and none belongs to an optimizer."""
-    sizes = {shape_of(x)[0] for x in jax.tree.leaves(tree) if not is_unbatched(x)}
+    sizes = {get_leaf_shape(x)[0] for x in jax.tree.leaves(tree) if not is_unbatched(x)}
     return len(sizes) <= 1 and not holds_optimizer(tree)
 
 
-def _kind(tree: PyTree) -> tuple[Any, list[Any]]:
+def _get_signature(tree: PyTree) -> tuple[Any, list[Any]]:
     leaves, treedef = jax.tree.flatten(tree)
-    return treedef, [(shape_of(x), jnp.result_type(x)) for x in leaves]
+    return treedef, [(get_leaf_shape(x), jnp.result_type(x)) for x in leaves]
 
 
 def is_unbatched(x: Any) -> bool:
     """Whether data has no batch dim: numbers and random keys, including keys of the old type."""
-    dtype, shape = jnp.result_type(x), shape_of(x)
+    dtype, shape = jnp.result_type(x), get_leaf_shape(x)
     return (
         not shape
         or jnp.issubdtype(dtype, jax.dtypes.prng_key)
@@ -243,7 +249,7 @@ def is_unbatched(x: Any) -> bool:
     )
 
 
-def without_shared(state: PyTree, others: PyTree) -> PyTree:
+def copy_aliased_arrays(state: PyTree, others: PyTree) -> PyTree:
     """The state with a copy of each array that occurs in it again, or in ``others``."""
     seen = {id(x) for x in jax.tree.leaves(others)}
 

@@ -13,31 +13,33 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.sharding.fit import shape_of
+from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.host_arrays import is_abstract, is_global
 from jdml.sharding.host_batches import BatchPlacer, HostBatch
-from jdml.sharding.host_weights import same_on_all_hosts
-from jdml.sharding.jit_arguments import Call, sample_dims_of
+from jdml.sharding.host_weights import sync_across_hosts
+from jdml.sharding.jit_arguments import CallArguments, get_argument_sample_dims
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import Axis
 
 
-class HostArguments:
+class MultiHostArguments:
     """Turns a call with the arrays of one process into a call with global batches."""
 
     def __init__(
         self, mesh: Mesh, axes: Axis, host_batch: HostBatch, sample_dims: Mapping[str, PyTree]
     ) -> None:
-        self._placer = BatchPlacer("jit_step", mesh, axes, host_batch, self._dims_of)
+        self._placer = BatchPlacer("jit_step", mesh, axes, host_batch, self._get_sample_dims)
         self._sample_dims = sample_dims
         self._has_compared_weights = False
 
-    def are_needed(self, call: Call) -> bool:
+    def is_needed(self, call: CallArguments) -> bool:
         """Whether there are other processes, and the call has values and is not being traced."""
         leaves = (call.variables, call.args)
         return self._placer.is_active and not any(map(is_abstract, jax.tree.leaves(leaves)))
 
-    def joined(self, call: Call, weights: Collection[int], compare: bool) -> Call:
+    def make_global(
+        self, call: CallArguments, weights: Collection[int], compare: bool
+    ) -> CallArguments:
         """The call for all processes.
 
         Args:
@@ -54,25 +56,27 @@ class HostArguments:
         if compare and (is_on_hosts or not self._has_compared_weights):
             self._has_compared_weights = True
             both = {"modules": variables, "arguments": state}
-            both = same_on_all_hosts("jit_step", both, self._placer.mesh)
+            both = sync_across_hosts("jit_step", both, self._placer.mesh)
             variables, state = both["modules"], both["arguments"]
         placed = self._placer(data) if compare else self._placer.place(data)
         if self._placer.is_local:
-            self._check_one_size(data)
+            self._check_same_batch_size(data)
         args = state | placed
         return call._replace(variables=variables, args=tuple(args[name] for name in call.names))
 
-    def _dims_of(self, data: Mapping[str, PyTree]) -> list[int | None]:
-        dims = sample_dims_of(list(data), list(data.values()), self._sample_dims)
+    def _get_sample_dims(self, data: Mapping[str, PyTree]) -> list[int | None]:
+        dims = get_argument_sample_dims(list(data), list(data.values()), self._sample_dims)
         return list(itertools.chain(*dims))
 
-    def _check_one_size(self, data: Mapping[str, PyTree]) -> None:
+    def _check_same_batch_size(self, data: Mapping[str, PyTree]) -> None:
         """A table that all samples share would be joined too, and have its rows twice."""
         unstated = collections.OrderedDict(x for x in data.items() if x[0] not in self._sample_dims)
-        dims = sample_dims_of(list(unstated), list(unstated.values()), {})
+        dims = get_argument_sample_dims(list(unstated), list(unstated.values()), {})
         pairs = zip(leaves_with_paths(unstated), itertools.chain(*dims), strict=True)
         rows = {
-            shape_of(x)[0]: path for (path, x), dim in pairs if dim is not None and not is_global(x)
+            get_leaf_shape(x)[0]: path
+            for (path, x), dim in pairs
+            if dim is not None and not is_global(x)
         }
         if len(rows) > 1:
             sizes = abridged([f"{path} has {size}" for size, path in rows.items()], 3)

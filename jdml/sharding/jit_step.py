@@ -25,19 +25,19 @@ from jax.sharding import Mesh
 from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.sharding import explicit
-from jdml.sharding.fit import axes_of
-from jdml.sharding.host_arrays import lies_on
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.host_arrays import is_on_mesh
 from jdml.sharding.host_batches import HostBatch, default_batch_axes
 from jdml.sharding.jit_arguments import (
-    Call,
+    CallArguments,
     check_donated,
-    likely_weights,
+    guess_weight_arguments,
     parameter_positions,
 )
-from jdml.sharding.jit_hosts import HostArguments
-from jdml.sharding.jit_program import JitSettings, Program
+from jdml.sharding.jit_hosts import MultiHostArguments
+from jdml.sharding.jit_program import JitProgram, JitSettings
 from jdml.sharding.mesh import Sizes, as_mesh
-from jdml.sharding.rules import Axis, Rules, entry_of
+from jdml.sharding.rules import Axis, Rules, axes_to_entry
 
 
 def jit_step(
@@ -96,7 +96,7 @@ def jit_step(
     """
     mesh = as_mesh("jit_step", mesh)
     rules, param_specs = (rules, None) if isinstance(rules, Rules) else (Rules(), rules)
-    axes = axes_of(default_batch_axes(mesh, rules) if batch is None else batch)
+    axes = entry_to_axes(default_batch_axes(mesh, rules) if batch is None else batch)
     for axis in axes:
         if axis not in mesh.shape:
             raise ValueError(
@@ -118,7 +118,7 @@ def jit_step(
         mesh,
         rules,
         param_specs,
-        entry_of(axes),
+        axes_to_entry(axes),
         True if donated else donate,
         donated,
         constrain_activations,
@@ -134,18 +134,18 @@ class JittedStep(JitSettings):
 
     def __post_init__(self) -> None:
         self._parameters = parameter_positions(self.function)
-        self._programs: dict[Any, Program] = {}
+        self._programs: dict[Any, JitProgram] = {}
         self._weights: dict[Any, list[int]] = {}
-        self._hosts = HostArguments(self.mesh, self.batch, self.host_batch, self.sample_dims)
+        self._hosts = MultiHostArguments(self.mesh, self.batch, self.host_batch, self.sample_dims)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        call = Call.of(args, kwargs, self._parameters, self.static)
-        program, results = self._apply(call, Program.run)
-        state, others = explicit.for_caller(results, self.given_mesh, program.is_explicit)
+        call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
+        program, results = self._apply(call, JitProgram.run)
+        state, others = explicit.restore_axis_types(results, self.given_mesh, program.is_explicit)
         if call.modules:
             variables, *state = state
             nnx.update(tuple(call.modules.values()), variables)
-        return program.result(call, state, others)
+        return program.assemble_result(call, state, others)
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """In the body of a class the step becomes a method, like a function under ``jax.jit``."""
@@ -153,15 +153,15 @@ class JittedStep(JitSettings):
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """The lowered program for a call with these arguments, which are not changed."""
-        call = Call.of(args, kwargs, self._parameters, self.static)
+        call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
         return self._apply(call, lambda program, *placed: program.jitted.lower(*placed))[1]
 
-    def _apply(self, call: Call, method: Callable[..., Any]) -> tuple[Program, Any]:
+    def _apply(self, call: CallArguments, method: Callable[..., Any]) -> tuple[JitProgram, Any]:
         """Places the arguments, and calls ``method(their program, state, data)``."""
         arrays = call.variables, call.args
         has_explicit = any(map(explicit.has_explicit_axes, jax.tree.leaves(arrays)))
         refs = [x for x in jax.tree.leaves(call.args) if isinstance(x, jax.Ref)]
-        if not all(lies_on(x, self.mesh) for x in refs):
+        if not all(is_on_mesh(x, self.mesh) for x in refs):
             raise ValueError(
                 "jit_step: an argument is a jax.Ref that is not on the mesh, and a Ref cannot "
                 "move. Create it from a placed array: jax.tree.map(jax.new_ref, init(...))."
@@ -171,29 +171,31 @@ class JittedStep(JitSettings):
 
         def apply(variables: PyTree, args: PyTree) -> Any:
             retyped = call._replace(variables=variables, args=args)
-            if self._hosts.are_needed(retyped):
+            if self._hosts.is_needed(retyped):
                 weights = self._find_weights(retyped, has_explicit)
-                retyped = self._hosts.joined(retyped, weights, compare=method is Program.run)
+                retyped = self._hosts.make_global(
+                    retyped, weights, compare=method is JitProgram.run
+                )
             program = self._program_for(retyped, has_explicit)
             program.prepare(retyped, mesh)
-            return program, method(program, *program.placed(retyped))
+            return program, method(program, *program.place_arguments(retyped))
 
         call.check_not_deleted()
         if refs:
             with jax.set_mesh(mesh):
-                return apply(*explicit.retyped(arrays, mesh))
+                return apply(*explicit.convert_axis_types(arrays, mesh))
         return explicit.call_on_auto_axes(apply, mesh, *arrays, explicit=has_explicit)
 
-    def _program_for(self, call: Call, is_explicit: bool) -> Program:
-        if (key := call.structure()) not in self._programs:
-            self._programs[key] = Program(self, call, is_explicit)
+    def _program_for(self, call: CallArguments, is_explicit: bool) -> JitProgram:
+        if (key := call.cache_key()) not in self._programs:
+            self._programs[key] = JitProgram(self, call, is_explicit)
         return self._programs[key]
 
-    def _find_weights(self, call: Call, is_explicit: bool) -> list[int]:
+    def _find_weights(self, call: CallArguments, is_explicit: bool) -> list[int]:
         """The arguments that are no batch, before the processes' batches are joined."""
-        if (key := call.structure()) not in self._weights:
+        if (key := call.cache_key()) not in self._weights:
             try:
-                self._weights[key] = self._program_for(call, is_explicit).weights
+                self._weights[key] = self._program_for(call, is_explicit).weight_indices
             except Exception:  # it may need the global batch; another error comes again with that
-                self._weights[key] = likely_weights(call, self.sample_dims)
+                self._weights[key] = guess_weight_arguments(call, self.sample_dims)
         return self._weights[key]

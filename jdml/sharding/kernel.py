@@ -32,11 +32,15 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.sharding.constrain import manual_axes
-from jdml.sharding.fit import axes_of, num_parts
-from jdml.sharding.kernel_exchange import has_positions, on_whole_sequences, padded_to_multiple
+from jdml.sharding.divisibility import count_shards, entry_to_axes
+from jdml.sharding.kernel_exchange import (
+    is_sequence_sharded,
+    pad_dim_to_multiple,
+    with_sequence_exchange,
+)
 from jdml.sharding.platforms import first_device
-from jdml.sharding.region import alike
-from jdml.sharding.rules import entry_of
+from jdml.sharding.region import unify_varying_axes
+from jdml.sharding.rules import axes_to_entry
 
 AxesByDim = tuple[tuple[str, ...], ...]
 """The mesh axes that split each independent dim."""
@@ -66,26 +70,28 @@ def call_kernel(kernel: Kernel, num_dims: int, *operands: PyTree) -> list[jax.Ar
     """
     arrays, tree = jax.tree.flatten(operands)
     unplaced = {"axes": ((),) * num_dims, "mesh": None, "positions_axis": None}
-    return _kernel_p.bind(*alike(*arrays), kernel=kernel, tree=tree, **unplaced)
+    return _kernel_p.bind(*unify_varying_axes(*arrays), kernel=kernel, tree=tree, **unplaced)
 
 
-def placed(equation: JaxprEqn, mesh: Mesh, spec: P, positions_axis: str | None = None) -> JaxprEqn:
+def assign_kernel_axes(
+    equation: JaxprEqn, mesh: Mesh, spec: P, positions_axis: str | None = None
+) -> JaxprEqn:
     """The equation of a kernel, with its independent dims split as in its first operand's spec."""
     # A dim keeps the axes of a vmap(spmd_axis_name=...) in the model.
     pairs = zip(equation.params["axes"], spec, strict=False)
-    axes = tuple(old or axes_of(entry) for old, entry in pairs)
+    axes = tuple(old or entry_to_axes(entry) for old, entry in pairs)
     place = {"axes": axes, "mesh": mesh, "positions_axis": positions_axis}
     return equation.replace(params=equation.params | place)
 
 
-def _result_types(*types: Any, kernel: Kernel, tree: Any, **_: Any) -> list[Any]:
+def _abstract_eval(*types: Any, kernel: Kernel, tree: Any, **_: Any) -> list[Any]:
     # Updating the first operand's type keeps its mesh, and the axes over which it varies.
     like = types[0].update(sharding=types[0].sharding.update(spec=P()), weak_type=False)
     results = kernel.results(*tree.unflatten(types))
     return [like.update(shape=x.shape, dtype=x.dtype) for x in results]
 
 
-def _batched(
+def _batching_rule(
     mapped: Any, arrays: Sequence[jax.Array], dims: Sequence[int | None], **params: Any
 ) -> tuple[list[jax.Array], list[int | None]]:
     """The rule for ``vmap``: the mapped dim becomes one more independent dim."""
@@ -100,12 +106,12 @@ def _batched(
         size = mapped.size if jnp.issubdtype(x.dtype, jnp.floating) else 1
         return jnp.broadcast_to(x, (size, *x.shape))
 
-    params["axes"] = (axes_of(mapped.spmd_name), *params["axes"])
-    results = _kernel_p.bind(*alike(*map(in_front, arrays, dims)), **params)
+    params["axes"] = (entry_to_axes(mapped.spmd_name), *params["axes"])
+    results = _kernel_p.bind(*unify_varying_axes(*map(in_front, arrays, dims)), **params)
     return results, [0] * len(results)
 
 
-def _refuse_derivative(*_: Any, **__: Any) -> None:
+def _reject_jvp(*_: Any, **__: Any) -> None:
     raise ValueError(
         "fused attention has first derivatives in reverse mode only. For others use "
         "jax.nn.dot_product_attention, without fuse_attention."
@@ -142,12 +148,12 @@ def _lower(
         num_devices = getattr(context.module_context.axis_context, "num_devices", 1)
         function = functools.partial(run, num_devices == 1)
     elif positions_axis is not None:
-        split = _SplitPositions(around, axes, operands, results, positions_axis)
+        split = _SequenceKernelSharding(around, axes, operands, results, positions_axis)
         function = split.in_shard_map(function)
     elif mesh is not None or all(around.shape[axis] == 1 for axis in free.difference(*axes)):
-        function = _Split(around, axes, operands, results).in_shard_map(function)
+        function = _KernelSharding(around, axes, operands, results).in_shard_map(function)
     elif can_partition and kernel.is_custom_call(device, *tree.unflatten(operands)):
-        function = _split_by_compiler(function, len(axes), operands, results)
+        function = _with_custom_partitioning(function, len(axes), operands, results)
     else:  # XLA partitions its own operations
         function = functools.partial(run, False)
     return mlir.lower_fun(function)(_with_mesh(context, around), *values)
@@ -176,7 +182,7 @@ def _with_mesh(context: Any, mesh: Any) -> Any:
     return context.replace(module_context=module.replace(axis_context=axes))
 
 
-class _Split:
+class _KernelSharding:
     """The specs of a kernel's operands and results, for the axes on its independent dims."""
 
     def __init__(
@@ -184,7 +190,7 @@ class _Split:
     ) -> None:
         self.mesh, self.results = mesh, results
         self.axes = [
-            names if size > 1 and size % num_parts(names, mesh) == 0 else ()
+            names if size > 1 and size % count_shards(names, mesh) == 0 else ()
             for names, size in zip(axes, operands[0].shape, strict=False)
         ]
         self.operand_specs = tuple(map(self._spec, operands))
@@ -192,9 +198,9 @@ class _Split:
 
     def _spec(self, array: Any) -> P:
         pairs = zip(self.axes, array.shape, strict=False)
-        return P(*(entry_of(names) if size > 1 else None for names, size in pairs))
+        return P(*(axes_to_entry(names) if size > 1 else None for names, size in pairs))
 
-    def with_sums(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def with_psum(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """``function`` of shards, with its results summed over the split dims that they lack."""
 
         def total(x: jax.Array, whole: Any) -> jax.Array:
@@ -207,7 +213,7 @@ class _Split:
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """``function`` of whole arrays; it runs with all axes manual."""
         return jax.shard_map(
-            self.with_sums(function),
+            self.with_psum(function),
             mesh=self.mesh,
             in_specs=self.operand_specs,
             out_specs=self.result_specs,
@@ -216,7 +222,7 @@ class _Split:
         )
 
 
-class _SplitPositions(_Split):
+class _SequenceKernelSharding(_KernelSharding):
     """Also splits the positions over an axis; lengths that it does not divide are padded."""
 
     def __init__(
@@ -227,32 +233,34 @@ class _SplitPositions(_Split):
 
     def _spec(self, array: Any) -> P:
         spec = super()._spec(array)
-        return P(*spec, self.axis) if has_positions(array) else spec
+        return P(*spec, self.axis) if is_sequence_sharded(array) else spec
 
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
         dim, parts = len(self.axes), self.mesh.shape[self.axis]
-        exchanging = on_whole_sequences(function, self.axis, dim, self.operands, self.results)
+        exchanging = with_sequence_exchange(function, self.axis, dim, self.operands, self.results)
         mapped = super().in_shard_map(exchanging)
 
         def call(*arrays: jax.Array) -> list[jax.Array]:
-            padded = (padded_to_multiple(x, dim, parts) if has_positions(x) else x for x in arrays)
+            padded = (
+                pad_dim_to_multiple(x, dim, parts) if is_sequence_sharded(x) else x for x in arrays
+            )
             pairs = zip(mapped(*padded), self.results, strict=True)
             return [jax.lax.slice_in_dim(x, 0, whole.shape[dim], axis=dim) for x, whole in pairs]
 
         return call
 
 
-def _split_by_compiler(
+def _with_custom_partitioning(
     function: Callable[..., Any], num_dims: int, operands: Sequence[Any], results: Sequence[Any]
 ) -> Callable[..., Any]:
     """``function`` on shards whose independent dims are split as those of the first operand."""
 
     def partition(mesh: Mesh, shapes: Sequence[Any], _: Any) -> tuple[Any, ...]:
         spec = getattr(shapes[0].sharding, "spec", ())
-        split = _Split(mesh, tuple(map(axes_of, spec[:num_dims])), operands, results)
+        split = _KernelSharding(mesh, tuple(map(entry_to_axes, spec[:num_dims])), operands, results)
         specs = (split.result_specs, split.operand_specs)
         shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
-        return mesh, split.with_sums(function), *shardings
+        return mesh, split.with_psum(function), *shardings
 
     # In the rule, arrays share the names of their independent dims. All other dims stay whole.
     whole: list[str] = []
@@ -277,7 +285,7 @@ def _split_by_compiler(
 _kernel_p = core.Primitive("jdml_kernel")
 _kernel_p.multiple_results = True
 _kernel_p.def_impl(functools.partial(xla.apply_primitive, _kernel_p))
-_kernel_p.def_abstract_eval(_result_types)
-ad.primitive_jvps[_kernel_p] = _refuse_derivative
-batching.fancy_primitive_batchers[_kernel_p] = _batched
+_kernel_p.def_abstract_eval(_abstract_eval)
+ad.primitive_jvps[_kernel_p] = _reject_jvp
+batching.fancy_primitive_batchers[_kernel_p] = _batching_rule
 mlir.register_lowering(_kernel_p, _lower)

@@ -14,16 +14,16 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-POSITIONS = 3
+SEQUENCE_DIM = 3
 """The dim of the positions while the kernel runs, after those of samples, heads and group."""
 
 
-def has_positions(array: Any) -> bool:
+def is_sequence_sharded(array: Any) -> bool:
     """Whether an operand or a result of a kernel is split by its positions."""
     return bool(jnp.issubdtype(array.dtype, jnp.floating))
 
 
-class HeadShares(NamedTuple):
+class HeadPartition(NamedTuple):
     """How ``parts`` devices share out the independent dims of a kernel.
 
     Attributes:
@@ -35,51 +35,51 @@ class HeadShares(NamedTuple):
     samples: int
     heads: int
     group: int
-    parts: int
+    num_devices: int
     copies: int
 
     @classmethod
-    def of(cls, shape: Sequence[int], parts: int) -> "HeadShares":
+    def from_shape(cls, shape: Sequence[int], num_devices: int) -> "HeadPartition":
         """The shares of ``[*batch, heads, group]`` with the least padding, then fewest copies."""
         *batch, heads, group = shape
         divisors = (n for n in range(1, group + 1) if group % n == 0)
-        options = (cls(math.prod(batch), heads, group, parts, n) for n in divisors)
-        return min(options, key=lambda shares: shares.padding)
+        options = (cls(math.prod(batch), heads, group, num_devices, n) for n in divisors)
+        return min(options, key=lambda shares: shares.padding_factor)
 
     @property
-    def rows(self) -> int:
+    def num_units(self) -> int:
         """The number of units that are shared out."""
         return self.samples * self.heads * self.copies
 
     @property
-    def padding(self) -> float:
+    def padding_factor(self) -> float:
         """The work of a device, as a multiple of its share."""
-        return math.ceil(self.rows / self.parts) * self.parts / self.rows
+        return math.ceil(self.num_units / self.num_devices) * self.num_devices / self.num_units
 
     @property
     def dim(self) -> int:
         """The dim that is shared out: the heads, or else the samples merged with them."""
-        return 0 if self.heads * self.copies % self.parts else 1
+        return 0 if self.heads * self.copies % self.num_devices else 1
 
-    def to_rows(self, x: jax.Array) -> jax.Array:
+    def to_units(self, x: jax.Array) -> jax.Array:
         """``[samples, heads, group, ...]`` with a :attr:`dim` that the devices divide."""
         samples, heads, group, *rest = x.shape
         is_shared = heads == group == 1 and (self.dim == 1 or samples == 1)
-        if is_shared and not has_positions(x):  # one mask serves all rows
+        if is_shared and not is_sequence_sharded(x):  # one mask serves all rows
             return x
         samples = samples if self.dim == 1 else self.samples
         x = jnp.broadcast_to(x, (samples, self.heads, max(group, self.copies), *rest))
         if self.dim == 1:
             return x.reshape(samples, self.heads * self.copies, -1, *rest)
-        return padded_to_multiple(x.reshape(self.rows, 1, -1, *rest), 0, self.parts)
+        return pad_dim_to_multiple(x.reshape(self.num_units, 1, -1, *rest), 0, self.num_devices)
 
-    def from_rows(self, x: jax.Array, is_shared_by_group: bool) -> jax.Array:
+    def from_units(self, x: jax.Array, is_shared_by_group: bool) -> jax.Array:
         """The transpose of :meth:`to_rows`: the gradients of a key's copies are summed."""
-        x = x[: self.rows].reshape(self.samples, self.heads, -1, *x.shape[POSITIONS:])
+        x = x[: self.num_units].reshape(self.samples, self.heads, -1, *x.shape[SEQUENCE_DIM:])
         return x.sum(axis=2, keepdims=True) if is_shared_by_group else x
 
 
-def on_whole_sequences(
+def with_sequence_exchange(
     function: Callable[..., Sequence[jax.Array]],
     axis: str,
     num_dims: int,
@@ -97,23 +97,23 @@ def on_whole_sequences(
 
     def run(*shards: jax.Array) -> list[jax.Array]:
         batch = shards[0].shape[: num_dims - 2]
-        shares = HeadShares.of(shards[0].shape[:num_dims], jax.lax.axis_size(axis))
+        shares = HeadPartition.from_shape(shards[0].shape[:num_dims], jax.lax.axis_size(axis))
 
         def by_heads(x: jax.Array, whole: Any) -> jax.Array:
-            x = shares.to_rows(with_one_batch_dim(batch, x))
-            if has_positions(x):
-                x = jax.lax.all_to_all(x, axis, shares.dim, POSITIONS, tiled=True)
-                return jax.lax.slice_in_dim(x, 0, whole.shape[num_dims], axis=POSITIONS)
+            x = shares.to_units(flatten_batch_dims(batch, x))
+            if is_sequence_sharded(x):
+                x = jax.lax.all_to_all(x, axis, shares.dim, SEQUENCE_DIM, tiled=True)
+                return jax.lax.slice_in_dim(x, 0, whole.shape[num_dims], axis=SEQUENCE_DIM)
             if x.shape[shares.dim] == 1:
                 return x
-            size = x.shape[shares.dim] // shares.parts
+            size = x.shape[shares.dim] // shares.num_devices
             start = size * jax.lax.axis_index(axis)
             return jax.lax.dynamic_slice_in_dim(x, start, size, shares.dim)
 
         def by_positions(x: jax.Array, whole: Any) -> jax.Array:
-            x = padded_to_multiple(x, POSITIONS, shares.parts)
-            x = jax.lax.all_to_all(x, axis, POSITIONS, shares.dim, tiled=True)
-            x = shares.from_rows(x, is_shared_by_group=whole.shape[num_dims - 1] == 1)
+            x = pad_dim_to_multiple(x, SEQUENCE_DIM, shares.num_devices)
+            x = jax.lax.all_to_all(x, axis, SEQUENCE_DIM, shares.dim, tiled=True)
+            x = shares.from_units(x, is_shared_by_group=whole.shape[num_dims - 1] == 1)
             return x.reshape(*batch, *x.shape[1:])
 
         return list(map(by_positions, function(*map(by_heads, shards, operands)), results))
@@ -121,7 +121,7 @@ def on_whole_sequences(
     return run
 
 
-def with_one_batch_dim(batch: tuple[int, ...], x: jax.Array) -> jax.Array:
+def flatten_batch_dims(batch: tuple[int, ...], x: jax.Array) -> jax.Array:
     """Merges the leading dims of ``x``, which broadcast to ``batch``."""
     rest = x.shape[len(batch) :]
     if math.prod(x.shape[: len(batch)]) > 1:  # a mask that all samples share stays one
@@ -129,7 +129,7 @@ def with_one_batch_dim(batch: tuple[int, ...], x: jax.Array) -> jax.Array:
     return x.reshape(-1, *rest)
 
 
-def padded_to_multiple(x: jax.Array, dim: int, multiple: int) -> jax.Array:
+def pad_dim_to_multiple(x: jax.Array, dim: int, multiple: int) -> jax.Array:
     """``x`` with zeros at the end of a dim."""
     widths = [(0, -size % multiple if i == dim else 0) for i, size in enumerate(x.shape)]
     return jnp.pad(x, widths) if x.shape[dim] % multiple else x

@@ -12,22 +12,22 @@ import jax
 
 from jdml._typing import PyTree
 
-Layer = Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]]
-Scan = Callable[[Layer, PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
+LayerFn = Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]]
+ScanFn = Callable[[LayerFn, PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
 
 
 def plain_scan(
-    layer: Layer, carry: PyTree, params: PyTree, xs: PyTree, unroll: int
+    layer: LayerFn, carry: PyTree, params: PyTree, xs: PyTree, unroll: int
 ) -> tuple[PyTree, PyTree]:
     """:func:`scan_layers` with JAX's own backward pass."""
     return jax.lax.scan(lambda carry, x: layer(carry, *x), carry, (params, xs), unroll=unroll)
 
 
-_scan: ContextVar[Scan] = ContextVar("scan", default=plain_scan)
+_scan: ContextVar[ScanFn] = ContextVar("scan", default=plain_scan)
 
 
 def scan_layers(
-    layer: Layer, carry: PyTree, params: PyTree, xs: PyTree = None, *, unroll: int = 1
+    layer: LayerFn, carry: PyTree, params: PyTree, xs: PyTree = None, *, unroll: int = 1
 ) -> tuple[PyTree, PyTree]:
     """Applies stacked layers one after the other, like ``jax.lax.scan``.
 
@@ -44,13 +44,13 @@ def scan_layers(
     return _scan.get()(layer, carry, params, xs, unroll)
 
 
-def is_taken_over() -> bool:
+def is_scan_overridden() -> bool:
     """Whether the loss is being traced by a step that has a backward pass of its own for scans."""
     return _scan.get() is not plain_scan
 
 
 @contextlib.contextmanager
-def scanning_with(scan: Scan) -> Iterator[None]:
+def override_scan(scan: ScanFn) -> Iterator[None]:
     """Makes :func:`scan_layers` call ``scan`` inside the ``with`` block."""
     token = _scan.set(scan)
     try:

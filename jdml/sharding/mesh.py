@@ -61,20 +61,25 @@ def make_mesh(
             "they are not connected, so each would train its own copy of the model. Call "
             "jdml.sharding.initialize() first."
         )
-    sizes = _fill(shape, len(devices))
+    sizes = _resolve_sizes(shape, len(devices))
     names = tuple(sizes)
-    across = _slices(sizes, dcn or {})
+    across = _get_slices_per_axis(sizes, dcn or {})
     within = [sizes[name] // across[name] for name in names]
     num_slices = math.prod(across.values())
     if num_slices == 1:
-        if devices[0].platform == "tpu" and len(found := _groups(devices, "slice_index")) > 1:
+        if (
+            devices[0].platform == "tpu"
+            and len(found := _group_devices(devices, "slice_index")) > 1
+        ):
             raise ValueError(
                 f"make_mesh: the devices are in {len(found)} slices; name the axis that spans "
                 f"them, for example dcn={{{names[0]!r}: {len(found)}}}"
             )
-        grid = _arrange(within, devices)
+        grid = _arrange_devices(within, devices)
     else:
-        blocks = [_arrange(within, block) for block in _blocks(devices, num_slices)]
+        blocks = [
+            _arrange_devices(within, block) for block in _split_into_slices(devices, num_slices)
+        ]
         outer = np.empty(num_slices, dtype=object)
         outer[:] = blocks
         grid = np.block(outer.reshape(list(across.values())).tolist())
@@ -95,7 +100,7 @@ def as_any_mesh(caller: str, mesh: Mesh | AbstractMesh | Sizes) -> Mesh | Abstra
     return mesh if isinstance(mesh, AbstractMesh) else as_mesh(caller, mesh)
 
 
-def _fill(shape: Mapping[str, int], num_devices: int) -> dict[str, int]:
+def _resolve_sizes(shape: Mapping[str, int], num_devices: int) -> dict[str, int]:
     """The sizes with −1 replaced; they multiply to ``num_devices``."""
     if not shape:
         raise ValueError("make_mesh: expected at least one axis, got none; write {'data': -1}")
@@ -123,7 +128,7 @@ def _fill(shape: Mapping[str, int], num_devices: int) -> dict[str, int]:
     return sizes
 
 
-def _slices(sizes: Mapping[str, int], dcn: Mapping[str, int]) -> dict[str, int]:
+def _get_slices_per_axis(sizes: Mapping[str, int], dcn: Mapping[str, int]) -> dict[str, int]:
     """The number of slices that each axis of the mesh spans."""
     for name, count in dcn.items():
         if name not in sizes:
@@ -138,14 +143,17 @@ def _slices(sizes: Mapping[str, int], dcn: Mapping[str, int]) -> dict[str, int]:
     return {name: int(dcn.get(name, 1)) for name in sizes}
 
 
-def _blocks(devices: list[Any], num_slices: int) -> list[list[Any]]:
+def _split_into_slices(devices: list[Any], num_slices: int) -> list[list[Any]]:
     """The devices of each slice: of real slices, else of processes, else consecutive devices."""
     if len(devices) % num_slices:
         raise ValueError(
             f"make_mesh: {len(devices)} devices cannot be divided into {num_slices} equal slices"
         )
     per_slice = len(devices) // num_slices
-    slices, processes = _groups(devices, "slice_index"), _groups(devices, "process_index")
+    slices, processes = (
+        _group_devices(devices, "slice_index"),
+        _group_devices(devices, "process_index"),
+    )
     if len(slices) > 1:
         found, exact = slices, devices[0].platform == "tpu"
     else:
@@ -163,14 +171,14 @@ def _blocks(devices: list[Any], num_slices: int) -> list[list[Any]]:
     return [ordered[i : i + per_slice] for i in range(0, len(ordered), per_slice)]
 
 
-def _groups(devices: list[Any], attribute: str) -> dict[int, list[Any]]:
+def _group_devices(devices: list[Any], attribute: str) -> dict[int, list[Any]]:
     groups: dict[int, list[Any]] = {}
     for device in devices:
         groups.setdefault(getattr(device, attribute, None) or 0, []).append(device)
     return dict(sorted(groups.items()))
 
 
-def _arrange(shape: list[int], devices: list[Any]) -> np.ndarray:
+def _arrange_devices(shape: list[int], devices: list[Any]) -> np.ndarray:
     """Arranges the devices of one slice in a grid that suits their links."""
     grid = mesh_utils.create_device_mesh(
         shape, devices=devices, allow_split_physical_axes=devices[0].platform == "tpu"

@@ -22,14 +22,22 @@ import jax
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.sharding.fit import AnyMesh, Note, axes_of, fit, log_notes, num_parts, shape_of
+from jdml.sharding.divisibility import (
+    AnyMesh,
+    Note,
+    count_shards,
+    entry_to_axes,
+    fit_spec,
+    get_leaf_shape,
+    log_notes,
+)
 from jdml.sharding.mesh import Sizes, as_any_mesh
-from jdml.sharding.paths import as_pytree, leaves_with_paths, with_specs
-from jdml.sharding.rules import OnIndivisible, entry_of
+from jdml.sharding.paths import as_pytree, leaves_with_paths, leaves_with_specs
+from jdml.sharding.rules import OnIndivisible, axes_to_entry
 
 Zero = Literal[0, 1, 2]
 
-_WHOLE = P()
+_REPLICATED = P()
 
 
 def optimizer_specs(
@@ -95,8 +103,8 @@ def zero_specs(
     params = as_pytree(params)
     notes: list[Note] = []
     found = [
-        _divide(path, shape_of(leaf), spec, mesh, axis, on_indivisible, notes)
-        for path, leaf, spec in with_specs(params, param_specs)
+        _add_zero_axis(path, get_leaf_shape(leaf), spec, mesh, axis, on_indivisible, notes)
+        for path, leaf, spec in leaves_with_specs(params, param_specs)
     ]
     log_notes(notes)
     return jax.tree.unflatten(jax.tree.structure(params), found)
@@ -106,7 +114,7 @@ def specs_like(
     tree: PyTree,
     params: PyTree,
     param_specs: PyTree,
-    unmatched: Any = _WHOLE,
+    unmatched: Any = _REPLICATED,
     mesh: AnyMesh | None = None,
 ) -> PyTree:
     """Specs for a tree whose leaves mirror parameters, which are found by path suffix and shape.
@@ -116,8 +124,8 @@ def specs_like(
     """
     params, tree = as_pytree(params), as_pytree(tree)
     known = {
-        tuple(path.split("/")): (shape_of(leaf), spec)
-        for path, leaf, spec in with_specs(params, param_specs)
+        tuple(path.split("/")): (get_leaf_shape(leaf), spec)
+        for path, leaf, spec in leaves_with_specs(params, param_specs)
     }
     root = known.get(("<root>",))
     found = []
@@ -125,11 +133,15 @@ def specs_like(
         parts = tuple(path.split("/"))
         suffixes = (parts[start:] for start in range(len(parts)))
         match = next((known[suffix] for suffix in suffixes if suffix in known), root)
-        found.append(unmatched if match is None else _like(shape_of(leaf), *match, mesh))
+        found.append(
+            unmatched if match is None else _derive_spec(get_leaf_shape(leaf), *match, mesh)
+        )
     return jax.tree.unflatten(jax.tree.structure(tree), found)
 
 
-def _like(shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mesh: AnyMesh | None) -> P:
+def _derive_spec(
+    shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mesh: AnyMesh | None
+) -> P:
     if shape == param_shape or (mesh is not None and _is_slice(shape, param_shape, spec, mesh)):
         return spec
     entries = tuple(spec) + (None,) * (len(param_shape) - len(spec))
@@ -154,17 +166,17 @@ def _is_slice(shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mes
     if len(shape) != len(param_shape) or 0 in shape:
         return False
     shares = [n / size for n, size in zip(param_shape, shape, strict=True) if size != n]
-    used = {axis for entry in spec for axis in axes_of(entry)}
+    used = {axis for entry in spec for axis in entry_to_axes(entry)}
     free = [mesh.shape[axis] for axis in mesh.axis_names if axis not in used]
     owners = {math.prod(some) for k in range(len(free)) for some in combinations(free, k + 1)}
     return (
         len(shares) == 1
         and shares[0] in owners
-        and all(size % num_parts(e, mesh) == 0 for size, e in zip(shape, spec, strict=False))
+        and all(size % count_shards(e, mesh) == 0 for size, e in zip(shape, spec, strict=False))
     )
 
 
-def _divide(
+def _add_zero_axis(
     path: str,
     shape: tuple[int, ...],
     spec: P,
@@ -174,16 +186,16 @@ def _divide(
     notes: list[Note],
 ) -> P:
     entries = list(spec) + [None] * (len(shape) - len(spec))
-    if math.prod(shape) <= 1 or any(axis in axes_of(entry) for entry in entries):
+    if math.prod(shape) <= 1 or any(axis in entry_to_axes(entry) for entry in entries):
         return spec
-    part = [size // num_parts(entry, mesh) for size, entry in zip(shape, entries, strict=True)]
+    part = [size // count_shards(entry, mesh) for size, entry in zip(shape, entries, strict=True)]
     fits = [dim for dim, size in enumerate(part) if size % mesh.shape[axis] == 0]
     best = max(fits or range(len(shape)), key=lambda dim: (entries[dim] is None, part[dim], -dim))
-    entries[best] = entry_of((*axes_of(entries[best]), axis))
+    entries[best] = axes_to_entry((*entry_to_axes(entries[best]), axis))
     divided = P(*entries)
     # If no dim is divisible, ``fit`` logs this or raises, and the leaf keeps its parameter's
     # layout.
-    fit(path, shape, divided, mesh, on_indivisible, notes)
+    fit_spec(path, shape, divided, mesh, on_indivisible, notes)
     return divided if fits else spec
 
 

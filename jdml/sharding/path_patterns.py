@@ -29,13 +29,13 @@ def fold_paths(paths: Sequence[str], kinds: Sequence[Hashable]) -> list[tuple[st
         alike = list(itertools.chain(*by_kind.values()))
         for positions in by_kind.values():
             own = {numbers[i] for i in positions}
-            for group, fields in _patterns(own, {numbers[i] for i in alike}):
+            for group, fields in _find_patterns(own, {numbers[i] for i in alike}):
                 name = "".join(itertools.chain(*zip(text, (*fields, ""), strict=True)))
                 folded.append((name, [i for i in positions if numbers[i] in group]))
     return sorted(folded, key=lambda named: named[1][0])
 
 
-def _patterns(
+def _find_patterns(
     group: set[_Numbers], everything: set[_Numbers]
 ) -> Iterator[tuple[set[_Numbers], list[str]]]:
     """Parts of ``group``, each with a field for every number; the fields match only that part."""
@@ -51,16 +51,16 @@ def _patterns(
         # 0/fc1 and 1/fc2 have no common name, because {0,1}/fc{1,2} also means 0/fc2.
         first = next(i for i, values in enumerate(columns) if len(values) > 1)
         for value in columns[first]:
-            yield from _patterns({x for x in group if x[first] == value}, everything)
+            yield from _find_patterns({x for x in group if x[first] == value}, everything)
         return
     allowed: list[set[str] | None] = list(columns)
     for i, values in enumerate(columns):
         if len(values) > 1 and matches_only_group([*allowed[:i], None, *allowed[i + 1 :]]):
             allowed[i] = None
-    yield group, ["*" if values is None else _listed(values) for values in allowed]
+    yield group, ["*" if values is None else _format_numbers(values) for values in allowed]
 
 
-def _listed(values: set[str]) -> str:
+def _format_numbers(values: set[str]) -> str:
     shown = sorted(values, key=int)
     strides = {int(b) - int(a) for a, b in itertools.pairwise(shown)}
     if len(shown) > 4 and len(strides) == 1:

@@ -73,7 +73,7 @@ def broadcast_specs(specs: PyTree, tree: PyTree, what: str = "specs") -> list[An
     return flat
 
 
-def with_specs(tree: PyTree, specs: PyTree) -> list[tuple[str, Any, Any]]:
+def leaves_with_specs(tree: PyTree, specs: PyTree) -> list[tuple[str, Any, Any]]:
     """``(path, leaf, spec)`` of every leaf; ``specs`` is as for :func:`broadcast_specs`."""
     pairs = zip(leaves_with_paths(tree), broadcast_specs(specs, tree), strict=True)
     return [(path, leaf, spec) for (path, leaf), spec in pairs]

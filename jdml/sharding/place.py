@@ -19,20 +19,20 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.sharding.divisibility import Note, fit_spec, get_leaf_shape, log_notes, padded_shape
 from jdml.sharding.explicit import (
-    call_as_written,
     call_on_auto_axes,
     call_on_explicit_axes,
-    for_caller,
+    call_with_explicit_fallback,
+    restore_axis_types,
     with_auto_axes,
 )
-from jdml.sharding.fit import Note, fit, log_notes, padded_shape, shape_of
-from jdml.sharding.host_arrays import put
+from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import (
     check_same_on_hosts,
     check_same_types,
-    same_on_all_hosts,
-    tuning_alone,
+    local_autotuning_options,
+    sync_across_hosts,
 )
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import (
@@ -40,10 +40,10 @@ from jdml.sharding.paths import (
     broadcast_specs,
     holds_modules,
     leaves_with_paths,
-    with_specs,
+    leaves_with_specs,
 )
-from jdml.sharding.rules import OnIndivisible, Rules, valid_policy
-from jdml.sharding.spec_trees import specs_of_state
+from jdml.sharding.rules import OnIndivisible, Rules, validate_policy
+from jdml.sharding.spec_trees import extend_specs_to_state
 from jdml.sharding.specs import specs as specs_by_rules
 
 
@@ -70,21 +70,23 @@ def shard(
         several processes pass different values; :func:`global_batch` joins their rows.
     """
     mesh = as_mesh("shard", mesh)
-    valid_policy(on_indivisible)
+    validate_policy(on_indivisible)
     if holds_modules(tree):
         graphdef, state = nnx.split(tree)
         with nnx.use_eager_sharding(False):
             return nnx.merge(graphdef, shard(state, mesh, specs, on_indivisible))
     notes: list[Note] = []
     leaves, placed = [], []
-    for path, leaf, spec in with_specs(tree, specs):
-        spec = fit(path, shape_of(leaf), P() if spec is None else spec, mesh, on_indivisible, notes)
-        leaves.append(_pad(leaf, padded_shape(shape_of(leaf), spec, mesh)))
+    for path, leaf, spec in leaves_with_specs(tree, specs):
+        spec = fit_spec(
+            path, get_leaf_shape(leaf), P() if spec is None else spec, mesh, on_indivisible, notes
+        )
+        leaves.append(_pad(leaf, padded_shape(get_leaf_shape(leaf), spec, mesh)))
         placed.append(NamedSharding(with_auto_axes(mesh), spec))
     log_notes(notes)
     check_same_on_hosts("shard", tree, mesh)
-    leaves = list(map(put, leaves, placed))
-    return jax.tree.unflatten(jax.tree.structure(tree), for_caller(leaves, mesh))
+    leaves = list(map(put_local_shards, leaves, placed))
+    return jax.tree.unflatten(jax.tree.structure(tree), restore_axis_types(leaves, mesh))
 
 
 def init(
@@ -128,15 +130,15 @@ def init(
     mesh = as_mesh("init", mesh)
 
     def create(*args: Any) -> Callable[[], Any]:
-        args = same_on_all_hosts("init", {"arguments": args}, mesh)["arguments"]
-        options = tuning_alone(mesh) | (compiler_options or {})
+        args = sync_across_hosts("init", {"arguments": args}, mesh)["arguments"]
+        options = local_autotuning_options(mesh) | (compiler_options or {})
         jitted, assemble, shapes = _compile_init(
             make_model, mesh, rules, args, on_indivisible, options
         )
         check_same_types("init", dict(leaves_with_paths(shapes)), mesh)
         made = jax.tree.unflatten(jax.tree.structure(shapes), jitted(*args))
         # A seed in the function itself can differ between processes too.
-        return lambda: assemble(same_on_all_hosts("init", made, with_auto_axes(mesh)))
+        return lambda: assemble(sync_across_hosts("init", made, with_auto_axes(mesh)))
 
     with nnx.use_eager_sharding(False):
         return call_on_auto_axes(create, with_auto_axes(mesh), *args, explicit=True)()
@@ -188,7 +190,7 @@ def unpad(tree: PyTree, like: PyTree) -> PyTree:
     tree, like = as_pytree(tree), as_pytree(like)
 
     def cut(x: Any, target: Any) -> Any:
-        return x[tuple(slice(size) for size in shape_of(target))] if x.ndim else x
+        return x[tuple(slice(size) for size in get_leaf_shape(target))] if x.ndim else x
 
     return jax.tree.map(cut, tree, like)
 
@@ -224,7 +226,7 @@ def _compile_init(
 
     def make(*args: Any) -> PyTree:
         explicit = functools.partial(call_on_explicit_axes, make_explicit, given_mesh, args, P())
-        return call_as_written(lambda: make_arrays(*args), explicit)
+        return call_with_explicit_fallback(lambda: make_arrays(*args), explicit)
 
     abstract = jax.eval_shape(make, *args)
     if isinstance(rules, Rules):
@@ -232,13 +234,13 @@ def _compile_init(
     elif callable(rules) and not any(isinstance(x, P) for x in jax.tree.leaves(rules)):
         specs = rules(abstract)
     else:  # specs, which can be called too if they have the structure of an Equinox module
-        specs = specs_of_state(abstract, rules)
+        specs = extend_specs_to_state(abstract, rules)
     flat = broadcast_specs(specs, abstract)
     if asked:  # the model's own layouts come before the rules
         flat = [own if any(own) else spec for own, spec in zip(asked, flat, strict=True)]
     padding = on_indivisible or (rules.on_indivisible if isinstance(rules, Rules) else "error")
     for (path, leaf), spec in zip(leaves_with_paths(abstract), flat, strict=True):
-        fit(path, leaf.shape, spec, mesh, padding)
+        fit_spec(path, leaf.shape, spec, mesh, padding)
     leaves, treedef = jax.tree.flatten(abstract)
     shapes = [padded_shape(x.shape, spec, mesh) for x, spec in zip(leaves, flat, strict=True)]
 
@@ -248,7 +250,7 @@ def _compile_init(
         return [_pad(x, s) for x, s in zip(jax.tree.leaves(make(*args)), shapes, strict=True)]
 
     def assemble(made: PyTree) -> Any:
-        made = for_caller(made, given_mesh, explicit=bool(asked))
+        made = restore_axis_types(made, given_mesh, explicit=bool(asked))
         return nnx.merge(graphdefs[0], made) if graphdefs else made
 
     placed = [NamedSharding(mesh, s) for s in flat]
@@ -274,7 +276,7 @@ def _check_no_tracers(graphdef: Any) -> None:
 
 def _pad(x: Any, shape: tuple[int, ...]) -> Any:
     """``x`` with zeros appended up to ``shape``; host arrays stay on the host."""
-    if shape_of(x) == shape:
+    if get_leaf_shape(x) == shape:
         return x
     pad = np.pad if isinstance(x, np.ndarray) else jnp.pad
     return pad(x, [(0, new - old) for old, new in zip(x.shape, shape, strict=True)])

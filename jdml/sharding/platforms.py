@@ -11,7 +11,7 @@ import jax
 from jax.experimental.layout import Layout, with_layout_constraint
 from jax.sharding import AbstractMesh, Mesh
 
-from jdml.sharding.constrain import current_context, stored_rules
+from jdml.sharding.constrain import current_context, current_param_rules
 
 
 def platform(mesh: Mesh | AbstractMesh | None = None) -> str:
@@ -31,7 +31,7 @@ def first_device(mesh: Mesh | AbstractMesh | None = None) -> Any:
 
 def _find_device(mesh: Mesh | AbstractMesh | None) -> Any:
     """The only look-up. The tests that lower programs for TPUs replace it."""
-    if mesh is None and stored_rules() is not None:
+    if mesh is None and current_param_rules() is not None:
         mesh = current_context("first_device").mesh
     if isinstance(mesh, Mesh):
         return mesh.devices.flat[0]
@@ -66,7 +66,7 @@ def on_gpus(function: Callable[..., Any], *args: Any, elsewhere: Callable[..., A
     return jax.lax.platform_dependent(*args, cuda=function, rocm=function, default=elsewhere)
 
 
-def quick_compilation(mesh: Mesh) -> dict[str, Any] | None:
+def fast_compile_options(mesh: Mesh) -> dict[str, Any] | None:
     """The compiler's options for a program that runs only once.
 
     On CPUs, LLVM's higher optimizations take two thirds of the time to compile a random generator.

@@ -8,7 +8,7 @@ Add your own names with ``rules.replace(name=axis)``.
 An axis argument may be a tuple of axes, or None.
 """
 
-from jdml.sharding.rules import Axis, Rules, axes_of, entry_of
+from jdml.sharding.rules import Axis, Rules, axes_to_entry, entry_to_axes
 
 __all__ = ["data_parallel", "fsdp", "tensor", "fsdp_tensor", "sequence_parallel", "expert_parallel"]
 
@@ -86,4 +86,4 @@ def _rules(**axes: Axis) -> Rules:
 
 
 def _join(*axes: Axis) -> Axis:
-    return entry_of(axis for entry in axes for axis in axes_of(entry))
+    return axes_to_entry(axis for entry in axes for axis in entry_to_axes(entry))

@@ -17,12 +17,12 @@ import jax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.constrain import current_context, manual_axes, without
-from jdml.sharding.fit import axes_of, fit, num_parts
+from jdml.sharding.constrain import current_context, manual_axes, remove_spec_axes
+from jdml.sharding.divisibility import count_shards, entry_to_axes, fit_spec
 from jdml.sharding.rules import Names as Names
 
 
-class Stored(tuple[Any, ...]):
+class ParamDimNames(tuple[Any, ...]):
     """Names of the dims of a parameter, which is sharded as parameters are, not as activations."""
 
 
@@ -30,7 +30,7 @@ class MeshAxes(tuple[Any, ...]):
     """The mesh axes of each dim, in place of names."""
 
 
-def manual(
+def logical_shard_map(
     function: Callable[..., Any], inputs: Iterable[Names], outputs: Names | list[Names]
 ) -> Callable[..., Any]:
     """Applies ``function`` to each device's shards of its arguments, with every mesh axis manual.
@@ -67,15 +67,15 @@ def manual(
 
         def spec_of(names: Names) -> P:
             if isinstance(names, MeshAxes):
-                return without(P(*names), dropped)
-            table = stored if isinstance(names, Stored) else rules
-            return without(table.spec(names, mesh.axis_names), dropped)
+                return remove_spec_axes(P(*names), dropped)
+            table = stored if isinstance(names, ParamDimNames) else rules
+            return remove_spec_axes(table.spec(names, mesh.axis_names), dropped)
 
         for number, (names, x) in enumerate(zip(inputs, args, strict=True)):
             where = f"manual: argument {number}, dims {names}"
             if len(names) != x.ndim:
                 raise ValueError(f"{where}: expected {len(names)} dims, got shape {x.shape}")
-            fit(where, x.shape, spec_of(names), mesh)
+            fit_spec(where, x.shape, spec_of(names), mesh)
         if not free:
             return function(*args)
         return jax.shard_map(
@@ -91,34 +91,34 @@ def manual(
     return call
 
 
-def axes_of_name(name: Any) -> tuple[str, ...]:
+def get_activation_axes(name: Any) -> tuple[str, ...]:
     """Mesh axes of size above 1 that shard activation dims of this name under the current rules.
 
     Axes hidden by ``use_rules(..., hide=...)`` are left out; the result is ``()`` in ``no_mesh``.
     """
-    return _axes(name, stored=False)
+    return _get_axes(name, for_params=False)
 
 
-def axes_of_stored(name: Any) -> tuple[str, ...]:
+def get_param_axes(name: Any) -> tuple[str, ...]:
     """Like :func:`axes_of_name`, for dims of parameters."""
-    return _axes(name, stored=True)
+    return _get_axes(name, for_params=True)
 
 
-def _axes(name: Any, stored: bool) -> tuple[str, ...]:
+def _get_axes(name: Any, for_params: bool) -> tuple[str, ...]:
     mesh, rules, hide, of_parameters = current_context("axes_of_name")
     if mesh is None:
         return ()
-    spec = (of_parameters if stored else rules).spec((name,), mesh.axis_names)
-    return tuple(a for a in axes_of(spec[0]) if a not in hide and mesh.shape[a] > 1)
+    spec = (of_parameters if for_params else rules).spec((name,), mesh.axis_names)
+    return tuple(a for a in entry_to_axes(spec[0]) if a not in hide and mesh.shape[a] > 1)
 
 
-def num_parts_of_name(name: Any) -> int:
+def count_activation_shards(name: Any) -> int:
     """Number of parts into which :func:`axes_of_name` divides a dim."""
     mesh: Mesh | None = current_context("num_parts_of_name")[0]
-    return 1 if mesh is None else num_parts(axes_of_name(name), mesh)
+    return 1 if mesh is None else count_shards(get_activation_axes(name), mesh)
 
 
-def alike(*arrays: jax.Array) -> tuple[jax.Array, ...]:
+def unify_varying_axes(*arrays: jax.Array) -> tuple[jax.Array, ...]:
     """Gives all arrays a type that varies over every axis over which one of them varies.
 
     JAX does this itself for the operands of its own functions, but not for a ``custom_vjp`` or the

@@ -101,11 +101,11 @@ class Rules:
     ):
         # The class is frozen, so its fields cannot be assigned.
         vars(self).update(
-            table=tuple(_pair(pair) for pair in (*pairs, *axes.items())),
+            table=tuple(_validate_pair(pair) for pair in (*pairs, *axes.items())),
             activation_table=(),
             patterns=(),
             inferred=None,
-            on_indivisible=valid_policy(on_indivisible),
+            on_indivisible=validate_policy(on_indivisible),
         )
 
     def _with(self, **changes: Any) -> "Rules":
@@ -132,16 +132,16 @@ class Rules:
 
     def replace(self, *, on_indivisible: OnIndivisible | None = None, **axes: Axis) -> "Rules":
         """These rules with new axes for some names, for both parameters and activations."""
-        policy = self.on_indivisible if on_indivisible is None else valid_policy(on_indivisible)
+        policy = self.on_indivisible if on_indivisible is None else validate_policy(on_indivisible)
         return self._with(
-            table=_over(self.table, axes),
+            table=_override_entries(self.table, axes),
             activation_table=tuple(p for p in self.activation_table if p[0] not in axes),
             on_indivisible=policy,
         )
 
     def for_activations(self, **axes: Axis) -> "Rules":
         """These rules with additional entries that only apply to activations."""
-        return self._with(activation_table=_over(self.activation_table, axes))
+        return self._with(activation_table=_override_entries(self.activation_table, axes))
 
     @cached_property
     def activations(self) -> "Rules":
@@ -224,7 +224,7 @@ class Rules:
         )
 
     def _axes(self, name: str, mesh_axes: Iterable[str]) -> tuple[str, ...]:
-        return axes_of(self.axis(name, mesh_axes))
+        return entry_to_axes(self.axis(name, mesh_axes))
 
     def spec(self, names: Iterable[Any], mesh_axes: Iterable[str] = ()) -> P:
         """The ``PartitionSpec`` of an array whose dims have these names.
@@ -259,7 +259,7 @@ class Rules:
                         f"names {names}; map one of the names to another axis, or to None"
                     )
                 used[axis] = dim
-            entries.append(entry_of(axes))
+            entries.append(axes_to_entry(axes))
         return P(*entries)
 
     @cached_property
@@ -284,32 +284,34 @@ def infer_fsdp(min_size: int | str = 2**16, axis: str | int = "fsdp") -> Rules:
     return Rules().infer_fsdp(axis, min_size)  # type: ignore[arg-type]
 
 
-def axes_of(entry: Any) -> tuple[str, ...]:
+def entry_to_axes(entry: Any) -> tuple[str, ...]:
     """The mesh axes in one entry of a spec."""
     if entry is None or entry is P.UNCONSTRAINED:
         return ()
     return (entry,) if isinstance(entry, str) else tuple(entry)
 
 
-def entry_of(axes: Iterable[str]) -> Axis:
+def axes_to_entry(axes: Iterable[str]) -> Axis:
     """An entry of a spec: None, one axis, or a tuple of several."""
     axes = tuple(axes)
     return None if not axes else axes[0] if len(axes) == 1 else axes
 
 
-def valid_policy(policy: Any) -> OnIndivisible:
+def validate_policy(policy: Any) -> OnIndivisible:
     """Returns the policy after checking it."""
     if policy not in get_args(OnIndivisible):
         raise ValueError(f"on_indivisible must be one of {get_args(OnIndivisible)}, got {policy!r}")
     return policy
 
 
-def _over(table: tuple[tuple[str, Axis], ...], axes: Mapping[str, Axis]) -> Any:
+def _override_entries(table: tuple[tuple[str, Axis], ...], axes: Mapping[str, Axis]) -> Any:
     """The table, with its entries of the same names replaced by these."""
-    return tuple(_pair(p) for p in axes.items()) + tuple(p for p in table if p[0] not in axes)
+    return tuple(_validate_pair(p) for p in axes.items()) + tuple(
+        p for p in table if p[0] not in axes
+    )
 
 
-def _pair(pair: tuple[str, Any]) -> tuple[str, Axis]:
+def _validate_pair(pair: tuple[str, Any]) -> tuple[str, Axis]:
     if not isinstance(pair, (tuple, list)) or len(pair) != 2:
         raise ValueError(f"Rules: expected pairs (name, axis), got {pair!r}")
     name, axis = pair
@@ -321,4 +323,4 @@ def _pair(pair: tuple[str, Any]) -> tuple[str, Axis]:
         )
     if len(set(parts)) < len(parts):
         raise ValueError(f"Rules: {name!r} names a mesh axis twice: {axis!r}")
-    return name, entry_of(parts)
+    return name, axes_to_entry(parts)

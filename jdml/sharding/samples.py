@@ -48,7 +48,9 @@ def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> 
             f"{type(batch).__name__} with the leaves {abridged([path for path, _ in leaves], 6)}. "
             "Give a dim or None for each of its entries, or one dim for all."
         ) from None
-    return [_checked(caller, path, x, dim) for (path, x), dim in zip(leaves, given, strict=True)]
+    return [
+        _validate_dim(caller, path, x, dim) for (path, x), dim in zip(leaves, given, strict=True)
+    ]
 
 
 def num_elements(batch: PyTree) -> int:
@@ -56,7 +58,7 @@ def num_elements(batch: PyTree) -> int:
     return sum(x.size for x in jax.tree.leaves(batch))
 
 
-def common_rows(batch: PyTree, sample_dims: PyTree) -> int:
+def batch_size_gcd(batch: PyTree, sample_dims: PyTree) -> int:
     """The largest number of equal parts into which the samples of every leaf divide."""
     leaves = zip(
         jax.tree.leaves(batch), resolve_sample_dims("step", batch, sample_dims), strict=True
@@ -64,7 +66,7 @@ def common_rows(batch: PyTree, sample_dims: PyTree) -> int:
     return math.gcd(*(x.shape[dim] for x, dim in leaves if dim is not None))
 
 
-def part_of(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree:
+def split_batch_shapes(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree:
     """The shapes of one of ``count`` equal parts of a batch."""
 
     def part(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
@@ -81,7 +83,7 @@ def sample_spec(dim: int | None, axes: Axis) -> P:
     return P() if dim is None else P(*[None] * dim, axes)
 
 
-def _checked(caller: str, path: str, leaf: Any, dim: Any) -> int | None:
+def _validate_dim(caller: str, path: str, leaf: Any, dim: Any) -> int | None:
     shape = tuple(getattr(leaf, "shape", ()))
     if dim is None or (is_int(dim) and not shape):
         return None

@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.runtime.storage import as_path, replace_text
-from jdml.sharding.fit import shape_of
+from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.optimizer import specs_like
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths, path_str
 
@@ -66,7 +66,7 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
         stored = json.loads(as_path(file).read_text(encoding="utf-8"))
         if stored["format"] != FORMAT:
             raise ValueError(f"its format is {stored['format']!r}")
-        by_path = {path: _spec(entries) for path, entries in stored["specs"].items()}
+        by_path = {path: _parse_spec(entries) for path, entries in stored["specs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(
             f"load_specs: {file} is no file of the format {FORMAT} ({error}); save_specs writes one"
@@ -77,7 +77,7 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
     )
 
 
-def specs_of_state(state: PyTree, param_specs: PyTree) -> PyTree:
+def extend_specs_to_state(state: PyTree, param_specs: PyTree) -> PyTree:
     """Specs for a tree that holds the parameters, and perhaps an optimizer's state or an average.
 
     A leaf belongs to the parameter in whose path its own ends. The tree may also hold one such
@@ -93,7 +93,7 @@ def specs_of_state(state: PyTree, param_specs: PyTree) -> PyTree:
     leaves, specs = dict(leaves_with_paths(state)), dict(leaves_with_paths(param_specs))
     found = _specs_by_path(leaves, specs)
     if found is None:
-        missing = next(path for path in specs if path not in _parameters_in(leaves, specs))
+        missing = next(path for path in specs if path not in _find_parameters(leaves, specs))
         raise ValueError(
             f"the specs have {missing}, but no path in the state ends in that; pass the specs "
             "of this model's parameters"
@@ -103,30 +103,32 @@ def specs_of_state(state: PyTree, param_specs: PyTree) -> PyTree:
 
 def _specs_by_path(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] | None:
     """The spec of each leaf; None if a parameter is missing."""
-    params = _parameters_in(leaves, specs)
+    params = _find_parameters(leaves, specs)
     if len(params) < len(specs):
-        return _specs_of_each_model(leaves, specs)
+        return _match_specs_per_model(leaves, specs)
     found = specs_like(leaves, params, specs)
-    by_shape = {shape_of(params[path]): specs[path] for path in reversed(specs)}
+    by_shape = {get_leaf_shape(params[path]): specs[path] for path in reversed(specs)}
     for path, leaf in leaves.items():
-        if path.rpartition("/")[2].isdigit() and shape_of(leaf) in by_shape:
-            named = (params[suffix] for _, suffix in _splits(path) if suffix in params)
-            if shape_of(leaf) not in map(shape_of, named):
-                found[path] = by_shape[shape_of(leaf)]
+        if path.rpartition("/")[2].isdigit() and get_leaf_shape(leaf) in by_shape:
+            named = (params[suffix] for _, suffix in _list_path_splits(path) if suffix in params)
+            if get_leaf_shape(leaf) not in map(get_leaf_shape, named):
+                found[path] = by_shape[get_leaf_shape(leaf)]
     return found
 
 
-def _parameters_in(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, Any]:
+def _find_parameters(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, Any]:
     """The leaves that are the parameters themselves, by the paths of their specs."""
     subtrees: dict[str, dict[str, Any]] = collections.defaultdict(dict)
     for path, leaf in leaves.items():
-        for prefix, suffix in _splits(path):
+        for prefix, suffix in _list_path_splits(path):
             subtrees[prefix][suffix] = leaf
 
     def likeness(prefix: str) -> tuple[int, ...]:
         """Moments lie deeper than parameters, may lack a dim, and stand beside other leaves."""
         subtree = subtrees[prefix]
-        fitting = [x for x in subtree if x in specs and len(shape_of(subtree[x])) >= len(specs[x])]
+        fitting = [
+            x for x in subtree if x in specs and len(get_leaf_shape(subtree[x])) >= len(specs[x])
+        ]
         return len(fitting), -prefix.count("/"), -len(subtree)
 
     found: dict[str, Any] = {}
@@ -135,7 +137,7 @@ def _parameters_in(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, Any
     return found
 
 
-def _specs_of_each_model(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] | None:
+def _match_specs_per_model(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] | None:
     """Matches ``critic/w`` to ``critic/params/w``: each first part of a path names a state."""
     if not all("/" in path for path in specs):
         return None
@@ -143,7 +145,7 @@ def _specs_of_each_model(leaves: dict[str, Any], specs: dict[str, P]) -> dict[st
     for path, spec in specs.items():
         name, rest = path.split("/", 1)
         models[name][rest] = spec
-    prefixes = dict.fromkeys(prefix for path in leaves for prefix, _ in _splits(path))
+    prefixes = dict.fromkeys(prefix for path in leaves for prefix, _ in _list_path_splits(path))
     parents = [x for x in prefixes if all(f"{x}{name}/" in prefixes for name in models)]
     if not parents:
         return None
@@ -157,13 +159,13 @@ def _specs_of_each_model(leaves: dict[str, Any], specs: dict[str, P]) -> dict[st
     return found
 
 
-def _splits(path: str) -> list[tuple[str, str]]:
+def _list_path_splits(path: str) -> list[tuple[str, str]]:
     """``a/b`` as ``("", "a/b")`` and ``("a/", "b")``."""
     starts = [0, *(i + 1 for i, character in enumerate(path) if character == "/")]
     return [(path[:start], path[start:]) for start in starts]
 
 
-def _spec(entries: list[str | list[str] | None]) -> P:
+def _parse_spec(entries: list[str | list[str] | None]) -> P:
     if not isinstance(entries, list) or not all(
         isinstance(x, str) for x in jax.tree.leaves(entries)
     ):

@@ -30,23 +30,25 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.sharding.divisibility import AnyMesh, Note, fit_spec, get_leaf_shape, log_notes
 from jdml.sharding.explicit import with_auto_axes
-from jdml.sharding.fit import AnyMesh, Note, fit, log_notes, shape_of
 from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.optimizer import specs_like
 from jdml.sharding.paths import as_pytree, leaves_with_paths, path_str
-from jdml.sharding.patterns import warn_of_unmatched
 from jdml.sharding.rules import Names, OnIndivisible, Rules
+from jdml.sharding.unmatched_patterns import warn_of_unmatched
 
 Shape = tuple[int, ...]
-Origin = Literal["linen", "nnx", "rng", "path"]
+NameOrigin = Literal["linen", "nnx", "rng", "path"]
 """The source of the names: a Linen box, an NNX variable, the random keys and counts of NNX, which
 are never sharded, or a pattern of ``Rules.for_paths``."""
 
 _log = logging.getLogger("jdml.sharding")
 
 
-def align(path: str, shape: Shape, names: Names, origin: Origin, module: list[Shape]) -> Names:
+def align_names(
+    path: str, shape: Shape, names: Names, origin: NameOrigin, module: list[Shape]
+) -> Names:
     """Names for the dims of an array, beginning with the first; dims after them are not sharded.
 
     Args:
@@ -104,13 +106,13 @@ def align(path: str, shape: Shape, names: Names, origin: Origin, module: list[Sh
 _NO_MATCH = object()
 
 
-class Leaf(NamedTuple):
+class NamedLeaf(NamedTuple):
     """A leaf, the names of its dims if it has any, and the source of these names."""
 
     path: str
     value: Any
     names: Names | None
-    origin: Origin = "path"
+    origin: NameOrigin = "path"
 
     @property
     def module(self) -> str:
@@ -155,7 +157,7 @@ def specs_with_notes(
     return _specs(tree, mesh, rules, notes), notes
 
 
-def specs_of_part(tree: PyTree, mesh: AnyMesh, rules: Rules) -> PyTree:
+def get_submodule_specs(tree: PyTree, mesh: AnyMesh, rules: Rules) -> PyTree:
     """The specs of a part of a model, without warnings: other patterns are for other parts."""
     return _specs(as_pytree(tree), mesh, rules, [])
 
@@ -175,20 +177,20 @@ def _specs(
         optimizers = [name for name in named if holds[name] == "alone"]
         parameters = [name for name in named if name not in optimizers]
         if not parameters or not any(holds.values()):
-            return _resolve(tree, mesh, rules, notes, prefix)
+            return _apply_rules(tree, mesh, rules, notes, prefix)
     found = {
         name: _specs(named[name], mesh, rules, notes, f"{prefix}{name}/") for name in parameters
     }
     for name, child in named.items():
         if name in found:
             continue
-        owner = _owner(child, {name: named[name] for name in parameters})
+        owner = _find_matching_params(child, {name: named[name] for name in parameters})
         if name in optimizers:
             found[name] = specs_like(child, named[owner], found[owner])
         else:  # leaves that mirror the parameters, such as their average, have the same layout
             mirrored = specs_like(child, named[owner], found[owner], _NO_MATCH)
             where = f"{prefix}{name}/"
-            found[name] = _resolve(child, mesh, rules, notes, where, jax.tree.leaves(mirrored))
+            found[name] = _apply_rules(child, mesh, rules, notes, where, jax.tree.leaves(mirrored))
     return jax.tree.unflatten(treedef, [found[name] for name in named])
 
 
@@ -204,41 +206,43 @@ def holds_optimizer(tree: PyTree) -> Literal["alone", "beside others"] | None:
     found = [tells(node) for node in nodes]
     if not any(found):
         return None
-    alone = all(is_state or shape_of(x) == () for x, is_state in zip(nodes, found, strict=True))
+    alone = all(
+        is_state or get_leaf_shape(x) == () for x, is_state in zip(nodes, found, strict=True)
+    )
     return "alone" if alone else "beside others"
 
 
-def _owner(state: PyTree, candidates: dict[str, PyTree]) -> str:
+def _find_matching_params(state: PyTree, candidates: dict[str, PyTree]) -> str:
     """Finds the parameters with the most paths and shapes in common with the state."""
     if len(candidates) == 1:
         return next(iter(candidates))
-    leaves = [(f"/{path}", shape_of(x)) for path, x in leaves_with_paths(state)]
+    leaves = [(f"/{path}", get_leaf_shape(x)) for path, x in leaves_with_paths(state)]
 
     def repeated(name: str) -> int:
         return sum(
-            any(path.endswith(f"/{own}") and shape == shape_of(x) for path, shape in leaves)
+            any(path.endswith(f"/{own}") and shape == get_leaf_shape(x) for path, shape in leaves)
             for own, x in leaves_with_paths(candidates[name])
         )
 
     return max(candidates, key=repeated)
 
 
-def named_leaves(tree: PyTree) -> list[Leaf]:
+def named_leaves(tree: PyTree) -> list[NamedLeaf]:
     """Every leaf with its path and names, in the order of ``jax.tree.leaves``."""
-    found: list[Leaf] = []
+    found: list[NamedLeaf] = []
     for path, node in leaves_with_paths(tree, is_leaf=_is_box):
         if not _is_box(node):
-            found.append(Leaf(path, node, None))
+            found.append(NamedLeaf(path, node, None))
             continue
         inside = leaves_with_paths(node)
-        names = _names_of(node) if len(inside) == 1 else None
+        names = _get_dim_names(node) if len(inside) == 1 else None
         for sub, value in inside:
             where = path if sub == "<root>" else f"{path}/{sub}"
-            found.append(Leaf(where, value, names, _origin_of(node)))
+            found.append(NamedLeaf(where, value, names, _get_name_origin(node)))
     return found
 
 
-def _resolve(
+def _apply_rules(
     tree: PyTree,
     mesh: AnyMesh,
     rules: Rules,
@@ -249,7 +253,7 @@ def _resolve(
     leaves = [leaf._replace(path=prefix + leaf.path) for leaf in named_leaves(tree)]
     modules: dict[str, list[Shape]] = {}
     for leaf in leaves:
-        modules.setdefault(leaf.module, []).append(shape_of(leaf.value))
+        modules.setdefault(leaf.module, []).append(get_leaf_shape(leaf.value))
     found = [
         _leaf_spec(leaf, mesh, rules, notes, modules[leaf.module]) if known is _NO_MATCH else known
         for leaf, known in zip(leaves, mirrored or [_NO_MATCH] * len(leaves), strict=True)
@@ -258,10 +262,10 @@ def _resolve(
 
 
 def _leaf_spec(
-    leaf: Leaf, mesh: AnyMesh, rules: Rules, notes: list[Note], module: list[Shape]
+    leaf: NamedLeaf, mesh: AnyMesh, rules: Rules, notes: list[Note], module: list[Shape]
 ) -> P:
     path, value, names, origin = leaf
-    shape = shape_of(value)
+    shape = get_leaf_shape(value)
     if origin != "rng" and rules.patterns and math.prod(shape) > 1:
         match = rules.match(path)
         if match is not None and (names is None or not match.general):
@@ -273,18 +277,20 @@ def _leaf_spec(
             )
     if rules.inferred and (names is None or not rules.knows_any(names, mesh.axis_names)):
         large = math.prod(shape) >= rules.inferred.min_size
-        return _infer(path, shape, mesh, rules, notes) if large else P()
+        return _infer_fsdp_spec(path, shape, mesh, rules, notes) if large else P()
     if not names:
         return P()
-    names = align(path, shape, names, origin, module)
+    names = align_names(path, shape, names, origin, module)
     try:
         spec = rules.spec(names, mesh.axis_names)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
-    return fit(path, shape, spec, mesh, rules.on_indivisible, notes)
+    return fit_spec(path, shape, spec, mesh, rules.on_indivisible, notes)
 
 
-def _infer(path: str, shape: tuple[int, ...], mesh: AnyMesh, rules: Rules, notes: list[Note]) -> P:
+def _infer_fsdp_spec(
+    path: str, shape: tuple[int, ...], mesh: AnyMesh, rules: Rules, notes: list[Note]
+) -> P:
     assert rules.inferred is not None
     axis = rules.inferred.axis
     parts = mesh.shape.get(axis, 1)
@@ -294,20 +300,20 @@ def _infer(path: str, shape: tuple[int, ...], mesh: AnyMesh, rules: Rules, notes
     policy: OnIndivisible = "pad" if rules.on_indivisible == "pad" else "replicate"
     best = max(fits or range(len(shape)), key=lambda dim: (shape[dim], -dim))
     entries = [axis if dim == best else None for dim in range(len(shape))]
-    return fit(path, shape, P(*entries), mesh, policy, notes)
+    return fit_spec(path, shape, P(*entries), mesh, policy, notes)
 
 
 def _is_box(x: Any) -> bool:
     return isinstance(x, (nnx.Variable, meta.AxisMetadata))
 
 
-def _origin_of(box: Any) -> Origin:
+def _get_name_origin(box: Any) -> NameOrigin:
     if isinstance(box, nnx.RngState):
         return "rng"
     return "nnx" if isinstance(box, nnx.Variable) else "linen"
 
 
-def _names_of(box: Any) -> Names | None:
+def _get_dim_names(box: Any) -> Names | None:
     """The dim names in a Linen box or in the metadata of an NNX variable."""
     if not isinstance(box, nnx.Variable):
         given = getattr(box, "names", None)
@@ -318,6 +324,8 @@ def _names_of(box: Any) -> Names | None:
     given = given.spec if isinstance(given, NamedSharding) else given
     if given is None:
         return None
-    if isinstance(box, nnx.optimizer.OptState) and len(given) != len(shape_of(box.get_value())):
+    if isinstance(box, nnx.optimizer.OptState) and len(given) != len(
+        get_leaf_shape(box.get_value())
+    ):
         return None  # a factored moment has the names of its parameter, but not the same dims
     return tuple(given)

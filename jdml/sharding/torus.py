@@ -12,7 +12,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 
-def sum_scattered(x: jax.Array, axes: tuple[str, ...], mesh: Mesh) -> jax.Array:
+def torus_reduce_scatter(x: jax.Array, axes: tuple[str, ...], mesh: Mesh) -> jax.Array:
     """Sums ``x`` [n · size, ...] over ``axes``; device k gets part k of the sum, [size, ...].
 
     Inside ``shard_map``, exact. Sends (n − 1)/n of ``x``'s bytes.
@@ -23,7 +23,7 @@ def sum_scattered(x: jax.Array, axes: tuple[str, ...], mesh: Mesh) -> jax.Array:
       mesh: the mesh; its devices provide their positions on the torus, if there is one.
     """
     for axis in axes:
-        rows = plane_of(mesh, axis)
+        rows = find_torus_grid(mesh, axis)
         if rows is None:
             x = jax.lax.psum_scatter(x, axis, tiled=True)
             continue
@@ -36,7 +36,7 @@ def sum_scattered(x: jax.Array, axes: tuple[str, ...], mesh: Mesh) -> jax.Array:
     return x
 
 
-def plane_of(mesh: Mesh, axis: str) -> np.ndarray | None:
+def find_torus_grid(mesh: Mesh, axis: str) -> np.ndarray | None:
     """Positions along the axis as rows and columns of a 2D torus, if the axis covers both dims.
 
     Args:
@@ -51,15 +51,15 @@ def plane_of(mesh: Mesh, axis: str) -> np.ndarray | None:
     used = [dim for dim in range(lines.shape[-1]) if np.ptp(lines[..., dim]) > 0]
     if len(used) != 2:
         return None  # a single line of chips, or a 3D torus, which is left to the compiler
-    first = _rows(lines[0][:, used])
+    first = _arrange_as_grid(lines[0][:, used])
     for line in lines[1:]:
-        rows = _rows(line[:, used])
+        rows = _arrange_as_grid(line[:, used])
         if first is None or rows is None or not np.array_equal(rows, first):
             return None
     return first
 
 
-def _rows(places: np.ndarray) -> np.ndarray | None:
+def _arrange_as_grid(places: np.ndarray) -> np.ndarray | None:
     """Indices of ``places`` [n, 2] as [rows, columns], if they fill a two-dimensional rectangle."""
     ranks = [np.unique(column, return_inverse=True) for column in places.T]
     shape = tuple(len(values) for values, _ in ranks)

@@ -19,7 +19,7 @@ from jdml.partition.tokens import (
     check_ids,
     holds_tokens,
     open_tokens,
-    sampled_blocks,
+    sample_blocks,
 )
 from jdml.runtime.data_files import without_compression
 from jdml.runtime.decoding import SUFFIXES, opened_utf8, text_start
@@ -89,7 +89,7 @@ class Corpus:
     def fingerprint(self) -> str:
         """Hash of the length and the ids (at most 16 M, evenly spaced), as 16 hex digits."""
         digest = hashlib.blake2b(str(self.tokens.size).encode(), digest_size=8)
-        for _, block in sampled_blocks(self.tokens):
+        for _, block in sample_blocks(self.tokens):
             digest.update(block.astype("<i4").tobytes())
         return digest.hexdigest()
 

@@ -29,7 +29,7 @@ def trace_call(
     function: Callable[..., PyTree],
     *arguments: PyTree,
     axis_names: Sequence[str] = (),
-    traces_numbers: bool = False,
+    trace_all_leaves: bool = False,
 ) -> TracedCall:
     """Traces ``function(*arguments)``; leaves that are no arrays stay as they are.
 
@@ -40,12 +40,12 @@ def trace_call(
       traces_numbers: Whether all leaves are traced, Python's numbers too.
     """
     leaves, structure = jax.tree.flatten(arguments)
-    is_input = [traces_numbers or (hasattr(x, "shape") and hasattr(x, "dtype")) for x in leaves]
+    is_input = [trace_all_leaves or (hasattr(x, "shape") and hasattr(x, "dtype")) for x in leaves]
     inputs = [x for x, traced in zip(leaves, is_input, strict=True) if traced]
     returned: list[Any] = []
 
     def flat(*tracers: Any) -> list[Any]:
-        result = function(*jax.tree.unflatten(structure, merged(leaves, is_input, tracers)))
+        result = function(*jax.tree.unflatten(structure, replace_leaves(leaves, is_input, tracers)))
         outputs, result_structure = jax.tree.flatten(result)
         # A constant, such as a count that is known while tracing, must not become a tracer.
         is_output = [isinstance(x, jax.core.Tracer) for x in outputs]
@@ -55,13 +55,15 @@ def trace_call(
 
     def rebuild(outputs: Sequence[Any]) -> PyTree:
         result_structure, constants, is_output = returned
-        return result_structure.unflatten(merged(constants, is_output, outputs))
+        return result_structure.unflatten(replace_leaves(constants, is_output, outputs))
 
     jaxpr = jax.make_jaxpr(flat, axis_env=[(name, 1) for name in axis_names])(*inputs)
     return TracedCall(jaxpr, inputs, is_input, rebuild)
 
 
-def merged(leaves: Sequence[Any], is_replaced: Sequence[bool], new: Sequence[Any]) -> list[Any]:
+def replace_leaves(
+    leaves: Sequence[Any], is_replaced: Sequence[bool], new: Sequence[Any]
+) -> list[Any]:
     """The leaves, with the ``new`` ones in turn in the place of those that are replaced."""
     remaining = iter(new)
     return [next(remaining) if flag else x for x, flag in zip(leaves, is_replaced, strict=True)]

@@ -7,7 +7,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def root(parents: list[int], i: int) -> int:
+def find_root(parents: list[int], i: int) -> int:
     """The number that stands for the component of ``i``, in a forest of these parents."""
     while parents[i] != i:
         parents[i] = parents[parents[i]]  # halves the path for later searches
@@ -15,13 +15,13 @@ def root(parents: list[int], i: int) -> int:
     return i
 
 
-def components(items: Sequence[T], links: Iterable[Sequence[T]]) -> list[list[T]]:
+def find_components(items: Sequence[T], links: Iterable[Sequence[T]]) -> list[list[T]]:
     """The items in groups, all in the given order, such that each link lies within one group."""
     numbers, parents = {x: i for i, x in enumerate(items)}, list(range(len(items)))
     for link in links:
         for x in link[1:]:
-            parents[root(parents, numbers[x])] = root(parents, numbers[link[0]])
+            parents[find_root(parents, numbers[x])] = find_root(parents, numbers[link[0]])
     groups = collections.defaultdict(list)
     for x, i in numbers.items():
-        groups[root(parents, i)].append(x)
+        groups[find_root(parents, i)].append(x)
     return list(groups.values())

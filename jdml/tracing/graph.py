@@ -16,20 +16,20 @@ from typing import Any, NamedTuple
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 from jax.sharding import PartitionSpec as P
 
-from jdml.tracing.components import root
-from jdml.tracing.primitives import Kind
-from jdml.tracing.ragged import Ragged
-from jdml.tracing.walk import line_of
+from jdml.tracing.components import find_root
+from jdml.tracing.primitives import OpKind
+from jdml.tracing.ragged import RaggedMatmul
+from jdml.tracing.walk import describe_location
 
-Dim = int
+DimId = int
 """The number of one dim of one array. A class has the number of one of its dims."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Array:
+class GraphArray:
     """A value of the traced function."""
 
-    dims: tuple[Dim, ...]
+    dims: tuple[DimId, ...]
     shape: tuple[int, ...]
     dtype: Any
 
@@ -44,7 +44,7 @@ class Array:
         return self.size * getattr(self.dtype, "itemsize", 0)
 
 
-class Node(NamedTuple):
+class GraphNode(NamedTuple):
     """An operation in the data flow.
 
     Calls, loops and branches have no node. The operations of their bodies do, and nodes of the kind
@@ -59,20 +59,20 @@ class Node(NamedTuple):
       equations: The calls and loops around it, the outermost first, and its own equation.
     """
 
-    kind: Kind
+    kind: OpKind
     name: str
     params: Mapping[str, Any]
-    operands: Sequence[Array]
-    results: Sequence[Array]
+    operands: Sequence[GraphArray]
+    results: Sequence[GraphArray]
     equations: tuple[JaxprEqn, ...]
 
     @property
     def line(self) -> str:
         """``file:line`` in the user's code."""
-        return line_of(*self.equations)
+        return describe_location(*self.equations)
 
 
-class Samples(NamedTuple):
+class ExampleLayout(NamedTuple):
     """Where the samples lie in a dim, whose size is ``outer × count × inner``.
 
     The dim ``[time × batch]`` of a time-major array has ``outer = time``, two concatenated batches
@@ -91,7 +91,7 @@ class Samples(NamedTuple):
     is_group: bool = False
 
 
-class Product(NamedTuple):
+class MatmulOp(NamedTuple):
     """A matrix product, a convolution, or a look-up in a table or its transpose.
 
     Attributes:
@@ -106,46 +106,46 @@ class Product(NamedTuple):
     """
 
     kind: str
-    operands: dict[int, Array]
-    result: Array
+    operands: dict[int, GraphArray]
+    result: GraphArray
     flops: int
     repeats: int
-    whole: Sequence[Dim] = ()
-    ragged: Ragged | None = None
+    unshardable_dims: Sequence[DimId] = ()
+    ragged: RaggedMatmul | None = None
 
     @property
-    def arrays(self) -> tuple[Array, ...]:
+    def arrays(self) -> tuple[GraphArray, ...]:
         """The operands and the result."""
         return (*self.operands.values(), self.result)
 
 
-class Exchange(NamedTuple):
+class ImpliedCollective(NamedTuple):
     """An array that devices sum (all-reduce) or gather, ``repeats`` times, if ``dim`` is split."""
 
-    dim: Dim
-    array: Array
+    dim: DimId
+    array: GraphArray
     repeats: int
     is_sum: bool
 
 
-class Cut(NamedTuple):
+class SliceOp(NamedTuple):
     """An operation between an array and parts of it: a slice, a split, or their transposes."""
 
-    operands: Sequence[Array]
-    results: Sequence[Array]
+    operands: Sequence[GraphArray]
+    results: Sequence[GraphArray]
 
 
-class Loop(NamedTuple):
+class ScanOp(NamedTuple):
     """A scan: the operands and results that every turn has whole, and its stacked operands."""
 
-    operands: Sequence[Array]
-    results: Sequence[Array]
-    stacked: Sequence[Array]
-    turns: int
+    operands: Sequence[GraphArray]
+    results: Sequence[GraphArray]
+    stacked: Sequence[GraphArray]
+    length: int
 
 
 @dataclasses.dataclass
-class Scope:
+class GraphScope:
     """The products, cuts, loops and inner scopes of one jaxpr, by the number of their equation.
 
     The key of an inner scope also has the name of the equation's parameter that holds its jaxpr,
@@ -153,22 +153,22 @@ class Scope:
     backward pass runs the scope again, and keeps only its ``arguments``.
     """
 
-    arguments: Sequence[Array] = ()
+    arguments: Sequence[GraphArray] = ()
     repeats: int = 1
     is_recomputed: bool = False
-    products: dict[int, Product] = dataclasses.field(default_factory=dict)
-    cuts: dict[int, Cut] = dataclasses.field(default_factory=dict)
-    loops: dict[int, Loop] = dataclasses.field(default_factory=dict)
-    inner: dict[tuple[int, str, int | None], "Scope"] = dataclasses.field(default_factory=dict)
+    matmuls: dict[int, MatmulOp] = dataclasses.field(default_factory=dict)
+    slices: dict[int, SliceOp] = dataclasses.field(default_factory=dict)
+    loops: dict[int, ScanOp] = dataclasses.field(default_factory=dict)
+    inner: dict[tuple[int, str, int | None], "GraphScope"] = dataclasses.field(default_factory=dict)
 
-    def nested(self) -> Iterator["Scope"]:
+    def walk(self) -> Iterator["GraphScope"]:
         """This scope and all that lie inside it, at any depth."""
         yield self
         for inner in self.inner.values():
-            yield from inner.nested()
+            yield from inner.walk()
 
 
-class Graph:
+class DataflowGraph:
     """What one trace says about how a function can be divided; it serves every mesh.
 
     Attributes:
@@ -193,50 +193,50 @@ class Graph:
       scope: Where the products stand in the jaxpr.
     """
 
-    def __init__(self, jaxpr: ClosedJaxpr, enters_regions: bool = False) -> None:
-        self.jaxpr, self.enters_regions = jaxpr, enters_regions
-        self.array_of: dict[Var, Array] = {}
-        self.literals: dict[Array, Any] = {}
-        self.weights: list[Array] = []
-        self.batch: list[Array] = []
-        self.results: list[Array] = []
-        self.nodes: list[Node] = []
-        self.samples: dict[Dim, Samples] = {}
-        self.from_batch: set[Array] = set()
-        self.from_weights: set[Array] = set()
+    def __init__(self, jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> None:
+        self.jaxpr, self.enters_shard_maps = jaxpr, enters_shard_maps
+        self.array_by_var: dict[Var, GraphArray] = {}
+        self.literals: dict[GraphArray, Any] = {}
+        self.weights: list[GraphArray] = []
+        self.batch: list[GraphArray] = []
+        self.results: list[GraphArray] = []
+        self.nodes: list[GraphNode] = []
+        self.example_layouts: dict[DimId, ExampleLayout] = {}
+        self.from_batch: set[GraphArray] = set()
+        self.from_weights: set[GraphArray] = set()
         self.has_gradients = False
-        self.arrays: list[Array] = []
-        self.products: list[Product] = []
-        self.exchanges: list[Exchange] = []
-        self.unsplittable: list[Dim] = []
-        self.constraints: list[tuple[Array, P]] = []
-        self.num_regions = 0
-        self.scope = Scope()
+        self.arrays: list[GraphArray] = []
+        self.matmuls: list[MatmulOp] = []
+        self.collectives: list[ImpliedCollective] = []
+        self.unshardable_dims: list[DimId] = []
+        self.constraints: list[tuple[GraphArray, P]] = []
+        self.num_shard_maps = 0
+        self.scope = GraphScope()
         self.sizes: list[int] = []
-        self._parents: list[Dim] = []
-        self._reshapes: list[tuple[Exchange, Exchange]] = []
-        self._classes: dict[int, Classes] = {}
+        self._parents: list[DimId] = []
+        self._reshapes: list[tuple[ImpliedCollective, ImpliedCollective]] = []
+        self._dim_groups: dict[int, DimGroups] = {}
 
-    def new_array(self, aval: Any) -> Array:
+    def new_array(self, aval: Any) -> GraphArray:
         """Adds an array with this shape and dtype; each dim is in a class of its own."""
         shape = tuple(getattr(aval, "shape", ()))  # tokens have none
         dims = tuple(range(len(self.sizes), len(self.sizes) + len(shape)))
         self.sizes += shape
         self._parents += dims
-        self.arrays.append(Array(dims, shape, getattr(aval, "dtype", None)))
+        self.arrays.append(GraphArray(dims, shape, getattr(aval, "dtype", None)))
         return self.arrays[-1]
 
-    def join(self, dims: Iterable[Dim], others: Iterable[Dim]) -> None:
+    def join(self, dims: Iterable[DimId], others: Iterable[DimId]) -> None:
         """Puts each dim in the class of its partner, if both have one size; 1 is a broadcast."""
         for a, b in zip(dims, others, strict=False):
             if self.sizes[a] == self.sizes[b] > 1:
-                self._parents[root(self._parents, a)] = root(self._parents, b)
+                self._parents[find_root(self._parents, a)] = find_root(self._parents, b)
 
-    def root(self, dim: Dim) -> Dim:
+    def find_root(self, dim: DimId) -> DimId:
         """The dim that stands for all that :meth:`join` has joined with this one."""
-        return root(self._parents, dim)
+        return find_root(self._parents, dim)
 
-    def join_reshaped(self, before: Exchange, after: Exchange) -> None:
+    def join_reshaped(self, before: ImpliedCollective, after: ImpliedCollective) -> None:
         """Joins a dim with the major dim of those into which it is reshaped, or the reverse.
 
         This holds only for a number of parts that divides both. Otherwise they stay in two classes,
@@ -244,60 +244,64 @@ class Graph:
         """
         self._reshapes.append((before, after))
 
-    def classes(self, parts: int = 1) -> "Classes":
+    def get_dim_groups(self, num_shards: int = 1) -> "DimGroups":
         """The classes for a split into this number of parts; the graph must be complete."""
-        if parts not in self._classes:
-            self._classes[parts] = self._find_classes(parts)
-        return self._classes[parts]
+        if num_shards not in self._dim_groups:
+            self._dim_groups[num_shards] = self._find_dim_groups(num_shards)
+        return self._dim_groups[num_shards]
 
-    def _find_classes(self, parts: int) -> "Classes":
-        parents, exchanges = list(self._parents), list(self.exchanges)
+    def _find_dim_groups(self, num_shards: int) -> "DimGroups":
+        parents, exchanges = list(self._parents), list(self.collectives)
         for before, after in self._reshapes:
-            is_divisible = not (self.sizes[before.dim] % parts or self.sizes[after.dim] % parts)
-            if not is_divisible or self._lies_outside_samples(before.dim, after.dim):
+            is_divisible = not (
+                self.sizes[before.dim] % num_shards or self.sizes[after.dim] % num_shards
+            )
+            if not is_divisible or self._is_outer_factor(before.dim, after.dim):
                 exchanges += (before, after)
             else:
-                parents[root(parents, before.dim)] = root(parents, after.dim)
-        of_dim = [root(parents, dim) for dim in range(len(parents))]
-        batch = frozenset(of_dim[dim] for dim, samples in self.samples.items() if samples.is_major)
-        return Classes(of_dim, batch, exchanges)
+                parents[find_root(parents, before.dim)] = find_root(parents, after.dim)
+        of_dim = [find_root(parents, dim) for dim in range(len(parents))]
+        batch = frozenset(
+            of_dim[dim] for dim, samples in self.example_layouts.items() if samples.is_major
+        )
+        return DimGroups(of_dim, batch, exchanges)
 
-    def _lies_outside_samples(self, a: Dim, b: Dim) -> bool:
+    def _is_outer_factor(self, a: DimId, b: DimId) -> bool:
         """Whether one dim is the ``time`` of the other's ``[time × batch]``, and no sample."""
         part, merged = sorted((a, b), key=self.sizes.__getitem__)
-        samples = self.samples_in(merged)
+        samples = self.get_example_layout(merged)
         return samples is not None and self.sizes[part] <= samples.outer
 
-    def samples_in(self, dim: Dim) -> Samples | None:
+    def get_example_layout(self, dim: DimId) -> ExampleLayout | None:
         """Where the samples lie in a dim, if it has any."""
-        return self.samples.get(self.root(dim))
+        return self.example_layouts.get(self.find_root(dim))
 
-    def has_samples(self, array: Array) -> bool:
+    def depends_on_batch(self, array: GraphArray) -> bool:
         """Whether the array is computed from the batch: an activation, a loss or a gradient."""
         return array in self.from_batch
 
-    def is_weight(self, array: Array) -> bool:
+    def is_weight(self, array: GraphArray) -> bool:
         """Whether the array is a weight, or is computed from weights and not from the batch."""
         return array in self.from_weights and array not in self.from_batch
 
     @property
-    def unknown(self) -> list[Node]:
+    def unknown_nodes(self) -> list[GraphNode]:
         """The operations that the table of primitives lacks."""
-        return [node for node in self.nodes if node.kind is Kind.UNKNOWN]
+        return [node for node in self.nodes if node.kind is OpKind.UNKNOWN]
 
-    def reached_from(
-        self, arrays: Iterable[Array], through: Callable[[Node], bool] | None = None
-    ) -> set[Array]:
+    def find_dependents(
+        self, arrays: Iterable[GraphArray], through: Callable[[GraphNode], bool] | None = None
+    ) -> set[GraphArray]:
         """These arrays and all that are computed from them, by nodes that ``through`` accepts."""
         nodes = self.nodes if through is None else filter(through, self.nodes)
-        return _closure(arrays, ((node.operands, node.results) for node in nodes))
+        return _find_reachable(arrays, ((node.operands, node.results) for node in nodes))
 
-    def needed_for(self, arrays: Iterable[Array]) -> set[Array]:
+    def find_dependencies(self, arrays: Iterable[GraphArray]) -> set[GraphArray]:
         """These arrays and all from which they are computed."""
-        return _closure(arrays, ((node.results, node.operands) for node in self.nodes))
+        return _find_reachable(arrays, ((node.results, node.operands) for node in self.nodes))
 
 
-class Classes:
+class DimGroups:
     """The class of every dim, those of the batch, and what splitting a dim costs.
 
     The searches for layouts ask about each array many times, so the answers are kept.
@@ -308,29 +312,32 @@ class Classes:
     """
 
     def __init__(
-        self, of_dim: Sequence[Dim], batch: frozenset[Dim], exchanges: Sequence[Exchange]
+        self,
+        group_by_dim: Sequence[DimId],
+        batch: frozenset[DimId],
+        collectives: Sequence[ImpliedCollective],
     ) -> None:
-        self.of_dim, self.batch, self.exchanges = of_dim, batch, exchanges
+        self.group_by_dim, self.batch, self.collectives = group_by_dim, batch, collectives
 
         @functools.cache
-        def of(array: Array) -> tuple[Dim, ...]:
-            return tuple(of_dim[dim] for dim in array.dims)
+        def of(array: GraphArray) -> tuple[DimId, ...]:
+            return tuple(group_by_dim[dim] for dim in array.dims)
 
         @functools.cache
-        def has_batch(array: Array) -> bool:
+        def has_batch(array: GraphArray) -> bool:
             return not batch.isdisjoint(of(array))
 
-        self.of, self.has_batch = of, has_batch
+        self.get_groups, self.has_batch_dim = of, has_batch
 
 
-def _closure(
-    start: Iterable[Array], edges: Iterable[tuple[Sequence[Array], Sequence[Array]]]
-) -> set[Array]:
-    following: dict[Array, list[Array]] = collections.defaultdict(list)
+def _find_reachable(
+    start: Iterable[GraphArray], edges: Iterable[tuple[Sequence[GraphArray], Sequence[GraphArray]]]
+) -> set[GraphArray]:
+    following: dict[GraphArray, list[GraphArray]] = collections.defaultdict(list)
     for sources, targets in edges:
         for source in sources:
             following[source] += targets
-    reached: set[Array] = set()
+    reached: set[GraphArray] = set()
     waiting = list(start)
     while waiting:
         if (array := waiting.pop()) not in reached:

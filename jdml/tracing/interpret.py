@@ -8,17 +8,24 @@ import jax
 from jax.extend import source_info_util
 from jax.extend.core import JaxprEqn, Literal
 
-from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
-from jdml.tracing.walk import AnyJaxpr, Atom, is_float, open_jaxpr, renamed, scan_counts
+from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of, params_of
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    Atom,
+    get_scan_counts,
+    is_float,
+    open_jaxpr,
+    substitute_variables,
+)
 
-Values = dict[Any, Any]
+Environment = dict[Any, Any]
 """The value of each variable."""
 
-Rule = Callable[[JaxprEqn, list[Any]], Sequence[Any] | None]
+EvalRule = Callable[[JaxprEqn, list[Any]], Sequence[Any] | None]
 """``rule(equation, operands)`` gives the equation's results, or None to evaluate it as it is."""
 
 
-def at_source(equation: JaxprEqn) -> contextlib.AbstractContextManager[None]:
+def use_source_info(equation: JaxprEqn) -> contextlib.AbstractContextManager[None]:
     """Gives all that is traced inside the line and the scope of an equation."""
     source = equation.source_info
     name_stack = source_info_util.current_name_stack() + source.name_stack
@@ -30,7 +37,7 @@ def bind(
 ) -> list[Any]:
     """Evaluates one equation, with other ``params`` if given; it keeps its line and its scope."""
     primitive = equation.primitive
-    with at_source(equation):
+    with use_source_info(equation):
         if params is None:
             with equation.ctx.manager:
                 results = primitive.bind(*operands, **primitive.get_bind_params(equation.params))
@@ -43,13 +50,13 @@ def bind_with_bodies(
     equation: JaxprEqn, functions: Sequence[Callable[..., list[Any]]], operands: list[Any]
 ) -> list[Any]:
     """Evaluates a branch, a checkpoint or a scan, with functions in the place of its bodies."""
-    if kind_of(equation) is Kind.COND:
+    if get_op_kind(equation) is OpKind.COND:
         return jax.lax.switch(operands[0], functions, *operands[1:])
     (body,), params = functions, params_of(equation)
     if is_checkpoint(equation):
         prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
         return jax.checkpoint(body, prevent_cse=prevent_cse, policy=params["policy"])(*operands)
-    num_constants, num_carries = scan_counts(equation)
+    num_constants, num_carries = get_scan_counts(equation)
     constants, rest = operands[:num_constants], operands[num_constants:]
 
     def iteration(carries: list[Any], rows: list[Any]) -> tuple[list[Any], list[Any]]:
@@ -61,7 +68,7 @@ def bind_with_bodies(
     return [*carries, *stacked]
 
 
-def with_pullback(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
+def bind_with_vjp(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
     """The results of a custom derivative's call, and the pullback between its floats."""
     start = equation.params["num_consts"]
     moving = [i for i, x in enumerate(operands) if i >= start and is_float(x)]
@@ -75,20 +82,22 @@ def with_pullback(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callab
     return results, pull
 
 
-def read(values: Values, atoms: Iterable[Atom]) -> list[Any]:
+def read_values(values: Environment, atoms: Iterable[Atom]) -> list[Any]:
     """The values of variables and literals."""
     return [x.val if isinstance(x, Literal) else values[x] for x in atoms]
 
 
-def constants_of(jaxpr: AnyJaxpr) -> Values:
+def get_constants(jaxpr: AnyJaxpr) -> Environment:
     """The values of a jaxpr's constants."""
     return dict(zip(open_jaxpr(jaxpr).constvars, getattr(jaxpr, "consts", ()), strict=True))
 
 
-def run(equations: Iterable[JaxprEqn], values: Values, rule: Rule | None = None) -> Values:
+def run_equations(
+    equations: Iterable[JaxprEqn], values: Environment, rule: EvalRule | None = None
+) -> Environment:
     """Evaluates the equations in order; adds their results to ``values``, and returns these."""
     for equation in equations:
-        operands = read(values, equation.invars)
+        operands = read_values(values, equation.invars)
         results = None if rule is None else rule(equation, operands)
         if results is None:
             results = bind(equation, operands)
@@ -96,24 +105,24 @@ def run(equations: Iterable[JaxprEqn], values: Values, rule: Rule | None = None)
     return values
 
 
-def evaluate(jaxpr: AnyJaxpr, arguments: Sequence[Any], rule: Rule | None = None) -> list[Any]:
+def evaluate(jaxpr: AnyJaxpr, arguments: Sequence[Any], rule: EvalRule | None = None) -> list[Any]:
     """The results of a jaxpr. ``rule`` sees its own equations, not those inside their bodies."""
-    values = constants_of(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
-    return read(run(jaxpr.eqns, values, rule), open_jaxpr(jaxpr).outvars)
+    values = get_constants(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
+    return read_values(run_equations(jaxpr.eqns, values, rule), open_jaxpr(jaxpr).outvars)
 
 
 def interpret(
     jaxpr: AnyJaxpr,
     arguments: Sequence[Any],
     rule: Callable[[JaxprEqn, list[Any]], Sequence[Any]],
-    of_constant: Callable[[Any], Any],
+    lift_constant: Callable[[Any], Any],
 ) -> list[Any]:
     """Runs a jaxpr on values of the caller's own kind, which ``of_constant`` makes of constants."""
-    values = {variable: of_constant(x) for variable, x in constants_of(jaxpr).items()}
+    values = {variable: lift_constant(x) for variable, x in get_constants(jaxpr).items()}
     values.update(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
 
     def of(atoms: Iterable[Atom]) -> list[Any]:
-        return [of_constant(x.val) if isinstance(x, Literal) else values[x] for x in atoms]
+        return [lift_constant(x.val) if isinstance(x, Literal) else values[x] for x in atoms]
 
     for equation in jaxpr.eqns:
         values.update(zip(equation.outvars, rule(equation, of(equation.invars)), strict=True))
@@ -128,10 +137,13 @@ def is_plain_call(equation: JaxprEqn) -> bool:
     return name_of(equation) in ("call", "closed_call", "eval_jaxpr")
 
 
-def equations_of(function: Callable[..., Any], equation: JaxprEqn) -> list[JaxprEqn]:
+def trace_replacement(function: Callable[..., Any], equation: JaxprEqn) -> list[JaxprEqn]:
     """The equations of ``function``, with the variables and the source line of ``equation``."""
     with equation.ctx.manager, source_info_util.user_context(equation.source_info.traceback):
         traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr
     outer = (*equation.invars, *equation.outvars)
     names = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
-    return [renamed(x, names).replace(source_info=equation.source_info) for x in traced.eqns]
+    return [
+        substitute_variables(x, names).replace(source_info=equation.source_info)
+        for x in traced.eqns
+    ]

@@ -17,17 +17,17 @@ import enum
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from jdml.tracing.graph import Array, Dim, Graph, Node
-from jdml.tracing.operations import mixed_positions
-from jdml.tracing.primitives import Kind, named_axes
+from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode
+from jdml.tracing.graph_rules import get_mixed_dims
+from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.ragged import RAGGED_MATMULS
-from jdml.tracing.walk import is_float, scope_of
+from jdml.tracing.walk import get_name_stack, is_float
 
 UNCHECKED_SCOPE = "jdml.unchecked"
 """The ``jax.named_scope`` of a part of jdml's own models whose mixing is not reported."""
 
 
-class Way(enum.Enum):
+class SampleMixingKind(enum.Enum):
     """How a loss mixes its samples; the values continue the sentence "The loss ..."."""
 
     STATISTIC = "uses a statistic of the batch"
@@ -37,16 +37,20 @@ class Way(enum.Enum):
     COUNT = "divides by a count of the batch"
 
 
-class Mixing(NamedTuple):
+class SampleMixing(NamedTuple):
     """How a loss mixes its samples, and at which ``file:line``."""
 
-    way: Way
+    kind: SampleMixingKind
     line: str
 
 
 def find_mixing(
-    graph: Graph, loss: Array, *, spanning: Collection[str] = (), keeps_groups: bool = False
-) -> Mixing | None:
+    graph: DataflowGraph,
+    loss: GraphArray,
+    *,
+    worker_axes: Collection[str] = (),
+    is_contiguous: bool = False,
+) -> SampleMixing | None:
     """The first place at which the loss mixes its samples; a count only if there is no other.
 
     Args:
@@ -56,72 +60,84 @@ def find_mixing(
       keeps_groups: Whether the parts are contiguous. They then keep the groups that a loss forms by
         reshaping ``[batch]`` to ``[groups, samples of a group]``.
     """
-    analysis = _Analysis(graph, loss, frozenset(spanning), keeps_groups)
+    analysis = _MixingAnalysis(graph, loss, frozenset(worker_axes), is_contiguous)
     state = analysis.run().get(loss)
-    if state is not None and state.level is _Level.MIXED:
-        return Mixing(state.way, state.origin.line)
-    return next((Mixing(Way.COUNT, node.line) for node in analysis.divisions), None)
+    if state is not None and state.level is _MixingLevel.MIXED:
+        return SampleMixing(state.kind, state.origin.line)
+    return next(
+        (SampleMixing(SampleMixingKind.COUNT, node.line) for node in analysis.count_divisions), None
+    )
 
 
-class _Level(enum.IntEnum):
+class _MixingLevel(enum.IntEnum):
     COUNT = 1  # a function of sums over the data, without a gradient
     SUM = 2  # linear in sums over the samples
     MIXED = 3
 
 
-class _State(NamedTuple):
+class _MixingState(NamedTuple):
     """What an array knows of other samples, and the operation from which it knows it."""
 
-    level: _Level
-    origin: Node
-    way: Way = Way.STATISTIC
+    level: _MixingLevel
+    origin: GraphNode
+    kind: SampleMixingKind = SampleMixingKind.STATISTIC
 
 
 _ADDITIVE = frozenset({
     "add", "add_any", "convert_element_type", "copy", "cumsum", "neg", "real", "reduce_precision",
     "reduce_sum", "stop_gradient", "sub",
 })  # fmt: skip
-_MOVING = (Kind.ANNOTATION, Kind.REARRANGE, Kind.GATHER, Kind.SCATTER, Kind.COLLECTIVE)
-_NOT_SEEN = (Kind.REGION, Kind.OPAQUE, Kind.UNKNOWN, Kind.KERNEL)
+_DATA_MOVEMENT_KINDS = (
+    OpKind.ANNOTATION,
+    OpKind.REARRANGE,
+    OpKind.GATHER,
+    OpKind.SCATTER,
+    OpKind.COLLECTIVE,
+)
+_UNANALYZED_KINDS = (OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN, OpKind.KERNEL)
 
 
-class _Analysis:
+class _MixingAnalysis:
     """Carries a ``_State`` from each operation over the samples to the loss."""
 
     def __init__(
-        self, graph: Graph, loss: Array, spanning: frozenset[str], keeps_groups: bool
+        self,
+        graph: DataflowGraph,
+        loss: GraphArray,
+        worker_axes: frozenset[str],
+        is_contiguous: bool,
     ) -> None:
-        self.graph, self.spanning, self.keeps_groups = graph, spanning, keeps_groups
-        needed = graph.needed_for([loss])
+        self.graph, self.worker_axes, self.is_contiguous = graph, worker_axes, is_contiguous
+        needed = graph.find_dependencies([loss])
         self.nodes = [
             node
             for node in graph.nodes
-            if any(x in needed and graph.has_samples(x) for x in node.results)
+            if any(x in needed and graph.depends_on_batch(x) for x in node.results)
         ]
         self.needed = needed
         self.producers = {array: node for node in graph.nodes for array in node.results}
-        self.differentiated = graph.reached_from(
+        self.differentiated = graph.find_dependents(
             graph.weights, lambda x: x.name != "stop_gradient" and any(map(is_float, x.results))
         )
         # An index that a router, or a sort of the samples, has computed only regroups them.
-        self.given = graph.reached_from(
-            graph.batch, lambda x: not (x.kind is Kind.ALONG and self._runs_along_samples(x))
+        self.from_data_only = graph.find_dependents(
+            graph.batch, lambda x: not (x.kind is OpKind.ALONG_DIM and self._acts_along_batch(x))
         )
-        self.given -= graph.from_weights
-        self.unsummed = graph.reached_from(graph.batch, lambda x: not self._sums(x))
-        self.slices: dict[Dim, tuple[int, int]] = {}
-        self.divisions: list[Node] = []
+        self.from_data_only -= graph.from_weights
+        self.unsummed = graph.find_dependents(graph.batch, lambda x: not self._sums_over_batch(x))
+        self.slices: dict[DimId, tuple[int, int]] = {}
+        self.count_divisions: list[GraphNode] = []
 
-    def run(self) -> dict[Array, _State]:
+    def run(self) -> dict[GraphArray, _MixingState]:
         """The states of all arrays that have one. Levels only rise, so the passes end."""
-        own = [self._own_state(node) for node in self.nodes]
-        states: dict[Array, _State] = {}
+        own = [self._get_initial_state(node) for node in self.nodes]
+        states: dict[GraphArray, _MixingState] = {}
         has_changed = True
         while has_changed:  # a further pass follows the carries of loops
             has_changed = False
-            self.divisions = []
+            self.count_divisions = []
             for node, state in zip(self.nodes, own, strict=True):
-                found = [*self._passed_on(node, states), *([state] if state else [])]
+                found = [*self._propagate(node, states), *([state] if state else [])]
                 if not found:
                     continue
                 highest = max(found, key=lambda x: x.level)
@@ -132,85 +148,103 @@ class _Analysis:
 
     # Where samples meet
 
-    def _is_samples(self, dim: Dim) -> bool:
-        samples = self.graph.samples_in(dim)
+    def _is_batch_dim(self, dim: DimId) -> bool:
+        samples = self.graph.get_example_layout(dim)
         return (
             samples is not None
             and samples.count > 1
-            and (samples.is_major or not self.keeps_groups)
+            and (samples.is_major or not self.is_contiguous)
         )
 
-    def _has_samples_at(self, array: Array, positions: Sequence[int]) -> bool:
-        return any(self._is_samples(array.dims[position]) for position in positions)
+    def _has_batch_dim_at(self, array: GraphArray, positions: Sequence[int]) -> bool:
+        return any(self._is_batch_dim(array.dims[position]) for position in positions)
 
-    def _runs_along_samples(self, node: Node) -> bool:
-        return self._has_samples_at(node.operands[0], mixed_positions(node))
+    def _acts_along_batch(self, node: GraphNode) -> bool:
+        return self._has_batch_dim_at(node.operands[0], get_mixed_dims(node))
 
-    def _own_state(self, node: Node) -> _State | None:
+    def _get_initial_state(self, node: GraphNode) -> _MixingState | None:
         """The state that an operation gives its results by combining samples."""
-        way = self._mixes(node)
-        if not (way or self._sums(node)) or any(
-            UNCHECKED_SCOPE in scope_of(x) for x in node.equations
+        way = self._classify_mixing(node)
+        if not (way or self._sums_over_batch(node)) or any(
+            UNCHECKED_SCOPE in get_name_stack(x) for x in node.equations
         ):
             return None
         if way:
-            return _State(_Level.MIXED, node, way)
+            return _MixingState(_MixingLevel.MIXED, node, way)
         has_gradient = not self.differentiated.isdisjoint(node.results)
-        return _State(_Level.SUM if has_gradient else _Level.COUNT, node)
+        return _MixingState(_MixingLevel.SUM if has_gradient else _MixingLevel.COUNT, node)
 
-    def _sums(self, node: Node) -> bool:
+    def _sums_over_batch(self, node: GraphNode) -> bool:
         if node.name in ("reduce_sum", "cumsum"):
-            return self._runs_along_samples(node)
+            return self._acts_along_batch(node)
         if node.name == "dot_general":
             (contracted, _), _ = node.params["dimension_numbers"]
-            return self._has_samples_at(node.operands[0], contracted)
+            return self._has_batch_dim_at(node.operands[0], contracted)
         if node.name == "carry":
-            return any(self._has_samples_at(array, [0]) for array in node.params["stacked"])
-        if node.kind is Kind.SCATTER:  # into classes or experts, for example
-            has_samples = [any(map(self._is_samples, x.dims)) for x in node.operands]
+            return any(self._has_batch_dim_at(array, [0]) for array in node.params["stacked"])
+        if node.kind is OpKind.SCATTER:  # into classes or experts, for example
+            has_samples = [any(map(self._is_batch_dim, x.dims)) for x in node.operands]
             return has_samples[1] and not has_samples[0]
         return False
 
-    def _mixes(self, node: Node) -> Way | None:
+    def _classify_mixing(self, node: GraphNode) -> SampleMixingKind | None:
         first = node.operands[0]
-        if any(map(self._has_pairs, node.results)):
-            return Way.PAIRS
-        if node.kind in (Kind.GATHER, Kind.SCATTER):
-            return Way.INDEX if self._indexes_samples(node) else None
-        if node.kind is Kind.COLLECTIVE:
+        if any(map(self._has_two_batch_dims, node.results)):
+            return SampleMixingKind.PAIRS
+        if node.kind in (OpKind.GATHER, OpKind.SCATTER):
+            return SampleMixingKind.INDEX if self._indexes_batch_by_data(node) else None
+        if node.kind is OpKind.COLLECTIVE:
             is_gathered = node.name.startswith("all_gather") and any(
-                map(self._is_samples, first.dims)
+                map(self._is_batch_dim, first.dims)
             )
-            return Way.PAIRS if is_gathered and not self._spans(node) else None
+            return (
+                SampleMixingKind.PAIRS
+                if is_gathered and not self._spans_all_workers(node)
+                else None
+            )
         if node.name in ("slice", "split"):
-            return Way.ORDER if self._meets_other_slice(node) else None
-        if node.kind is Kind.CONVOLUTION:
+            return SampleMixingKind.ORDER if self._is_combined_with_other_slice(node) else None
+        if node.kind is OpKind.CONVOLUTION:
             _, *others = node.params["dimension_numbers"].lhs_spec
             is_grouped = node.params["feature_group_count"] > 1  # a vmap of the kernel
-            return Way.ORDER if self._has_samples_at(first, others[is_grouped:]) else None
-        if node.kind is Kind.LINEAR_ALGEBRA and len(first.dims) > 1:
+            return (
+                SampleMixingKind.ORDER
+                if self._has_batch_dim_at(first, others[is_grouped:])
+                else None
+            )
+        if node.kind is OpKind.LINEAR_ALGEBRA and len(first.dims) > 1:
             takes_matrices = node.name not in ("lu_pivots_to_permutation", "tridiagonal_solve")
             return (
-                Way.STATISTIC if takes_matrices and self._has_samples_at(first, [-2, -1]) else None
+                SampleMixingKind.STATISTIC
+                if takes_matrices and self._has_batch_dim_at(first, [-2, -1])
+                else None
             )
-        if node.kind not in (Kind.REDUCTION, Kind.ALONG, Kind.WINDOW) or self._sums(node):
+        if node.kind not in (
+            OpKind.REDUCTION,
+            OpKind.ALONG_DIM,
+            OpKind.WINDOW,
+        ) or self._sums_over_batch(node):
             return None
         # Integers and booleans, such as the largest length, only tell a model how much to compute.
         used = [x for x in node.results if x in self.needed] if node.name == "sort" else [first]
-        if any(map(is_float, used)) and self._runs_along_samples(node):
-            return Way.STATISTIC if node.kind is Kind.REDUCTION else Way.ORDER
+        if any(map(is_float, used)) and self._acts_along_batch(node):
+            return (
+                SampleMixingKind.STATISTIC
+                if node.kind is OpKind.REDUCTION
+                else SampleMixingKind.ORDER
+            )
         return None
 
-    def _has_pairs(self, array: Array) -> bool:
-        marks = [self.graph.samples_in(dim) for dim in array.dims]
+    def _has_two_batch_dims(self, array: GraphArray) -> bool:
+        marks = [self.graph.get_example_layout(dim) for dim in array.dims]
         major = [x for x in marks if x is not None and x.is_major and x.count > 1]
         # The stacked operands of a scan over groups have a dim of groups and one of their samples.
         return len(major) > len({x.is_group for x in major})
 
-    def _indexes_samples(self, node: Node) -> bool:
+    def _indexes_batch_by_data(self, node: GraphNode) -> bool:
         operand, indices = node.operands[:2]
         numbers = node.params["dimension_numbers"]
-        is_gather = node.kind is Kind.GATHER
+        is_gather = node.kind is OpKind.GATHER
         indexed = numbers.start_index_map if is_gather else numbers.scatter_dims_to_operand_dims
         # In logits[arange(n), labels] only the second component comes from the batch.
         producer = self.producers.get(indices)
@@ -219,16 +253,16 @@ class _Analysis:
         if len(components) != len(indexed):
             components = [indices] * len(indexed)
         return any(
-            component in self.given and self._has_samples_at(operand, [position])
+            component in self.from_data_only and self._has_batch_dim_at(operand, [position])
             for position, component in zip(indexed, components, strict=True)
         )
 
-    def _meets_other_slice(self, node: Node) -> bool:
+    def _is_combined_with_other_slice(self, node: GraphNode) -> bool:
         """Whether a slice of the samples is combined with another, as in ``x[:n] - x[n:]``."""
         operand, meets = node.operands[0], False
         for position, dim in enumerate(operand.dims):
-            samples = self.graph.samples_in(dim)
-            if samples is None or not self._is_samples(dim):
+            samples = self.graph.get_example_layout(dim)
+            if samples is None or not self._is_batch_dim(dim):
                 continue
             period, start = operand.shape[position] // samples.outer, 0
             for result in node.results:
@@ -237,49 +271,51 @@ class _Analysis:
                     start = node.params["start_indices"][position]
                     stride = node.params["strides"][position] if node.params["strides"] else 1
                 # Contiguous parts keep x[::2] beside x[1::2].
-                place = (start // stride if self.keeps_groups else start) % period, stride
-                root = self.graph.root(result.dims[position])
+                place = (start // stride if self.is_contiguous else start) % period, stride
+                root = self.graph.find_root(result.dims[position])
                 if 1 < size < operand.shape[position]:
                     meets |= self.slices.setdefault(root, place) != place
                 start += size
         return meets
 
-    def _spans(self, node: Node) -> bool:
-        return bool(self.spanning) and self.spanning <= named_axes(node.equations[-1])
+    def _spans_all_workers(self, node: GraphNode) -> bool:
+        return bool(self.worker_axes) and self.worker_axes <= get_named_axes(node.equations[-1])
 
     # What becomes of their sums
 
-    def _passed_on(self, node: Node, states: dict[Array, _State]) -> Iterator[_State]:
+    def _propagate(
+        self, node: GraphNode, states: dict[GraphArray, _MixingState]
+    ) -> Iterator[_MixingState]:
         """The state that each operand gives the results."""
         # The sizes of the groups only say which rows belong to which expert.
         operands = node.operands[:2] if node.name in RAGGED_MATMULS else node.operands
-        from_batch = [x for x in operands if self.graph.has_samples(x)]
+        from_batch = [x for x in operands if self.graph.depends_on_batch(x)]
         is_count = [x not in self.unsummed and x not in self.differentiated for x in from_batch]
         stays_count = all(is_count) and self.differentiated.isdisjoint(node.results)
         is_scaling = node.name in ("div", "mul") and from_batch[1:] and is_float(node.results[0])
         for position, operand in enumerate(operands):
             if (state := states.get(operand)) is None:
                 continue
-            if node.kind in (Kind.GATHER, Kind.SCATTER) and position == 1:
+            if node.kind in (OpKind.GATHER, OpKind.SCATTER) and position == 1:
                 # Places that were counted out, as in a counting sort, only regroup the samples.
-                if not self._sums(state.origin):
+                if not self._sums_over_batch(state.origin):
                     yield state
-            elif node.kind is Kind.COLLECTIVE and self._spans(node):
-                if state.level is _Level.MIXED and node.name not in ("pmax", "pmin"):
+            elif node.kind is OpKind.COLLECTIVE and self._spans_all_workers(node):
+                if state.level is _MixingLevel.MIXED and node.name not in ("pmax", "pmin"):
                     yield state
-            elif state.level is _Level.MIXED or node.kind in _NOT_SEEN or stays_count:
+            elif state.level is _MixingLevel.MIXED or node.kind in _UNANALYZED_KINDS or stays_count:
                 yield state
-            elif state.level is _Level.COUNT and (node.name, position) == ("select_n", 0):
+            elif state.level is _MixingLevel.COUNT and (node.name, position) == ("select_n", 0):
                 continue  # a guard against a count of 0
-            elif state.level is _Level.COUNT and is_scaling:
-                self.divisions.append(node)
+            elif state.level is _MixingLevel.COUNT and is_scaling:
+                self.count_divisions.append(node)
             else:
                 # The other factor may be a count, which the case above has noted.
                 is_linear = _is_linear(node, position, len(from_batch) - sum(is_count) <= 1)
-                yield state._replace(level=_Level.SUM if is_linear else _Level.MIXED)
+                yield state._replace(level=_MixingLevel.SUM if is_linear else _MixingLevel.MIXED)
 
 
-def _is_linear(node: Node, position: int, others_are_constant: bool) -> bool:
+def _is_linear(node: GraphNode, position: int, others_are_constant: bool) -> bool:
     """Whether an operation is linear in the operand at this position."""
     if node.name in ("mul", "dot_general", "conv_general_dilated"):
         return others_are_constant
@@ -289,4 +325,4 @@ def _is_linear(node: Node, position: int, others_are_constant: bool) -> bool:
         return position > 0
     if node.name == "dynamic_slice":
         return position == 0
-    return node.name in _ADDITIVE or node.kind in _MOVING
+    return node.name in _ADDITIVE or node.kind in _DATA_MOVEMENT_KINDS

@@ -14,7 +14,7 @@ from jdml._internals.equations import name_of as name_of
 from jdml._internals.equations import params_of as params_of
 
 
-class Kind(enum.Enum):
+class OpKind(enum.Enum):
     """What an operation does."""
 
     ELEMENTWISE = "each element of the result comes from the same position of the operands"
@@ -27,7 +27,7 @@ class Kind(enum.Enum):
     MATMUL = "contracts dims of two arrays"
     CONVOLUTION = "contracts a window of one array with another"
     REDUCTION = "combines all elements along some dims"
-    ALONG = "mixes the positions along some dims, as a cumulative sum, a sort or an FFT does"
+    ALONG_DIM = "mixes the positions along some dims, as a cumulative sum, a sort or an FFT does"
     WINDOW = "combines neighboring elements, as pooling does"
     LINEAR_ALGEBRA = "factorizes or solves each matrix of a batch"
     COLLECTIVE = "exchanges arrays between devices"
@@ -36,14 +36,14 @@ class Kind(enum.Enum):
     SCAN = "runs its body for each row of some operands"
     WHILE = "runs its body while a condition holds"
     COND = "runs one of its branches"
-    REGION = "runs its body on each device's shards"
+    SHARD_MAP = "runs its body on each device's shards"
     OPAQUE = "a kernel, a callback or an effect, of which the trace says nothing"
     UNKNOWN = "not in the table"
 
 
 # Names with capitals are classes of JAX's high-level primitives (``jax.experimental.hijax``).
-_NAMES = {
-    Kind.ELEMENTWISE: """
+_PRIMITIVES_BY_KIND = {
+    OpKind.ELEMENTWISE: """
         abs acos acosh acospi add add_any and asin asinh asinpi atan atan2 atan2pi atanh atanpi
         bessel_i0e bessel_i1e cbrt ceil clamp clz complex conj convert_element_type copy cos cosh
         cospi digamma div eq eq_to erf erf_inv erfc exp exp2 exp2m1 expm1 floor fma fmuladd ge gt
@@ -54,42 +54,42 @@ _NAMES = {
         shift_right_arithmetic shift_right_logical sign sin sinh sinpi sqrt square stop_gradient
         sub tan tanh tanpi threefry2x32 threefry4x32 xor zeta Frexp Ldexp jdml_fsdp_mark
     """,
-    Kind.ANNOTATION: """
+    OpKind.ANNOTATION: """
         device_put layout_constraint name optimization_barrier preduced pvary reduced_vary_cast
         reduced_vary_cast_p relayout reshard sharding_constraint stage vary_unreduced_cast
         vary_unreduced_cast_p with_memory_space_constraint CheckpointName CheckpointNameFwd
     """,
-    Kind.SOURCE: """
+    OpKind.SOURCE: """
         axis_index create_token dim_as_value dimension_size empty empty2 iota iota_2x32_shape
         platform_index rng_bit_generator rng_uniform zeros_like
     """,
-    Kind.RANDOM: """
+    OpKind.RANDOM: """
         random_bits random_clone random_fold_in random_gamma random_poisson random_seed
         random_split random_unwrap random_wrap
     """,
-    Kind.REARRANGE: """
+    OpKind.REARRANGE: """
         bitcast_convert_type broadcast_in_dim concatenate dynamic_slice dynamic_update_slice pad
         reshape rev slice split squeeze stack tile transpose unstack
     """,
-    Kind.GATHER: "gather",
-    Kind.SCATTER: "scatter scatter-add scatter-max scatter-min scatter-mul scatter-sub",
-    Kind.MATMUL: "dot_general ragged_dot_general jdml_grouped_dot",
-    Kind.CONVOLUTION: "conv_general_dilated",
-    Kind.REDUCTION: """
+    OpKind.GATHER: "gather",
+    OpKind.SCATTER: "scatter scatter-add scatter-max scatter-min scatter-mul scatter-sub",
+    OpKind.MATMUL: "dot_general ragged_dot_general jdml_grouped_dot",
+    OpKind.CONVOLUTION: "conv_general_dilated",
+    OpKind.REDUCTION: """
         argmax argmin reduce reduce_and reduce_max reduce_min reduce_or reduce_prod reduce_sum
         reduce_xor
     """,
-    Kind.ALONG: "approx_top_k cumlogsumexp cummax cummin cumprod cumsum fft sort top_k",
-    Kind.WINDOW: """
+    OpKind.ALONG_DIM: "approx_top_k cumlogsumexp cummax cummin cumprod cumsum fft sort top_k",
+    OpKind.WINDOW: """
         reduce_window reduce_window_max reduce_window_min reduce_window_sum select_and_gather_add
         select_and_scatter select_and_scatter_add
     """,
-    Kind.LINEAR_ALGEBRA: """
+    OpKind.LINEAR_ALGEBRA: """
         cholesky cholesky_update custom_linear_solve eig eigh geqp3 geqrf hessenberg
         householder_product lu lu_pivots_to_permutation ormqr qr schur svd symmetric_product
         triangular_solve tridiagonal tridiagonal_solve
     """,
-    Kind.COLLECTIVE: """
+    OpKind.COLLECTIVE: """
         all_gather all_gather_invariant all_gather_reduced all_to_all pbroadcast pbroadcast_dynamic
         pmax pmax_scatter pmin pmin_scatter ppermute precv psend psum psum_invariant pxor
         ragged_all_to_all reduce_scatter unreduced_pmax unreduced_pmin unreduced_psum
@@ -99,16 +99,16 @@ _NAMES = {
         psum_invariant_start psum_start reduce_scatter_done reduce_scatter_start
         unreduced_psum_start unreduced_reduce_scatter_start
     """,
-    Kind.KERNEL: "jdml_kernel",
-    Kind.CALL: """
+    OpKind.KERNEL: "jdml_kernel",
+    OpKind.CALL: """
         call closed_call composite custom_jvp_call custom_vjp_call custom_vmap_call eval_jaxpr jit
         remat2 RematTraced
     """,
-    Kind.SCAN: "scan",
-    Kind.WHILE: "while",
-    Kind.COND: "cond",
-    Kind.REGION: "shard_map",
-    Kind.OPAQUE: """
+    OpKind.SCAN: "scan",
+    OpKind.WHILE: "while",
+    OpKind.COND: "cond",
+    OpKind.SHARD_MAP: "shard_map",
+    OpKind.OPAQUE: """
         after_all call_exported check cudnn_fusion custom_partitioning dce_sink debug_callback
         debug_print ffi_call inspect_sharding io_callback pallas_call pure_callback scaled_dot
         scaled_matmul scaled_matmul_wrapper
@@ -119,19 +119,21 @@ _NAMES = {
     """,
 }
 
-KINDS: Mapping[str, Kind] = {name: kind for kind, names in _NAMES.items() for name in names.split()}
+PRIMITIVE_KINDS: Mapping[str, OpKind] = {
+    name: kind for kind, names in _PRIMITIVES_BY_KIND.items() for name in names.split()
+}
 """The kind of each primitive, by its name."""
 
-CONTROL_FLOW = frozenset({Kind.CALL, Kind.SCAN, Kind.WHILE, Kind.COND, Kind.REGION})
+CONTROL_FLOW = frozenset({OpKind.CALL, OpKind.SCAN, OpKind.WHILE, OpKind.COND, OpKind.SHARD_MAP})
 """The kinds whose results come from their bodies alone."""
 
 CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
 """The calls whose derivative need not be that of their body."""
 
 
-def kind_of(equation: JaxprEqn) -> Kind:
+def get_op_kind(equation: JaxprEqn) -> OpKind:
     """What an equation does."""
-    return KINDS.get(name_of(equation), Kind.UNKNOWN)
+    return PRIMITIVE_KINDS.get(name_of(equation), OpKind.UNKNOWN)
 
 
 def is_checkpoint(equation: JaxprEqn) -> bool:
@@ -139,15 +141,15 @@ def is_checkpoint(equation: JaxprEqn) -> bool:
     return name_of(equation) in ("remat2", "RematTraced")
 
 
-def recomputes_all(equation: JaxprEqn) -> bool:
+def is_full_remat(equation: JaxprEqn) -> bool:
     """Whether the equation is a ``jax.checkpoint`` that saves nothing but its arguments."""
     saves_nothing = (None, jax.checkpoint_policies.nothing_saveable)
     return is_checkpoint(equation) and params_of(equation)["policy"] in saves_nothing
 
 
-def named_axes(equation: JaxprEqn) -> set[str]:
+def get_named_axes(equation: JaxprEqn) -> set[str]:
     """The mesh axes over which a collective runs, or whose index is read."""
-    if kind_of(equation) is not Kind.COLLECTIVE and name_of(equation) != "axis_index":
+    if get_op_kind(equation) is not OpKind.COLLECTIVE and name_of(equation) != "axis_index":
         return set()
     given = [equation.params.get(name) for name in ("axes", "axis_name")]
     named = jax.tree.leaves([list(x) if isinstance(x, frozenset) else x for x in given])

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from jax.extend.core import JaxprEqn
 
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import get_shape
 
 RAGGED_DOT, GROUPED_DOT = "ragged_dot_general", "jdml_grouped_dot"
 """JAX's primitive, and the one of ``jdml.rewrite.group_ragged_dots``."""
@@ -20,7 +20,7 @@ RAGGED_MATMULS = (RAGGED_DOT, GROUPED_DOT)
 
 ROW, GROUP = "row", "group"
 
-Names = tuple[str, ...]
+IndexNames = tuple[str, ...]
 
 
 class RaggedIndices(NamedTuple):
@@ -29,16 +29,16 @@ class RaggedIndices(NamedTuple):
     The sizes have ``GROUP`` last. Along their other dims, the rows are grouped in different ways.
     """
 
-    left: Names
-    right: Names
-    result: Names
-    sizes: Names
+    left: IndexNames
+    right: IndexNames
+    result: IndexNames
+    sizes: IndexNames
 
-    def lengths(self, left: Sequence[int], right: Sequence[int], groups: int) -> dict[str, int]:
+    def get_lengths(self, left: Sequence[int], right: Sequence[int], groups: int) -> dict[str, int]:
         """The length of each index, for operands of these shapes."""
         return dict(zip((*self.left, *self.right, GROUP), (*left, *right, groups), strict=True))
 
-    def roles(self) -> tuple[Names, Names, Names, Names]:
+    def split_by_role(self) -> tuple[IndexNames, IndexNames, IndexNames, IndexNames]:
         """The indices that count independent products, rows, inputs and outputs of a kernel."""
         (kernels,) = (x for x in self[:3] if GROUP in x)
         inputs, outputs = (x for x in self[:3] if GROUP not in x)
@@ -50,7 +50,7 @@ class RaggedIndices(NamedTuple):
         )
 
 
-class Ragged(NamedTuple):
+class RaggedMatmul(NamedTuple):
     """What the cost of a ragged matmul depends on, besides its arrays.
 
     Attributes:
@@ -65,25 +65,25 @@ class Ragged(NamedTuple):
     platform: str | None
 
 
-def ragged_of(equation: JaxprEqn) -> Ragged | None:
+def describe_ragged_matmul(equation: JaxprEqn) -> RaggedMatmul | None:
     """None unless the equation has kernels for groups of rows; a ragged batch dim has none."""
     if name_of(equation) not in RAGGED_MATMULS:
         return None
-    indices = equation.params.get("indices") or _indices_of_jax(equation)
+    indices = equation.params.get("indices") or _parse_dimension_numbers(equation)
     if indices is None:
         return None
-    left, right, sizes = map(shape_of, equation.invars)
-    lengths = indices.lengths(left, right, sizes[-1])
-    num_rows = math.prod(lengths[x] for x in indices.roles()[1])
-    return Ragged(indices, num_rows, sizes[-1], equation.params.get("platform"))
+    left, right, sizes = map(get_shape, equation.invars)
+    lengths = indices.get_lengths(left, right, sizes[-1])
+    num_rows = math.prod(lengths[x] for x in indices.split_by_role()[1])
+    return RaggedMatmul(indices, num_rows, sizes[-1], equation.params.get("platform"))
 
 
-def _indices_of_jax(equation: JaxprEqn) -> RaggedIndices | None:
+def _parse_dimension_numbers(equation: JaxprEqn) -> RaggedIndices | None:
     numbers = equation.params["ragged_dot_dimension_numbers"]
     (summed, batched), (ragged,) = numbers.dot_dimension_numbers, numbers.lhs_ragged_dimensions
     if ragged in batched[0]:
         return None
-    of_left, of_right, of_sizes = (range(len(shape_of(x))) for x in equation.invars)
+    of_left, of_right, of_sizes = (range(len(get_shape(x))) for x in equation.invars)
     left = tuple(ROW if dim == ragged else f"left {dim}" for dim in of_left)
     pairs = zip((*summed[0], *batched[0]), (*summed[1], *batched[1]), strict=True)
     shared = {other: left[dim] for dim, other in pairs}

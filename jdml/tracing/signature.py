@@ -11,20 +11,20 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 
-from jdml.tracing.custom_rules import passes_of
-from jdml.tracing.flow import EquationT, made_by
+from jdml.tracing.custom_derivatives import trace_custom_derivative
+from jdml.tracing.dataflow import EquationT, collect_outputs
 from jdml.tracing.primitives import (
     CUSTOM_DERIVATIVES,
-    Kind,
+    OpKind,
+    get_op_kind,
     is_checkpoint,
-    kind_of,
     name_of,
     params_of,
 )
-from jdml.tracing.walk import AnyJaxpr, Atom, bodies, dtype_of, open_jaxpr, shape_of
+from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_dtype, get_shape, open_jaxpr
 
 
-def signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
+def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
     """Equal only for equations that differ at most in the values of their operands.
 
     Args:
@@ -32,41 +32,44 @@ def signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
       with_gradient: Whether custom derivatives must agree too. They are Python functions, which may
         close over other constants although the forward passes are equal, so they are traced.
     """
-    name, types = name_of(equation), tuple(map(type_of, equation.invars))
+    name, types = name_of(equation), tuple(map(get_shape_and_dtype, equation.invars))
     if name in CUSTOM_DERIVATIVES and with_gradient:
-        if (passes := passes_of(equation)) is None:
+        if (passes := trace_custom_derivative(equation)) is None:
             return _Same(equation)
         return (
-            signature(equation),
-            _of_jaxpr(passes.forward, False),
-            _of_jaxpr(passes.backward, False),
+            equation_signature(equation),
+            _jaxpr_signature(passes.forward, False),
+            _jaxpr_signature(passes.backward, False),
         )
     # The other parameters of these calls are functions that do not change the value.
     if name in (*CUSTOM_DERIVATIVES, "custom_vmap_call") or is_checkpoint(equation):
-        return name, _of_jaxpr(bodies(equation)[0].jaxpr, with_gradient)
+        return name, _jaxpr_signature(get_bodies(equation)[0].jaxpr, with_gradient)
     params = (
-        (key, _of_parameter(x, with_gradient)) for key, x in sorted(params_of(equation).items())
+        (key, _parameter_signature(x, with_gradient))
+        for key, x in sorted(params_of(equation).items())
     )
     # Two primitives may have one name.
-    return name, equation.primitive, _random_setting(equation), types, *params
+    return name, equation.primitive, _get_threefry_setting(equation), types, *params
 
 
-def wiring(
+def dataflow_signature(
     inputs: Iterable[Var],
     equations: Sequence[EquationT],
     outputs: Iterable[Atom],
     describe: Callable[[EquationT], Hashable],
 ) -> Hashable:
     """Equal only if ``describe`` finds the equations equal, and they are connected alike."""
-    numbers = {x: i for i, x in enumerate((*inputs, *made_by(equations)))}
+    numbers = {x: i for i, x in enumerate((*inputs, *collect_outputs(equations)))}
 
     def places(atoms: Iterable[Atom]) -> Hashable:
-        return tuple(digest_of(x.val) if isinstance(x, Literal) else numbers[x] for x in atoms)
+        return tuple(
+            digest_constant(x.val) if isinstance(x, Literal) else numbers[x] for x in atoms
+        )
 
     return *((describe(x), places(x.invars)) for x in equations), places(outputs)
 
 
-def identity(
+def program_signature(
     inputs: Sequence[Var], equations: Sequence[JaxprEqn], outputs: Iterable[Atom]
 ) -> Hashable:
     """Equal only for programs that can replace each other; bodies must be the same objects."""
@@ -74,7 +77,7 @@ def identity(
     def describe(x: JaxprEqn) -> Hashable:
         return x.primitive, x.ctx, *x.params.items(), *(atom.aval for atom in x.invars)
 
-    return *(x.aval for x in inputs), wiring(inputs, equations, outputs, describe)
+    return *(x.aval for x in inputs), dataflow_signature(inputs, equations, outputs, describe)
 
 
 def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
@@ -86,17 +89,19 @@ def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
     known: dict[int, str] = {}
 
     def describe(equation: JaxprEqn) -> Hashable:
-        inner = {x.name for x in bodies(equation)}
+        inner = {x.name for x in get_bodies(equation)}
         params = [(name, x) for name, x in params_of(equation).items() if name not in inner]
-        of_bodies = [of_jaxpr(x.jaxpr) for x in bodies(equation)]
-        return name_of(equation), _random_setting(equation), *params, *of_bodies
+        of_bodies = [of_jaxpr(x.jaxpr) for x in get_bodies(equation)]
+        return name_of(equation), _get_threefry_setting(equation), *params, *of_bodies
 
     def of_jaxpr(jaxpr: AnyJaxpr) -> str:
         if id(jaxpr) not in known:  # equal layers share their bodies
             inner = open_jaxpr(jaxpr)
-            program = wiring((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe)
+            program = dataflow_signature(
+                (*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe
+            )
             consts = getattr(jaxpr, "consts", ()) if with_consts else ()
-            text = repr((program, *map(digest_of, consts)))
+            text = repr((program, *map(digest_constant, consts)))
             text = re.sub(r" at 0x[0-9a-f]+", "", text)  # addresses differ between processes
             known[id(jaxpr)] = hashlib.sha256(text.encode()).hexdigest()
         return known[id(jaxpr)]
@@ -104,23 +109,23 @@ def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
     return of_jaxpr(jaxpr)
 
 
-def type_of(atom: Atom) -> tuple[tuple[int, ...], Any]:
+def get_shape_and_dtype(atom: Atom) -> tuple[tuple[int, ...], Any]:
     """The shape and the dtype of a variable or a literal."""
-    return shape_of(atom), dtype_of(atom)
+    return get_shape(atom), get_dtype(atom)
 
 
-def is_key(x: Any) -> bool:
+def is_prng_key(x: Any) -> bool:
     """Whether an array, a shape or a type is that of typed random keys."""
     return hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
-def digest_of(constant: Any) -> Hashable:
+def digest_constant(constant: Any) -> Hashable:
     """Equal only for equal constants."""
     if isinstance(constant, jax.core.Tracer):
         return _Same(constant)
-    if is_key(constant):
+    if is_prng_key(constant):
         with jax.ensure_compile_time_eval():
-            return constant.dtype, digest_of(jax.random.key_data(constant))
+            return constant.dtype, digest_constant(jax.random.key_data(constant))
     is_global = isinstance(constant, jax.Array) and not constant.is_fully_addressable
     if is_global and not constant.is_fully_replicated:  # this process can read only its shards
         return _Same(constant)
@@ -141,28 +146,31 @@ class _Same:
         return id(self._value)
 
 
-def _random_setting(equation: JaxprEqn) -> bool | None:
+def _get_threefry_setting(equation: JaxprEqn) -> bool | None:
     """The setting that changes an equation's random numbers, although it is no parameter."""
-    if kind_of(equation) is not Kind.RANDOM:
+    if get_op_kind(equation) is not OpKind.RANDOM:
         return None
     with equation.ctx.manager:
         return jax.threefry_partitionable.value
 
 
-def _of_parameter(value: Any, with_gradient: bool) -> Hashable:
+def _parameter_signature(value: Any, with_gradient: bool) -> Hashable:
     if hasattr(value, "eqns"):
-        return _of_jaxpr(value, with_gradient)
+        return _jaxpr_signature(value, with_gradient)
     if isinstance(value, tuple | list):
-        return tuple(_of_parameter(x, with_gradient) for x in value)
+        return tuple(_parameter_signature(x, with_gradient) for x in value)
     if isinstance(value, float | complex | np.inexact):  # 0.0 == -0.0, but nan != nan
-        return digest_of(value)
+        return digest_constant(value)
     return value if isinstance(value, Hashable) else _Same(value)
 
 
-def _of_jaxpr(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
-    inner, describe = open_jaxpr(jaxpr), functools.partial(signature, with_gradient=with_gradient)
+def _jaxpr_signature(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
+    inner, describe = (
+        open_jaxpr(jaxpr),
+        functools.partial(equation_signature, with_gradient=with_gradient),
+    )
     return (
-        tuple(map(digest_of, getattr(jaxpr, "consts", ()))),
-        tuple(map(type_of, inner.invars)),
-        wiring((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe),
+        tuple(map(digest_constant, getattr(jaxpr, "consts", ()))),
+        tuple(map(get_shape_and_dtype, inner.invars)),
+        dataflow_signature((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe),
     )

@@ -7,29 +7,29 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
-from jdml.tracing.call import TracedCall, merged, trace_call
-from jdml.tracing.graph import Array, Dim, Graph
-from jdml.tracing.operations import add_jaxpr
-from jdml.tracing.samples import mark_samples
+from jdml.tracing.batch_dims import mark_batch_dims
+from jdml.tracing.call import TracedCall, replace_leaves, trace_call
+from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
+from jdml.tracing.graph_rules import add_jaxpr
 
 
-class Trace(NamedTuple):
+class TracedGraph(NamedTuple):
     """A traced call of a function of weights and a batch, with its graph; see ``TracedCall``."""
 
     jaxpr: ClosedJaxpr
     inputs: list[Any]
-    graph: Graph
+    graph: DataflowGraph
     rebuild: Callable[[Sequence[Any]], PyTree]
 
 
-def trace(
+def trace_graph(
     function: Callable[..., PyTree],
     params: PyTree,
     batch: PyTree,
     *others: PyTree,
     sample_dims: int | Sequence[int | None] = 0,
     axis_names: Sequence[str] = (),
-) -> Trace:
+) -> TracedGraph:
     """Traces ``function(params, batch, *others)`` like :func:`trace_call`, and builds its graph.
 
     Args:
@@ -44,46 +44,48 @@ def trace(
     call = trace_call(function, params, batch, *others, axis_names=axis_names)
     num_weights, num_data = len(jax.tree.leaves(params)), len(jax.tree.leaves(batch))
     positions = [sample_dims] * num_data if isinstance(sample_dims, int) else sample_dims
-    graph = graph_of_call(call, num_weights, positions)
-    return Trace(call.jaxpr, call.inputs, graph, call.rebuild)
+    graph = build_graph_from_call(call, num_weights, positions)
+    return TracedGraph(call.jaxpr, call.inputs, graph, call.rebuild)
 
 
-def graph_of_call(
+def build_graph_from_call(
     call: TracedCall,
     num_weights: int,
     sample_dims: Sequence[int | None],
-    enters_regions: bool = False,
-) -> Graph:
+    enters_shard_maps: bool = False,
+) -> DataflowGraph:
     """The graph of a call whose first leaves are weights; ``sample_dims`` is for the next ones."""
-    graph = _graph_of(call.jaxpr, enters_regions)
-    placeholders = [Array((), (), None) for _ in call.is_input]
-    arrays = merged(placeholders, call.is_input, graph.scope.arguments)
+    graph = _build_graph(call.jaxpr, enters_shard_maps)
+    placeholders = [GraphArray((), (), None) for _ in call.is_input]
+    arrays = replace_leaves(placeholders, call.is_input, graph.scope.arguments)
     data = zip(arrays[num_weights:][: len(sample_dims)], sample_dims, strict=True)
     dims = {x: x.dims[i] for x, i in data if i is not None and i < len(x.dims)}
     _mark_arguments(graph, arrays[:num_weights], dims)
     return graph
 
 
-def graph_like(graph: Graph, jaxpr: ClosedJaxpr) -> Graph:
+def rebuild_graph(graph: DataflowGraph, jaxpr: ClosedJaxpr) -> DataflowGraph:
     """The graph of a rewritten jaxpr, whose weights and samples are those of ``graph``."""
-    new = _graph_of(jaxpr)
+    new = _build_graph(jaxpr)
     arrays = dict(zip(graph.scope.arguments, new.scope.arguments, strict=True))
     weights = [arrays.get(x, x) for x in graph.weights]  # leaves that are no arrays stay
     # Arguments come first, so their dims have the same numbers in both graphs.
-    dims = {arrays[x]: next(filter(graph.samples_in, x.dims)) for x in graph.batch}
+    dims = {arrays[x]: next(filter(graph.get_example_layout, x.dims)) for x in graph.batch}
     _mark_arguments(new, weights, dims)
     return new
 
 
-def _graph_of(jaxpr: ClosedJaxpr, enters_regions: bool = False) -> Graph:
-    graph = Graph(jaxpr, enters_regions)
+def _build_graph(jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> DataflowGraph:
+    graph = DataflowGraph(jaxpr, enters_shard_maps)
     graph.scope.arguments = [graph.new_array(aval) for aval in jaxpr.in_avals]
     graph.results = add_jaxpr(graph, jaxpr, graph.scope)
     return graph
 
 
-def _mark_arguments(graph: Graph, weights: list[Array], sample_dims: dict[Array, Dim]) -> None:
+def _mark_arguments(
+    graph: DataflowGraph, weights: list[GraphArray], sample_dims: dict[GraphArray, DimId]
+) -> None:
     graph.weights, graph.batch = weights, list(sample_dims)
-    graph.from_weights = graph.reached_from(graph.weights)
-    graph.from_batch = graph.reached_from(graph.batch)
-    mark_samples(graph, sample_dims.values())
+    graph.from_weights = graph.find_dependents(graph.weights)
+    graph.from_batch = graph.find_dependents(graph.batch)
+    mark_batch_dims(graph, sample_dims.values())

@@ -23,7 +23,7 @@ AnyJaxpr = Jaxpr | ClosedJaxpr
 JaxprT = TypeVar("JaxprT", bound=AnyJaxpr)
 
 
-class Body(NamedTuple):
+class EquationBody(NamedTuple):
     """A jaxpr in an equation's parameter ``name``; ``branch`` is its place among several there."""
 
     name: str
@@ -31,66 +31,66 @@ class Body(NamedTuple):
     jaxpr: AnyJaxpr
 
 
-def bodies(equation: JaxprEqn) -> list[Body]:
+def get_bodies(equation: JaxprEqn) -> list[EquationBody]:
     """The jaxprs in an equation's parameters."""
     found = []
     for name, value in params_of(equation).items():
         if hasattr(value, "eqns"):
-            found.append(Body(name, None, value))
+            found.append(EquationBody(name, None, value))
         elif isinstance(value, tuple):
-            found += [Body(name, i, x) for i, x in enumerate(value) if hasattr(x, "eqns")]
+            found += [EquationBody(name, i, x) for i, x in enumerate(value) if hasattr(x, "eqns")]
     return found
 
 
-def equations(
+def walk_equations(
     jaxpr: AnyJaxpr, skip: Callable[[JaxprEqn], bool] | None = None
 ) -> Iterator[JaxprEqn]:
     """All equations at any depth, each before its bodies; ``skip`` leaves some out with theirs."""
     for equation in jaxpr.eqns:
         if skip is None or not skip(equation):
             yield equation
-            for body in bodies(equation):
-                yield from equations(body.jaxpr, skip)
+            for body in get_bodies(equation):
+                yield from walk_equations(body.jaxpr, skip)
 
 
-def nested_equations(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
+def walk_equation_paths(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
     """Like :func:`equations`, but each comes last in a tuple of the equations around it."""
     for equation in jaxpr.eqns:
         yield (equation,)
-        for body in bodies(equation):
-            yield from ((equation, *inner) for inner in nested_equations(body.jaxpr))
+        for body in get_bodies(equation):
+            yield from ((equation, *inner) for inner in walk_equation_paths(body.jaxpr))
 
 
-def scan_counts(equation: JaxprEqn) -> tuple[int, int]:
+def get_scan_counts(equation: JaxprEqn) -> tuple[int, int]:
     """The numbers of a scan's constants and carries; its other operands and results are stacked."""
 
     # JAX's versions store these differently, but only what is stacked has one more dim outside the
     # body than inside.
     def num_whole(outside: Sequence[Atom], inside: Sequence[Atom]) -> int:
         pairs = zip(outside, inside, strict=True)
-        return sum(len(shape_of(outer)) == len(shape_of(inner)) for outer, inner in pairs)
+        return sum(len(get_shape(outer)) == len(get_shape(inner)) for outer, inner in pairs)
 
     body = open_jaxpr(equation.params["jaxpr"])
     num_carries = num_whole(equation.outvars, body.outvars)
     return num_whole(equation.invars, body.invars) - num_carries, num_carries
 
 
-def aval_of(atom: Atom) -> jax.core.ShapedArray:
+def get_aval(atom: Atom) -> jax.core.ShapedArray:
     """The type of a variable or a literal that is known to be an array."""
     return cast(jax.core.ShapedArray, atom.aval)
 
 
-def shape_of(variable: Atom) -> tuple[int, ...]:
+def get_shape(variable: Atom) -> tuple[int, ...]:
     """The shape of a variable or a literal; tokens have none."""
     return tuple(getattr(variable.aval, "shape", ()))
 
 
-def size_of(variable: Atom) -> int:
+def get_size(variable: Atom) -> int:
     """Its number of elements."""
-    return math.prod(shape_of(variable))
+    return math.prod(get_shape(variable))
 
 
-def dtype_of(variable: Atom) -> Any:
+def get_dtype(variable: Atom) -> Any:
     """Its dtype; None for a token."""
     return getattr(variable.aval, "dtype", None)
 
@@ -100,7 +100,7 @@ def is_float(x: Any) -> bool:
     return getattr(x, "dtype", None) is not None and jnp.issubdtype(x.dtype, jnp.inexact)
 
 
-def scope_of(equation: JaxprEqn) -> str:
+def get_name_stack(equation: JaxprEqn) -> str:
     """The names of the ``jax.named_scope``s around an equation, inside its own jaxpr."""
     return str(equation.source_info.name_stack)
 
@@ -113,7 +113,7 @@ def open_jaxpr(jaxpr: AnyJaxpr) -> Jaxpr:
 # Rebuilding
 
 
-def with_body(equation: JaxprEqn, body: Body) -> JaxprEqn:
+def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
     """A copy of the equation that has ``body.jaxpr`` in the body's place."""
     value: AnyJaxpr | tuple[AnyJaxpr, ...] = body.jaxpr
     if body.branch is not None:
@@ -123,13 +123,15 @@ def with_body(equation: JaxprEqn, body: Body) -> JaxprEqn:
     return with_params(equation, **{body.name: value})
 
 
-def renamed(equation: JaxprEqn, names: Mapping[Any, Any]) -> JaxprEqn:
+def substitute_variables(equation: JaxprEqn, substitutions: Mapping[Any, Any]) -> JaxprEqn:
     """A copy of the equation, with other variables in the place of those that ``names`` has."""
-    operands = [x if isinstance(x, Literal) else names.get(x, x) for x in equation.invars]
-    return equation.replace(invars=operands, outvars=[names.get(x, x) for x in equation.outvars])
+    operands = [x if isinstance(x, Literal) else substitutions.get(x, x) for x in equation.invars]
+    return equation.replace(
+        invars=operands, outvars=[substitutions.get(x, x) for x in equation.outvars]
+    )
 
 
-def with_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
+def replace_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
     """The jaxpr with other equations; the same object if they are its own, for JAX's caches."""
     if list(map(id, new)) == list(map(id, jaxpr.eqns)):
         return jaxpr
@@ -137,7 +139,7 @@ def with_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
     return changed if open_jaxpr(jaxpr) is jaxpr else jaxpr.replace(jaxpr=changed)
 
 
-def rewritten(
+def rewrite_jaxpr(
     jaxpr: JaxprT,
     replace: Callable[[JaxprEqn], Sequence[JaxprEqn]],
     skip: Callable[[JaxprEqn], bool] | None = None,
@@ -152,23 +154,23 @@ def rewritten(
         if skip is not None and skip(equation):
             new.append(equation)
             continue
-        for body in bodies(equation):
-            inner = rewritten(body.jaxpr, replace, skip)
+        for body in get_bodies(equation):
+            inner = rewrite_jaxpr(body.jaxpr, replace, skip)
             if inner is not body.jaxpr:
-                equation = with_body(equation, body._replace(jaxpr=inner))
+                equation = replace_body(equation, body._replace(jaxpr=inner))
         new += replace(equation)
-    return with_equations(jaxpr, new)
+    return replace_equations(jaxpr, new)
 
 
 # Lines of source
 
-_STANDARD = sysconfig.get_path("stdlib")
-_OWN = str(Path(__file__).parents[1])
+_STDLIB_DIR = sysconfig.get_path("stdlib")
+_JDML_DIR = str(Path(__file__).parents[1])
 _FRAMEWORKS = frozenset({"jax", "jaxlib", "flax", "optax", "equinox", "haiku", "keras", "einops"})
 
 
 @functools.cache
-def is_users_file(file: str) -> bool:
+def is_user_file(file: str) -> bool:
     """Whether a file is not part of Python, of jdml, or of a framework such as JAX or Flax.
 
     A model may come from an installed package, whose lines then count as the user's.
@@ -177,10 +179,10 @@ def is_users_file(file: str) -> bool:
     for folder in ("site-packages", "dist-packages"):
         if folder in parts[:-1]:
             return parts[parts.index(folder) + 1] not in _FRAMEWORKS | {"jdml"}
-    return not file.startswith((_STANDARD, _OWN + "/", "<frozen"))
+    return not file.startswith((_STDLIB_DIR, _JDML_DIR + "/", "<frozen"))
 
 
-def frames_of(equation: JaxprEqn) -> Sequence[Any]:
+def get_frames(equation: JaxprEqn) -> Sequence[Any]:
     """Python's calls that led to an equation, the innermost first."""
     traceback = equation.source_info.traceback
     return traceback.frames if traceback else ()
@@ -192,12 +194,12 @@ def source_line(equation: JaxprEqn) -> str:
     JAX traces a jitted function once, so an equation in its body has the line of its first call, or
     none; the line of the equation that calls the body is then the better one.
     """
-    for frame in frames_of(equation):
-        if is_users_file(frame.file_name):
+    for frame in get_frames(equation):
+        if is_user_file(frame.file_name):
             return f"{frame.file_name}:{frame.line_num}"
     return ""
 
 
-def line_of(*nested: JaxprEqn) -> str:
+def describe_location(*nested: JaxprEqn) -> str:
     """For a message, the line of the last equation; each lies in a body of the one before."""
     return next(filter(None, map(source_line, reversed(nested))), "an unknown line")

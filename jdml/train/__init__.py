@@ -15,11 +15,11 @@ from jdml._deprecation.names import serve_deprecated
 from jdml.runtime.stopping import STOPPED
 from jdml.sharding.counts import with_count
 from jdml.train.evaluate import make_evaluate, make_predict
-from jdml.train.kinds import decay_mask, muon_dimensions, parameter_kinds
 from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
 from jdml.train.monitor.metrics_log import MetricsLog, read_metrics
 from jdml.train.monitor.report import write_report
 from jdml.train.monitor.trackers import TensorBoard, WeightsAndBiases
+from jdml.train.parameter_groups import decay_mask, muon_dimensions, parameter_kinds
 from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve, epsilon_of, noise_for
 from jdml.train.privacy.sampler import PoissonSample, PoissonSampler
 from jdml.train.privacy.settings import Privacy

@@ -17,29 +17,29 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.wording import counted
 from jdml.sharding import Rules, use_rules
 from jdml.sharding.counts import split_count
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.explicit import (
-    call_as_written,
     call_on_auto_axes,
-    retyped,
-    spec_of,
+    call_with_explicit_fallback,
+    convert_axis_types,
+    get_array_spec,
     with_auto_axes,
     with_explicit_axes,
 )
-from jdml.sharding.fit import axes_of
-from jdml.sharding.guard.rewrite import call_guarded
-from jdml.sharding.host_arrays import is_abstract, is_global, lies_on, put, to_host
+from jdml.sharding.host_arrays import is_abstract, is_global, is_on_mesh, put_local_shards, to_host
 from jdml.sharding.host_batches import BatchPlacer, HostBatch, default_batch_axes
 from jdml.sharding.host_weights import check_same_program
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.programs.counted import call_counted
+from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.xla_workarounds.rewrite import call_with_workarounds
 from jdml.train.held_out import (
     HeldOutBatch,
     SampleDim,
-    place_whole,
-    placed_batches,
-    without_padding,
+    place_batches,
+    place_global_batch,
+    remove_padding,
 )
 
 _log = logging.getLogger("jdml.train")
@@ -78,13 +78,15 @@ def make_evaluate(
     mesh = as_mesh("make_evaluate", mesh)
 
     def one(params: PyTree, batch: PyTree) -> tuple[dict[str, jax.Array], jax.Array | None]:
-        return means_and_count(*loss_fn(params, batch, None))
+        return get_means_and_count(*loss_fn(params, batch, None))
 
     program = BatchProgram("evaluate", one, mesh, rules, batch_axes, host_batch, sample_dims)
     return Evaluator(program, prefix)
 
 
-def means_and_count(loss: jax.Array, metrics: Any) -> tuple[dict[str, jax.Array], jax.Array | None]:
+def get_means_and_count(
+    loss: jax.Array, metrics: Any
+) -> tuple[dict[str, jax.Array], jax.Array | None]:
     """Converts a loss's results to the means and the count that an :class:`Evaluator` sums."""
     metrics, count = split_count(metrics)
     return {"loss": loss, **metrics}, count
@@ -110,17 +112,19 @@ def make_predict(
     """
     mesh = as_mesh("make_predict", mesh)
     program = BatchProgram("predict", function, mesh, rules, batch_axes, host_batch, sample_dims)
-    return functools.partial(predictions, program)
+    return functools.partial(run_predictions, program)
 
 
-def predictions(program: "BatchProgram", params: PyTree, batches: Iterable[PyTree]) -> PyTree:
+def run_predictions(program: "BatchProgram", params: PyTree, batches: Iterable[PyTree]) -> PyTree:
     """The outputs of a program for the rows that this process has passed."""
-    parts = [_own_rows(outputs, placed) for outputs, placed in program.run(params, batches)]
+    parts = [
+        _select_local_outputs(outputs, placed) for outputs, placed in program.run(params, batches)
+    ]
     if not parts:
         raise ValueError("predict: there are no batches; pass at least one.")
     # A process has no rows in the batches of other lengths that only the others have passed.
     parts = [x for x in parts if any(map(len, jax.tree.leaves(x)))] or parts[:1]
-    return jax.tree_util.tree_map_with_path(_concatenated, *parts)
+    return jax.tree_util.tree_map_with_path(_concatenate_outputs, *parts)
 
 
 class Evaluator:
@@ -135,12 +139,12 @@ class Evaluator:
         unweighed = set()
         is_local = False
         for (means, count), placed in self._program.run(params, batches):
-            if placed.own is not None and not is_local:
+            if placed.local_indices is not None and not is_local:
                 # The earlier batches were equal by chance, so each process had rows of its own.
                 is_local, copies = True, jax.process_count()
                 totals = {name: total * copies for name, total in totals.items()}
                 counts *= copies
-            count = placed.rows if count is None else count
+            count = placed.num_examples if count is None else count
             if count is None:
                 unweighed.add(placed.samples)
             counts.append(1.0 if count is None else float(count))
@@ -178,7 +182,7 @@ class Evaluator:
 class BatchProgram:
     """A function of parameters and a batch, compiled for batches that are sharded over a mesh."""
 
-    _say: Callable[[str], object] | None = None
+    _log_message: Callable[[str], object] | None = None
     """Shows the lines on the processes' batches; without it, they are logged."""
 
     def __init__(
@@ -192,7 +196,9 @@ class BatchProgram:
         sample_dims: PyTree,
     ) -> None:
         if batch_axes is None:
-            batch_axes = [x for x in axes_of(default_batch_axes(mesh, rules)) if x in mesh.shape]
+            batch_axes = [
+                x for x in entry_to_axes(default_batch_axes(mesh, rules)) if x in mesh.shape
+            ]
         if isinstance(batch_axes, str) or not set(batch_axes) <= set(mesh.axis_names):
             raise ValueError(
                 f"make_{caller}: batch_axes={batch_axes!r}; expected a tuple of the mesh's axes, "
@@ -203,10 +209,10 @@ class BatchProgram:
         self._function, self._mesh, self._rules = function, mesh, rules
         self._sample_dims = sample_dims
         self._needs_explicit = False
-        self._compared: set[Hashable] = set()
+        self._compared_programs: set[Hashable] = set()
         self._batch_axes = tuple(batch_axes)
         self._guarded = functools.partial(
-            call_guarded, mesh=with_auto_axes(mesh), batch_axes=batch_axes
+            call_with_workarounds, mesh=with_auto_axes(mesh), batch_axes=batch_axes
         )
 
         def on_batch(
@@ -216,25 +222,27 @@ class BatchProgram:
             specs: Sequence[jax.P],
             variant: Hashable,
         ) -> PyTree:
-            return self._traced(params, without_padding(batch, samples), specs, variant)
+            return self._trace_batch(params, remove_padding(batch, samples), specs, variant)
 
         self._jitted = jax.jit(on_batch, static_argnums=(2, 3, 4))
 
-    def _variant(self, params: PyTree, placed: HeldOutBatch) -> Hashable:
+    def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> Hashable:
         """A subclass's choices for a batch of this shape; a static argument of the program."""
         return None
 
-    def _traced(
+    def _trace_batch(
         self, params: PyTree, batch: PyTree, specs: Sequence[jax.P], variant: Any
     ) -> PyTree:
-        dims = self._placer.dims_of(batch)
+        dims = self._placer.get_sample_dims(batch)
         return self._guarded(self._function, params, batch, specs=specs, sample_dims=dims)
 
-    def _results(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
+    def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
         # Fetching the result waits for the program. On CPU, programs with collectives must run one
         # at a time.
-        call = functools.partial(call_counted, self._jitted, self._mesh)
-        return to_host(self._as_written(call, params, placed, self._variant(params, placed)))
+        call = functools.partial(call_and_count_bytes, self._jitted, self._mesh)
+        return to_host(
+            self._check_and_call(call, params, placed, self._choose_variant(params, placed))
+        )
 
     def run(
         self, params: PyTree, batches: Iterable[PyTree]
@@ -242,21 +250,23 @@ class BatchProgram:
         """The results for each global batch, on the host."""
         leaves = jax.tree.leaves(params)
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
-            yield from self._alone.run(params, batches)
+            yield from self._local_program.run(params, batches)
             return
-        self._placer.restart(self._say)
-        params = jax.tree.map(self._on_mesh, params)
-        for placed in placed_batches(self._placer, batches):
-            yield self._results(params, placed), placed
+        self._placer.restart(self._log_message)
+        params = jax.tree.map(self._move_to_mesh, params)
+        for placed in place_batches(self._placer, batches):
+            yield self._run_batch(params, placed), placed
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
         """The program for one global batch."""
-        shapes = jax.tree.map(lambda x: x if lies_on(x, self._mesh) else _shape(x), batch)
-        placed = place_whole(self._placer, shapes)
-        return self._on_its_axes(self._jitted.lower, params, placed, self._variant(params, placed))
+        shapes = jax.tree.map(lambda x: x if is_on_mesh(x, self._mesh) else _to_abstract(x), batch)
+        placed = place_global_batch(self._placer, shapes)
+        return self._call_with_axis_types(
+            self._jitted.lower, params, placed, self._choose_variant(params, placed)
+        )
 
     @functools.cached_property
-    def _alone(self) -> "BatchProgram":
+    def _local_program(self) -> "BatchProgram":
         """The program on this process's devices, for a script that evaluates in one process."""
         placer = self._placer
         _log.warning(
@@ -265,28 +275,28 @@ class BatchProgram:
             placer.caller,
             jax.process_index(),
         )
-        mesh, axes, dims = self._mesh.local_mesh, axes_of(placer.axes), self._sample_dims
+        mesh, axes, dims = self._mesh.local_mesh, entry_to_axes(placer.axes), self._sample_dims
         return BatchProgram(placer.caller, self._function, mesh, self._rules, axes, "auto", dims)
 
-    def _on_mesh(self, x: Any) -> Any:
+    def _move_to_mesh(self, x: Any) -> Any:
         """Moves an array that is committed to other devices than the batch, which JAX refuses."""
         mesh = self._placer.mesh
-        is_elsewhere = isinstance(x, jax.Array) and x.committed and not lies_on(x, mesh)
-        return put(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
+        is_elsewhere = isinstance(x, jax.Array) and x.committed and not is_on_mesh(x, mesh)
+        return put_local_shards(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
 
-    def _as_written(
+    def _check_and_call(
         self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
         """Calls :meth:`_on_its_axes`, after checking that all processes have the same program."""
         if self._placer.is_active:
             shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
-            if (key := (shapes, placed.samples, variant)) not in self._compared:
-                lowered = self._on_its_axes(self._jitted.lower, params, placed, variant)
+            if (key := (shapes, placed.samples, variant)) not in self._compared_programs:
+                lowered = self._call_with_axis_types(self._jitted.lower, params, placed, variant)
                 check_same_program(self._placer.caller, lowered)
-                self._compared.add(key)
-        return self._on_its_axes(function, params, placed, variant)
+                self._compared_programs.add(key)
+        return self._call_with_axis_types(function, params, placed, variant)
 
-    def _on_its_axes(
+    def _call_with_axis_types(
         self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
         """Calls the function with the rules, on the kind of mesh axes that the loss needs."""
@@ -295,7 +305,7 @@ class BatchProgram:
             rules = rules.replace(on_indivisible="replicate")
 
         def call(*args: PyTree) -> Any:
-            specs = tuple(map(spec_of, jax.tree.leaves(params)))
+            specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
             return function(*args, placed.samples, specs, variant)
 
         def on_auto_axes() -> Any:
@@ -304,34 +314,38 @@ class BatchProgram:
         def on_explicit_axes() -> Any:
             self._needs_explicit, explicit = True, with_explicit_axes(mesh)
             with jax.set_mesh(explicit):
-                return call(*retyped(args, explicit))
+                return call(*convert_axis_types(args, explicit))
 
         with contextlib.nullcontext() if rules is None else use_rules(mesh, rules):
             if self._needs_explicit:  # a trace that has failed is not cached
                 return on_explicit_axes()
-            return call_as_written(on_auto_axes, on_explicit_axes)
+            return call_with_explicit_fallback(on_auto_axes, on_explicit_axes)
 
 
-def _shape(x: Any) -> jax.ShapeDtypeStruct:
+def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
     return x if is_abstract(x) else jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x))
 
 
-def _own_rows(outputs: PyTree, placed: HeldOutBatch) -> PyTree:
+def _select_local_outputs(outputs: PyTree, placed: HeldOutBatch) -> PyTree:
     for path, x in leaves_with_paths(outputs):
-        if not x.ndim or placed.rows not in (None, len(x)):
+        if not x.ndim or placed.num_examples not in (None, len(x)):
             raise ValueError(
-                f"predict: the output {path} has shape {x.shape} for a batch of {placed.rows} "
+                f"predict: the output {path} has shape {x.shape} for a batch of {placed.num_examples} "
                 "rows; return arrays with the samples in dim 0."
             )
-        if placed.rows is None and placed.own is not None:
+        if placed.num_examples is None and placed.local_indices is not None:
             raise ValueError(
                 "predict: the leaves of a batch have different numbers of rows, so the outputs "
                 "cannot be returned to their processes. Pass the same batches in all of them."
             )
-    return outputs if placed.own is None else jax.tree.map(lambda x: x[placed.own], outputs)
+    return (
+        outputs
+        if placed.local_indices is None
+        else jax.tree.map(lambda x: x[placed.local_indices], outputs)
+    )
 
 
-def _concatenated(path: Any, *parts: np.ndarray) -> np.ndarray:
+def _concatenate_outputs(path: Any, *parts: np.ndarray) -> np.ndarray:
     if len(shapes := sorted({x.shape[1:] for x in parts})) > 1:
         raise ValueError(
             f"predict: the rows of the output {jax.tree_util.keystr(path)} have the shapes "

@@ -98,7 +98,7 @@ def dynamic_loss_scale(
 
     def init(params: PyTree) -> DynamicLossScaleState:
         scale, zero = jnp.float32(initial), jnp.int32(0)
-        metrics = {**_metrics(scale, zero), **first_branch(BRANCH)}
+        metrics = {**_make_metrics(scale, zero), **first_branch(BRANCH)}
         return DynamicLossScaleState(scale, zero, zero, metrics, inner_tx.init(params))
 
     def update(
@@ -109,7 +109,7 @@ def dynamic_loss_scale(
         if (wire := extra.get("wire")) is None or wire.has_workers:
             with jax.named_scope(AGREEMENT_SCOPE):
                 finite = jax.lax.psum(mark_varying(jnp.where(finite, 0.0, 1.0), axis), axis) == 0
-        gradients = jax.tree.map(lambda g: _divided(g, scale), updates)
+        gradients = jax.tree.map(lambda g: _unscale(g, scale), updates)
 
         def taken() -> tuple[PyTree, PyTree]:
             return inner_tx.update(gradients, state.inner, params, **extra)
@@ -128,20 +128,20 @@ def dynamic_loss_scale(
             jnp.maximum(scale / factor, least),
         )
         skipped_steps = state.skipped_steps + jnp.where(finite, 0, 1)
-        metrics = {**_metrics(scale, skipped_steps), **branch_metrics}
+        metrics = {**_make_metrics(scale, skipped_steps), **branch_metrics}
         run = jnp.where(grows, 0, run)
         return updates, DynamicLossScaleState(scale, run, skipped_steps, metrics, inner)
 
-    return _Scaled(init, update)
+    return _LossScaledTransformation(init, update)
 
 
-class _Scaled(optax.GradientTransformationExtraArgs):
+class _LossScaledTransformation(optax.GradientTransformationExtraArgs):
     """The result of :func:`dynamic_loss_scale`."""
 
 
 def has_loss_scale(tx: optax.GradientTransformation) -> bool:
     """Whether the chain is the result of :func:`dynamic_loss_scale`."""
-    return isinstance(tx, _Scaled)
+    return isinstance(tx, _LossScaledTransformation)
 
 
 def with_loss_scale(
@@ -153,8 +153,10 @@ def with_loss_scale(
 
 def check_outermost(opt_state: PyTree) -> None:
     """Raises ``ValueError`` if the scale is inside a chain, whose other parts would never skip."""
-    has_scale = any(map(_is_state, jax.tree.leaves(opt_state, is_leaf=_is_state)))
-    if has_scale and not _is_state(opt_state):
+    has_scale = any(
+        map(_is_loss_scale_state, jax.tree.leaves(opt_state, is_leaf=_is_loss_scale_state))
+    )
+    if has_scale and not _is_loss_scale_state(opt_state):
         raise ValueError(
             "step: dynamic_loss_scale is inside another transformation, whose state would "
             "change even in skipped steps. Put it around the whole chain: "
@@ -177,15 +179,15 @@ def all_finite(tree: PyTree) -> jax.Array:
     return jnp.all(jnp.stack([jnp.all(jnp.isfinite(x)) for x in jax.tree.leaves(tree)]))
 
 
-def _divided(gradient: jax.Array, scale: jax.Array) -> jax.Array:
+def _unscale(gradient: jax.Array, scale: jax.Array) -> jax.Array:
     """``gradient / scale`` in the gradient's dtype, divided in a dtype that can hold the scale."""
     wide = gradient.astype(jnp.promote_types(gradient.dtype, scale.dtype))
     return (wide / scale).astype(gradient.dtype)
 
 
-def _metrics(scale: jax.Array, skipped_steps: jax.Array) -> dict[str, jax.Array]:
+def _make_metrics(scale: jax.Array, skipped_steps: jax.Array) -> dict[str, jax.Array]:
     return {"loss_scale": scale, "skipped_steps": skipped_steps.astype(jnp.float32)}
 
 
-def _is_state(x: Any) -> bool:
+def _is_loss_scale_state(x: Any) -> bool:
     return isinstance(x, DynamicLossScaleState)

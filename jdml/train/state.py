@@ -16,10 +16,10 @@ from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.communicate.wire import mark_varying, varies
-from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
-from jdml.train.step.validate import Axis
+from jdml.train.step.validate import WorkerAxis
 
 
 class TrainState(NamedTuple):
@@ -44,7 +44,7 @@ class WorkerRegion(NamedTuple):
     """A ``shard_map`` that is manual over the worker axis (or axes) only; none for ``()``."""
 
     mesh: Mesh
-    axis: Axis
+    axis: WorkerAxis
 
     def run(
         self,
@@ -64,19 +64,27 @@ class WorkerRegion(NamedTuple):
             unstacked = self.unstack(stacked, arg_flags)
             for i in updated:
                 unstacked[i] = jax.tree.map(
-                    lambda x, flag: self._unfused(x) if flag else x, unstacked[i], arg_flags[i]
+                    lambda x, flag: self._prevent_fusion(x) if flag else x,
+                    unstacked[i],
+                    arg_flags[i],
                 )
             outputs = f(*unstacked)
             return jax.tree.map(
-                lambda x, flag: self._unfused(mark_varying(x, self.axis))[None] if flag else x,
+                lambda x, flag: (
+                    self._prevent_fusion(mark_varying(x, self.axis))[None] if flag else x
+                ),
                 outputs,
                 out_flags,
             )
 
-        return self._mapped(body, arg_flags, out_flags)(*args)
+        return self._shard_map(body, arg_flags, out_flags)(*args)
 
     def trace(
-        self, f: Callable[..., PyTree], args: PyTree, arg_flags: PyTree, along: Axis | None = None
+        self,
+        f: Callable[..., PyTree],
+        args: PyTree,
+        arg_flags: PyTree,
+        along: WorkerAxis | None = None,
     ) -> tuple[PyTree, PyTree]:
         """Shapes of ``f``'s outputs on one worker, and whether each differs between workers.
 
@@ -90,20 +98,20 @@ class WorkerRegion(NamedTuple):
             seen.append(jax.tree.map(lambda x: varies(x, along or self.axis), outputs))
             return ()
 
-        mapped = self._mapped(body, arg_flags, ())
-        num_workers = num_parts(self.axis, self.mesh)
+        mapped = self._shard_map(body, arg_flags, ())
+        num_workers = count_shards(self.axis, self.mesh)
         jax.eval_shape(mapped, *stack_shapes(args, arg_flags, num_workers))
         shapes, flags = seen
         return shapes, flags
 
-    def _mapped(self, body: Callable[..., PyTree], arg_flags: PyTree, out_flags: PyTree) -> Any:
+    def _shard_map(self, body: Callable[..., PyTree], arg_flags: PyTree, out_flags: PyTree) -> Any:
         if not self.axis:  # to shard_map, no axis names would mean all of them
             return body
         in_specs, out_specs = jax.tree.map(
             lambda flag: PartitionSpec(self.axis) if flag else PartitionSpec(),
             (arg_flags, out_flags),
         )
-        axes = set(axes_of(self.axis))
+        axes = set(entry_to_axes(self.axis))
         return jax.shard_map(
             body, mesh=self.mesh, in_specs=in_specs, out_specs=out_specs, axis_names=axes
         )
@@ -114,7 +122,7 @@ class WorkerRegion(NamedTuple):
             jax.tree.map(lambda x, flag: jax.lax.squeeze(x, (0,)) if flag else x, stacked, flags)
         )
 
-    def _unfused(self, x: jax.Array) -> jax.Array:
+    def _prevent_fusion(self, x: jax.Array) -> jax.Array:
         """Keeps XLA from fusing the worker dim's removal or addition with the computation on ``x``.
 
         On CPUs such a fusion cannot write to the buffer that it reads, so that every step would
@@ -134,13 +142,13 @@ def stack_shapes(tree: PyTree, flags: PyTree, num_workers: int) -> PyTree:
     return jax.tree.map(stack, tree, flags)
 
 
-def find_storage(
+def find_per_worker_leaves(
     region: WorkerRegion,
     init: Callable[[PyTree], PyTree],
     update: Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
     gradients: PyTree,
     params: PyTree,
-    along: Axis | None = None,
+    along: WorkerAxis | None = None,
 ) -> tuple[PyTree, PyTree, PyTree]:
     """Finds the leaves of the parameters and the optimizer state that differ between workers.
 

@@ -15,7 +15,7 @@ from jdml._typing import PyTree
 from jdml.runtime import storage
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.step.frozen import Frozen
+from jdml.train.step.frozen import FrozenSelector
 
 _SET_BY_FIT = {
     "key": "pass it to the Trainer",
@@ -24,14 +24,16 @@ _SET_BY_FIT = {
 }
 
 
-def refuse_unknown(name: str, keywords: Iterable[str], known: Collection[str]) -> None:
+def check_keywords(name: str, keywords: Iterable[str], known: Collection[str]) -> None:
     """Raises Python's ``TypeError`` for a keyword that a function lacks, with the nearest one."""
     for keyword in (x for x in keywords if x not in known):
         near = "".join(f"; did you mean {x}?" for x in difflib.get_close_matches(keyword, known, 1))
         raise TypeError(f"{name}() got an unexpected keyword argument {keyword!r}{near}")
 
 
-def warn_of_tied_weights(frozen: Frozen, params: PyTree, shared: Sequence[Sequence[str]]) -> None:
+def warn_of_tied_weights(
+    frozen: FrozenSelector, params: PyTree, shared: Sequence[Sequence[str]]
+) -> None:
     """Warns of a weight that is trained, although ``frozen`` names one of its other paths."""
     is_frozen = re.compile(frozen).search if isinstance(frozen, str) else frozen
     for (path, _), (first, *others) in itertools.product(leaves_with_paths(params), shared):
@@ -56,7 +58,7 @@ def check_weights(unfrozen: PyTree) -> None:
         raise ValueError(f"Trainer: there are no floats to train ({named}); convert the weights.")
 
 
-def check_fit(
+def check_fit_arguments(
     options: Mapping[str, Any], validation: Any, on_evaluation: Any, patience: Any, island: Any
 ) -> None:
     """Refuses the arguments of ``fit`` that ``run`` would not, or only later."""

@@ -11,18 +11,18 @@ from jdml._checks import abridged
 from jdml.runtime.printable import for_print
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import Explanation, explain_specs, overlap_options
-from jdml.sharding.constrain import without
+from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
 from jdml.train.monitor.report import plot_runs
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.worker_traffic import worker_traffic
-from jdml.trainer.build.step import BuiltStep
-from jdml.trainer.choose.one_message import lines_on_one_message
-from jdml.trainer.lines import all_lines_on_step, lines_on_layout
+from jdml.train.step.worker_traffic import measure_worker_traffic
+from jdml.trainer.compilation.step import BuiltStep
+from jdml.trainer.plan_messages import describe_layout, describe_step
+from jdml.trainer.planning.one_message import describe_one_message
 from jdml.trainer.state.lineage import best_record
 
-_MOST_METRICS = 4
+_MAX_PLOTTED_METRICS = 4
 """So many metrics get a panel below that of the loss."""
 
 
@@ -47,61 +47,61 @@ class Report:
     __repr__ = __str__
 
 
-def explain(chosen: BuiltStep) -> Report:
+def explain(planned: BuiltStep) -> Report:
     """The report on the chosen step."""
-    task, plan = chosen.task, chosen.plan
+    task, plan = planned.task, planned.plan
     more = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
-    more += _lines_on_exchange(chosen) if chosen.num_sharing_workers > 1 else []
-    more += lines_on_one_message(chosen)
+    more += _describe_worker_traffic(planned) if planned.num_sharing_workers > 1 else []
+    more += describe_one_message(planned)
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     more.append(f"{trained:,} of {total:,} parameters are trained")
-    more += _lines_on_options(chosen)
+    more += _describe_compiler_options(planned)
     specs = plan.specs.value
     if plan.stages.value is not None:
-        specs = jax.tree.map(lambda spec: without(spec, frozenset({"stage"})), specs)
+        specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
         more.append("the table counts all layers, as without stages; a device has only its share")
     table = explain_specs(
-        task.loss, task.params, task.batch, chosen.mesh, specs, **task.keywords_of_loss
+        task.loss, task.params, task.batch, planned.mesh, specs, **task.loss_keywords
     )
-    return Report((*lines_on_layout(chosen), *more, *all_lines_on_step(plan)), table)
+    return Report((*describe_layout(planned), *more, *describe_step(plan)), table)
 
 
-def _lines_on_exchange(chosen: BuiltStep) -> list[str]:
+def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
     """What workers that share a loss send each other before their optimizer, and so exactly."""
-    lowered, lines = chosen.lower(), []
-    if exact := chosen.step.program.loss.exact_gradients:
+    lowered, lines = planned.lower(), []
+    if exact := planned.step.program.loss.exact_gradients:
         lines.append(
             f"the workers sum the gradients of {abridged(exact, 8)} exactly, wholly or in part, "
             "before the optimizer and its codec get them"
         )
     # A program for devices that are only described may take minutes, or have no compiler.
-    if chosen.task.options.has_attached_devices:
-        chosen.check_hosts()
-        sent = worker_traffic(lowered.compile(), chosen.step.program.config)
+    if planned.task.options.has_attached_devices:
+        planned.check_hosts()
+        sent = measure_worker_traffic(lowered.compile(), planned.step.program.config)
         lines.append(
-            f"in a step, a device sends up to {format_bytes(sent.of_chain)} over {WORKERS!r} for "
+            f"in a step, a device sends up to {format_bytes(sent.chain_bytes)} over {WORKERS!r} for "
             "the optimizer"
         )
-        if sent.of_loss:
+        if sent.loss_bytes:
             lines[-1] += (
-                f", and about {format_bytes(sent.of_loss)} for the loss: its statistics, metrics, "
+                f", and about {format_bytes(sent.loss_bytes)} for the loss: its statistics, metrics, "
                 "gathered samples and exact gradients"
             )
     return lines
 
 
-def _lines_on_options(chosen: BuiltStep) -> list[str]:
+def _describe_compiler_options(planned: BuiltStep) -> list[str]:
     """The options for overlap that the compiler gets, and all that it rejects."""
-    with chosen.for_its_devices():
-        options = chosen.step.compiler_options
-        passed, overlap = options.passed, overlap_options(chosen.mesh)
+    with planned.compile_context():
+        options = planned.step.compiler_options
+        passed, overlap = options.passed, overlap_options(planned.mesh)
     values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
     line = f"the compiler's options for overlapping collectives: {values or 'none'}"
     return [*([line] if overlap else []), *options.dropped.values()]
 
 
-def draw_losses(result: RunResult, folder: Path) -> None:
+def plot_losses(result: RunResult, folder: Path) -> None:
     """Writes ``loss.png``: the loss, the metric of ``best=``, and other validation metrics."""
     if not result.rows:
         return
@@ -117,5 +117,5 @@ def draw_losses(result: RunResult, folder: Path) -> None:
         unit="",
         title=folder.name,
         saved_steps={"": result.step},
-        metrics=[x for x in scalars if x != "val_loss"][:_MOST_METRICS],
+        metrics=[x for x in scalars if x != "val_loss"][:_MAX_PLOTTED_METRICS],
     )

@@ -16,7 +16,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import check_fsdp_codec
 from jdml.partition.pipeline import Schedule
-from jdml.plan.chips.device_memory import MemoryBudget, memory_budget_of
+from jdml.plan.chips.device_memory import MemoryBudget, get_memory_budget
 from jdml.plan.traced.case import Remat
 from jdml.rewrite.precision import Precision
 from jdml.runtime.messages import all_gather
@@ -25,14 +25,14 @@ from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU
 from jdml.train import Privacy
 from jdml.train.step.compiler_options import check_compiler_options
-from jdml.train.step.config import Zero
-from jdml.train.step.frozen import Frozen
-from jdml.train.step.offload import Memory
+from jdml.train.step.config import ZeroStage
+from jdml.train.step.frozen import FrozenSelector
+from jdml.train.step.offload import OptimizerMemory
 
 MeshSizes = Mapping[str, int | Literal["auto"]]
 OptimizerPaths = Literal["auto", "short", "full"]
 
-_DEFAULT_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo_passes")
+_DEFAULT_COMPILER_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo_passes")
 """The names in ``overlap_options`` and ``remat_options``, on any platform."""
 
 
@@ -46,7 +46,7 @@ class TrainerOptions:
 
     # What is computed
     key: jax.Array | int
-    frozen: Frozen | None
+    frozen: FrozenSelector | None
     ema: float | None
     precision: Precision | None
     privacy: Privacy | None
@@ -61,14 +61,14 @@ class TrainerOptions:
     devices: Sequence[Any] | None
     specs: PyTree
     rules: Rules | None
-    zero: Zero
+    zero: ZeroStage
     constrain_activations: bool
     # Memory
     memory: float | None
     remat: Remat
     accumulate: int | Literal["auto"]
     fuse_attention: bool
-    optimizer_memory: Memory
+    optimizer_memory: OptimizerMemory
     # Communication
     fsdp_codec: Codec | None
     local_steps: bool | Literal["auto"]
@@ -80,8 +80,8 @@ class TrainerOptions:
     ends_codec: Codec | None
 
     def __post_init__(self) -> None:
-        self._check_each()
-        self._check_pairs()
+        self._check_values()
+        self._check_combinations()
 
     @property
     def limits_memory(self) -> bool:
@@ -110,16 +110,16 @@ class TrainerOptions:
         is_shared = len({device.process_index for device in devices}) > 1
         memories = all_gather(self.memory, "reading memory=") if is_shared else [self.memory]
         least = min((x for x in memories if x is not None), default=None)
-        return memory_budget_of(devices) if least is None else MemoryBudget(least, least)
+        return get_memory_budget(devices) if least is None else MemoryBudget(least, least)
 
-    def _check_each(self) -> None:
+    def _check_values(self) -> None:
         choices = {
             "optimizer_paths": get_args(OptimizerPaths),
-            "zero": get_args(Zero),
+            "zero": get_args(ZeroStage),
             "remat": get_args(Remat),
             "fuse_attention": (True, False),
             "local_steps": ("auto", True, False),
-            "optimizer_memory": get_args(Memory),
+            "optimizer_memory": get_args(OptimizerMemory),
         }
         for name, allowed in choices.items():
             check_choice("Trainer", name, getattr(self, name), allowed)
@@ -144,7 +144,7 @@ class TrainerOptions:
         _check_frozen(self.frozen)
         _check_compiler_options(self.compiler_options)
 
-    def _check_pairs(self) -> None:
+    def _check_combinations(self) -> None:
         if self.privacy is not None and self.ema is not None:
             raise ValueError(
                 "Trainer: ema= does not work with privacy, whose step has no model state."
@@ -168,7 +168,7 @@ class TrainerOptions:
                 )
 
 
-def name_of_dtype(given: Any) -> Any:
+def get_dtype_name(given: Any) -> Any:
     """``"bfloat16"`` for ``jnp.bfloat16``; what is no dtype stays."""
     return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
 
@@ -177,10 +177,10 @@ def _check_compiler_options(given: Any) -> None:
     check_compiler_options("Trainer", given)
     # The compiler never sees such a name, so it could not tell that it is misspelled.
     for name, value in (given or {}).items():
-        if value is None and name not in _DEFAULT_OPTIONS:
+        if value is None and name not in _DEFAULT_COMPILER_OPTIONS:
             raise ValueError(
                 f"Trainer: compiler_options= has None for {name!r}, which the Trainer never sets. "
-                f"None removes one of {', '.join(_DEFAULT_OPTIONS)}."
+                f"None removes one of {', '.join(_DEFAULT_COMPILER_OPTIONS)}."
             )
 
 

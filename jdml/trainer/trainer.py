@@ -26,39 +26,39 @@ from jdml.sharding.host_batches import HostBatch
 from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.running.batch_arrays import copy_buffers
 from jdml.train.running.loaders import ResumableLoader
-from jdml.train.running.recovery import unsavable
+from jdml.train.running.recovery import find_non_finite_paths
 from jdml.train.running.settings import MonitorSettings, RunKeywords, default_console
 from jdml.train.running.sources import is_list
 from jdml.train.saving.folder import absolute
-from jdml.train.step.config import Zero
-from jdml.train.step.frozen import Frozen
-from jdml.train.step.offload import Memory
+from jdml.train.step.config import ZeroStage
+from jdml.train.step.frozen import FrozenSelector
+from jdml.train.step.offload import OptimizerMemory
 from jdml.trainer import arguments
-from jdml.trainer.build.compiling import use_default_cache
-from jdml.trainer.choose.one_message import lines_on_one_message
-from jdml.trainer.choose.other_batches import takes_rows
-from jdml.trainer.choose.planner import StepPlanner
+from jdml.trainer.compilation.persistent_cache import use_default_cache
 from jdml.trainer.debug.nans import NanReport, find_nan
 from jdml.trainer.debug.verification import Verification
 from jdml.trainer.debug.verify import verify
-from jdml.trainer.explain import Report, draw_losses, explain
+from jdml.trainer.explain import Report, explain, plot_losses
 from jdml.trainer.fit import stopped
-from jdml.trainer.fit.epochs import run_length
-from jdml.trainer.fit.fitting import FitRun
+from jdml.trainer.fit.epochs import compute_run_length
+from jdml.trainer.fit.fit_run import FitRun
 from jdml.trainer.fit.request import FitRequest
-from jdml.trainer.lines import lines_on_layout
-from jdml.trainer.options import MeshSizes, OptimizerPaths, TrainerOptions, name_of_dtype
+from jdml.trainer.options import MeshSizes, OptimizerPaths, TrainerOptions, get_dtype_name
+from jdml.trainer.plan_messages import describe_layout
+from jdml.trainer.planning.batch_shapes import supports_batch_size
+from jdml.trainer.planning.one_message import describe_one_message
+from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
-from jdml.trainer.state.owner import TrainerState
-from jdml.trainer.task.batches import BatchReader, rows_of
+from jdml.trainer.state.trainer_state import TrainerState
+from jdml.trainer.task.batches import BatchReader, unwrap_batch
 from jdml.trainer.task.make import make_task, retrace_task
 from jdml.trainer.weights.exporting.options import ExportOptions
 from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions
-from jdml.trainer.weights.loading.opening import Location
+from jdml.trainer.weights.loading.opening import SourceLocation
 from jdml.trainer.weights.loading.runs import StepChoice
-from jdml.trainer.weights.translation import Names, Rename, TensorTranslation, Transpose
+from jdml.trainer.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 if TYPE_CHECKING:
     from jdml import islands
@@ -209,27 +209,27 @@ class Trainer:
         console: Console | None = None,
         precision: Precision | None = None,
         optimizer_paths: OptimizerPaths = "auto",
-        frozen: Frozen | None = None,
+        frozen: FrozenSelector | None = None,
         privacy: Privacy | None = None,
         accumulate: int | Literal["auto"] = "auto",
         sample_dims: PyTree = 0,
         host_batch: HostBatch = "auto",
         loss_per_part: bool = False,
         rules: Rules | None = None,
-        zero: Zero = 0,
-        optimizer_memory: Memory = "device",
+        zero: ZeroStage = 0,
+        optimizer_memory: OptimizerMemory = "device",
         skip_not_finite: bool = False,
         local_steps: bool | Literal["auto"] = "auto",
         compiler_options: dict[str, Any] | None = None,
         constrain_activations: bool = True,
         **unknown: Never,
     ) -> None:
-        arguments.refuse_unknown("Trainer", unknown, TrainerOptions.__dataclass_fields__)
+        arguments.check_keywords("Trainer", unknown, TrainerOptions.__dataclass_fields__)
         options = TrainerOptions(
             key=key,
             frozen=frozen,
             ema=ema,
-            precision=name_of_dtype(precision),
+            precision=get_dtype_name(precision),
             privacy=privacy,
             optimizer_paths=optimizer_paths,
             loss_per_part=loss_per_part,
@@ -259,19 +259,19 @@ class Trainer:
         if options.has_attached_devices:  # JAX cannot read back a program for others
             use_default_cache()
         self._console = console or default_console()
-        self._say = MonitorSettings(name="jdml", console=self._console).say
+        self._log = MonitorSettings(name="jdml", console=self._console).log
         with collecting_rarely():
             # The shapes of the model and the batch, and what the loss and the optimizer do to them.
-            initial = InitialWeights(model, self._say)
-            self._reader = BatchReader(batch, host_batch, sample_dims, self._say)
+            initial = InitialWeights(model, self._log)
+            self._reader = BatchReader(batch, host_batch, sample_dims, self._log)
             task = make_task(initial, loss_fn, optimizer, self._reader, options)
             # The mesh, the specs and the stages. How to save memory is chosen at the first step.
-            planner = StepPlanner(task, initial.on_devices, self._say)
+            planner = StepPlanner(task, initial.on_devices, self._log)
         plan = planner.current.plan
         self.mesh, self.specs = plan.mesh.value, plan.specs.value
-        for line in lines_on_layout(planner.current):
-            self._say(line)
-        self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._say)
+        for line in describe_layout(planner.current):
+            self._log(line)
+        self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._log)
         self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, options)
         self._stop: stopped.StoppedRun | None = None
 
@@ -343,20 +343,20 @@ class Trainer:
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
         """
-        self._state.refuse_during_fit("fit")
-        arguments.check_fit(options, validation, on_evaluation, patience, island)
+        self._state.check_not_fitting("fit")
+        arguments.check_fit_arguments(options, validation, on_evaluation, patience, island)
         folder = absolute(arguments.as_folder("fit", folder))
-        stopped.before_run(folder, self._say)
+        stopped.exit_if_other_run_stopped(folder, self._log)
         data = self._reader.for_fit(batches)
-        length = run_length(batches, num_steps, epochs, steps_per_epoch, self._say)
+        length = compute_run_length(batches, num_steps, epochs, steps_per_epoch, self._log)
         options.setdefault("console", self._console)
         origin = self._state.origin_for(folder)
         request = FitRequest(
             folder=folder,
-            past_folder=origin.folder if origin else folder,
+            settings_folder=origin.folder if origin else folder,
             runs_user_code="between" in options or not is_list(batches),
             length=length,
-            begins_like_example=self._reader.begins_like_example(batches),
+            first_batch_matches=self._reader.first_batch_matches(batches),
             validation=validation,
             on_evaluation=on_evaluation and functools.partial(on_evaluation, self),
             prefix=metric_prefix,
@@ -366,11 +366,11 @@ class Trainer:
             enforce_budget=enforce_budget,
             options=options,
         )
-        self._state.follow_loss(self._retrace)
-        planner = self._state.planner_for(request.past_folder)
+        self._state.retrace_if_changed(self._retrace)
+        planner = self._state.planner_for(request.settings_folder)
         fitting = FitRun(self._state, planner, request)
         if isinstance(data, ResumableLoader):
-            data.short_batches.step_takes = lambda rows: takes_rows(planner.current, rows)
+            data.short_batches.step_takes = lambda rows: supports_batch_size(planner.current, rows)
             data.short_batches.counts_epochs = length.epochs is not None
         result = fitting.run(data)
         self.specs = planner.current.plan.specs.value  # a changed loss may have others
@@ -378,29 +378,29 @@ class Trainer:
             self._stop = stopped.StoppedRun(
                 folder, result.step, length.last_step, fitting.stop_signal
             )
-            self._say(f"{self._stop}, and saved; the same call goes on from there")
-            result = self._stop.watching(result)
+            self._log(f"{self._stop}, and saved; the same call goes on from there")
+            result = self._stop.watch_result(result)
         else:
             self._stop = None
-            stopped.notice(folder)
+            stopped.acknowledge(folder)
         if (
             result.rows
             and planner.task.scales_loss
             and (row := result.rows[-1]).get("skipped_steps")
         ):
-            self._say(
+            self._log(
                 f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
             )
         elif planner.task.options.skip_not_finite and (
             count := sum(row.get("skipped") == 1 for row in result.rows)
         ):
-            self._say(f"skip_not_finite has skipped {count} of {len(result.rows)} steps")
+            self._log(f"skip_not_finite has skipped {count} of {len(result.rows)} steps")
         if plot:
             try:
                 with collecting_rarely():  # it imports matplotlib
-                    run_on_rank0(lambda: draw_losses(result, folder))
+                    run_on_rank0(lambda: plot_losses(result, folder))
             except OSError as error:  # the script must still get its model
-                self._say(f"{folder / 'loss.png'} was not written: {error.strerror or error}")
+                self._log(f"{folder / 'loss.png'} was not written: {error.strerror or error}")
         return result
 
     def step(self, batch: PyTree) -> dict[str, Any]:
@@ -415,7 +415,7 @@ class Trainer:
     @property
     def step_number(self) -> int:
         """The number of steps that the model has behind it."""
-        return self._state.held.number
+        return self._state.held.step_number
 
     def save(self, folder: str | os.PathLike[str]) -> None:
         """Saves the training state in a run's folder, with its position in the data.
@@ -456,14 +456,14 @@ class Trainer:
 
     def load(
         self,
-        source: Location,
+        source: SourceLocation,
         *,
         step: StepChoice = None,
         rename: Rename | None = None,
-        skip: Names | None = None,
+        skip: NameSelector | None = None,
         missing_ok: bool = False,
         transpose: Transpose | None = None,
-        reshape: Names | None = None,
+        reshape: NameSelector | None = None,
         ema: bool | None = None,
     ) -> None:
         """Reads weights into the model's shards; the arguments are those of :func:`jdml.load`.
@@ -481,7 +481,7 @@ class Trainer:
     @property
     def model(self) -> Any:
         """A copy of the model, of your own class, sharded over the mesh; of workers, their mean."""
-        return self._state.task.model_loss.model(*self._state.lasting_weights())
+        return self._state.task.model_loss.model(*self._state.copy_weights())
 
     @property
     def ema_model(self) -> Any:
@@ -489,7 +489,7 @@ class Trainer:
         loss = self._state.task.model_loss
         if loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
-        return loss.form.merge(*loss.final(*self._state.lasting_weights()))
+        return loss.structure.merge(*loss.evaluation_weights(*self._state.copy_weights()))
 
     def evaluate(self, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics in evaluation mode; every row counts once.
@@ -521,14 +521,14 @@ class Trainer:
         self,
         path: str | os.PathLike[str],
         *,
-        like: Location | None = None,
+        like: SourceLocation | None = None,
         rename: Rename | None = None,
-        skip: Names | None = None,
+        skip: NameSelector | None = None,
         missing_ok: bool = False,
         transpose: Transpose | None = None,
-        reshape: Names | None = None,
+        reshape: NameSelector | None = None,
         new_names: Rename | None = None,
-        drop: Names | None = None,
+        drop: NameSelector | None = None,
         config: Mapping[str, Any] | None = None,
     ) -> Path:
         """Writes all parameters and statistics as ``safetensors``, named like ``head/kernel``.
@@ -560,39 +560,39 @@ class Trainer:
         check_choice("export", "missing_ok", missing_ok, (True, False))
         translation = TensorTranslation(rename, skip, transpose, reshape, True, "export")
         options = ExportOptions(like, translation, new_names, drop, config)
-        if (stop := self._stop) and stop.is_unnoticed and stop.step == self.step_number:
+        if (stop := self._stop) and stop.is_unacknowledged and stop.step == self.step_number:
             warn_once_per_job(
                 f"export: {stop}, so {target} gets a model that is not fully trained. Check the "
                 "result's `finished` first."
             )
         task = self._state.task
-        params, state = task.model_loss.final(*self._state.weights())
-        if paths := unsavable({"params": params}):
+        params, state = task.model_loss.evaluation_weights(*self._state.weights())
+        if paths := find_non_finite_paths({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warn_once_per_job(f"export: some weights are not finite ({names}).")
         self._warn_of_weights("export")
         return export_weights(
-            task.model_loss.form,
+            task.model_loss.structure,
             (params, state),
             target,
             options,
             stage_layers=task.stage_layers,
-            is_void=self._state.held.is_void,
-            say=self._state.say,
+            is_void=self._state.held.is_privacy_void,
+            log=self._state.log,
         )
 
     def _warn_of_weights(self, caller: str) -> None:
         """Warns if the weights have lost their privacy, or if all their steps were skipped."""
         held = self._state.held
-        held.guarantee.warn_if_void(caller, held.number)
+        held.guarantee.warn_if_void(caller, held.step_number)
         if isinstance(held, HeldTrainState):
-            held.own_steps.warn_if_untrained(caller, held.number)
+            held.skip_monitor.warn_if_untrained(caller, held.step_number)
 
     # Looking at the step
 
     def lower(self) -> jax.stages.Lowered:
         """The step for the example batch, as from ``jax.jit(...).lower``; allocates nothing."""
-        return self._state.chosen.lower()
+        return self._state.planned_step.lower()
 
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
         """Like :meth:`lower`, the program of :meth:`evaluate` for a global batch or its shapes."""
@@ -608,7 +608,7 @@ class Trainer:
 
         If workers share a loss, it compiles the step, to count what they send to each other.
         """
-        return explain(self._state.chosen)
+        return explain(self._state.planned_step)
 
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
         """Compares the next step with your own program on one device; no state changes.
@@ -638,15 +638,15 @@ class Trainer:
           UserWarning: something differs, or rounding hides the answer; the message says which.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
-        if self._state.task.has_own_pipeline:
+        if self._state.task.has_custom_pipeline:
             raise ValueError(
                 "verify: the loss runs a pipeline of its own, so it is no program for one device. "
                 "Compare it with your loss without stages."
             )
-        rows = self._reader(rows_of(batch))
+        rows = self._reader(unwrap_batch(batch))
         result = verify(self._state, rows, tolerance)
         if result:
-            self._say(str(result))
+            self._log(str(result))
         else:
             warn_once_per_job(f"verify: {result}")
         return result
@@ -663,6 +663,6 @@ class Trainer:
         return find_nan(self._state, batch)
 
 
-def lines_on_new_exchange(trainer: Trainer) -> list[str]:
+def describe_new_exchange(trainer: Trainer) -> list[str]:
     """What jdml has chosen for the exchange of a new run; for a caller that keeps it quiet."""
-    return lines_on_one_message(trainer._state.planner.current)
+    return describe_one_message(trainer._state.planner.current)

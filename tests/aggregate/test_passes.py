@@ -7,7 +7,7 @@ import pytest
 
 from jdml.aggregate import average_params
 from jdml.sharding import global_batch, make_mesh
-from jdml.sharding.programs.hlo import arrays, called, parse
+from jdml.sharding.programs.hlo import get_callees, parse, parse_arrays
 from jdml.train import make_step
 
 SIDE, WORKERS = 64, 8
@@ -20,7 +20,7 @@ def moved(frame):
     the most that one other branch adds. A fusion reads each operand once."""
     total, most, inside = 0, 0, {}
     for this in frame.computation.instructions.values():
-        for name, role in called(this):
+        for name, role in get_callees(this):
             if role in ("branch", "call", "body"):
                 inside.setdefault(this.name, []).append(moved(frame.enter(this, name)))
         if this.opcode in MOVE_INSIDE:
@@ -29,7 +29,7 @@ def moved(frame):
             most = max([most, *(x + more - least for x, more in inside[this.name])])
         elif this.opcode not in MOVE_NOTHING:
             types = [this.type, *(frame.look_up(x).type for x in this.operands)]
-            total += sum(x.num_bytes for text in types for x in arrays(text))
+            total += sum(x.num_bytes for text in types for x in parse_arrays(text))
     return total, most
 
 
@@ -45,7 +45,7 @@ def test_a_step_without_exchange_passes_over_parameters_as_plain_training_does()
     adamw = optax.adamw(1e-3)
 
     def passes(lowered):
-        return [x / size for x in moved(parse(lowered.compile()).frame)]
+        return [x / size for x in moved(parse(lowered.compile()).entry_frame)]
 
     def plain_step(state, batch):
         updates, moments = adamw.update(jax.grad(loss)(state[0], batch), state[1], state[0])

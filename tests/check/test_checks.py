@@ -115,7 +115,7 @@ def test_a_resume_that_loses_the_optimisers_state_fails(monkeypatch, tmp_path):
 def test_a_convolution_that_xla_partitions_wrongly_fails(monkeypatch):
     assert status(trainer.checks(TWO[:1]), "convolutions") == "skipped"
     assert status(trainer.checks(jax.devices()), "convolutions") == "ok"
-    monkeypatch.setattr("jdml.sharding.guard.rewrite._AVOIDS_FAULTS", False)
+    monkeypatch.setattr("jdml.sharding.xla_workarounds.rewrite._WORKAROUNDS_ENABLED", False)
     assert status(trainer.checks(jax.devices()), "convolutions") == "FAILED"
 
 
@@ -123,7 +123,7 @@ def test_a_convolution_that_xla_partitions_wrongly_fails(monkeypatch):
 def test_the_speeds_follow_from_the_time(monkeypatch):
     small = speed.Sizes(100, 10**6, parallelism.SMALL, 2, 50)
     monkeypatch.setattr(speed, "ON_CPUS", small)
-    monkeypatch.setattr(speed, "chip_of", lambda kind: types.SimpleNamespace(flops=1e9))
+    monkeypatch.setattr(speed, "find_chip", lambda kind: types.SimpleNamespace(flops=1e9))
     clock = iter(np.arange(0, 1, 0.01))
     monkeypatch.setattr(speed, "time", types.SimpleNamespace(perf_counter=lambda: next(clock)))
     product, links, step = (check.run() for check in speed.checks(TWO, "float16"))

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from jdml.cli.main import main
-from jdml.models.pretrained import safetensors
 from jdml.recipes.export.save import protect_inputs
+from jdml.weight_files import safetensors
 from tests.recipes import trained_runs
 from tests.support.compiling import child_environment
 from tests.support.marks import with_emulators

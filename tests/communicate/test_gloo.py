@@ -19,7 +19,7 @@ from jdml.communicate import (
 from jdml.communicate.codecs import int4, int8, one_bit
 from jdml.communicate.transport import gather_rows, permute, scatter_rows, scatter_to_others
 from jdml.sharding import collectives, make_mesh
-from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.worker_weighting import average_worker_metrics
 
 
 @pytest.fixture
@@ -178,7 +178,7 @@ def test_the_loss_and_the_scalar_metrics_are_one_message(as_between_processes):
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
     x = jax.device_put(np.float32([[1, 2], [3, 6]]), jax.NamedSharding(mesh, P("data")))
     as_between_processes()
-    means = jax.jit(lambda x: mean_of_workers(x[:, 0], {"row": x, "scalar": x[:, 1]}))
+    means = jax.jit(lambda x: average_worker_metrics(x[:, 0], {"row": x, "scalar": x[:, 1]}))
     compiled = means.lower(x).compile()
     np.testing.assert_equal(jax.device_get(compiled(x)), (2, {"row": [2, 4], "scalar": 4}, None))
     assert arrays_sent(collectives(compiled, mesh)) == 2

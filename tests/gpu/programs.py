@@ -13,9 +13,9 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.models import TransformerConfig, training_loss
 from jdml.plan import Algorithm, Case, Layout, parse_topology
-from jdml.plan.decoder.sharding import abstract_model, rules_of
+from jdml.plan.decoder.sharding import abstract_model, make_decoder_rules
 from jdml.sharding import WITHOUT_GPUS, gpu_devices, launches, make_mesh, shardings, specs
-from jdml.sharding.programs.gpus import QUICKLY
+from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.train import make_step
 
 SMALL = TransformerConfig(
@@ -26,7 +26,7 @@ ADAM = optax.adamw(3e-4)
 
 
 def compile_quickly(lowered, **options):
-    return lowered.compile(WITHOUT_GPUS | QUICKLY | options)
+    return lowered.compile(WITHOUT_GPUS | FAST_COMPILE_OPTIONS | options)
 
 
 def gpu_mesh(layout, chip="h100"):
@@ -51,7 +51,7 @@ def placed(tree, mesh, tree_specs=None):
 def decoder_step(layout, tx=None, *, chip="h100", seq=256, packed=False, step=None, **changes):
     """``(lowered, mesh)`` for ``SMALL`` with ``changes``; ``step`` has options of ``make_step``."""
     config = dataclasses.replace(SMALL, **changes)
-    mesh, rules = gpu_mesh(layout, chip), rules_of(config, layout)
+    mesh, rules = gpu_mesh(layout, chip), make_decoder_rules(config, layout)
     graphdef, params = abstract_model(config)
 
     def loss(params, batch, key):

@@ -21,7 +21,7 @@ from tests.support.pretrained_folder import write_model
 def dtypes_of_products(compiled):
     parts = hlo.parse(compiled.as_text()).computations.values()
     return Counter(
-        hlo.arrays(part.instructions[operand].type)[0].dtype
+        hlo.parse_arrays(part.instructions[operand].type)[0].dtype
         for part in parts
         for one in part.instructions.values()
         if one.opcode == "dot" or "cublas" in one.target

@@ -17,7 +17,7 @@ from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
 from jdml.sharding import collectives, launches, presets, specs, use_rules
 from jdml.sharding.programs.flops import program_flops
-from jdml.trainer.choose.mesh import layout_of
+from jdml.trainer.planning.mesh import mesh_to_layout
 from tests.gpu.programs import SMALL, compile_quickly, decoder_step, gpu_mesh, placed
 
 BATCH, SEQ = 4, 2048  # of one GPU
@@ -103,7 +103,7 @@ def test_a_users_ragged_dot_fits_within_twice_its_operations(num_gpus):
     assert 1 <= work <= 2
     assert not launches(compiled).waits
     assert memory <= 24e9 / num_gpus
-    layout = layout_of(trainer.mesh)
+    layout = mesh_to_layout(trainer.mesh)
     estimate = trainer._state.planner._costs.model.case(layout, 64e9).estimate(layout)
     # The planner adds up gradients and activations, which do not all exist at one time.
     assert memory <= estimate.memory.total <= 1.5 * memory

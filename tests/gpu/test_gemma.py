@@ -11,11 +11,11 @@ from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.plan.compiler.program import held_bytes
-from jdml.recipes.build.memory import MemoryProfile
+from jdml.plan.compiler.program import count_device_bytes
 from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.options import parse
+from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.sharding import gpu_devices, launches
 from jdml.train import all_but
 
@@ -49,7 +49,7 @@ def phases_of(fields, frozen_dtype):
     batch = dict.fromkeys(("inputs", "targets", "segment_ids"), row)
     batch["weights"] = row.update(dtype="float32")
     phases = MemoryProfile.of_layout(layout, make, tx, batch, all_but("/lora/"))
-    sizes = (config.num_params, held_bytes(phases.program.params), phases.step)
+    sizes = (config.num_params, count_device_bytes(phases.program.params), phases.step)
     print(
         "{:.2f} billion parameters: {:.1f} GB held, {:.1f} in a step".format(
             *(x / 1e9 for x in sizes)

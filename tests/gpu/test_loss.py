@@ -27,7 +27,7 @@ def test_chunks_are_as_large_as_their_memory_allows(layout):
                 operands |= {computation.instructions[name].type[:4] for name in this.operands[:2]}
     assert operands == {"bf16"}
 
-    results = (hlo.arrays(this.type)[0] for this in products)
+    results = (hlo.parse_arrays(this.type)[0] for this in products)
     largest = max(x.num_bytes for x in results if x.dtype == "f32")
     assert LOGIT_BYTES / 2 < largest <= LOGIT_BYTES
     config = dataclasses.replace(SMALL, **WIDE)

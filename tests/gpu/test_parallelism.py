@@ -9,7 +9,7 @@ import pytest
 
 from jdml.plan import Case, Compiled, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report.tables import compiled_by_axis, sent_by_axis
+from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
 from jdml.sharding import collectives, launches
 from tests.gpu.programs import (
     SMALL,
@@ -46,8 +46,8 @@ def test_a_step(kind):
     lowered, mesh = planned_step(layout, batch, seq, chip=case.topology.chip.name, **changes)
     compiled, predicted = compile_quickly(lowered), case.predict(layout)
     listed = tuple(collectives(compiled, mesh))
-    sent = compiled_by_axis(Compiled(predicted.memory, listed, 0, 0.0, 0.0, layout))
-    assert sent[axis] == pytest.approx(sent_by_axis(predicted)[axis], rel=0.01)
+    sent = compiled_bytes_by_axis(Compiled(predicted.memory, listed, 0, 0.0, 0.0, layout))
+    assert sent[axis] == pytest.approx(predicted_bytes_by_axis(predicted)[axis], rel=0.01)
     assert not_donated(compiled) < 1000
     waits = [one for one in launches(compiled).waits if "experts_overflow/cond/" not in one.source]
     assert len(waits) <= NEEDED_WAITS.get(kind, 0)

@@ -6,7 +6,7 @@ import pytest
 
 from jdml.plan import Case, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report.tables import sent_by_axis
+from jdml.plan.report.tables import predicted_bytes_by_axis
 from jdml.sharding import bytes_per_axis, collectives
 from tests.gpu.programs import SMALL, compile_quickly, planned_step
 
@@ -21,6 +21,8 @@ def test_bytes_and_memory():
         compiled = compile_quickly(lowered)
         sent.append(bytes_per_axis(collectives(compiled, mesh))["stage",])
         memory.append(compiled.memory_analysis().temp_size_in_bytes)
-        assert sent[-1] == pytest.approx(sent_by_axis(case.predict(layout))["stage"], rel=0.01)
+        assert sent[-1] == pytest.approx(
+            predicted_bytes_by_axis(case.predict(layout))["stage"], rel=0.01
+        )
     assert sent[1] < 0.52 * sent[0]  # of bfloat16
     assert memory[1] < 1.02 * memory[0]

@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.planning.plan import GPUS, listed_flops
 from jdml.plan import Compiled, DoesNotFit, Layout, make_plan, parse_topology
-from jdml.plan.report.tables import compiled_by_axis, sent_by_axis
+from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
 from tests.gpu.programs import SMALL
 
 
@@ -17,8 +17,8 @@ def test_memory_bytes_and_products_are_as_predicted(name):
     found, predicted = case.compile(layout), case.predict(layout)
     assert predicted.memory.total == pytest.approx(found.memory.total, rel=0.10)
     assert listed_flops(case, layout) == pytest.approx(found.flops, rel=0.01)
-    sent = compiled_by_axis(found)
-    for axis, size in sent_by_axis(predicted).items():
+    sent = compiled_bytes_by_axis(found)
+    for axis, size in predicted_bytes_by_axis(predicted).items():
         assert size == pytest.approx(sent.pop(axis), rel=0.01), axis
     assert sum(sent.values()) < 1000  # the loss
 
@@ -30,8 +30,8 @@ def test_replicated_key_heads_are_within_the_tolerances_of_the_record():
     found, predicted = case.compile(layout), case.predict(layout)
     assert predicted.memory.total == pytest.approx(found.memory.total, rel=0.10)
     assert listed_flops(case, layout) == pytest.approx(found.flops, rel=0.03)
-    sent = compiled_by_axis(found)["model"]
-    assert sent_by_axis(predicted)["model"] == pytest.approx(sent, rel=0.05)
+    sent = compiled_bytes_by_axis(found)["model"]
+    assert predicted_bytes_by_axis(predicted)["model"] == pytest.approx(sent, rel=0.05)
 
 
 @pytest.mark.slow

@@ -6,10 +6,10 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import cudnn
-from jdml.plan.chips.hardware import chip_of
+from jdml.plan.chips.hardware import find_chip
 from jdml.sharding import collectives, gpu_devices, launches, overlap
 from jdml.sharding.programs.flops import program_flops
-from jdml.sharding.programs.gpus import DESCRIBED
+from jdml.sharding.programs.gpus import KNOWN_GPUS
 from tests.gpu.programs import calls_of, compile_quickly, gpu_mesh, placed, repeated_waits
 
 
@@ -26,10 +26,10 @@ def test_devices_are_described_by_chip_and_node(chip, num_gpus):
     assert len({device.process_index for device in devices}) == -(-num_gpus // 8)
 
 
-@pytest.mark.parametrize("chip", DESCRIBED)
+@pytest.mark.parametrize("chip", KNOWN_GPUS)
 def test_every_described_gpu_compiles_and_is_known_to_the_planner(chip):
     (device,) = gpu_devices(chip, 1)
-    assert chip_of(device.device_kind).name == chip
+    assert find_chip(device.device_kind).name == chip
     assert cudnn.runs_on(device) == (chip != "t4")
     x = placed(jax.ShapeDtypeStruct((256, 256), "float16"), gpu_mesh({"data": 1}, chip))
     assert calls_of(compile_quickly(jax.jit(lambda x: jnp.sin(x @ x)).lower(x)), "cublas") == 1

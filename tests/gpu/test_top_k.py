@@ -7,7 +7,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.communicate import all_reduce_mean
 from jdml.communicate.codecs import threshold, top_k
 from jdml.sharding import launches
-from jdml.sharding.programs.launches import executed
+from jdml.sharding.programs.launches import iter_executed_instructions
 from tests.communicate.codecs.registry import CODECS
 from tests.gpu.programs import compile_quickly, gpu_mesh, placed
 
@@ -33,7 +33,9 @@ def test_an_all_reduce_has_no_wait(codec, chip):
 def test_a_turn_of_the_search_reads_the_rows_once_and_stores_no_copy():
     rows = placed(jax.ShapeDtypeStruct((8, LENGTH), "float32"), gpu_mesh({"data": 1}))
     compiled = compile_quickly(jax.jit(lambda x: top_k(0.01).choose(x, None)).lower(rows))
-    in_search = [one.instruction for one in executed(compiled) if one.loops == (11,)]
+    in_search = [
+        one.instruction for one in iter_executed_instructions(compiled) if one.loops == (11,)
+    ]
     long = {this.name for this in in_search if this.type.startswith(f"f32[8,{LENGTH}]")}
     long |= {t.name for t in in_search if t.opcode == "bitcast" and long & set(t.operands)}
     readers = [t for t in in_search if t.opcode in ("fusion", "copy") and long & set(t.operands)]

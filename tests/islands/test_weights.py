@@ -15,7 +15,7 @@ from jdml.islands.training import transfer
 from jdml.islands.training.weights import DeviceWeights
 from jdml.sharding import make_mesh
 from jdml.train import make_step
-from jdml.train.step.consensus import consensus
+from jdml.train.step.consensus import average_workers
 from tests.islands.training import Data, first_weights, train
 
 SHAPES = {"bias": (6,), "scale": (), "stack": (3, 140, 70)}
@@ -97,7 +97,7 @@ def test_a_shifted_state_equals_one_that_began_at_the_shifted_weights(name):
     found = np.full(layout.size, np.nan, np.float32)
     weights.read(state.params, found)
     # An island shares its workers' mean, also if its method has another result, such as a center.
-    mean, _ = consensus(made.step.program.config.region, made.step.per_worker, state)
+    mean, _ = average_workers(made.step.program.config.region, made.step.per_worker, state)
     np.testing.assert_array_equal(found, vector_of(layout, mean))
     assert_same(weights.placed(found), mean)
 

@@ -9,10 +9,10 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models import generate
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.plan.decoder.sharding import rules_of
+from jdml.plan.decoder.sharding import make_decoder_rules
 from jdml.sharding import use_rules
 from jdml.sharding.programs import hlo
-from jdml.sharding.programs.launches import executed
+from jdml.sharding.programs.launches import iter_executed_instructions
 
 IN_PLACE = ["dynamic-update-slice"] * 2
 """``cache_writes`` if keys and values are updated in place."""
@@ -21,7 +21,7 @@ _FREE = ("parameter", "tuple", "get-tuple-element", "bitcast", "while", "call", 
 
 def lower_generation(config, layout, mesh, shape, num_tokens, frozen_dtype="float32", **options):
     """Greedy generation from prompts of this shape."""
-    rules = rules_of(config, layout)
+    rules = make_decoder_rules(config, layout)
     graphdef, params = nnx.split(abstract_decoder(config, mesh, rules, frozen_dtype))
 
     def run(params, prompt):
@@ -35,7 +35,7 @@ def lower_generation(config, layout, mesh, shape, num_tokens, frozen_dtype="floa
 
 def _after_the_prompt(compiled):
     """The instructions between the last two loops, for prompt and tokens, and in the last one."""
-    found = list(executed(compiled))
+    found = list(iter_executed_instructions(compiled))
     loops = [
         n for n, one in enumerate(found) if one.instruction.opcode == "while" and not one.loops
     ]
@@ -67,7 +67,7 @@ def largest_float32_input(compiled):
     """The number of elements of the largest float32 array that the loop over tokens gets."""
     looped = [one.instruction for one in _after_the_prompt(compiled) if one.loops]
     inputs = [this for this in looped if this.opcode == "parameter"]
-    arrays = [array for this in inputs for array in hlo.arrays(this.type)]
+    arrays = [array for this in inputs for array in hlo.parse_arrays(this.type)]
     return max(array.num_bytes // 4 for array in arrays if array.dtype == "f32")
 
 

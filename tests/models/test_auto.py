@@ -11,7 +11,7 @@ import pytest
 from flax import nnx
 
 from jdml.models import TransformerConfig, next_token_loss
-from jdml.models.attention.divided import plain_attention
+from jdml.models.attention.context_parallel import plain_attention
 from jdml.models.attention.splash import splash_attention
 from jdml.models.transformer import forms, scores
 from jdml.models.transformer.rotary import rotary

@@ -17,7 +17,7 @@ from jdml.models.attention import zigzag
 from jdml.partition import pipeline as pipelines
 from jdml.sharding import collectives, make_mesh, presets, shard, specs
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.rules import axes_of
+from jdml.sharding.rules import entry_to_axes
 from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS
 from tests.support.random_weights import narrow_decoder, ternary, with_random_weights
@@ -90,7 +90,7 @@ def rules_of(division):
     if division.has("expert"):
         rules = presets.expert_parallel(rules)
         if not (division.zero or division.fsdp_codec or division.has("stage")):  # as the commands
-            rules = rules.replace(embed=(*axes_of(used["fsdp"]), "expert"))
+            rules = rules.replace(embed=(*entry_to_axes(used["fsdp"]), "expert"))
             rules = rules.for_activations(embed=None)
     if division.fsdp_codec:
         rules = compress_fsdp(rules, getattr(codecs, division.fsdp_codec)())

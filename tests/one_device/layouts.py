@@ -12,8 +12,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.fit import axes_of
-from jdml.sharding.guard.rewrite import call_guarded
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.xla_workarounds.rewrite import call_with_workarounds
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -153,7 +153,7 @@ class Layout:
 
     def __str__(self):
         def of_array(dims, spec):
-            pairs = zip(dims, map(axes_of, spec), strict=True)
+            pairs = zip(dims, map(entry_to_axes, spec), strict=True)
             return " ".join(f"{dim}:{'+'.join(axes)}" for dim, axes in pairs if axes) or "-"
 
         arrays = map(of_array, self.operation.dims, self.specs)
@@ -212,7 +212,7 @@ def wrong_layouts(layouts, mesh, is_guarded=True):
         if not is_guarded:
             return function(operands, ())
         where = {"specs": layout.specs[:-1], "sample_dims": (), "mesh": mesh, "batch_axes": ()}
-        return call_guarded(function, operands, (), **where)
+        return call_with_workarounds(function, operands, (), **where)
 
     def program(operands):
         return list(map(of_layout, layouts, operands))

@@ -10,7 +10,7 @@ from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.plan import Layout
-from jdml.plan.decoder.sharding import rules_of
+from jdml.plan.decoder.sharding import make_decoder_rules
 from jdml.sharding import leaves_with_paths, make_mesh, no_mesh, shard, specs, use_rules
 from tests.support.random_weights import with_random_weights
 from tests.support.sharded import assert_split
@@ -45,7 +45,10 @@ def test_the_gradient_is_that_of_one_device(as_on_gpus, monkeypatch):
     if as_on_gpus:  # the whole head, and norms whose gradients are summed in groups
         monkeypatch.setattr("jdml.sharding.platforms._find_device", lambda mesh: GPU)
         monkeypatch.delattr("jdml.models.loss.sharded_head_losses")  # its use would raise
-    mesh, rules = make_mesh(LAYOUT.sizes, devices=jax.devices()[:4]), rules_of(CONFIG, LAYOUT)
+    mesh, rules = (
+        make_mesh(LAYOUT.sizes, devices=jax.devices()[:4]),
+        make_decoder_rules(CONFIG, LAYOUT),
+    )
     with use_rules(mesh, rules):
         found = gradient(graphdef, shard(params, mesh, specs(params, mesh, rules)))
     assert_split(found, "fsdp", "expert")

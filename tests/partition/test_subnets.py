@@ -8,7 +8,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml.aggregate.independent_subnets import independent_subnets
-from jdml.partition.subnets import cut, draw_subnets, join, num_kept
+from jdml.partition.subnets import draw_subnets, extract_subnet, merge_subnets, num_kept
 from jdml.sharding import collectives, make_mesh, shard
 
 SIZES = {"first": 16, "second": 12}
@@ -45,7 +45,7 @@ def make_batches():
 
 def parts_of(params, subnets, workers=WORKERS):
     rows = [{name: u[k] for name, u in subnets.units.items()} for k in range(workers)]
-    parts = [cut(params, NAMES, row) for row in rows]
+    parts = [extract_subnet(params, NAMES, row) for row in rows]
     return jax.tree.map(lambda *x: jnp.stack(x), *parts)
 
 
@@ -74,7 +74,7 @@ def test_parts_that_nobody_changed_make_the_whole(backbone):
     @jax.jit
     def cut_and_join(params, key):
         subnets = draw_subnets(key, SIZES, WORKERS, backbone)
-        return join(params, NAMES, parts_of(params, subnets), subnets.units)
+        return merge_subnets(params, NAMES, parts_of(params, subnets), subnets.units)
 
     params = make_params()
     whole = cut_and_join(params, jax.random.key(0))
@@ -90,7 +90,7 @@ def test_cut_edges_stay_and_shared_ones_are_averaged():
         lambda x: x + jnp.arange(1.0, WORKERS + 1).reshape(-1, *[1] * (x.ndim - 1)), parts
     )
     change = jax.tree.map(
-        lambda a, b: np.asarray(a - b), join(params, NAMES, moved, subnets.units), params
+        lambda a, b: np.asarray(a - b), merge_subnets(params, NAMES, moved, subnets.units), params
     )
     owner = {}
     for name, size in SIZES.items():
@@ -156,7 +156,7 @@ def test_a_round_is_local_sgd_on_the_parts(backbone):
         parts = jax.vmap(alone, (0, None, 1))(parts_of(params, subnets), subnets.scales, shares)
         if backbone == 1.0:
             return parts, jax.tree.map(lambda x: x.mean(0), parts)
-        return parts, join(params, NAMES, parts, subnets.units)
+        return parts, merge_subnets(params, NAMES, parts, subnets.units)
 
     parts, expected = on_one_device()
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found, expected)
@@ -185,9 +185,9 @@ def test_refused_draws(kwargs, message):
 def test_refused_names_and_meshes():
     units = {"first": jnp.arange(4), "third": jnp.arange(2)}
     with pytest.raises(ValueError, match="named \\['third'\\]"):
-        cut(make_params(), NAMES, units)
+        extract_subnet(make_params(), NAMES, units)
     with pytest.raises(ValueError, match="'b0' has 1 dims"):
-        cut(make_params(), NAMES | {"b0": ("first", None)}, {"first": jnp.arange(4)})
+        extract_subnet(make_params(), NAMES | {"b0": ("first", None)}, {"first": jnp.arange(4)})
     mesh = make_mesh({"data": 4, "model": 2})
     with pytest.raises(ValueError, match="only axis longer than 1"):
         independent_subnets(loss_fn, optax.sgd(0.1), mesh, NAMES, SIZES)

@@ -5,9 +5,9 @@ import dataclasses
 import pytest
 
 from jdml.plan import Layout, parse_topology
-from jdml.plan.decoder.layouts import layouts, refusal
-from jdml.plan.decoder.sharding import divided_config, shares
-from jdml.plan.layout import parse_layout, schedule_of
+from jdml.plan.decoder.layouts import find_rejection_reason, layouts
+from jdml.plan.decoder.sharding import adapt_config, get_weight_shards
+from jdml.plan.layout import parse_layout, parse_schedule
 
 SEQ = 64
 POD = parse_topology("v5e:2x4")
@@ -32,7 +32,7 @@ def test_all_that_divide_and_no_others(config):
     # Four key heads are replicated on 8 chips, and only three stages would be equal.
     assert set(found) == every
     for one in every:
-        assert (refusal(one, config, POD, 8, SEQ) is None) == (one in found)
+        assert (find_rejection_reason(one, config, POD, 8, SEQ) is None) == (one in found)
 
 
 def test_pipelines_with_every_number_of_micro_batches(config):
@@ -73,7 +73,7 @@ def test_slices_are_crossed_by_data_or_stages(config):
     ],
 )
 def test_a_refusal_names_what_stands_in_the_way(config, layout, batch, words):
-    assert words in refusal(layout, config, POD, batch, SEQ)
+    assert words in find_rejection_reason(layout, config, POD, batch, SEQ)
 
 
 @pytest.mark.parametrize(
@@ -107,25 +107,30 @@ def test_a_refusal_names_what_stands_in_the_way(config, layout, batch, words):
 )
 def test_what_the_new_axes_do_not_divide(config, layout, changes, words):
     changed = dataclasses.replace(config, **changes)
-    assert words in refusal(layout, changed, POD, 8, 56)
+    assert words in find_rejection_reason(layout, changed, POD, 8, 56)
 
 
 def test_a_pipeline_whose_words_the_axis_would_not_divide(config):
     """In a pipeline the tables are not sharded, so a vocabulary of 4,097 is possible."""
     odd = dataclasses.replace(config, vocab_size=4097, num_layers=4)
-    assert "vocab_size=4097" in refusal(Layout(4, model=2), odd, POD, 8, SEQ)
-    assert refusal(Layout(2, model=2, stage=2, micro_batches=2), odd, POD, 8, SEQ) is None
+    assert "vocab_size=4097" in find_rejection_reason(Layout(4, model=2), odd, POD, 8, SEQ)
+    assert (
+        find_rejection_reason(Layout(2, model=2, stage=2, micro_batches=2), odd, POD, 8, SEQ)
+        is None
+    )
 
 
 def test_unequal_stages_have_room_for_the_largest(config):
     layout = Layout(4, stage=2, micro_batches=2)
-    assert refusal(layout, config, POD, 8, SEQ) is None
-    assert shares(config, layout) == shares(dataclasses.replace(config, num_layers=4), layout)
+    assert find_rejection_reason(layout, config, POD, 8, SEQ) is None
+    assert get_weight_shards(config, layout) == get_weight_shards(
+        dataclasses.replace(config, num_layers=4), layout
+    )
 
 
 def test_stages_hand_on_what_routers_lose(mixture):
     four = dataclasses.replace(mixture, num_layers=4, balance_weight=0.01, z_weight=0.001)
-    assert refusal(Layout(4, stage=2, micro_batches=2), four, POD, 8, SEQ) is None
+    assert find_rejection_reason(Layout(4, stage=2, micro_batches=2), four, POD, 8, SEQ) is None
 
 
 def test_a_batch_that_nothing_divides(config):
@@ -134,11 +139,11 @@ def test_a_batch_that_nothing_divides(config):
 
 
 def test_a_divided_sequence_goes_in_rings(config):
-    ran = divided_config(config, Layout(seq=2))
+    ran = adapt_config(config, Layout(seq=2))
     assert (ran.attention, ran.seq_order, ran.flatten_tokens) == ("ring", "zigzag", False)
     chosen = dataclasses.replace(config, attention="ulysses", flatten_tokens=False)
-    assert divided_config(chosen, Layout(seq=2)) == chosen
-    assert divided_config(config, Layout(fsdp=2)) == config
+    assert adapt_config(chosen, Layout(seq=2)) == chosen
+    assert adapt_config(config, Layout(fsdp=2)) == config
 
 
 @pytest.mark.parametrize(
@@ -172,4 +177,4 @@ def test_meshes_that_are_not_understood(text, words):
 @pytest.mark.parametrize("name", ["2f2b", "interleaved", "interleaved:1"])
 def test_schedules_that_are_not_known(name):
     with pytest.raises(ValueError, match="gpipe, 1f1b, interleaved:CHUNKS, zero_bubble"):
-        schedule_of(name)
+        parse_schedule(name)

@@ -10,7 +10,7 @@ from jdml.cli import plan as command
 from jdml.models import TransformerConfig
 from jdml.plan import Case, Layout, make_plan, parse_topology
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report.picture import draw
+from jdml.plan.report.plot import draw
 from jdml.plan.report.tables import show, to_json
 
 

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.harness.largest_exchange import largest
 from benchmarks.planning.plan import CASES, entry_of, read_record
 from jdml.plan import Layout, parse_topology
-from jdml.plan.report.tables import sent_by_axis
+from jdml.plan.report.tables import predicted_bytes_by_axis
 
 pytestmark = [
     pytest.mark.tpu_compile,
@@ -56,7 +56,7 @@ def test_the_compiler_says_what_the_record_says(name):
     assert 0.75 * predicted.memory.total < held < 1.10 * predicted.memory.total
     assert entry["memory"]["activations"] == recorded["memory"]["activations"]
     assert entry["flops"] == recorded["flops"]
-    for axis, sent in sent_by_axis(predicted).items():
+    for axis, sent in predicted_bytes_by_axis(predicted).items():
         assert sent == pytest.approx(entry["sent_by_axis"][axis], rel=0.05), axis
     share = 4 * case.config.num_params / (layout.fsdp * layout.model)
     assert entry["memory"]["parameters"] == pytest.approx(share, rel=0.001)
@@ -82,7 +82,9 @@ def test_with_a_codec_the_stages_send_the_planners_bytes_and_need_little_more_me
         entry = entry_of(case.compile(layout))
         sent.append(entry["sent_by_axis"]["stage"])
         memory.append(sum(entry["memory"].values()))
-        assert sent[-1] == pytest.approx(sent_by_axis(case.predict(layout))["stage"], rel=0.01)
+        assert sent[-1] == pytest.approx(
+            predicted_bytes_by_axis(case.predict(layout))["stage"], rel=0.01
+        )
     assert sent[1] < 0.52 * sent[0]  # of bfloat16
     # The codec works in f32 on one message, a chip's 2 × 256 tokens of a micro-batch.
     assert memory[1] - memory[0] < 4 * 2 * 256 * config.embed_dim

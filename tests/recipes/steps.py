@@ -11,13 +11,13 @@ from flax import nnx
 from jdml.cli.train import with_model
 from jdml.models import Transformer, TransformerConfig, add_lora
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.recipes.build.memory import lower_step
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune.defaults import model_changes
 from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.options import parse
+from jdml.recipes.preflight.memory import lower_step
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.train import all_but

@@ -7,7 +7,7 @@ import jax
 import pytest
 
 from jdml.plan import Layout, parse_topology
-from jdml.plan.compiler.program import mesh_of
+from jdml.plan.compiler.program import make_topology_mesh
 from jdml.recipes.layout.layout import choose_layout, peak_flops
 from tests.recipes.steps import CONFIGS, SMOLLM2, finetune_step, memory_of, options_in, train_step
 
@@ -39,7 +39,9 @@ def test_a_step_fits_in_a_laptop(name):
 @pytest.mark.skipif(importlib.util.find_spec("libtpu") is None, reason="libtpu not installed")
 def test_8b_fits_on_a_slice():
     options, topology = options_in("train-8b-tpu"), parse_topology("v5e:8x8")
-    devices = sorted(mesh_of(topology, Layout(fsdp=64)).devices.flat, key=lambda one: one.id)
+    devices = sorted(
+        make_topology_mesh(topology, Layout(fsdp=64)).devices.flat, key=lambda one: one.id
+    )
     layout = choose_layout(options, options.model, options.batch, options.seq_len, devices=devices)
     assert peak_flops(layout) == 64 * topology.chip.flops
     lowered, _, _ = train_step(options, devices)

@@ -11,12 +11,12 @@ import pytest
 
 from jdml.models.transformer.presets import gpt2, llama3
 from jdml.plan.chips import device_memory
-from jdml.recipes.build.checks import announce
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune import defaults as of_finetune
 from jdml.recipes.layout import devices as of_devices
 from jdml.recipes.options import parse
 from jdml.recipes.parse.unset import is_unset
+from jdml.recipes.preflight.checks import announce
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.recipes.pretrain import defaults as of_pretrain
 from jdml.recipes.resolve import defaults
@@ -138,14 +138,14 @@ def test_less_memory_gives_micro_batches_and_then_refuses_the_longest_row(resolv
     job, _ = resolved([20], "--batch 8", longest=900)
     needed = job.layout.needed
     assert job.options.accumulate == 1
-    monkeypatch.setattr(device_memory, "_memory", lambda *_: int(2 * 0.7 * needed))
+    monkeypatch.setattr(device_memory, "_get_device_memory", lambda *_: int(2 * 0.7 * needed))
     job, _ = resolved([20], "--batch 8", longest=900)
     assert (job.options.accumulate, job.layout.eval_batch, job.layout.fits) == (2, 4, True)
     assert job.options.remat == "dots"
     smallest = resolved([20], "--batch 8 --accumulate 4", longest=900)[0].layout.needed
     job, _ = resolved([20], f"--batch 8 --mesh.memory {0.999e-9 * smallest}", longest=900)
     assert (job.options.remat, job.model_config.remat, job.layout.fits) == ("full", "full", True)
-    monkeypatch.setattr(device_memory, "_memory", lambda *_: 1000)
+    monkeypatch.setattr(device_memory, "_get_device_memory", lambda *_: 1000)
     with pytest.raises(ValueError, match=r"--seq-len with --long"):
         resolved([20], longest=900)
     assert not resolved([20], "--seq-len 1024", longest=900)[0].layout.fits

@@ -12,11 +12,11 @@ from flax import nnx
 from jdml.aggregate import average_params, mean_gradients
 from jdml.models import Transformer, TransformerConfig, add_lora
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.recipes.build.dry_run import dry_run as report_of
-from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.layout import LayoutOptions, MeshConfig
 from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
+from jdml.recipes.preflight.dry_run import dry_run as report_of
+from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.sharding import init
 from jdml.train import all_but
 from jdml.train.monitor.progress import format_bytes

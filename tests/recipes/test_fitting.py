@@ -7,10 +7,10 @@ import pytest
 
 from jdml.cli import train
 from jdml.plan.chips import device_memory
-from jdml.recipes.build.fit import fit_to_memory
 from jdml.recipes.job.options import RunOptions
 from jdml.recipes.layout import layout
 from jdml.recipes.options import parse, run
+from jdml.recipes.preflight.fit_memory import fit_to_memory
 from jdml.recipes.pretrain import PretrainOptions, recipe
 from jdml.runtime.out_of_memory import OutOfMemoryError, needing_memory
 from tests.recipes.trained_runs import resolve
@@ -66,7 +66,7 @@ def test_the_compiler_corrects_formulas_that_are_too_low(tmp_path, monkeypatch):
     assert phases.evaluation < phases.step <= usable
     assert "--accumulate 2" in job.notes[-1]
 
-    monkeypatch.setattr(device_memory, "_memory", lambda _: usable)
+    monkeypatch.setattr(device_memory, "_get_device_memory", lambda _: usable)
     with pytest.raises(ValueError, match=r"does not fit: .* a larger --accumulate"):
         fitted(f"--mesh.memory {usable / 1e9} --accumulate 1 --model.remat dots")
 

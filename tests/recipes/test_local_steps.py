@@ -7,10 +7,10 @@ import pytest
 from flax import nnx
 
 from jdml.models import Transformer
-from jdml.recipes.build.memory import lower_step
 from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.options import parse
+from jdml.recipes.preflight.memory import lower_step
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.recipes.resolve.defaults import choose_schedule
 from jdml.recipes.resolve.resolver import ConfigResolver

@@ -240,7 +240,9 @@ def test_a_published_shape_with_its_tokenizer_and_more_steps_from_the_runs_file(
 @pytest.mark.slow
 def test_the_advice_after_a_nan_names_options(tmp_path, corpus, capsys, monkeypatch):
     def diverge(*_, **__):
-        Rollback("stop", None, None).go_back(NotFiniteError("nan"), mock.Mock(), is_stopping=False)
+        Rollback("stop", None, None).roll_back_or_raise(
+            NotFiniteError("nan"), mock.Mock(), is_stopping=False
+        )
 
     monkeypatch.setattr("jdml.Trainer.fit", diverge)
     with pytest.raises(SystemExit, match="76"):

@@ -37,7 +37,7 @@ class Layered(NamedTuple):
         if "fsdp" in mesh:  # by default it would shard none of these small weights
             task = make(mesh={}, console=Console(quiet=True))._state.task
             given = task.loss, task.params, task.batch, make_mesh(mesh | {"rest": -1})
-            options["specs"] = infer_specs(*given, min_size=64, **task.keywords_of_loss)
+            options["specs"] = infer_specs(*given, min_size=64, **task.loss_keywords)
         return make(mesh=mesh, **options)
 
 

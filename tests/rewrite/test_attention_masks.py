@@ -10,9 +10,9 @@ from flax import linen
 
 from benchmarks.zoo import ZOO
 from jdml.rewrite import fuse_attention
-from jdml.rewrite.attention.fuse import with_jdmls_cudnn
+from jdml.rewrite.attention.fuse import replace_cudnn_calls
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import bodies, equations, shape_of
+from jdml.tracing.walk import get_bodies, get_shape, walk_equations
 from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
 from tests.support.random_weights import normal
 
@@ -133,13 +133,13 @@ CASES = {
 
 @pytest.fixture(autouse=True)
 def overlapping_strips(monkeypatch):
-    monkeypatch.setattr("jdml.rewrite.attention.own_rows._STRIP", 4)
+    monkeypatch.setattr("jdml.rewrite.attention.unfused_fallback._QUERY_BLOCK_SIZE", 4)
 
 
 def kernels_in(jaxpr):
     """The masks of each kernel, in words."""
     found = []
-    for equation in (x for x in equations(jaxpr) if name_of(x) == "jdml_kernel"):
+    for equation in (x for x in walk_equations(jaxpr) if name_of(x) == "jdml_kernel"):
         kernel, masks = (
             equation.params["kernel"],
             equation.params["tree"].unflatten(equation.invars)[1],
@@ -225,7 +225,7 @@ def test_no_array_has_all_pairs_of_positions():
     model = ZOO["packed_documents"](large=True)
     jaxpr = jax.make_jaxpr(fuse_attention(model.loss_fn))(model.shapes, model.batch, None)
     assert kernels_in(jaxpr) == ["window causal keys segments", "causal keys segments"]
-    assert all(shape_of(x).count(1024) < 2 for one in equations(jaxpr) for x in one.outvars)
+    assert all(get_shape(x).count(1024) < 2 for one in walk_equations(jaxpr) for x in one.outvars)
 
 
 def test_layers_share_a_body_only_if_their_masks_are_alike():
@@ -237,7 +237,9 @@ def test_layers_share_a_body_only_if_their_masks_are_alike():
         return x
 
     calls = jax.make_jaxpr(fuse_attention(model))(X[0], IDS).eqns
-    first, second, third = (x.jaxpr for call in calls for x in bodies(call) if kernels_in(x.jaxpr))
+    first, second, third = (
+        x.jaxpr for call in calls for x in get_bodies(call) if kernels_in(x.jaxpr)
+    )
     assert first is second is not third
 
 
@@ -276,7 +278,7 @@ def test_a_call_of_cudnn_with_a_bias_can_run_in_strips():
     arrays = [np.asarray(x, jnp.bfloat16) for x in (*X, normal(3, (4, LENGTH, LENGTH)))]
     own, plain = (functools.partial(loss, x) for x in ("cudnn", "xla"))
     with cudnn_on_cpu() as calls:
-        results = [jax.jit(jax.grad(f))(arrays) for f in (with_jdmls_cudnn(own, True), plain)]
+        results = [jax.jit(jax.grad(f))(arrays) for f in (replace_cudnn_calls(own, True), plain)]
     assert not calls
     for got, wanted in zip(*results, strict=True):  # some roundings of bfloat16
         np.testing.assert_allclose(np.float32(got), np.float32(wanted), atol=4e-2, rtol=4e-2)

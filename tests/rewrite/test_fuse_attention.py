@@ -10,9 +10,9 @@ import pytest
 from flax import linen, nnx
 
 from jdml.rewrite import explain_attention, fuse_attention
-from jdml.rewrite.attention.report import Obstacle
+from jdml.rewrite.attention.report import FusionObstacle
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import equations
+from jdml.tracing.walk import walk_equations
 from tests.support.random_weights import normal
 
 # As many samples as heads and as many queries as keys, so that a confusion of dims would not fail.
@@ -31,7 +31,7 @@ def loss_of(attend):
 
 
 def num_kernels(function, *args):
-    return sum(name_of(x) == "jdml_kernel" for x in equations(jax.make_jaxpr(function)(*args)))
+    return sum(name_of(x) == "jdml_kernel" for x in walk_equations(jax.make_jaxpr(function)(*args)))
 
 
 def assert_same(loss, *args):
@@ -175,44 +175,56 @@ def summing_other_logits(x):
 
 KEEP = np.random.default_rng(0).random((8, 8)) < 0.8
 NEAR_MISSES = {
-    "returned": (returning_weights, Obstacle.USED_ELSEWHERE),
+    "returned": (returning_weights, FusionObstacle.USED_ELSEWHERE),
     "printed": (
         with_options(weights=lambda x: jax.debug.print("{}", x) or x),
-        Obstacle.USED_ELSEWHERE,
+        FusionObstacle.USED_ELSEWHERE,
     ),
-    "over-queries": (with_options(softmax=lambda x: jax.nn.softmax(x, -2)), Obstacle.OTHER_DIM),
-    "transposed": (with_options(weights=lambda x: x.mT), Obstacle.OTHER_DIM),
-    "wrong-dim": (with_options(softmax=summed_along_the_wrong_dim), Obstacle.OTHER),
-    "other-logits": (with_options(softmax=summing_other_logits), Obstacle.OTHER),
-    "dropout": (with_options(weights=lambda x: jnp.where(KEEP, x / 0.8, 0)), Obstacle.DROPOUT),
-    "soft-cap": (with_options(logits=lambda x: 5 * jnp.tanh(x / 5)), Obstacle.SOFT_CAP),
-    "no-gradient": (with_options(logits=jax.lax.stop_gradient), Obstacle.OTHER),
-    "own-derivative": (with_options(softmax=_softmax), Obstacle.CUSTOM_DERIVATIVE),
+    "over-queries": (
+        with_options(softmax=lambda x: jax.nn.softmax(x, -2)),
+        FusionObstacle.SOFTMAX_DIM,
+    ),
+    "transposed": (with_options(weights=lambda x: x.mT), FusionObstacle.SOFTMAX_DIM),
+    "wrong-dim": (with_options(softmax=summed_along_the_wrong_dim), FusionObstacle.OTHER),
+    "other-logits": (with_options(softmax=summing_other_logits), FusionObstacle.OTHER),
+    "dropout": (
+        with_options(weights=lambda x: jnp.where(KEEP, x / 0.8, 0)),
+        FusionObstacle.DROPOUT,
+    ),
+    "soft-cap": (with_options(logits=lambda x: 5 * jnp.tanh(x / 5)), FusionObstacle.SOFT_CAP),
+    "no-gradient": (with_options(logits=jax.lax.stop_gradient), FusionObstacle.OTHER),
+    "own-derivative": (with_options(softmax=_softmax), FusionObstacle.CUSTOM_DERIVATIVE),
     "negative-scale": (
         with_options(logits=lambda x: jnp.where(TRIL, x, -1e9) * -1),
-        Obstacle.OTHER,
+        FusionObstacle.OTHER,
     ),
     "scale-by-head": (
         with_options(logits=lambda x: x * np.float32([[[1]], [[2]]])),
-        Obstacle.OTHER,
+        FusionObstacle.OTHER,
     ),
-    "bias": (with_options(logits=lambda x: x + X[0, 0, :, 0]), Obstacle.BIAS),
-    "weak-mask": (hiding(TRIL, -20.0), Obstacle.WEAK_MASK),
+    "bias": (with_options(logits=lambda x: x + X[0, 0, :, 0]), FusionObstacle.BIAS),
+    "weak-mask": (hiding(TRIL, -20.0), FusionObstacle.WEAK_MASK),
     "trained-mask": (
         lambda q, k, v: textbook(q, k, v, logits=lambda x: x - 1e9 * q[0, :, 0]),
-        Obstacle.BIAS,
+        FusionObstacle.BIAS,
     ),
-    "mask-of-scores": (with_options(logits=lambda x: jnp.where(x > 0, x, -1e9)), Obstacle.OTHER),
-    "zeroed-weights": (with_options(weights=lambda x: jnp.where(KEEP, x, 0)), Obstacle.DROPOUT),
+    "mask-of-scores": (
+        with_options(logits=lambda x: jnp.where(x > 0, x, -1e9)),
+        FusionObstacle.OTHER,
+    ),
+    "zeroed-weights": (
+        with_options(weights=lambda x: jnp.where(KEEP, x, 0)),
+        FusionObstacle.DROPOUT,
+    ),
     "empty-row-underflows": (
         functools.partial(hiding(np.tril(TRIL, -1)), softmax=without_a_maximum),
-        Obstacle.OTHER,
+        FusionObstacle.OTHER,
     ),
-    "precision": (with_options(precision="F32_F32_F32"), Obstacle.PRECISION),
-    "narrow-values": (lambda q, k, v: textbook(q, k, v[..., :1]) + q, Obstacle.OTHER),
+    "precision": (with_options(precision="F32_F32_F32"), FusionObstacle.PRECISION),
+    "narrow-values": (lambda q, k, v: textbook(q, k, v[..., :1]) + q, FusionObstacle.OTHER),
     "wide-values": (
         lambda q, k, v: textbook(q, k, v.repeat(2, -1))[..., ::2],
-        Obstacle.VALUE_WIDTH,
+        FusionObstacle.VALUE_WIDTH,
     ),
 }
 
@@ -234,7 +246,7 @@ def test_no_operand_loses_precision(weights, wanted):
         return textbook(q.astype("f4"), k.astype("f4"), v, weights=lambda x: x.astype(weights))
 
     jaxpr = jax.make_jaxpr(fuse_attention(loss_of(attend)))(X.astype(jnp.bfloat16))
-    (kernel,) = (x for x in equations(jaxpr) if name_of(x) == "jdml_kernel")
+    (kernel,) = (x for x in walk_equations(jaxpr) if name_of(x) == "jdml_kernel")
     assert {x.aval.dtype.name for x in kernel.invars} == {wanted}
 
 
@@ -268,7 +280,7 @@ def test_the_report_names_line_bytes_and_change():
 
 def test_short_sequences_can_keep_their_scores():
     (site,) = explain_attention(loss_of(textbook), X, min_length=9).kept
-    assert (site.reason, site.change) == (Obstacle.SHORT.value, None)
+    assert (site.reason, site.change) == (FusionObstacle.SHORT.value, None)
 
 
 @pytest.mark.slow
@@ -302,5 +314,5 @@ def test_a_large_mask_is_checked_in_all_its_parts(monkeypatch, hidden_key, is_ca
         return jax.nn.dot_product_attention(x, x, x, mask=mask)
 
     jaxpr = jax.make_jaxpr(fuse_attention(attend))(jax.ShapeDtypeStruct((2, 17, 2, 4), "float32"))
-    (kernel,) = (x for x in equations(jaxpr) if name_of(x) == "jdml_kernel")
+    (kernel,) = (x for x in walk_equations(jaxpr) if name_of(x) == "jdml_kernel")
     assert len(kernel.invars) == (3 if is_causal else 4)

@@ -11,9 +11,9 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.experts import batched
 from jdml.rewrite import group_ragged_dots
-from jdml.rewrite.ragged.group import sites_in
+from jdml.rewrite.ragged.group import find_ragged_dots
 from jdml.sharding import make_mesh
-from jdml.tracing.walk import equations
+from jdml.tracing.walk import walk_equations
 from tests.support.marks import slow
 
 DEVICES = {name: types.SimpleNamespace(platform=name) for name in ("cpu", "gpu", "tpu")}
@@ -33,7 +33,7 @@ def drawn(*shapes, dtype=np.float32):
 
 
 def names_in(function, *arguments):
-    return {x.primitive.name for x in equations(jax.make_jaxpr(function)(*arguments))}
+    return {x.primitive.name for x in walk_equations(jax.make_jaxpr(function)(*arguments))}
 
 
 def assert_same(function, platform, *arguments, has_gradient=True):
@@ -189,7 +189,7 @@ own_rule.defjvp(lambda primals, tangents: jax.jvp(plain, primals, tangents))
 )
 def test_what_is_not_proved_stays(function, dtype, obstacle):
     operands = drawn((24, 3), (4, 3, 5), dtype=dtype)
-    assert [x.obstacle for x in sites_in(jax.make_jaxpr(function)(*operands))] == [obstacle]
+    assert [x.obstacle for x in find_ragged_dots(jax.make_jaxpr(function)(*operands))] == [obstacle]
     assert "ragged_dot_general" in names_in(group_ragged_dots(function), *operands)
 
 

@@ -15,7 +15,7 @@ from jdml.aggregate import mean_gradients
 from jdml.rewrite import fuse_attention, remat_blocks, remat_options
 from jdml.sharding import collectives, infer_specs, jit_step, make_mesh, scan_layers
 from jdml.tracing.primitives import is_checkpoint, name_of
-from jdml.tracing.walk import equations
+from jdml.tracing.walk import walk_equations
 from jdml.train import PoissonSample, Privacy, make_step, with_count
 from tests.rewrite.programs import draw
 from tests.support.sharded import assert_step_split
@@ -34,7 +34,7 @@ def results(loss_fn, params, batch):
 
 
 def checkpoints(loss_fn, *arguments):
-    return list(filter(is_checkpoint, equations(jax.make_jaxpr(loss_fn)(*arguments))))
+    return list(filter(is_checkpoint, walk_equations(jax.make_jaxpr(loss_fn)(*arguments))))
 
 
 def weights(*shape):
@@ -115,7 +115,9 @@ def test_dots_runs_no_convolution_and_no_fused_attention_again():
 
     def counts(function):
         gradient = jax.make_jaxpr(jax.grad(function, has_aux=True))
-        names = list(map(name_of, equations(gradient(weights(3, 3, 8, 8), weights(1, 4096, 8)))))
+        names = list(
+            map(name_of, walk_equations(gradient(weights(3, 3, 8, 8), weights(1, 4096, 8))))
+        )
         return np.array([names.count("conv_general_dilated"), names.count("jdml_kernel")])
 
     fused = fuse_attention(functools.partial(loop, layer=attending))

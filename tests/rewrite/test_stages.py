@@ -11,12 +11,12 @@ import pytest
 
 from jdml.partition.pipeline import gpipe, interleaved
 from jdml.rewrite import fuse_attention, pipeline_layers, remat_blocks
-from jdml.rewrite.stages.draws import shapes_of_draws, with_rows_of_draws
+from jdml.rewrite.stages.random_draws import get_draw_shapes, slice_global_draws
 from jdml.sharding import make_mesh
+from jdml.tracing.batch_splitting import nonlinear_rules
 from jdml.tracing.interpret import evaluate
-from jdml.tracing.rows import weight_rules
 from jdml.train import make_step
-from tests.partition.batches import losses
+from tests.partition.accumulation import losses
 from tests.rewrite.layered import VECTORS, WIDTH, drawn
 from tests.support.planned_mlp import case_of
 from tests.support.sharded import assert_work_split, call_split
@@ -112,7 +112,10 @@ def test_a_custom_derivative_of_weights_gets_their_whole_gradient(stack, whole_b
 )
 def test_only_a_linear_rule_may_get_the_terms_of_a_gradient(rule, is_linear):
     (call,) = jax.make_jaxpr(rule)(WEIGHTS[0]).eqns
-    assert bool(weight_rules.weight_rules(call, [weight_rules.WEIGHTS])) != is_linear
+    assert (
+        bool(nonlinear_rules.find_nonlinear_rules(call, [nonlinear_rules.FROM_WEIGHTS]))
+        != is_linear
+    )
 
 
 NEEDS_THE_WHOLE_BATCH = {
@@ -193,7 +196,7 @@ def test_a_micro_batch_draws_its_rows_of_the_whole_batch(generator):
 
     key, everything = jax.random.key(1, impl=generator), np.arange(6, dtype=np.uint32)
     whole, micro = (jax.make_jaxpr(draw)(key, x) for x in (everything, everything[1::3]))
-    rows = with_rows_of_draws(micro, shapes_of_draws(whole), ())
+    rows = slice_global_draws(micro, get_draw_shapes(whole), ())
     found = jax.jit(lambda *xs: evaluate(rows, xs))(key, everything[1::3])
     for part, wanted in zip(found, jax.jit(draw)(key, everything), strict=True):
         np.testing.assert_array_equal(part, np.asarray(wanted)[1::3])

@@ -15,7 +15,7 @@ from jdml.train.running.settings import MonitorSettings
 )
 def test_only_what_the_stream_lacks_is_replaced(encoding, expected):
     with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as stream:
-        MonitorSettings(name="jdml").say("2 × é…")
+        MonitorSettings(name="jdml").log("2 × é…")
     assert stream.buffer.getvalue().decode(encoding) == f"jdml: {expected}\n"
     assert stream.errors == "strict"
 

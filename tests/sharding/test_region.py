@@ -7,7 +7,12 @@ import pytest
 
 from jdml.sharding import AxesExcept, Rules, make_mesh, no_mesh, use_rules
 from jdml.sharding.platforms import platform
-from jdml.sharding.region import alike, axes_of_name, manual, num_parts_of_name
+from jdml.sharding.region import (
+    count_activation_shards,
+    get_activation_axes,
+    logical_shard_map,
+    unify_varying_axes,
+)
 from tests.support.sharded import assert_split
 
 RULES = Rules(batch=("data", "fsdp"), seq="model", mlp="model", embed="fsdp").for_activations(
@@ -36,7 +41,7 @@ def test_values_and_gradients_are_those_of_one_device(mesh):
 
     def loss(kernel, x):
         with use_rules(mesh, RULES, hide=("data",)):
-            return jnp.sum(jnp.sin(manual(product, *NAMES)(x, kernel)))
+            return jnp.sum(jnp.sin(logical_shard_map(product, *NAMES)(x, kernel)))
 
     def plain(kernel, x):
         return jnp.sum(jnp.sin(x @ kernel @ kernel.T))
@@ -53,29 +58,29 @@ def test_values_and_gradients_are_those_of_one_device(mesh):
 
 def test_what_names_stand_for(mesh):
     with use_rules(mesh, RULES, hide=("data",)):
-        assert axes_of_name("batch") == ("fsdp",)
-        assert num_parts_of_name("batch") == 2
-        assert axes_of_name("embed") == ()  # activations do not use the parameters' axis
-        assert axes_of_name(AxesExcept("seq", "mlp")) == ()
+        assert get_activation_axes("batch") == ("fsdp",)
+        assert count_activation_shards("batch") == 2
+        assert get_activation_axes("embed") == ()  # activations do not use the parameters' axis
+        assert get_activation_axes(AxesExcept("seq", "mlp")) == ()
         assert platform() == "cpu"
     short = make_mesh({"data": 8, "fsdp": 1, "model": 1})
     with use_rules(short, RULES):
-        assert axes_of_name("batch") == ("data",)
-        assert num_parts_of_name("mlp") == 1
+        assert get_activation_axes("batch") == ("data",)
+        assert count_activation_shards("mlp") == 1
     with no_mesh():
-        assert axes_of_name("batch") == ()
+        assert get_activation_axes("batch") == ()
 
 
 def test_without_a_mesh_it_is_the_function():
     with no_mesh():
-        assert manual(lambda x: x + 1, [("batch",)], ("batch",))(1) == 2
+        assert logical_shard_map(lambda x: x + 1, [("batch",)], ("batch",))(1) == 2
 
 
 def test_refuses(mesh):
     with pytest.raises(ValueError, match="manual: no rules are active"):
-        manual(product, *NAMES)
+        logical_shard_map(product, *NAMES)
     with use_rules(mesh, RULES):
-        run = manual(product, *NAMES)
+        run = logical_shard_map(product, *NAMES)
         with pytest.raises(ValueError, match=r"1 arguments, but names for 2"):
             run(jnp.ones((4, 6)))
         with pytest.raises(ValueError, match=r"argument 1.*expected 2 dims"):
@@ -86,10 +91,10 @@ def test_refuses(mesh):
 
 def test_types_made_alike(mesh):
     def body(x, y):
-        x, y = alike(x, y)
+        x, y = unify_varying_axes(x, y)
         assert jax.typeof(x) == jax.typeof(y)
         return x * y
 
     with use_rules(mesh, RULES):
-        run = jax.jit(manual(body, [("batch",), ("mlp",)], (("batch", "mlp"),)))
+        run = jax.jit(logical_shard_map(body, [("batch",), ("mlp",)], (("batch", "mlp"),)))
         assert run(jnp.ones(4), jnp.ones(2)).shape == (8,)

@@ -3,7 +3,7 @@ import optax
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.spec_trees import specs_of_state
+from jdml.sharding.spec_trees import extend_specs_to_state
 
 COLUMNS, ROWS = P("fsdp", "model"), P("model", "fsdp")
 
@@ -20,15 +20,15 @@ def train_state(shape):
 @pytest.mark.parametrize("pair", [lambda a, b: {"generator": a, "critic": b}, lambda a, b: (a, b)])
 def test_each_of_two_train_states_gets_the_specs_of_its_model(pair):
     states = pair(train_state((8, 16)), train_state((8, 16)))
-    (found,) = specs_of_state((states,), pair({"w": COLUMNS}, {"w": ROWS}))
+    (found,) = extend_specs_to_state((states,), pair({"w": COLUMNS}, {"w": ROWS}))
     leaves = [[P(), spec, spec, spec, P()] for spec in (COLUMNS, ROWS)]  # count, mu, nu, w, step
     assert jax.tree.leaves(found) == jax.tree.leaves(pair(*leaves))
     with pytest.raises(ValueError, match=r"the specs have .*, but no path"):
-        specs_of_state(states, pair({"w": COLUMNS}, {"other": ROWS}))
+        extend_specs_to_state(states, pair({"w": COLUMNS}, {"other": ROWS}))
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_moments_in_a_flat_list_get_the_specs_of_their_shapes(order):
     weights, specs = [floats(8, 16), floats(16), floats(16, 8)], [COLUMNS, P("model"), ROWS]
     state = (weights, [floats(), floats(), *weights, *weights])[::order]
-    assert specs_of_state(state, specs)[::order] == (specs, [P(), P(), *specs, *specs])
+    assert extend_specs_to_state(state, specs)[::order] == (specs, [P(), P(), *specs, *specs])

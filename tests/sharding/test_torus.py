@@ -33,7 +33,7 @@ def mesh_of(places, sizes):
 )
 def test_planes(sizes, shape):
     places = [(row, column) for row in range(4) for column in range(8)]
-    rows = torus.plane_of(mesh_of(places, sizes), "fsdp")
+    rows = torus.find_torus_grid(mesh_of(places, sizes), "fsdp")
     if shape is None:
         assert rows is None
     else:
@@ -41,24 +41,24 @@ def test_planes(sizes, shape):
 
 
 def test_a_way_around_a_plane():
-    found = torus.plane_of(mesh_of([(0, 0), (0, 1), (1, 1), (1, 0)], {"fsdp": 4}), "fsdp")
+    found = torus.find_torus_grid(mesh_of([(0, 0), (0, 1), (1, 1), (1, 0)], {"fsdp": 4}), "fsdp")
     np.testing.assert_array_equal(found, RING)
 
 
 def test_a_line_of_chips_and_other_devices_are_none():
-    assert torus.plane_of(mesh_of([(0, n) for n in range(8)], {"fsdp": 8}), "fsdp") is None
-    assert torus.plane_of(make_mesh({"fsdp": 8}), "fsdp") is None
+    assert torus.find_torus_grid(mesh_of([(0, n) for n in range(8)], {"fsdp": 8}), "fsdp") is None
+    assert torus.find_torus_grid(make_mesh({"fsdp": 8}), "fsdp") is None
 
 
 def test_along_one_dim_after_the_other_is_the_same_sum(monkeypatch):
     mesh = make_mesh({"a": 4, "b": 2})
-    monkeypatch.setattr(torus, "plane_of", lambda _, axis: RING if axis == "a" else None)
+    monkeypatch.setattr(torus, "find_torus_grid", lambda _, axis: RING if axis == "a" else None)
     x = jax.random.normal(jax.random.key(0), (8, 24, 3))
 
     @jax.jit
     def scattered(x):
         return jax.shard_map(
-            lambda x: torus.sum_scattered(x[0], ("a", "b"), mesh),
+            lambda x: torus.torus_reduce_scatter(x[0], ("a", "b"), mesh),
             mesh=mesh,
             in_specs=P(("a", "b")),
             out_specs=P(("a", "b")),

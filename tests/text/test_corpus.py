@@ -193,7 +193,7 @@ def test_ids_beyond_the_vocabulary_are_refused(bad, message):
 
 def test_a_long_corpus_is_sampled_and_batches_find_the_rest(monkeypatch):
     monkeypatch.setattr(tokens_module, "MAX_SAMPLED", 2 * 64)
-    monkeypatch.setattr(tokens_module, "_BLOCK", 64)
+    monkeypatch.setattr(tokens_module, "_BLOCK_TOKENS", 64)
     ids = np.zeros(64 * 10, np.uint16)
     ids[64 * 5] = 999  # in a block that is not checked in advance
     corpus = Corpus(ids, 256, "ids")

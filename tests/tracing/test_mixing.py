@@ -9,8 +9,8 @@ import pytest
 
 from benchmarks.zoo import ZOO
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.mixing import Way, find_mixing
-from jdml.tracing.trace import trace
+from jdml.tracing.mixing import SampleMixingKind, find_mixing
+from jdml.tracing.trace import trace_graph
 
 B, D = 8, 4
 rng = np.random.default_rng(0)
@@ -96,27 +96,39 @@ LOSSES = {
     "time-major": (time_major, None),
     "masked": (
         lambda h, b: jnp.sum(rows(h) * b["mask"]) / jnp.maximum(b["mask"].sum(), 1),
-        Way.COUNT,
+        SampleMixingKind.COUNT,
     ),
-    "where": (lambda h, b: jnp.mean(rows(h), where=b["mask"] > 0), Way.COUNT),
-    "average": (lambda h, b: jnp.average(rows(h), weights=b["mask"]), Way.COUNT),
-    "shares": (lambda h, b: jnp.sum(b["mask"] / b["mask"].sum() * rows(h)), Way.COUNT),
-    "masked in chunks": (masked_in_chunks, Way.COUNT),
-    "batch norm": (batch_norm, Way.STATISTIC),
-    "advantages": (lambda h, b: jnp.mean(normalized(b["x"][:, 0]) * rows(h)), Way.STATISTIC),
-    "root": (lambda h, b: jnp.sqrt(rows(h).mean()), Way.STATISTIC),
-    "dice": (lambda h, b: (h[:, 0] * b["mask"]).sum() / (rows(h) + b["mask"]).sum(), Way.STATISTIC),
-    "covariance": (lambda h, b: jnp.sum((h.T @ h / len(h)) ** 2), Way.STATISTIC),
-    "largest": (lambda h, b: rows(h).max(), Way.STATISTIC),
-    "recurrent": (recurrent, Way.STATISTIC),
-    "contrastive": (lambda h, b: jnp.diag(jax.nn.log_softmax(h @ b["x"].T)).mean(), Way.PAIRS),
-    "edges": (lambda h, b: rows(h[b["edges"]] - h).mean(), Way.INDEX),
+    "where": (lambda h, b: jnp.mean(rows(h), where=b["mask"] > 0), SampleMixingKind.COUNT),
+    "average": (lambda h, b: jnp.average(rows(h), weights=b["mask"]), SampleMixingKind.COUNT),
+    "shares": (lambda h, b: jnp.sum(b["mask"] / b["mask"].sum() * rows(h)), SampleMixingKind.COUNT),
+    "masked in chunks": (masked_in_chunks, SampleMixingKind.COUNT),
+    "batch norm": (batch_norm, SampleMixingKind.STATISTIC),
+    "advantages": (
+        lambda h, b: jnp.mean(normalized(b["x"][:, 0]) * rows(h)),
+        SampleMixingKind.STATISTIC,
+    ),
+    "root": (lambda h, b: jnp.sqrt(rows(h).mean()), SampleMixingKind.STATISTIC),
+    "dice": (
+        lambda h, b: (h[:, 0] * b["mask"]).sum() / (rows(h) + b["mask"]).sum(),
+        SampleMixingKind.STATISTIC,
+    ),
+    "covariance": (lambda h, b: jnp.sum((h.T @ h / len(h)) ** 2), SampleMixingKind.STATISTIC),
+    "largest": (lambda h, b: rows(h).max(), SampleMixingKind.STATISTIC),
+    "recurrent": (recurrent, SampleMixingKind.STATISTIC),
+    "contrastive": (
+        lambda h, b: jnp.diag(jax.nn.log_softmax(h @ b["x"].T)).mean(),
+        SampleMixingKind.PAIRS,
+    ),
+    "edges": (lambda h, b: rows(h[b["edges"]] - h).mean(), SampleMixingKind.INDEX),
     "segments": (
         lambda h, b: rows(jax.ops.segment_sum(h, b["edges"], len(h)) + h).mean(),
-        Way.INDEX,
+        SampleMixingKind.INDEX,
     ),
-    "hardest": (lambda h, b: jax.lax.top_k(rows(h), len(h) // 4)[0].mean(), Way.ORDER),
-    "halves": (lambda h, b: rows(h[: len(h) // 2] - h[len(h) // 2 :]).mean(), Way.ORDER),
+    "hardest": (lambda h, b: jax.lax.top_k(rows(h), len(h) // 4)[0].mean(), SampleMixingKind.ORDER),
+    "halves": (
+        lambda h, b: rows(h[: len(h) // 2] - h[len(h) // 2 :]).mean(),
+        SampleMixingKind.ORDER,
+    ),
 }
 
 
@@ -125,7 +137,7 @@ def mixing_of(loss, **options):
     found = []
 
     def on_worker():
-        graph = trace(lambda w, b: loss(b["x"] @ w, b), W, part).graph
+        graph = trace_graph(lambda w, b: loss(b["x"] @ w, b), W, part).graph
         found.append(find_mixing(graph, graph.results[0], **options))
 
     jax.vmap(on_worker, axis_name="data", axis_size=2)()
@@ -173,7 +185,7 @@ def test_contiguous_parts_keep_groups_of_neighbors():
         return rows(h[::2] - h[1::2]).mean()
 
     assert mixing_of(groups, keeps_groups=True) is None
-    assert mixing_of(groups).way is Way.STATISTIC
+    assert mixing_of(groups).way is SampleMixingKind.STATISTIC
     assert mixing_of(neighbors, keeps_groups=True) is None
 
 
@@ -183,7 +195,7 @@ def test_the_zoo_with_its_backward_pass(name):
     model = ZOO[name]()
     function = jax.value_and_grad(lambda p, b: model.loss_fn(p, b, jax.random.key(0))[0])
     dims = resolve_sample_dims("test", model.batch, model.sample_dims)
-    graph = trace(function, model.shapes, model.batch, sample_dims=dims).graph
-    assert not graph.unknown
+    graph = trace_graph(function, model.shapes, model.batch, sample_dims=dims).graph
+    assert not graph.unknown_nodes
     found = find_mixing(graph, graph.results[0])
     assert (found is not None) == model.mixes_samples, found

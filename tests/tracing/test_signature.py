@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from jax.extend.core import Primitive
 
-from jdml.tracing.origins import Expressions
-from jdml.tracing.signature import signature
+from jdml.tracing.origins import ValueNumbering
+from jdml.tracing.signature import equation_signature
 
 
 def with_vjp(backward, forward=lambda x: (jnp.exp(x),) * 2):
@@ -54,7 +54,9 @@ FUNCTIONS = {
 
 
 def signature_of(function):
-    return signature(jax.make_jaxpr(function)(np.ones(3, np.float32)).eqns[-1], with_gradient=True)
+    return equation_signature(
+        jax.make_jaxpr(function)(np.ones(3, np.float32)).eqns[-1], with_gradient=True
+    )
 
 
 @pytest.mark.parametrize("name", FUNCTIONS)
@@ -74,7 +76,7 @@ def test_callbacks_of_two_traces_are_equal_only_at_one_line():
         sine = jax.pure_callback(lambda x: np.sin(x), x, x)
         return sine, jax.pure_callback(lambda x: np.cos(x), x, x)
 
-    expressions, x = Expressions(), np.ones(3, np.float32)
-    first = expressions.of(jax.make_jaxpr(function)(x))
-    assert first == expressions.of(jax.make_jaxpr(lambda x: function(x))(x))
+    expressions, x = ValueNumbering(), np.ones(3, np.float32)
+    first = expressions.number_results(jax.make_jaxpr(function)(x))
+    assert first == expressions.number_results(jax.make_jaxpr(lambda x: function(x))(x))
     assert first[0] != first[1]

@@ -24,7 +24,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.runtime import messages, order, vote
 from jdml.runtime.exit_on_failure import DisagreementError
 from jdml.sharding.host_batches import global_shapes
-from jdml.sharding.host_weights import _with_differing_replicas
+from jdml.sharding.host_weights import _find_differing_replicas
 from jdml.train.running.settings import HookResult
 
 ME = sharding.initialize().process_id
@@ -145,13 +145,13 @@ def check_weights_from_different_seeds_become_equal():
         made = sharding.init(lambda: create(jax.random.key(ME)), MESH, jax.P())
     for name in "w", "small":
         np.testing.assert_allclose(np.float32(made[name]), np.float32(expected[name]), rtol=1e-6)
-    assert not _with_differing_replicas(jax.tree.leaves(made))
+    assert not _find_differing_replicas(jax.tree.leaves(made))
     mixed = jax.make_array_from_callback((2,), made["w"].sharding, lambda _: np.float32([1, -ME]))
-    assert _with_differing_replicas([made["w"], mixed]) == [1]
+    assert _find_differing_replicas([made["w"], mixed]) == [1]
     with warned("different values of key, params"):
         state = MADE.init(np.float32(5 + ME), key=ME)
     assert state.params.addressable_data(0) == 5
-    assert not _with_differing_replicas(jax.tree.leaves(state))
+    assert not _find_differing_replicas(jax.tree.leaves(state))
     with pytest.raises(ValueError, match=r"different weights \(params: 'float32\[1\]' on"):
         MADE.init(np.ones(1 + ME, np.float32))
     with pytest.raises(ValueError, match=r"shard: .* global_batch"):

@@ -2,18 +2,18 @@
 
 import pytest
 
-from jdml.sharding.auto.choose import choose
 from jdml.sharding.auto.infer import infer_specs
+from jdml.sharding.auto.weight_sharding import choose_weight_sharding
 
 
 @pytest.fixture
 def small_weights_sharded(monkeypatch):
     """By default FSDP would leave every weight of a tiny model whole."""
     monkeypatch.setitem(infer_specs.__kwdefaults__, "min_size", 64)
-    monkeypatch.setattr(choose, "__defaults__", (64,))
+    monkeypatch.setattr(choose_weight_sharding, "__defaults__", (64,))
 
 
 @pytest.fixture
 def without_pictures(monkeypatch):
     """Drawing ``loss.png`` takes longer than a tiny run."""
-    monkeypatch.setattr("jdml.trainer.trainer.draw_losses", lambda *_: None)
+    monkeypatch.setattr("jdml.trainer.trainer.plot_losses", lambda *_: None)

@@ -93,11 +93,11 @@ with refused("different compiler options .*xla_cpu_enable_fast_math"):
 # The same program, but process 1 has less memory, and a compiler that needs more and knows less.
 with pytest.MonkeyPatch.context() as patch:
     if ME:
-        measure, rejected = program.peak_bytes, compiler_options._first_rejected
+        measure, rejected = program.peak_bytes, compiler_options._find_rejected_option
         patch.setattr(program, "peak_bytes", lambda compiled: measure(compiled) + 1e6)
         patch.setattr(
             compiler_options,
-            "_first_rejected",
+            "_find_rejected_option",
             lambda options, mesh: (
                 ("xla_embed_ir_in_executable", "too new")
                 if "xla_embed_ir_in_executable" in options

@@ -126,7 +126,7 @@ def test_the_planned_mesh_is_printed_and_shards_what_does_not_fit(monkeypatch, c
     assert (
         "data=8 on 8 devices (cpu): the most data parallelism that fits" in capsys.readouterr().out
     )
-    monkeypatch.setattr(jdml.plan.chips.device_memory, "_memory", lambda _: 1.4e6)
+    monkeypatch.setattr(jdml.plan.chips.device_memory, "_get_device_memory", lambda _: 1.4e6)
     assert make(programs.CONTRASTIVE).mesh.shape["data"] < 8
 
 

@@ -12,7 +12,7 @@ from jdml.aggregate import consensus_admm, elastic_average, prox_l1
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 from jdml.train.saving.reading import newest_record
-from jdml.train.step.results import saved_result_paths
+from jdml.train.step.method_results import find_saved_result_paths
 
 X = np.random.default_rng(0).normal(size=(64, 20)).astype(np.float32)
 BATCH = X, X[:, :4] @ np.float32([2, -1, 1, 1]) + 0.1 * np.sin(np.arange(64, dtype=np.float32))
@@ -55,9 +55,9 @@ def test_a_lasso_has_its_zeros_in_the_model_the_evaluations_the_best_model_and_o
 
     # A record of 0.5 does not say where the result is.
     about = newest_record(run / "checkpoints")
-    expected = saved_result_paths(about)
+    expected = find_saved_result_paths(about)
     del about["inputs"]["results"]
-    assert saved_result_paths(about) == expected != {}
+    assert find_saved_result_paths(about) == expected != {}
 
 
 @pytest.mark.slow

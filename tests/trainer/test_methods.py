@@ -13,8 +13,8 @@ from jdml.communicate.topology import ring
 from jdml.islands import Island
 from jdml.sharding import make_mesh
 from jdml.train import PoissonSample, Privacy, dynamic_loss_scale, make_step
-from jdml.trainer.task.forms import split
-from jdml.trainer.task.optimizer import find_call
+from jdml.trainer.task.model_structure import split_model
+from jdml.trainer.task.optimizer import find_optimizer_call
 from tests.aggregate.methods import METHODS
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import LINEAR, NNX, WIDTH, Program, assert_same, batch_at, error, make
@@ -30,7 +30,7 @@ CHAINS = {
 
 
 def needs_workers(chain, params):
-    return find_call(chain, split(params)[0], params, ["full"]).has_workers
+    return find_optimizer_call(chain, split_model(params)[0], params, ["full"]).has_workers
 
 
 def test_the_trace_of_the_chain_says_whether_there_are_workers():

@@ -16,7 +16,7 @@ from jdml.communicate import delayed, error_feedback
 from jdml.communicate.codecs import int4, int8, power_sgd, top_k
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
-from jdml.trainer.build.step import build_step
+from jdml.trainer.compilation.step import build_step
 from tests.support.plans import step_of
 
 SGD = optax.sgd(0.1)
@@ -160,7 +160,7 @@ def test_a_run_of_local_steps_that_has_begun_keeps_two_phases(tmp_path, monkeypa
 
     with monkeypatch.context() as patch:  # a run of 0.5
         patch.setattr(
-            "jdml.trainer.choose.layout.build_step",
+            "jdml.trainer.planning.layout.build_step",
             lambda task, plan: build_step(task.replace(rules_version=2), plan),
         )
         fit(None, "old", 1)

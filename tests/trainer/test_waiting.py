@@ -18,8 +18,8 @@ import jdml
 from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
-from jdml.trainer.build import compiling
-from jdml.trainer.choose import within_memory
+from jdml.trainer.compilation import persistent_cache
+from jdml.trainer.planning import memory_plan
 from tests.support.compiling import compiling_lightly
 from tests.support.one_weight import make, rows, saved_steps, weight
 
@@ -127,8 +127,8 @@ def test_a_state_that_changes_its_dtype_is_refused_without_a_further_trace():
 def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypatch):
     usual = {"loss_fn": squares, "optimizer": optax.sgd(0.1), "batch": BATCH, "mesh": {"data": 2}}
     jdml.Trainer(linear, **usual).save(tmp_path)
-    searches, search = [], within_memory.choose_memory
-    monkeypatch.setattr(within_memory, "choose_memory", lambda *x: searches.append(1) or search(*x))
+    searches, search = [], memory_plan.choose_memory
+    monkeypatch.setattr(memory_plan, "choose_memory", lambda *x: searches.append(1) or search(*x))
 
     def is_searched(**changes):
         searches.clear()
@@ -144,8 +144,8 @@ def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypat
 
 RESTARTED = """
 import json, sys, jax, jdml, numpy as np, optax
-from jdml.trainer.build import compiling
-from jdml.trainer.choose import within_memory
+from jdml.trainer.compilation import compiling
+from jdml.trainer.planning import within_memory
 
 events, search = [], within_memory.choose_memory
 within_memory.choose_memory = lambda *x: events.append("search") or search(*x)
@@ -183,5 +183,5 @@ def test_a_restart_finds_plan_and_programs_and_the_users_cache_stays(tmp_path):
 def test_cpu_processes_load_no_cached_program_whoever_has_connected_them(monkeypatch):
     """A loaded program would hang in its first round; conftest switches the cache on again."""
     monkeypatch.setattr(jax, "process_count", lambda: 2)
-    compiling.use_default_cache.__wrapped__()
+    persistent_cache.use_default_cache.__wrapped__()
     assert not jax.config.jax_enable_compilation_cache

@@ -18,7 +18,7 @@ from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import bytes_per_axis, collectives, presets
 from jdml.train import Privacy
-from jdml.trainer.task.own_losses import OwnLosses
+from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import (
     CONTRASTIVE,
@@ -60,10 +60,10 @@ REASONS = {
 @pytest.mark.parametrize("name", REASONS)
 def test_own_losses_have_a_reason_which_does_not_depend_on_the_number_of_workers(name):
     program, optimizer, options, reason = REASONS[name]
-    expected, console = reason and OwnLosses[reason], listening()
+    expected, console = reason and PerWorkerLossReason[reason], listening()
     for count in (1, 4):
         trainer = make(program, optimizer, mesh={"data": count}, console=console, **options)
-        assert trainer._state.task.own_losses is expected
+        assert trainer._state.task.per_worker_reason is expected
     said = f"because {expected.value}" if expected else "the loss is that of the whole batch"
     assert said in console.file.getvalue()
 

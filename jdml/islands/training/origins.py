@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
-from jdml.tracing.flow import NO_LABELS, Labels, follow
-from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.primitives import OpKind, get_op_kind, name_of
 
 _COPIES = {
     "broadcast_in_dim",
@@ -36,17 +36,17 @@ def origins(function: Callable[[Any], list[jax.Array]], arguments: Sequence[Any]
     """The origin of each result of ``function(arguments)``; shapes and dtypes suffice."""
     given: list[Labels] = [frozenset([number]) for number in range(len(arguments))]
     found = []
-    for labels in follow(jax.make_jaxpr(function)(arguments), given, _rule):
+    for labels in propagate_labels(jax.make_jaxpr(function)(arguments), given, _rule):
         numbers = frozenset(label for label in labels if isinstance(label, int))
         found.append(Origin(numbers, is_copy=len(numbers) == 1 and numbers == labels))
     return found
 
 
 def _rule(equation: JaxprEqn, operands: list[Labels]) -> Sequence[Labels] | None:
-    kind, results = kind_of(equation), equation.outvars
+    kind, results = get_op_kind(equation), equation.outvars
     # Inside a shard_map that divides its arguments, a copy has only a part of the elements.
-    if kind is Kind.CALL or (
-        kind is Kind.REGION and not any(map(any, equation.params["in_specs"]))
+    if kind is OpKind.CALL or (
+        kind is OpKind.SHARD_MAP and not any(map(any, equation.params["in_specs"]))
     ):
         return None
     if name_of(equation) in _COPIES and len(operands) == len(results):

@@ -146,7 +146,7 @@ def run_with(
     donate: bool = False,
     private: Private | None = None,
     pooled: Mapping[str, Any] | None = None,
-    begin: runs.Begin | None = None,
+    begin: runs.StartFn | None = None,
     has_trained: bool = False,
 ) -> train.RunResult:
     """:func:`run`, with its settings in groups.
@@ -160,7 +160,7 @@ def run_with(
     _check_lengths(num_steps, island, made.step.steps_per_call)
     if evaluation.best is not None:
         raise ValueError("islands.run: leave out best; a job of islands returns its last model.")
-    saving.refuse_moving_data("an island takes its position in the data from the store")
+    saving.reject_data_seeking("an island takes its position in the data from the store")
     if saving.keep_every:
         raise ValueError("islands.run: leave out keep_every; an island skips step numbers.")
     saving = dataclasses.replace(saving, restart_data=False)
@@ -170,8 +170,8 @@ def run_with(
             raise ValueError("islands.run: require_privacy needs a step with privacy=.")
         shared["require_privacy"] = True  # here, because every version compares these settings
     run_on_rank0(lambda: _check_key(island))
-    log = dataclasses.replace(monitoring, name=f"island {island.name}").say
-    batches = runs.resumable(batches)
+    log = dataclasses.replace(monitoring, name=f"island {island.name}").log
+    batches = runs.make_resumable(batches)
     weights = DeviceWeights(made, params, model_state, island.rule)
     privacy = made.step.privacy
     order = None if privacy else order_of(batches)
@@ -216,14 +216,14 @@ def run_with(
         island.seed(key) if isinstance(key, int) else jax.random.fold_in(key, island.seed())
     )
     # The hook's processes agree on their next action after every step, also a local one.
-    with contextlib.closing(hook), made.step.placer.waiting():
+    with contextlib.closing(hook), made.step.placer.allow_waiting():
         identity = hook.join(island, start, weights.trained(params), place)
         # A checkpoint names its job and island, so that no other one resumes from it.
         belongs = {"island": {"job": identity, "name": island.name}}
         if order is not None:
             data_rank = run_on_rank0(lambda: hook.runner.claim_data_rank(order.name))
             batches = hook.divided = DividedBatches(batches, data_rank, island.weight is not None)
-        result = runs.run_with(
+        result = runs.run_with_settings(
             made,
             params,
             batches,

@@ -26,8 +26,8 @@ from jdml.islands.encoding.formats import Floats
 from jdml.islands.encoding.layout import Box, FlatLayout, Shape, shape_of
 from jdml.islands.encoding.vectors import Vector, overlap
 from jdml.sharding import no_mesh
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.explicit import with_auto_axes
-from jdml.sharding.fit import axes_of
 from jdml.train.step.consensus import mean_over_dim_0
 
 T = TypeVar("T")
@@ -352,7 +352,7 @@ def _move_box(x: jax.Array, sharding: Any, box: jax.Array, start: Any, reset: An
 def _axes(sharding: Any, ndim: int, own: int) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """The mesh axes that divide the worker dim, and each of the leaf's ``own`` dims."""
     spec = [*sharding.spec, *[None] * (ndim - len(sharding.spec))]
-    axes = [tuple(a for a in axes_of(entry) if sharding.mesh.shape[a] > 1) for entry in spec]
+    axes = [tuple(a for a in entry_to_axes(entry) if sharding.mesh.shape[a] > 1) for entry in spec]
     return sum(axes[:-own], ()), axes[-own:]
 
 

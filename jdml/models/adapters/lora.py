@@ -37,7 +37,7 @@ from jdml.models.transformer.layers import Dense, param
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import worker_dim_error
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.host_arrays import put
+from jdml.sharding.host_arrays import put_local_shards
 
 Model = TypeVar("Model", bound=nnx.Module)
 
@@ -290,7 +290,7 @@ def mesh_sharding(variable: nnx.Variable) -> NamedSharding | None:
 
 def placed(x: np.ndarray | jax.Array, sharding: NamedSharding | None) -> jax.Array:
     """The array with this sharding, if there is one."""
-    return jnp.asarray(x) if sharding is None else put(x, sharding)
+    return jnp.asarray(x) if sharding is None else put_local_shards(x, sharding)
 
 
 def _stored(kernel: nnx.Param | Quantised) -> nnx.Variable:

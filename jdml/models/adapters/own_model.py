@@ -18,11 +18,11 @@ from jdml._checks import abridged
 from jdml.models.adapters import lora
 from jdml.models.adapters.layers import can_adapt, modules_of
 from jdml.models.adapters.tokens import TokenRows
-from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.companions import check_names
-from jdml.models.pretrained.folder import Place
-from jdml.models.pretrained.staging import Contents, Tensor
 from jdml.sharding.host_arrays import is_key, to_host
+from jdml.weight_files import safetensors
+from jdml.weight_files.folder import Place
+from jdml.weight_files.staging import Contents, Tensor
 
 FILE = "adapters.safetensors"
 VERSION = "jdml.adapters.1"

@@ -10,7 +10,7 @@ sequences have three algorithms: ring attention, all-to-all attention (Ulysses),
 # visible.
 
 from jdml._deprecation.names import serve_deprecated
-from jdml.models.attention.divided import attention_on_shards, divided_attention
+from jdml.models.attention.context_parallel import attention_on_shards, divided_attention
 from jdml.models.attention.drop_in import dot_product_attention, flax_attention
 from jdml.models.attention.order import unzigzag, zigzag
 

@@ -18,7 +18,7 @@ from jax.custom_batching import sequential_vmap
 from jdml._internals.kernels import cudnn_module, pullback_at
 from jdml.models.attention.form import Arrays
 from jdml.sharding.platforms import first_device, platform
-from jdml.sharding.programs.gpus import generation_of
+from jdml.sharding.programs.gpus import get_gpu_generation
 
 
 def runs_on(device: Any) -> bool:
@@ -31,7 +31,7 @@ def _generation(device: Any) -> int:
     if device.platform != "gpu":
         return 0
     if not hasattr(device, "compute_capability"):  # of an abstract mesh of described GPUs
-        return generation_of(device.device_kind)
+        return get_gpu_generation(device.device_kind)
     major = str(device.compute_capability).partition(".")[0]  # AMD's: "gfx942"
     return int(major) if major.isdigit() else 0
 

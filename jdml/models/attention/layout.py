@@ -1,6 +1,6 @@
 """The sharding of queries, keys and values, and the ``shard_map`` in which attention runs.
 
-With ``jdml.sharding.region.manual`` JAX derives the gradients, and checks over which axes values
+With ``jdml.sharding.region.logical_shard_map`` JAX derives the gradients, and checks over which axes values
 vary. Here a ``custom_vjp`` wraps two regions, one for the forward and one for the backward pass.
 The checks do not work for a ring inside a loop under ``vmap`` (workers mapped with
 ``spmd_axis_name``), because in jax 0.10 to 0.12 the type of a permutation loses the mapped axis.
@@ -18,8 +18,8 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention.order import Order, check_divides
 from jdml.sharding import AxesExcept
-from jdml.sharding.constrain import current_context, manual_axes, without
-from jdml.sharding.fit import axes_of, fit, num_parts
+from jdml.sharding.constrain import current_context, manual_axes, remove_spec_axes
+from jdml.sharding.divisibility import count_shards, entry_to_axes, fit_spec
 from jdml.sharding.rules import OnIndivisible, Rules
 
 SEQ = AxesExcept("seq", "heads")
@@ -53,11 +53,11 @@ class Region(NamedTuple):
             spec = self.rules.spec(names, self.mesh.axis_names)
         except ValueError as error:
             raise ValueError(f"{where}: {error}") from None
-        return without(spec, self.mapped)
+        return remove_spec_axes(spec, self.mapped)
 
     def num_parts(self, entry: Any) -> int:
         """Number of parts into which an entry of a spec divides its dim."""
-        return num_parts(entry, self.mesh)
+        return count_shards(entry, self.mesh)
 
     def run(self, f: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
         """Applies ``f`` to each device's shards, with all axes of the mesh manual.
@@ -95,7 +95,7 @@ class Selection:
             return cls(kv_heads, kv_heads, 1, ())
         parts = here.num_parts(spec[1])
         share = math.lcm(kv_heads, parts) // parts
-        return cls(kv_heads, share, share * parts // kv_heads, axes_of(spec[1]))
+        return cls(kv_heads, share, share * parts // kv_heads, entry_to_axes(spec[1]))
 
     def take(self, x: jax.Array) -> jax.Array:
         """[batch, kv_heads, ...] → [batch, share, ...]."""
@@ -121,8 +121,8 @@ def specs_of(
     where = "divided_attention"
     spec = here.spec(where, "batch", "heads", SEQ, None)
     key_spec = here.spec(where, "batch", "kv_heads", SEQ, None)
-    axis = axes_of(spec[2])
-    whole = axes_of(here.rules.spec((SEQ,), here.mesh.axis_names)[0])
+    axis = entry_to_axes(spec[2])
+    whole = entry_to_axes(here.rules.spec((SEQ,), here.mesh.axis_names)[0])
     if held := [a for a in whole if a in here.mapped and here.mesh.shape[a] > 1]:
         raise ValueError(
             f"{where}: seq is divided over {held}, which a surrounding shard_map or vmap maps, so "
@@ -133,8 +133,8 @@ def specs_of(
     except ValueError as error:
         raise ValueError(f"{where} over mesh axis {axis}: {error}") from None
     policy: OnIndivisible = "replicate" if here.rules.on_indivisible == "replicate" else "error"
-    spec = fit(f"{where}: query", query.shape, spec, here.mesh, policy)
-    key_spec = fit(f"{where}: key", key.shape, key_spec, here.mesh, policy)
+    spec = fit_spec(f"{where}: query", query.shape, spec, here.mesh, policy)
+    key_spec = fit_spec(f"{where}: key", key.shape, key_spec, here.mesh, policy)
     if key_spec[1] not in (spec[1], None):
         raise ValueError(
             f"{where}: heads are divided over {spec[1]!r} and kv_heads over {key_spec[1]!r}; map "

@@ -13,13 +13,13 @@ from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.attention.form import Arrays
 from jdml.models.attention.visible import Band, Masks, Span, padded, padded_mask, visible
-from jdml.sharding.auto.positions import STRIPS
+from jdml.sharding.auto.sequence_dims import QUERY_BLOCKS_SCOPE
 
 STRIP = 256
 """Largest number of queries whose scores exist at once."""
 
 
-@jax.named_scope(STRIPS)
+@jax.named_scope(QUERY_BLOCKS_SCOPE)
 def attend_in_strips(
     arrays: Arrays,
     masks: Masks,
@@ -35,7 +35,9 @@ def attend_in_strips(
     ``bias`` and the boolean ``keep`` broadcast to the scores, and ``precision`` is that of both
     matmuls.
     """
-    query, key, value = checkpoint_name(arrays, STRIPS)  # shows the step where the positions lie
+    query, key, value = checkpoint_name(
+        arrays, QUERY_BLOCKS_SCOPE
+    )  # shows the step where the positions lie
     key, value = key[..., 0, :, :], value[..., 0, :, :]
     num_queries, num_keys = query.shape[-2], key.shape[-2]
     count = math.ceil(num_queries / STRIP)
@@ -74,4 +76,4 @@ def attend_in_strips(
         strips = (jnp.arange(count) * size, cut(padded(query, count * size)), biases)
         again = jax.checkpoint(lambda strip: of_strip(*strip), prevent_cse=False)
         output, log_sum = map(joined, jax.lax.map(again, strips))
-    return checkpoint_name(output, STRIPS), log_sum[..., 0]
+    return checkpoint_name(output, QUERY_BLOCKS_SCOPE), log_sum[..., 0]

@@ -25,8 +25,8 @@ from jdml.models.attention.form import Arrays, Residuals
 from jdml.models.attention.mask import Labels, Limits
 from jdml.models.attention.order import chunk_places
 from jdml.models.attention.pieces import NO_PAIRS, ChunkPairs, InPieces
-from jdml.sharding.fit import axes_of
-from jdml.sharding.rules import entry_of
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.rules import axes_to_entry
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class Ulysses(InPieces):
     def kept_specs(self, spec: Any) -> Residuals:
         """See ``ShardedAttention``."""
         batch, heads, seq, _ = spec
-        heads = entry_of((*axes_of(heads), *axes_of(seq)))
+        heads = axes_to_entry((*entry_to_axes(heads), *entry_to_axes(seq)))
         by_heads: Any = P(batch, heads, None, None)
         of_log_sum: Any = P(batch, heads, None)
         return Residuals(by_heads, spec, spec, spec, of_log_sum)

@@ -18,8 +18,8 @@ from jdml.models.attention.form import KEPT, Arrays
 from jdml.models.attention.implementations import HUGE, Saved, in_blocks, with_kernel
 from jdml.models.attention.visible import Band, Masks
 from jdml.sharding.kernel import call_kernel
-from jdml.sharding.kernel_exchange import with_one_batch_dim
-from jdml.sharding.region import alike
+from jdml.sharding.kernel_exchange import flatten_batch_dims
+from jdml.sharding.region import unify_varying_axes
 
 MIN_LENGTH = 8
 """With fewer queries or keys, as in generation, the scores are no larger than their factors."""
@@ -37,7 +37,7 @@ def attend(
     A query that sees no key gets ``blind_weight`` times the mean of all values; JAX's and Flax's
     attention have 1. It also sees none where ``queries``, bool [..., queries, 1], is False.
     """
-    query, key, value = alike(*arrays, *jax.tree.leaves(masks))[:3]
+    query, key, value = unify_varying_axes(*arrays, *jax.tree.leaves(masks))[:3]
     output, is_blind = _attend(kernel, (query, key, value), masks)
     if queries is None and not may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         return output
@@ -89,7 +89,7 @@ class Pass:
     ) -> list[jax.Array]:
         """See ``Kernel``."""
         shapes = [x.shape for x in self.results(arrays, masks, saved)]
-        merge = functools.partial(with_one_batch_dim, arrays[0].shape[:-4])
+        merge = functools.partial(flatten_batch_dims, arrays[0].shape[:-4])
         arrays, masks, saved = jax.tree.map(merge, (arrays, masks, saved))
         chosen = None
         if on_shards and not self.precision:

@@ -21,7 +21,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jdml.models.experts.kernels import Kernels
 from jdml.models.experts.products import dtype_of_sums, group_sizes, stable_order
 from jdml.models.experts.rows import RowMapping, collect, places_of, spread
-from jdml.sharding.region import alike
+from jdml.sharding.region import unify_varying_axes
 
 COPY_ROWS = 800
 """The cost of a further block's copy of a kernel, in rows. An element is moved as 4 bytes in two of
@@ -108,7 +108,9 @@ def mlp_of_blocks(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -
     """[blocks, b, embed] → the same; without ``owners``, block e belongs to expert e."""
 
     def times(x: jax.Array, kernel: jax.Array) -> jax.Array:
-        return x @ kernel if owners is None else _with_copies(*alike(x, kernel, owners))
+        return (
+            x @ kernel if owners is None else _with_copies(*unify_varying_axes(x, kernel, owners))
+        )
 
     def into(kernel: jax.Array) -> jax.Array:
         return checkpoint_name(times(rows, kernel), "experts.product")

@@ -33,7 +33,7 @@ from jdml.models.experts.kernels import Kernels
 from jdml.models.experts.layout import TOKENS, expert_axes, weighted
 from jdml.models.experts.routing import Routing
 from jdml.models.experts.rows import collect, places_of, spread
-from jdml.sharding.region import axes_of_name
+from jdml.sharding.region import get_activation_axes
 
 
 def capacity_of(capacity_factor: float, num_choices: int, seq: int, num_experts: int) -> int:
@@ -117,7 +117,7 @@ def evaluate_with_capacity(
         counted within whole sequences.
     """
     layout = expert_axes(kernels.up.shape[0])
-    if sequence := axes_of_name(TOKENS[1]):
+    if sequence := get_activation_axes(TOKENS[1]):
         raise ValueError(
             f"capacity_factor needs whole sequences, but mesh axes {sequence} divide them; use "
             "capacity_factor=None (dropless), or do not divide seq"

@@ -42,9 +42,9 @@ from jdml.models.experts.products import (
 )
 from jdml.models.experts.routing import Routing
 from jdml.models.experts.rows import collect, places_of, spread
-from jdml.sharding.one_by_one import one_by_one
 from jdml.sharding.platforms import platform
-from jdml.sharding.region import alike, varying_axes
+from jdml.sharding.region import unify_varying_axes, varying_axes
+from jdml.sharding.sequential_vmap import sequential_under_vmap
 
 SLACK = 2.0
 
@@ -220,7 +220,7 @@ Rounds = _PairRounds | PlacedRounds
 
 def _alike(trees: PyTree) -> PyTree:
     leaves, treedef = jax.tree.flatten(trees)
-    return jax.tree.unflatten(treedef, alike(*leaves))
+    return jax.tree.unflatten(treedef, unify_varying_axes(*leaves))
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
@@ -232,7 +232,7 @@ def _later_rounds(rounds: Rounds, plan: Any, *operands: Any) -> jax.Array:
         like = operands[0].astype(jnp.float32)
         return _sum_of_needed(rounds, plan, lambda turn: rounds.run(turn, plan, *operands), like)
 
-    return one_by_one(run)(plan, *operands)
+    return sequential_under_vmap(run)(plan, *operands)
 
 
 def _later_rounds_backward(rounds: Rounds, kept: Any, gradient: jax.Array) -> Any:
@@ -244,7 +244,7 @@ def _later_rounds_backward(rounds: Rounds, kept: Any, gradient: jax.Array) -> An
 
         return _sum_of_needed(rounds, plan, of_round, operands)
 
-    return (None, *one_by_one(run)(gradient, *kept))
+    return (None, *sequential_under_vmap(run)(gradient, *kept))
 
 
 _later_rounds.defvjp(
@@ -263,7 +263,9 @@ def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> Py
     needed = jax.lax.pmax(needed, tuple(sorted(varying_axes(needed))))
 
     def zeros(dtype: Any = None) -> PyTree:
-        return jax.tree.map(lambda x: alike(jnp.zeros(x.shape, dtype or x.dtype), x)[0], like)
+        return jax.tree.map(
+            lambda x: unify_varying_axes(jnp.zeros(x.shape, dtype or x.dtype), x)[0], like
+        )
 
     def add(turn: jax.Array, so_far: PyTree) -> PyTree:
         return jax.tree.map(lambda a, b: a + b.astype(a.dtype), so_far, of_round(turn))
@@ -306,11 +308,13 @@ def exchange(
         size = rows.shape[0] // sent.shape[0]
         starts = jnp.arange(sent.shape[0], dtype=jnp.int32) * size
         mine = jnp.full_like(starts, size) * jax.lax.axis_index(axes)
-        rows, empty, *offsets = alike(rows, jnp.zeros_like(rows), starts, sent, mine, received)
+        rows, empty, *offsets = unify_varying_axes(
+            rows, jnp.zeros_like(rows), starts, sent, mine, received
+        )
         axis = axes if len(axes) > 1 else axes[0]
         return jax.lax.ragged_all_to_all(rows, empty, *offsets, axis_name=axis)
 
-    return one_by_one(run)(rows, sent, received)
+    return sequential_under_vmap(run)(rows, sent, received)
 
 
 exchange.defvjp(

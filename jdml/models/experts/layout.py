@@ -8,8 +8,8 @@ import jax.numpy as jnp
 
 from jdml.models.experts.kernels import DOWN_NAMES, UP_NAMES, Kernels
 from jdml.sharding import AxesExcept
-from jdml.sharding.gathered import manual_gathered
-from jdml.sharding.region import axes_of_name, num_parts_of_name
+from jdml.sharding.gathered import shard_map_gathered
+from jdml.sharding.region import count_activation_shards, get_activation_axes
 
 TOKENS: tuple[Any, ...] = ("batch", AxesExcept("seq", "mlp"), None)
 """Logical names of the dims of tokens inside the layer. Positions are not sharded over axes that
@@ -47,13 +47,13 @@ class ExpertAxes(NamedTuple):
             return jax.lax.psum(y, summed) if summed else y
 
         names = [UP_NAMES] * (1 + has_gate) + [DOWN_NAMES]
-        region = manual_gathered(on_device, [TOKENS] * len(of_tokens), names, TOKENS)
+        region = shard_map_gathered(on_device, [TOKENS] * len(of_tokens), names, TOKENS)
         return region(*of_tokens, *jax.tree.leaves(kernels))
 
 
 def expert_axes(num_experts: int) -> ExpertAxes:
     """The layout of a layer's experts; raises ``ValueError`` if the rules do not suit them."""
-    axes, parts = axes_of_name("experts"), num_parts_of_name("experts")
+    axes, parts = get_activation_axes("experts"), count_activation_shards("experts")
     over = " × ".join(map(repr, axes))
     if num_experts % parts:
         below, above = num_experts // parts * parts, -(-num_experts // parts) * parts
@@ -64,14 +64,14 @@ def expert_axes(num_experts: int) -> ExpertAxes:
             f"nearest numbers of experts that it divides: {nearest}; sizes of the axis that divide "
             f"{num_experts}: {', '.join(map(str, divisors))}"
         )
-    tokens = (*axes_of_name("batch"), *axes_of_name(TOKENS[1]))
+    tokens = (*get_activation_axes("batch"), *get_activation_axes(TOKENS[1]))
     if not set(axes) <= set(tokens):
         raise ValueError(
             f"mesh axis {over} divides the experts but not the tokens (batch and seq are divided "
             f"over {tokens}), so all its devices would compute the same; divide the batch over it "
             "too, as jdml.sharding.presets.expert_parallel does"
         )
-    return ExpertAxes(num_experts, axes, parts, axes_of_name("mlp"))
+    return ExpertAxes(num_experts, axes, parts, get_activation_axes("mlp"))
 
 
 def weighted(found: jax.Array, weights: jax.Array) -> jax.Array:

@@ -27,8 +27,8 @@ from jdml.models.experts.kernels import Kernels
 from jdml.models.experts.layout import ExpertAxes, weighted
 from jdml.models.experts.products import group_sizes, sorted_ranks
 from jdml.models.experts.rows import RowMapping, collect, places_of, spread
-from jdml.sharding.one_by_one import one_by_one
-from jdml.sharding.region import alike
+from jdml.sharding.region import unify_varying_axes
+from jdml.sharding.sequential_vmap import sequential_under_vmap
 
 
 class BlockSizes(NamedTuple):
@@ -189,7 +189,7 @@ def _to_blocks(route: _Route, rows: jax.Array, slices: Any) -> tuple[jax.Array, 
             blocks.append(_move(rows, empty, own, route.axes).reshape(*shape, -1))
         return tuple(blocks)
 
-    return one_by_one(run)(rows, slices)
+    return sequential_under_vmap(run)(rows, slices)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
@@ -203,7 +203,7 @@ def _from_blocks(route: _Route, blocks: tuple[jax.Array, ...], slices: Any) -> j
             rows = _move(kind.reshape(-1, rows.shape[1]), rows, back, route.axes)
         return rows
 
-    return one_by_one(run)(blocks, slices)
+    return sequential_under_vmap(run)(blocks, slices)
 
 
 _to_blocks.defvjp(
@@ -220,5 +220,5 @@ def _move(rows: jax.Array, into: jax.Array, slices: _Slices, axes: tuple[str, ..
     """``into``, with the slices of all devices' ``rows`` that go to this device."""
     me = jax.lax.axis_index(axes)
     offsets = slices.source[me], slices.size[me], slices.target[me], slices.size[:, me]
-    arrays = alike(rows, into, *(x.ravel() for x in offsets))
+    arrays = unify_varying_axes(rows, into, *(x.ravel() for x in offsets))
     return jax.lax.ragged_all_to_all(*arrays, axis_name=axes if len(axes) > 1 else axes[0])

@@ -17,8 +17,8 @@ import jax
 import jax.numpy as jnp
 
 from jdml.models.experts.rows import RowMapping, places_of
-from jdml.sharding.one_by_one import one_by_one
-from jdml.sharding.region import alike
+from jdml.sharding.region import unify_varying_axes
+from jdml.sharding.sequential_vmap import sequential_under_vmap
 
 _MAX_BLOCK = 256
 
@@ -96,7 +96,7 @@ def product(rows: jax.Array, kernels: jax.Array, sizes: jax.Array, block: int) -
     Returns:
       [places, outputs] in the dtype of the rows; sums in float32.
     """
-    return _product(block, *alike(rows, kernels, sizes))
+    return _product(block, *unify_varying_axes(rows, kernels, sizes))
 
 
 def kernel_gradients(
@@ -123,7 +123,7 @@ _product.defvjp(lambda block, *arrays: (_product(block, *arrays), arrays), _back
 
 @functools.cache  # JAX reuses the trace of a function that it has seen
 def _for_block(function: Callable[..., jax.Array], block: int) -> Callable[..., jax.Array]:
-    return one_by_one(functools.partial(function, block))
+    return sequential_under_vmap(functools.partial(function, block))
 
 
 def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) -> jax.Array:
@@ -140,7 +140,9 @@ def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) ->
         return jax.lax.dynamic_update_slice_in_dim(out, done.astype(out.dtype), at, axis=0)
 
     out = jnp.zeros((rows.shape[0], kernels.shape[2]), rows.dtype)
-    return jax.lax.fori_loop(0, ends[-1] // block, one, alike(out, rows, kernels, sizes)[0])
+    return jax.lax.fori_loop(
+        0, ends[-1] // block, one, unify_varying_axes(out, rows, kernels, sizes)[0]
+    )
 
 
 def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Array) -> jax.Array:
@@ -162,7 +164,9 @@ def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Arr
         return out.at[_group_at(ends, at)].add(done)
 
     out = jnp.zeros((sizes.shape[0], rows.shape[1], gradient.shape[1]), dtype_of_sums(rows))
-    return jax.lax.fori_loop(0, ends[-1] // block, one, alike(out, rows, gradient, sizes)[0])
+    return jax.lax.fori_loop(
+        0, ends[-1] // block, one, unify_varying_axes(out, rows, gradient, sizes)[0]
+    )
 
 
 def _group_at(ends: jax.Array, at: jax.Array) -> jax.Array:

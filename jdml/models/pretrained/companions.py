@@ -15,10 +15,10 @@ from typing import Any
 
 from etils import epath
 
-from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.gguf_file import read_tokenizer
 from jdml.models.transformer.decoder import Origin
 from jdml.runtime.warn import warn
+from jdml.weight_files import safetensors
 
 MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"
 TEMPLATE, GENERATION = "chat_template.jinja", "generation_config.json"

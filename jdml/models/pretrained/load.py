@@ -10,14 +10,10 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
-from jdml.models.pretrained.blocks import covering_blocks
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.families.family import FUSED_EXPERTS
-from jdml.models.pretrained.folder import CONFIG, HEAD, OTHER_MEDIA, open_folder, read_json
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.gguf_file import open_gguf
-from jdml.models.pretrained.hub import hub_name, local_path
-from jdml.models.pretrained.progress import shown
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
 from jdml.models.pretrained.read_shards import Checkpoint, read_parameter, read_quantised
 from jdml.models.stored import Tensors, at_path
@@ -27,6 +23,10 @@ from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_padding
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import Rules
+from jdml.weight_files.blocks import covering_blocks
+from jdml.weight_files.folder import CONFIG, HEAD, OTHER_MEDIA, open_folder, read_json
+from jdml.weight_files.hub import hub_name, local_path
+from jdml.weight_files.progress import with_progress_bar
 
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
@@ -104,7 +104,7 @@ def load_pretrained(
         )
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")
-    for where, entry in shown(stored.items(), "loading weights"):
+    for where, entry in with_progress_bar(stored.items(), "loading weights"):
         parameter = at_path(model, where)
         if isinstance(parameter, Quantised):
             read_quantised(checkpoint, entry, parameter)

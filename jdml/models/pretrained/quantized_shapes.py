@@ -19,7 +19,7 @@ from jdml.models.transformer.decoder import Transformer, matrices
 from jdml.models.transformer.depth import block_of
 from jdml.models.transformer.quantised import BLOCK, PER_BYTE, Format, Frozen, Quantised, resized
 from jdml.sharding import Rules, specs
-from jdml.sharding.fit import num_parts, padded_shape
+from jdml.sharding.divisibility import count_shards, padded_shape
 
 FrozenDtype = Literal["float32", "bfloat16", "int8", "nf4"]
 
@@ -64,7 +64,7 @@ def _quantised(kernel: nnx.Param, format: Format, dim: int) -> Quantised:
         shape = resized(like.shape, dim, -(-size // per_element))
         names = list(kernel.get_metadata()["out_sharding"])
         spec = [*like.sharding.spec, *[None] * (like.ndim - len(like.sharding.spec))]
-        if shape[dim] % num_parts(spec[dim], mesh):  # a block lies on two devices
+        if shape[dim] % count_shards(spec[dim], mesh):  # a block lies on two devices
             names[dim] = spec[dim] = None
         value = jax.ShapeDtypeStruct(shape, dtype, sharding=NamedSharding(mesh, P(*spec)))
         return Frozen(value, out_sharding=tuple(names), eager_sharding=False)

@@ -24,7 +24,14 @@ from jdml.models.pretrained.companions import (
     replaceable,
 )
 from jdml.models.pretrained.families import FAMILIES
-from jdml.models.pretrained.folder import (
+from jdml.models.pretrained.to_hf_config import set_field, update_config, write_config
+from jdml.models.stored import Path, Stored, at_path
+from jdml.models.transformer.decoder import Transformer
+from jdml.models.transformer.quantised import Quantised
+from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
+from jdml.runtime.warn import warn
+from jdml.runtime.wording import format_bytes
+from jdml.weight_files.folder import (
     CONFIG,
     HEAD,
     INDEX,
@@ -35,15 +42,8 @@ from jdml.models.pretrained.folder import (
     open_folder,
     weight_files,
 )
-from jdml.models.pretrained.safetensors import DTYPES
-from jdml.models.pretrained.staging import Contents, Tensor, destination, write_folders
-from jdml.models.pretrained.to_hf_config import set_field, update_config, write_config
-from jdml.models.stored import Path, Stored, at_path
-from jdml.models.transformer.decoder import Transformer
-from jdml.models.transformer.quantised import Quantised
-from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
-from jdml.runtime.warn import warn
-from jdml.runtime.wording import format_bytes
+from jdml.weight_files.safetensors import DTYPES
+from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
 
 _DTYPES: dict[str, Any] = {"float32": np.float32, "bfloat16": jnp.bfloat16, "float16": np.float16}
 

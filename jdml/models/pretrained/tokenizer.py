@@ -23,7 +23,7 @@ from jdml.models.pretrained.chat_template import Message, Span, TemplateError
 from jdml.models.pretrained.companions import GENERATION, TEMPLATE, ids_of
 from jdml.models.pretrained.conversations import Chat, MarkedText
 from jdml.models.pretrained.fragments import Fragment, fragments
-from jdml.models.pretrained.hub import local_path
+from jdml.weight_files.hub import local_path
 
 Ids = npt.NDArray[np.int32]
 

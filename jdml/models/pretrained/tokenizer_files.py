@@ -11,8 +11,8 @@ from etils import epath
 
 from jdml.models.pretrained.chat_template import from_transformers
 from jdml.models.pretrained.companions import ABOUT, GENERATION, MODEL, SPECIAL, TEMPLATE, ids_of
-from jdml.models.pretrained.folder import CONFIG, read_json
 from jdml.models.pretrained.gguf_file import read_tokenizer
+from jdml.weight_files.folder import CONFIG, read_json
 
 _READ = (MODEL, ABOUT, TEMPLATE, CONFIG, SPECIAL, "added_tokens.json")
 

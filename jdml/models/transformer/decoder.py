@@ -45,9 +45,9 @@ from jdml.models.transformer.rotary import Rotary
 from jdml.models.transformer.scores import capped
 from jdml.models.transformer.shapes import check_padding, named_parameters
 from jdml.sharding import AxesExcept, call_gathered, constrain
-from jdml.sharding.gathered import fsdp_codec
+from jdml.sharding.gathered import current_fsdp_codec
 from jdml.sharding.platforms import platform
-from jdml.sharding.region import axes_of_stored
+from jdml.sharding.region import get_param_axes
 
 
 class Cache(NamedTuple):
@@ -267,7 +267,7 @@ class Transformer(nnx.Module):
 
     def with_head(self, function: Callable[..., Any], *inputs: Any) -> Any:
         """``function(head_kernel(), *inputs)``, by :func:`jdml.sharding.call_gathered`."""
-        if fsdp_codec() is None:
+        if current_fsdp_codec() is None:
             return function(self.head_kernel(), *inputs)
 
         # A codec's blocks follow the last dim. Across tokens, the gradients of frequent ones would
@@ -283,7 +283,7 @@ class Transformer(nnx.Module):
     def _for_products(self, kernel: jax.Array) -> jax.Array:
         kernel = kernel.astype(self.config.compute_dtype)
         if platform() == "gpu":  # else it is gathered first, in float32
-            kernel = constrain(kernel, axes_of_stored("embed"), "vocab")
+            kernel = constrain(kernel, get_param_axes("embed"), "vocab")
         # Use the sharding of activations: in a loop over chunks, a kernel sharded by FSDP would be
         # gathered in every iteration.
         return constrain(kernel, "embed", "vocab")

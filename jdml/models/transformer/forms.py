@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.models.attention import cudnn, divided_attention
-from jdml.models.attention.divided import attention_axis_size
+from jdml.models.attention.context_parallel import attention_axis_size
 from jdml.models.attention.form import Arrays
 from jdml.models.attention.implementations import kernel_for
 from jdml.models.attention.splash import splash_attention
@@ -28,7 +28,7 @@ from jdml.models.attention.visible import padded
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.scores import MIN_STRIP, attend, attend_below_diagonal, attend_by_jax
 from jdml.sharding.platforms import first_device, platform
-from jdml.sharding.region import num_parts_of_name
+from jdml.sharding.region import count_activation_shards
 
 Chosen = Literal["full", "strips", "blocks", "splash", "cudnn"]
 
@@ -91,7 +91,9 @@ def attend_as(
     if form in ("splash", "blocks"):
         arrays, segment_ids = _padded(arrays, segment_ids, causal)
     # Strips group the queries by key heads, unless they could then not keep their sharding.
-    if form == "full" or (form == "strips" and config.num_kv_heads % num_parts_of_name("heads")):
+    if form == "full" or (
+        form == "strips" and config.num_kv_heads % count_activation_shards("heads")
+    ):
         times = config.num_heads // config.num_kv_heads
         arrays = (query, _repeat(key, times), _repeat(value, times))
 

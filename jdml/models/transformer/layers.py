@@ -21,10 +21,10 @@ from jdml.models.transformer.fp8 import check_backend, fp8_matmul
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.remat import PRODUCT
 from jdml.sharding import call_gathered, constrain
-from jdml.sharding.constrain import automatic_axes, stored_rules
-from jdml.sharding.gathered import fsdp_codec, manual_gathered
+from jdml.sharding.constrain import automatic_axes, current_param_rules
+from jdml.sharding.gathered import current_fsdp_codec, shard_map_gathered
 from jdml.sharding.platforms import platform
-from jdml.sharding.region import num_parts_of_name
+from jdml.sharding.region import count_activation_shards
 from jdml.sharding.rules import Names
 
 Module = TypeVar("Module", bound=nnx.Module)
@@ -106,7 +106,7 @@ class Dense(nnx.Module):
         return y if self.bias is None else y + self.bias[...].astype(y.dtype)
 
     def _gathered_product(self, x: jax.Array, kernel: nnx.Param) -> jax.Array:
-        if fsdp_codec() is None:
+        if current_fsdp_codec() is None:
             return self._product(x, kernel[...])
         names = P(*kernel.get_metadata()["out_sharding"][-kernel.ndim :])
         y = call_gathered(lambda whole, x: self._product(x, whole), kernel[...], x, names=names)
@@ -164,8 +164,8 @@ def _for_each_token(scale: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     For one sum over all tokens, XLA would write the terms in float32 and read them again.
     """
     group = 128
-    on_gpu = stored_rules() is not None and platform() == "gpu"
-    if not on_gpu or len(shape) != 3 or shape[1] % (group * num_parts_of_name("seq")):
+    on_gpu = current_param_rules() is not None and platform() == "gpu"
+    if not on_gpu or len(shape) != 3 or shape[1] % (group * count_activation_shards("seq")):
         return jnp.broadcast_to(scale, shape)
     groups = jnp.broadcast_to(scale, (shape[0], shape[1] // group, shape[2]))
     groups = jax.lax.optimization_barrier(constrain(groups, "batch", P.UNCONSTRAINED, None))
@@ -281,9 +281,9 @@ class Embed(nnx.Module):
         def look_up(tokens: jax.Array, table: jax.Array) -> jax.Array:
             return jnp.take(table.astype(dtype), tokens, axis=0, mode="fill", fill_value=jnp.nan)
 
-        if fsdp_codec() is not None:
+        if current_fsdp_codec() is not None:
             names = ("batch", *[None] * (tokens.ndim - 1))
-            region = manual_gathered(look_up, [names], [(None, "embed")], (*names, None))
+            region = shard_map_gathered(look_up, [names], [(None, "embed")], (*names, None))
             return region(tokens, self.embedding[...])
         # Use the sharding of activations. If the ``embed`` dim of the table is sharded over an axis
         # of the batch, rows would otherwise be exchanged over all axes of the batch. The rows of

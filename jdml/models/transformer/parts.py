@@ -27,7 +27,7 @@ from jdml.models.transformer.remat import remat
 from jdml.models.transformer.stacks import Stack
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import AxesExcept, constrain
-from jdml.sharding.region import num_parts_of_name
+from jdml.sharding.region import count_activation_shards
 
 FIELDS = ("inputs", "targets", "weights", "segment_ids", "places")
 """The entries of a batch that the parts read."""
@@ -204,11 +204,11 @@ def _gathered(params: PyTree, module: nnx.Module) -> PyTree:
     XLA would compute the FSDP shards of their gradients along the idle axis, and then permute them.
     In a pipeline a permutation waits for all stages, and therefore never ends.
     """
-    if num_parts_of_name("heads") == 1:
+    if count_activation_shards("heads") == 1:
         return params
     variables = dict(nnx.to_flat_state(nnx.state(module)))
     divided = {"heads", "mlp", "vocab"}
-    if num_parts_of_name("kv_heads") > 1:  # fewer key heads than devices are replicated
+    if count_activation_shards("kv_heads") > 1:  # fewer key heads than devices are replicated
         divided.add("kv_heads")
 
     def gathered(path: tuple[Any, ...], x: jax.Array) -> jax.Array:

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.models.attention import unzigzag, zigzag
-from jdml.models.attention.divided import attention_axis_size
+from jdml.models.attention.context_parallel import attention_axis_size
 from jdml.models.attention.order import places_in_segments, positions
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.rotary import Rotary, rotary

@@ -16,7 +16,7 @@ from flax import nnx
 
 from jdml._typing import PyTree
 from jdml.models.transformer.decoder import Transformer
-from jdml.sharding.layer_scan import Layer, scanning_with
+from jdml.sharding.layer_scan import LayerFn, override_scan
 from jdml.sharding.platforms import platform
 
 # For each leaf of a model's state, its layers; None for a leaf outside the stacked blocks.
@@ -52,7 +52,7 @@ def reading(state: PyTree, unstacked: Unstacked | None) -> contextlib.AbstractCo
     def of_layers(x: Any) -> Any:
         return views.get(id(x), x)
 
-    def scan(layer: Layer, carry: PyTree, params: PyTree, xs: PyTree, unroll: int) -> PyTree:
+    def scan(layer: LayerFn, carry: PyTree, params: PyTree, xs: PyTree, unroll: int) -> PyTree:
         traced_once, ys = jax.jit(layer), []
         for number in range(len(jax.tree.leaves(params)[0])):
             own, x = jax.tree.map(lambda x, n=number: of_layers(x)[n], (params, xs))
@@ -60,7 +60,7 @@ def reading(state: PyTree, unstacked: Unstacked | None) -> contextlib.AbstractCo
             ys.append(y)
         return carry, jax.tree.map(lambda *y: jnp.stack(y), *ys)
 
-    return scanning_with(scan)
+    return override_scan(scan)
 
 
 def _is_on_one_device(x: Any) -> bool:

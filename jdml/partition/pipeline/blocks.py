@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline.division import LayerAssignment
+from jdml.partition.pipeline.layer_assignment import LayerAssignment
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -47,7 +47,7 @@ Blocks = Callable[..., PyTree] | Sequence[tuple[Any, ...]]
 """``(layer, x, batch, key) -> x`` for all layers, or each ``LayerKind``, or its fields."""
 
 
-class Kinds:
+class LayerKindTable:
     """The kinds of a model's layers, in a division into parts; a kind is an index of ``blocks``.
 
     Attributes:

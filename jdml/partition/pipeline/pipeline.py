@@ -21,17 +21,23 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
-from jdml.partition.pipeline import ends as of_ends
-from jdml.partition.pipeline.blocks import Blocks, Kinds
-from jdml.partition.pipeline.division import LayerAssignment, divide
-from jdml.partition.pipeline.messages import check_codec, token_width
-from jdml.partition.pipeline.operations import Operations
-from jdml.partition.pipeline.parts import Keys, Local, Parts, in_sequence, means_of
+from jdml.partition.pipeline import end_params as of_ends
+from jdml.partition.pipeline.activation_codec import check_codec, token_width
+from jdml.partition.pipeline.blocks import Blocks, LayerKindTable
+from jdml.partition.pipeline.intra_stage_sharding import call_constrained
+from jdml.partition.pipeline.layer_assignment import LayerAssignment, assign_layers
+from jdml.partition.pipeline.model_functions import (
+    ModelFunctions,
+    PipelineKeys,
+    StageInputs,
+    normalize_sums,
+    run_sequentially,
+)
+from jdml.partition.pipeline.operations import StageOperations
 from jdml.partition.pipeline.schedule import Schedule, one_f_one_b
-from jdml.partition.pipeline.stage import take
-from jdml.partition.pipeline.staged import StagedLoss
-from jdml.partition.pipeline.timetable import Timetable, timetable
-from jdml.partition.pipeline.within import call_constrained
+from jdml.partition.pipeline.stage import read_slot
+from jdml.partition.pipeline.staged_loss import StagedLoss
+from jdml.partition.pipeline.timetable import Timetable, make_timetable
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.paths import leaves_with_paths
 
@@ -66,11 +72,11 @@ def pipeline(
     both use the same one (a tied embedding table). Every stage holds a copy of these entries,
     unless :meth:`Pipeline.divide_ends` gives each stage a slice. Within a step, tables that
     ``first`` or ``last`` read by index are replicated on every device if the mesh leaves two or
-    more axes automatic (:mod:`jdml.partition.pipeline.ends`). ``first`` must not constrain such a
+    more axes automatic (:mod:`jdml.partition.pipeline.end_params`). ``first`` must not constrain such a
     table to be sharded again, because XLA's partitioner would abort the process.
 
     Layers may use all-reduces, all-gathers and all-to-alls over other axes, but no collective
-    permutation (:mod:`jdml.partition.pipeline.within`).
+    permutation (:mod:`jdml.partition.pipeline.intra_stage_sharding`).
 
     ``x`` may be any pytree of arrays, and can also carry integers or an auxiliary loss. Random keys
     differ by micro-batch and layer and do not depend on the division into stages: without codecs,
@@ -155,8 +161,17 @@ def pipeline(
         )
     check_codec("codec", codec, num_stages)
     check_codec("ends_codec", ends_codec, num_stages)
-    division = divide(num_layers, num_stages, schedule.chunks, layers)
-    given = (Parts(first, block, last), mesh, axis, schedule, micro_batches, division, stack, remat)
+    division = assign_layers(num_layers, num_stages, schedule.chunks, layers)
+    given = (
+        ModelFunctions(first, block, last),
+        mesh,
+        axis,
+        schedule,
+        micro_batches,
+        division,
+        stack,
+        remat,
+    )
     return Pipeline(*given, codec=codec, ends_codec=ends_codec)
 
 
@@ -173,7 +188,7 @@ class Pipeline(StagedLoss):
         unless :meth:`divide_ends` created this pipeline.
     """
 
-    parts: Parts
+    parts: ModelFunctions
     mesh: Mesh
     axis: str
     schedule: Schedule
@@ -181,17 +196,19 @@ class Pipeline(StagedLoss):
     division: LayerAssignment
     stack: str
     remat: bool
-    ends: of_ends.Ends = dataclasses.field(default_factory=dict)
+    ends: of_ends.EndParamSpecs = dataclasses.field(default_factory=dict)
     _: dataclasses.KW_ONLY
     codec: Codec | None = None
     ends_codec: Codec | None = None
 
     def __post_init__(self) -> None:
         self.ends = self.ends or {}
-        self.kinds = Kinds(self.parts.block, self.division)
+        self.kinds = LayerKindTable(self.parts.block, self.division)
         orders = self.schedule.orders(self.division.num_stages, self.micro_batches)
-        self.timetable = timetable(orders)
-        self._forward_only = timetable([[op for op in order if op.kind == "F"] for order in orders])
+        self.timetable = make_timetable(orders)
+        self._forward_only = make_timetable(
+            [[op for op in order if op.kind == "F"] for order in orders]
+        )
 
     def __call__(self, params: PyTree, batch: PyTree, key: Any = None) -> tuple[jax.Array, Metrics]:
         """Computes the mean of the loss and of the metrics over the micro-batches.
@@ -205,11 +222,13 @@ class Pipeline(StagedLoss):
           ValueError: before compilation, if the parameters have another layout, or if the batch
             size is not a multiple of the number of micro-batches.
         """
-        self.kinds.check_arranged(self._stack(params), self.stack)
-        of_ends.check_shapes(self._others(params), self.ends, self.axis, self.division.num_stages)
+        self.kinds.check_arranged(self._get_stack(params), self.stack)
+        of_ends.check_shapes(
+            self._get_end_params(params), self.ends, self.axis, self.division.num_stages
+        )
         self._check_batch(batch)
         loss = jax.custom_vjp(self._evaluate)
-        loss.defvjp(self._value_and_gradients, _scaled, symbolic_zeros=True)
+        loss.defvjp(self._value_and_gradients, _scale_gradients, symbolic_zeros=True)
         return loss(params, batch, key)
 
     def arrange(self, params: PyTree) -> PyTree:
@@ -218,7 +237,7 @@ class Pipeline(StagedLoss):
         Raises:
           ValueError: there is no entry ``stack``, or it has another number of layers.
         """
-        stack = self.kinds.arrange(self._stack(params))
+        stack = self.kinds.arrange(self._get_stack(params))
         return {**params, self.stack: stack}
 
     def divide_ends(self, params: PyTree, specs: PyTree) -> "Pipeline":
@@ -250,8 +269,10 @@ class Pipeline(StagedLoss):
                 "pipeline: divide_ends does not work with ends_codec, because it gathers exact "
                 "parameters in every step. Leave out one of them."
             )
-        self._stack(params)
-        ends = of_ends.divided_ends(self._others(params), self._others(specs), self.mesh, self.axis)
+        self._get_stack(params)
+        ends = of_ends.make_end_specs(
+            self._get_end_params(params), self._get_end_params(specs), self.mesh, self.axis
+        )
         return dataclasses.replace(self, ends=ends)
 
     def restore(self, params: PyTree) -> PyTree:
@@ -280,9 +301,9 @@ class Pipeline(StagedLoss):
 
         is_spec = lambda x: isinstance(x, P)  # noqa: E731
         stack = jax.tree.map(arranged, specs[self.stack], is_leaf=is_spec)
-        others = self._others(specs)
+        others = self._get_end_params(specs)
         of_ends.check_specs(others, self.ends, self.axis)
-        others = of_ends.by_path(self.ends.get, others, is_leaf=is_spec)
+        others = of_ends.map_with_path(self.ends.get, others, is_leaf=is_spec)
         return {**others, self.stack: stack}
 
     def reference(
@@ -297,11 +318,13 @@ class Pipeline(StagedLoss):
           batch: Leaves ``[batch, ...]``.
           key: Typed key, or None.
         """
-        self.kinds.check(self._stack(params))
+        self.kinds.check(self._get_stack(params))
         self._check_batch(batch)
-        keys = Keys(key, self.division.num_layers)
-        stack, others = params[self.stack], self._others(params)
-        return in_sequence(self.parts, self.kinds, stack, others, self._divided(batch), keys)
+        keys = PipelineKeys(key, self.division.num_layers)
+        stack, others = params[self.stack], self._get_end_params(params)
+        return run_sequentially(
+            self.parts, self.kinds, stack, others, self._split_batch(batch), keys
+        )
 
     def without_stages(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
@@ -328,46 +351,51 @@ class Pipeline(StagedLoss):
         backward = trained is not None
         timetable = self.timetable if backward else self._forward_only
         axis, division = self.axis, self.division
-        others = self._others(params)
+        others = self._get_end_params(params)
 
-        def on_stage(table: jax.Array, local: Local) -> Any:
+        def on_stage(table: jax.Array, local: StageInputs) -> Any:
             local = local._replace(
                 layers=jax.tree.map(lambda a: a[:, 0], local.layers),
-                others=of_ends.gathered(local.others, self.ends, self.mesh, axis),
+                others=of_ends.all_gather_params(local.others, self.ends, self.mesh, axis),
                 rounds=local.rounds[:, 0],
                 offsets=local.offsets[:, 0],
             )
-            keys = Keys(local.key, division.num_layers)
+            keys = PipelineKeys(local.key, division.num_layers)
             if self.codec or self.ends_codec:  # refused before the other parts are traced
-                batch = take(local.batches, 0)
+                batch = read_slot(local.batches, 0)
                 x = jax.eval_shape(self.parts.first, local.others, batch, keys.first(0))
                 width = token_width(x)
-            flags = (trained[self.stack], self._others(trained)) if backward else None
-            loss, metrics, layers, rest = self._operate(local, timetable, table[:, 0], flags)
+            flags = (trained[self.stack], self._get_end_params(trained)) if backward else None
+            loss, metrics, layers, rest = self._run_stage(local, timetable, table[:, 0], flags)
             if backward and self.ends_codec:
                 of_ends.check_tables(self.ends_codec, local.others, width)
                 totals = jax.lax.psum((loss, metrics), axis)
                 rounding = keys.rounding(timetable.ticks, 0)
-                rest = of_ends.summed_with(self.ends_codec, rest, width, axis, rounding)
+                rest = of_ends.sum_compressed(self.ends_codec, rest, width, axis, rounding)
             else:
-                totals, rest = of_ends.summed((loss, metrics), rest, self.ends, self.mesh, axis)
+                totals, rest = of_ends.sum_over_stages(
+                    (loss, metrics), rest, self.ends, self.mesh, axis
+                )
             return totals, rest, jax.tree.map(lambda a: a[:, None], layers)
 
         table = jnp.asarray(timetable.table())
         rounds, offsets = jnp.asarray(self.kinds.rounds()), jnp.asarray(division.offsets)
         by_stage, whole = P(None, axis), P()
-        slices = of_ends.manual_specs(others, self.ends, axis)
+        slices = of_ends.make_manual_specs(others, self.ends, axis)
         # check_vma=False: with the check, the user's model would have to declare which values vary
         # over the stages. It is safe, because JAX does not differentiate through this region.
         (loss, metrics), rest, layers = jax.shard_map(
             on_stage,
             mesh=None if manual_axes() else self.mesh,  # a surrounding region provides the mesh
-            in_specs=(by_stage, Local(by_stage, by_stage, by_stage, slices, whole, whole)),
+            in_specs=(by_stage, StageInputs(by_stage, by_stage, by_stage, slices, whole, whole)),
             out_specs=(whole, slices, by_stage),
             axis_names={axis},
             check_vma=False,
-        )(table, Local(rounds, offsets, params[self.stack], others, self._divided(batch), key))
-        loss, metrics, (rest, layers) = means_of(loss, metrics, (rest, layers))
+        )(
+            table,
+            StageInputs(rounds, offsets, params[self.stack], others, self._split_batch(batch), key),
+        )
+        loss, metrics, (rest, layers) = normalize_sums(loss, metrics, (rest, layers))
         gradients = jax.tree.map(
             lambda p, g: None if g is None else g.astype(p.dtype),
             dict(params),
@@ -375,28 +403,30 @@ class Pipeline(StagedLoss):
         )
         return loss, metrics, gradients
 
-    def _operate(self, local: Local, timetable: Timetable, table: jax.Array, flags: Any) -> Any:
+    def _run_stage(
+        self, local: StageInputs, timetable: Timetable, table: jax.Array, flags: Any
+    ) -> Any:
         """The results of ``Operations.run`` on one stage, constrained if the layout is known."""
-        operations = Operations(self.parts, self.kinds, local, timetable, flags, self.remat)
+        operations = StageOperations(self.parts, self.kinds, local, timetable, flags, self.remat)
         if self.within is None:
             return operations.run(table, self.axis, self.codec)
 
         def run(weights: PyTree, batches: PyTree) -> Any:
             given = local._replace(layers=weights[0], others=weights[1], batches=batches)
-            return operations.on(given).run(table, self.axis, self.codec)
+            return operations.with_inputs(given).run(table, self.axis, self.codec)
 
         # A stage's layers lack the dim of the stages, and some tables have been replicated.
         specs = self.within.specs
         of_layers = jax.tree.map(lambda spec: P(None, *spec[2:]), specs[self.stack])
         of_others = [
-            P() if number in operations.replicated else spec
-            for number, spec in enumerate(jax.tree.leaves(self._others(specs)))
+            P() if number in operations.replicated_tables else spec
+            for number, spec in enumerate(jax.tree.leaves(self._get_end_params(specs)))
         ]
         within = self.within._replace(specs=(of_layers, of_others))
         weights = (local.layers, operations.local.others)
         return call_constrained(run, weights, local.batches, within, self.mesh)
 
-    def _stack(self, params: PyTree) -> PyTree:
+    def _get_stack(self, params: PyTree) -> PyTree:
         if not isinstance(params, dict) or self.stack not in params:
             entries = sorted(params) if isinstance(params, dict) else type(params).__name__
             raise ValueError(
@@ -418,10 +448,10 @@ class Pipeline(StagedLoss):
                     f"multiple of {number} micro-batches. Use {up} samples."
                 )
 
-    def _others(self, params: PyTree) -> PyTree:
+    def _get_end_params(self, params: PyTree) -> PyTree:
         return {name: x for name, x in params.items() if name != self.stack}
 
-    def _divided(self, batch: PyTree) -> PyTree:
+    def _split_batch(self, batch: PyTree) -> PyTree:
         """``[batch, ...]`` → ``[micro_batches, batch / micro_batches, ...]``."""
 
         def split(x: Any) -> jax.Array:
@@ -432,7 +462,7 @@ class Pipeline(StagedLoss):
         return jax.tree.map(split, batch)
 
 
-def _scaled(gradients: PyTree, cotangents: Any) -> tuple[PyTree, None, None]:
+def _scale_gradients(gradients: PyTree, cotangents: Any) -> tuple[PyTree, None, None]:
     by_loss, _ = cotangents
     if isinstance(by_loss, SymbolicZero):  # only the metrics are differentiated
         return None, None, None

@@ -24,18 +24,18 @@ from typing import ClassVar, Literal, NamedTuple
 
 from jdml._checks import check_number
 
-Kind = Literal["F", "B", "W"]
+OpKind = Literal["F", "B", "W"]
 
 
 class Op(NamedTuple):
     """One operation of a stage, on one micro-batch and one of the stage's chunks."""
 
-    kind: Kind
+    kind: OpKind
     micro_batch: int
     chunk: int = 0
 
 
-Orders = list[list[Op]]
+StageOrders = list[list[Op]]
 """``orders[stage]``: the stage's operations in the order in which they run."""
 
 
@@ -65,7 +65,7 @@ class Schedule(ABC):
         """The name that tables and plots show."""
 
     @abstractmethod
-    def orders(self, num_stages: int, micro_batches: int) -> Orders:
+    def orders(self, num_stages: int, micro_batches: int) -> StageOrders:
         """Each stage's operations in order."""
 
     def bubble(
@@ -101,36 +101,36 @@ class Schedule(ABC):
 
 
 @dataclass(frozen=True, kw_only=True)
-class InRounds(Schedule):
+class RepeatedSchedule(Schedule):
     """Runs a schedule several times, each on its share of the micro-batches, in the same memory."""
 
-    each: Schedule
+    inner: Schedule
     rounds: int
 
     @property
     def name(self) -> str:
-        return self.each.name
+        return self.inner.name
 
-    def orders(self, num_stages: int, micro_batches: int) -> Orders:
+    def orders(self, num_stages: int, micro_batches: int) -> StageOrders:
         size = micro_batches // self.rounds
         starts = range(0, micro_batches, size)
         return [
             [op._replace(micro_batch=start + op.micro_batch) for start in starts for op in order]
-            for order in self.each.orders(num_stages, size)
+            for order in self.inner.orders(num_stages, size)
         ]
 
     def peak_activations(self, num_stages: int, micro_batches: int) -> list[int]:
-        return self.each.peak_activations(num_stages, micro_batches // self.rounds)
+        return self.inner.peak_activations(num_stages, micro_batches // self.rounds)
 
 
-class _Alternating(Schedule):
+class _AlternatingSchedule(Schedule):
     """Some forward passes, then forward and backward passes alternately, then the rest."""
 
     @abstractmethod
-    def _ahead(self, num_stages: int, micro_batches: int, stage: int) -> int:
+    def _num_warmup_passes(self, num_stages: int, micro_batches: int, stage: int) -> int:
         """The number of forward passes with which a stage begins, if there are so many."""
 
-    def orders(self, num_stages: int, micro_batches: int) -> Orders:
+    def orders(self, num_stages: int, micro_batches: int) -> StageOrders:
         self.check(num_stages, micro_batches)
         # A group of num_stages micro-batches passes through all chunks, then the next group.
         forward = [
@@ -142,22 +142,25 @@ class _Alternating(Schedule):
         backward = [Op("B", op.micro_batch, self.chunks - 1 - op.chunk) for op in forward]
         orders = []
         for stage in range(num_stages):
-            ahead = self._ahead(num_stages, micro_batches, stage)
+            ahead = self._num_warmup_passes(num_stages, micro_batches, stage)
             pairs = itertools.zip_longest(forward[ahead:], backward)
             orders.append(forward[:ahead] + [op for pair in pairs for op in pair if op is not None])
         return orders
 
     def peak_activations(self, num_stages: int, micro_batches: int) -> list[int]:
         most = micro_batches * self.chunks
-        return [min(self._ahead(num_stages, micro_batches, s) + 1, most) for s in range(num_stages)]
+        return [
+            min(self._num_warmup_passes(num_stages, micro_batches, s) + 1, most)
+            for s in range(num_stages)
+        ]
 
 
-class GPipe(_Alternating):
+class GPipe(_AlternatingSchedule):
     """See :func:`gpipe`."""
 
     name = "GPipe"
 
-    def _ahead(self, num_stages: int, micro_batches: int, stage: int) -> int:
+    def _num_warmup_passes(self, num_stages: int, micro_batches: int, stage: int) -> int:
         return micro_batches
 
 
@@ -168,16 +171,16 @@ class ShortGPipe(GPipe):
         super().check(num_stages, max(micro_batches, num_stages))
 
 
-class OneFOneB(_Alternating):
+class OneFOneB(_AlternatingSchedule):
     """See :func:`one_f_one_b`."""
 
     name = "1F1B"
 
-    def _ahead(self, num_stages: int, micro_batches: int, stage: int) -> int:
+    def _num_warmup_passes(self, num_stages: int, micro_batches: int, stage: int) -> int:
         return num_stages - 1 - stage
 
 
-class Interleaved(_Alternating):
+class Interleaved(_AlternatingSchedule):
     """See :func:`interleaved`."""
 
     @property
@@ -193,7 +196,7 @@ class Interleaved(_Alternating):
                 f"multiple of {num_stages}, such as {down} or {down + num_stages}."
             )
 
-    def _ahead(self, num_stages: int, micro_batches: int, stage: int) -> int:
+    def _num_warmup_passes(self, num_stages: int, micro_batches: int, stage: int) -> int:
         return (self.chunks - 1) * num_stages + 2 * (num_stages - 1 - stage)
 
 
@@ -203,9 +206,9 @@ class ZeroBubble(Schedule):
     name = "ZB-H1"
     splits_backward = True
 
-    def orders(self, num_stages: int, micro_batches: int) -> Orders:
+    def orders(self, num_stages: int, micro_batches: int) -> StageOrders:
         self.check(num_stages, micro_batches)
-        orders: Orders = []
+        orders: StageOrders = []
         for stage in range(num_stages):
             ahead = num_stages - 1 - stage
             order = [Op("F", m) for m in range(ahead)]
@@ -291,8 +294,8 @@ def zero_bubble() -> Schedule:
     return ZeroBubble()
 
 
-def place(
-    orders: Orders, duration: Callable[[int, Op], float], transfer: float = 0.0
+def assign_times(
+    orders: StageOrders, duration: Callable[[int, Op], float], transfer: float = 0.0
 ) -> list[list[TimedOp]]:
     """Computes start and end times; each operation starts as soon as its inputs are available.
 
@@ -309,7 +312,7 @@ def place(
     """
     chunks = 1 + max(op.chunk for order in orders for op in order)
     last = len(orders) * chunks - 1
-    done: dict[tuple[Kind, int, int], float] = {}
+    done: dict[tuple[OpKind, int, int], float] = {}
     placed: list[list[TimedOp]] = [[] for _ in orders]
 
     def place_next(stage: int) -> bool:
@@ -319,7 +322,7 @@ def place(
             return False
         op = orders[stage][len(row)]
         part, start = op.chunk * len(orders) + stage, row[-1].end if row else 0.0
-        for kind, needed in needs(op.kind, part, last):
+        for kind, needed in get_dependencies(op.kind, part, last):
             if (at := done.get((kind, op.micro_batch, needed))) is None:
                 return False
             start = max(start, at if needed == part else at + transfer)
@@ -341,17 +344,17 @@ def place(
     return placed
 
 
-def needs(kind: Kind, part: int, last: int) -> Sequence[tuple[Kind, int]]:
+def get_dependencies(kind: OpKind, part: int, last: int) -> Sequence[tuple[OpKind, int]]:
     """``(kind, part)`` of the operations on the same micro-batch that this operation depends on."""
     if kind == "F":
         return [("F", part - 1)] if part else []
     if kind == "B":
-        after: list[tuple[Kind, int]] = [("B", part + 1)] if part < last else []
+        after: list[tuple[OpKind, int]] = [("B", part + 1)] if part < last else []
         return [("F", part), *after]
     return [("B", part)]
 
 
-def in_flight(order: Sequence[Op], until: Kind) -> int:
+def count_peak_in_flight(order: Sequence[Op], until: OpKind) -> int:
     """Peak number of forward passes whose ``until`` operation ("B" or "W") has not finished."""
     held = peak = 0
     for op in order:

@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline.blocks import Kinds
-from jdml.partition.pipeline.parts import Local, replaced
+from jdml.partition.pipeline.blocks import LayerKindTable
+from jdml.partition.pipeline.model_functions import StageInputs, replace_at_indices
 from jdml.sharding.programs.collectives import counted_loop
 
 
@@ -22,7 +22,7 @@ class LayerIndex(NamedTuple):
     position: Any
 
 
-class Stage:
+class StageLayers:
     """The layers of one stage.
 
     A layer's frozen parameters are constants of its backward pass, like the batch, and so get no
@@ -34,21 +34,21 @@ class Stage:
       trained: A tree like ``local.layers``, True for leaves that get a gradient; None for none.
     """
 
-    def __init__(self, kinds: Kinds, local: Local, trained: PyTree) -> None:
+    def __init__(self, kinds: LayerKindTable, local: StageInputs, trained: PyTree) -> None:
         self.kinds, self.local = kinds, local
         layers = local.layers
         flags = jax.tree.map(lambda _: False, layers) if trained is None else trained
         self.trained = kinds.split(jax.tree.map(lambda f, a: a if f else None, flags, layers))
         self.frozen = kinds.split(jax.tree.map(lambda f, a: None if f else a, flags, layers))
 
-    def number(self, place: LayerIndex) -> jax.Array:
+    def get_layer_number(self, layer_index: LayerIndex) -> jax.Array:
         """The number of the model's layers before this one."""
-        return self.local.offsets[place.chunk] + place.position
+        return self.local.offsets[layer_index.chunk] + layer_index.position
 
-    def params(self, place: LayerIndex) -> tuple[PyTree, PyTree]:
+    def get_params(self, layer_index: LayerIndex) -> tuple[PyTree, PyTree]:
         """The trained and the frozen parameters of a layer; each has None for the others."""
-        both = (self.trained[place.kind], self.frozen[place.kind])
-        return jax.tree.map(lambda a: get(a, place.chunk, place.index), both)
+        both = (self.trained[layer_index.kind], self.frozen[layer_index.kind])
+        return jax.tree.map(lambda a: get_at(a, layer_index.chunk, layer_index.index), both)
 
     def apply(self, kind: int, trained: PyTree, x: PyTree, extras: tuple[Any, ...]) -> PyTree:
         """Runs a layer; ``extras`` are its frozen parameters, batch, key and number."""
@@ -60,16 +60,22 @@ class Stage:
 
     def zero_gradients(self) -> list[PyTree]:
         """For each kind, the sums of its gradients before the first micro-batch."""
-        return jax.tree.map(lambda a: jnp.zeros(a.shape, wide(a.dtype)), self.trained)
+        return jax.tree.map(
+            lambda a: jnp.zeros(a.shape, get_accumulator_dtype(a.dtype)), self.trained
+        )
 
-    def added(self, sums: list[PyTree], place: LayerIndex, gradients: PyTree) -> list[PyTree]:
+    def add_gradients(
+        self, sums: list[PyTree], layer_index: LayerIndex, gradients: PyTree
+    ) -> list[PyTree]:
         """The sums with the gradients of a layer added."""
 
         def add(total: jax.Array, d: jax.Array) -> jax.Array:
-            at = (place.chunk, place.index)
-            return put_at(total, get(total, *at) + d.astype(total.dtype), *at)
+            at = (layer_index.chunk, layer_index.index)
+            return put_at(total, get_at(total, *at) + d.astype(total.dtype), *at)
 
-        return replaced(sums, [place.kind], [jax.tree.map(add, sums[place.kind], gradients)])
+        return replace_at_indices(
+            sums, [layer_index.kind], [jax.tree.map(add, sums[layer_index.kind], gradients)]
+        )
 
     def loop(
         self, chunk: Any, state: Any, f: Callable[[LayerIndex, Any], Any], backwards: bool = False
@@ -119,46 +125,46 @@ def _loop(count: Any, f: Callable[[Any, Any], Any], state: Any, backwards: bool)
     return jax.lax.fori_loop(0, count, lambda i, s: f(count - 1 - i if backwards else i, s), state)
 
 
-def get(array: jax.Array, *at: Any) -> jax.Array:
+def get_at(array: jax.Array, *at: Any) -> jax.Array:
     """``array[at]``."""
     rest = array.shape[len(at) :]
-    start = _start(at, len(rest))
+    start = _make_start_indices(at, len(rest))
     return jax.lax.dynamic_slice(array, start, (1,) * len(at) + rest).reshape(rest)
 
 
 def put_at(array: jax.Array, value: jax.Array, *at: Any) -> jax.Array:
     """A copy of ``array`` with ``value`` at ``array[at]``."""
     # ``array.at[...].set`` would be a scatter, which XLA's partitioner handles worse.
-    start = _start(at, value.ndim)
+    start = _make_start_indices(at, value.ndim)
     return jax.lax.dynamic_update_slice(array, value.reshape((1,) * len(at) + value.shape), start)
 
 
-def _start(at: tuple[Any, ...], num_zeros: int) -> list[Any]:
+def _make_start_indices(at: tuple[Any, ...], num_zeros: int) -> list[Any]:
     """Indices of one dtype; with ``jax_enable_x64`` Python's integers would have 64 bits."""
     indices = (*at, *(0,) * num_zeros)
     return [np.int32(x) if isinstance(x, int) else x.astype(np.int32) for x in indices]
 
 
-def take(buffers: PyTree, slot: Any) -> PyTree:
+def read_slot(buffers: PyTree, slot: Any) -> PyTree:
     """Reads the slot from each buffer."""
-    return jax.tree.map(lambda a: get(a, slot), buffers)
+    return jax.tree.map(lambda a: get_at(a, slot), buffers)
 
 
-def put(buffers: PyTree, slot: jax.Array, values: PyTree) -> PyTree:
+def write_slot(buffers: PyTree, slot: jax.Array, values: PyTree) -> PyTree:
     """Writes ``values`` into the slot; a negative slot leaves the buffers unchanged."""
 
     def leaf(buffer: jax.Array, value: jax.Array) -> jax.Array:
         at = jnp.maximum(slot, 0)
-        return put_at(buffer, jnp.where(slot >= 0, value, get(buffer, at)), at)
+        return put_at(buffer, jnp.where(slot >= 0, value, get_at(buffer, at)), at)
 
     return jax.tree.map(leaf, buffers, values)
 
 
-def zeros(shapes: PyTree, *lead: int) -> PyTree:
+def make_zeros(shapes: PyTree, *leading_dims: int) -> PyTree:
     """Zeros ``[*lead, ...]`` for each of the shapes."""
-    return jax.tree.map(lambda s: jnp.zeros((*lead, *s.shape), s.dtype), shapes)
+    return jax.tree.map(lambda s: jnp.zeros((*leading_dims, *s.shape), s.dtype), shapes)
 
 
-def wide(dtype: Any) -> Any:
+def get_accumulator_dtype(dtype: Any) -> Any:
     """The dtype in which values are summed: at least f32."""
     return jnp.promote_types(dtype, jnp.float32)

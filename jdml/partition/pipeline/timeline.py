@@ -10,22 +10,29 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from jdml.partition.pipeline.schedule import Kind, Op, Schedule, TimedOp, in_flight, place
+from jdml.partition.pipeline.schedule import (
+    Op,
+    OpKind,
+    Schedule,
+    TimedOp,
+    assign_times,
+    count_peak_in_flight,
+)
 from jdml.runtime.pictures import FONT, WIDTH, write_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_COLOURS = {
+_COLORS = {
     "F": ("#9ecae1", "#4292c6", "#6baed6", "#c6dbef"),
     "B": ("#fdd0a2", "#f58231", "#fdae6b", "#fee6ce"),
     "W": ("#e8e8e8", "#a8a8a8", "#d0d0d0", "#f4f4f4"),
 }
-_MOST_NUMBERS = 60
+_MAX_LABELED_OPS = 60
 """Bars are numbered only if no stage has more operations than this; more would not be legible."""
-_COLUMNS = 96
-_STYLES: dict[Kind, str] = {"F": "black on cyan", "B": "black on green", "W": "black on yellow"}
+_TEXT_WIDTH = 96
+_STYLES: dict[OpKind, str] = {"F": "black on cyan", "B": "black on green", "W": "black on yellow"}
 
 
 @dataclass(frozen=True)
@@ -65,7 +72,7 @@ class Timeline:
 
     def __str__(self) -> str:
         """One line of text for each stage; ``F3`` is the forward pass of micro-batch 3."""
-        return "\n".join(line.plain.rstrip() for line in self._lines())
+        return "\n".join(line.plain.rstrip() for line in self._render_lines())
 
     def __rich__(self) -> Group:
         table = Table(box=None, pad_edge=False)
@@ -75,9 +82,9 @@ class Timeline:
             held = str(peak) if self.chunks == 1 else f"{peak} / {self.chunks}"
             table.add_row(str(stage), f"{busy / self.span:.1%}", held)
         title = Text(f"{self.name}: {self.span:g} in all, bubble {self.bubble:.1%}", style="bold")
-        return Group(title, *self._lines(), table)
+        return Group(title, *self._render_lines(), table)
 
-    def _lines(self) -> list[Text]:
+    def _render_lines(self) -> list[Text]:
         """One line for each stage, with widths in proportion to durations.
 
         Operations carry the number of their micro-batch if that fits into ``_COLUMNS``.
@@ -85,9 +92,9 @@ class Timeline:
         shortest = min(p.end - p.start for row in self.stages for p in row)
         longest = max(len(_label(p.op)) for row in self.stages for p in row)
         scale = longest / shortest
-        labelled = self.span * scale <= _COLUMNS
+        labelled = self.span * scale <= _TEXT_WIDTH
         if not labelled:
-            scale = min(1 / shortest, _COLUMNS / self.span)
+            scale = min(1 / shortest, _TEXT_WIDTH / self.span)
         lines = []
         for row in self.stages:
             line = Text()
@@ -145,7 +152,7 @@ def simulate(
             f"parts ({num_stages} stages × {schedule.chunks} chunks)."
         )
     orders = schedule.orders(num_stages, micro_batches)
-    times: dict[Kind, float] = {
+    times: dict[OpKind, float] = {
         "F": t_f,
         "B": t_b if schedule.splits_backward else t_b + t_w,
         "W": t_w,
@@ -158,19 +165,21 @@ def simulate(
         return times[op.kind] * share / schedule.chunks
 
     if lockstep:
-        stages = _in_lockstep(place(orders, lambda stage, op: 1.0), duration, transfer)
+        stages = _assign_lockstep_times(
+            assign_times(orders, lambda stage, op: 1.0), duration, transfer
+        )
     else:
-        stages = place(orders, duration, transfer)
-    freed_by: Kind = "W" if schedule.splits_backward else "B"
+        stages = assign_times(orders, duration, transfer)
+    freed_by: OpKind = "W" if schedule.splits_backward else "B"
     return Timeline(
         schedule.name,
         tuple(tuple(row) for row in stages),
-        tuple(in_flight(order, freed_by) for order in orders),
+        tuple(count_peak_in_flight(order, freed_by) for order in orders),
         schedule.chunks,
     )
 
 
-def _in_lockstep(
+def _assign_lockstep_times(
     ticks: list[list[TimedOp]], duration: Callable[[int, Op], float], transfer: float
 ) -> list[list[TimedOp]]:
     num_ticks = int(max(row[-1].end for row in ticks))
@@ -210,13 +219,13 @@ def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = Non
     panels = figure.subplots(len(shown), 1, squeeze=False, sharex=True, height_ratios=ratios)
     span = max(timeline.span for timeline in shown)
     for panel, timeline in zip(panels[:, 0], shown, strict=True):
-        _panel(panel, timeline)
+        _draw_panel(panel, timeline)
         panel.set_xlim(0, span)
     panels[-1, 0].set_xlabel("time; numbers in the bars: micro-batches")
     kinds = {p.op.kind for timeline in shown for row in timeline.stages for p in row}
     names = {"F": "forward", "B": "backward", "W": "parameters' gradients"}
     figure.legend(
-        handles=[Patch(color=_COLOURS[k][2], label=names[k]) for k in "FBW" if k in kinds],
+        handles=[Patch(color=_COLORS[k][2], label=names[k]) for k in "FBW" if k in kinds],
         loc="outside lower center",
         ncols=3,
         fontsize=FONT,
@@ -227,10 +236,10 @@ def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = Non
     return figure
 
 
-def _panel(panel: "Axes", timeline: Timeline) -> None:
+def _draw_panel(panel: "Axes", timeline: Timeline) -> None:
     for stage, row in enumerate(timeline.stages):
         for p in row:
-            shades = _COLOURS[p.op.kind]
+            shades = _COLORS[p.op.kind]
             panel.barh(
                 stage,
                 p.end - p.start,
@@ -240,7 +249,7 @@ def _panel(panel: "Axes", timeline: Timeline) -> None:
                 edgecolor="white",
                 linewidth=0.5,
             )
-            if len(row) <= _MOST_NUMBERS:
+            if len(row) <= _MAX_LABELED_OPS:
                 at, number = ((p.start + p.end) / 2, stage), str(p.op.micro_batch)
                 panel.text(*at, number, ha="center", va="center_baseline", fontsize=FONT - 2)
     held = ", ".join(f"{n / timeline.chunks:.3g}" for n in timeline.peak_activations)

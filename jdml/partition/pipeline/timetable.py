@@ -18,9 +18,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from jdml.partition.pipeline.schedule import Kind, Orders, place
+from jdml.partition.pipeline.schedule import OpKind, StageOrders, assign_times
 
-BRANCHES: tuple[Kind | None, ...] = (None, "F", "B", "W")
+BRANCHES: tuple[OpKind | None, ...] = (None, "F", "B", "W")
 """The operation for each number in ``Timetable.columns["branch"]``."""
 COLUMNS = (
     "branch",
@@ -37,9 +37,9 @@ COLUMNS = (
     "gradient_arrives",  # slot for a gradient received in this tick, or -1
     "output_stays",  # slot in the gradient buffer for the last part's own output, or -1
 )
-Item = tuple[int, int]
+BufferItem = tuple[int, int]
 """``(micro-batch, part)`` of a value in a buffer."""
-Pairs = frozenset[tuple[int, int]]
+StagePairs = frozenset[tuple[int, int]]
 """``(source, target)`` of each message."""
 
 
@@ -71,13 +71,13 @@ class Timetable(NamedTuple):
         return np.stack([self.columns[name] for name in COLUMNS], axis=-1)
 
 
-def timetable(orders: Orders) -> Timetable:
+def make_timetable(orders: StageOrders) -> Timetable:
     """Assigns a tick and buffer slots to every operation; each operation takes one tick.
 
     Raises:
-      ValueError: as :func:`jdml.partition.pipeline.schedule.place`.
+      ValueError: as :func:`jdml.partition.pipeline.schedule.assign_times`.
     """
-    placed = place(orders, lambda stage, op: 1.0)
+    placed = assign_times(orders, lambda stage, op: 1.0)
     num_stages = len(orders)
     chunks = 1 + max(op.chunk for order in orders for op in order)
     last = num_stages * chunks - 1
@@ -91,7 +91,7 @@ def timetable(orders: Orders) -> Timetable:
         for p in row
     }
 
-    lives: dict[str, dict[Item, tuple[int, int]]] = {
+    lives: dict[str, dict[BufferItem, tuple[int, int]]] = {
         name: {} for name in ("input", "kept", "kept_for_w", "crossing", "gradient")
     }
     for (kind, m, part), tick in at.items():
@@ -124,18 +124,20 @@ def timetable(orders: Orders) -> Timetable:
     return Timetable(columns, most)
 
 
-def _assign_slots(lives: dict[Item, tuple[int, int]], num_stages: int) -> dict[Item, int]:
+def _assign_slots(
+    lifetimes: dict[BufferItem, tuple[int, int]], num_stages: int
+) -> dict[BufferItem, int]:
     """Assigns the fewest slots of each stage to items, given their first and last ticks."""
     occupied: list[dict[int, int]] = [{} for _ in range(num_stages)]  # slot -> its last tick
-    slots: dict[Item, int] = {}
-    for item, (start, end) in sorted(lives.items(), key=lambda entry: entry[1]):
+    slots: dict[BufferItem, int] = {}
+    for item, (start, end) in sorted(lifetimes.items(), key=lambda entry: entry[1]):
         until = occupied[item[1] % num_stages]
         slots[item] = next((slot for slot, tick in until.items() if tick < start), len(until))
         until[slots[item]] = end
     return slots
 
 
-class Route(NamedTuple):
+class SendRoute(NamedTuple):
     """At most one permutation in each tick.
 
     Attributes:
@@ -143,23 +145,23 @@ class Route(NamedTuple):
       taken: int32 ``[ticks]``, the index of each tick's permutation.
     """
 
-    permutations: tuple[Pairs, ...]
-    taken: NDArray[np.int32]
+    permutations: tuple[StagePairs, ...]
+    index_by_tick: NDArray[np.int32]
 
-    def sends(self, stage: int) -> list[int]:
+    def count_sends(self, stage: int) -> list[int]:
         """For each permutation, the number of ticks in which the stage sends with it."""
         return [
-            int(np.sum(self.taken == index)) * (stage in dict(pairs))
+            int(np.sum(self.index_by_tick == index)) * (stage in dict(pairs))
             for index, pairs in enumerate(self.permutations)
         ]
 
 
-def routes_of(timetable: Timetable) -> list[Route]:
+def make_routes(timetable: Timetable) -> list[SendRoute]:
     """The first permutation of each tick; and the second, of gradients, if any tick needs one."""
     columns = timetable.columns
     num_stages = columns["branch"].shape[1]
 
-    def arriving(slots: NDArray[np.int32], step: int) -> Pairs:
+    def arriving(slots: NDArray[np.int32], step: int) -> StagePairs:
         return frozenset(((s - step) % num_stages, s) for s in range(num_stages) if slots[s] >= 0)
 
     ring = [(s, (s + 1) % num_stages) for s in range(num_stages)]
@@ -179,19 +181,21 @@ def routes_of(timetable: Timetable) -> list[Route]:
             first, second = (swap, forward | back), ("back", frozenset())
         firsts.append(first)
         seconds.append(second)
-    return [route for route in map(_route, (firsts, seconds)) if route.taken.any()]
+    return [
+        route for route in map(_merge_permutations, (firsts, seconds)) if route.index_by_tick.any()
+    ]
 
 
-def busiest(routes: list[Route], num_stages: int) -> int:
+def find_busiest_stage(routes: list[SendRoute], num_stages: int) -> int:
     """The stage that sends most messages."""
-    return max(range(num_stages), key=lambda s: sum(sum(route.sends(s)) for route in routes))
+    return max(range(num_stages), key=lambda s: sum(sum(route.count_sends(s)) for route in routes))
 
 
-def _route(ticks: list[tuple[str, Pairs]]) -> Route:
+def _merge_permutations(ticks: list[tuple[str, StagePairs]]) -> SendRoute:
     """Joins the pairs of all ticks whose permutations have the same name."""
-    joined: dict[str, Pairs] = {}
+    joined: dict[str, StagePairs] = {}
     for name, pairs in ticks:
         if pairs:
             joined[name] = joined.get(name, frozenset()) | pairs
     taken = [1 + list(joined).index(name) if pairs else 0 for name, pairs in ticks]
-    return Route((frozenset(), *joined.values()), np.array(taken, np.int32))
+    return SendRoute((frozenset(), *joined.values()), np.array(taken, np.int32))

@@ -18,7 +18,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from jdml.partition.samples import check_state
 from jdml.sharding import global_batch
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 
 Batch = Any
 
@@ -57,8 +57,8 @@ class PlacedBatches:
         self.num_workers = int(np.prod([mesh.shape[axis] for axis in self.axes]))
         self.step = 0
         self._make = make
-        self._mine = _workers_here(mesh, self.axes)
-        self._draw_for(self.num_workers)
+        self._mine = _find_local_workers(mesh, self.axes)
+        self._set_source_workers(self.num_workers)
 
     def batch_at(self, step: int) -> Batch:
         """Global batch ``step``; does not change the position."""
@@ -68,7 +68,7 @@ class PlacedBatches:
             return self._make(step)
         drawn = {j: self.source(j, step) for j, _, _ in self._shares}
         parts = [
-            jax.tree.map(functools.partial(_rows, start=start, end=end), drawn[j])
+            jax.tree.map(functools.partial(_slice_by_fraction, start=start, end=end), drawn[j])
             for j, start, end in self._shares
         ]
         local = jax.tree.map(lambda *xs: np.concatenate(xs), *parts)
@@ -109,19 +109,21 @@ class PlacedBatches:
             ),
         )
         self.step, self.source = step, source
-        self._draw_for(drawn_for)
+        self._set_source_workers(drawn_for)
 
-    def _draw_for(self, num_workers: int) -> None:
+    def _set_source_workers(self, num_workers: int) -> None:
         """Sets for how many workers batches are drawn, and which of their rows this process has."""
         self._drawn_for = num_workers
         self._shares = [
-            share for k in self._mine for share in _shares(k, self.num_workers, num_workers)
+            share
+            for k in self._mine
+            for share in _find_source_slices(k, self.num_workers, num_workers)
         ]
 
 
 def check_axes(mesh: Mesh, workers: str | tuple[str, ...]) -> tuple[str, ...]:
     """The worker axis or axes as a tuple; raises ``ValueError`` if the mesh has no such axis."""
-    axes = axes_of(workers)
+    axes = entry_to_axes(workers)
     if not axes or not set(axes) <= set(mesh.axis_names):
         raise ValueError(
             f"batches(workers={workers!r}): the mesh has the axes {list(mesh.axis_names)}; name "
@@ -130,7 +132,9 @@ def check_axes(mesh: Mesh, workers: str | tuple[str, ...]) -> tuple[str, ...]:
     return axes
 
 
-def _shares(worker: int, num_workers: int, drawn_for: int) -> list[tuple[int, Fraction, Fraction]]:
+def _find_source_slices(
+    worker: int, num_workers: int, drawn_for: int
+) -> list[tuple[int, Fraction, Fraction]]:
     """Parts of a worker's batch if batches are drawn for another number of workers.
 
     Returns:
@@ -143,7 +147,7 @@ def _shares(worker: int, num_workers: int, drawn_for: int) -> list[tuple[int, Fr
     ]
 
 
-def _rows(x: Any, start: Fraction, end: Fraction) -> np.ndarray:
+def _slice_by_fraction(x: Any, start: Fraction, end: Fraction) -> np.ndarray:
     x = np.asarray(x)
     bounds = len(x) * start, len(x) * end
     if any(bound.denominator != 1 for bound in bounds):
@@ -154,7 +158,7 @@ def _rows(x: Any, start: Fraction, end: Fraction) -> np.ndarray:
     return x[int(bounds[0]) : int(bounds[1])]
 
 
-def _workers_here(mesh: Mesh, axes: tuple[str, ...]) -> list[int]:
+def _find_local_workers(mesh: Mesh, axes: tuple[str, ...]) -> list[int]:
     """The workers that have a device in this process, ascending."""
     here = np.array([d.process_index == jax.process_index() for d in mesh.devices.flat])
     places = np.stack(np.unravel_index(np.flatnonzero(here), mesh.devices.shape))

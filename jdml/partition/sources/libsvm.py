@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import scipy.sparse
 
-from jdml.partition.sources.libsvm_text import MalformedLine, Parsed, parse
+from jdml.partition.sources.libsvm_text import MalformedLine, ParsedRows, parse
 from jdml.runtime.data_files import existing
 from jdml.runtime.decoding import opened_utf8
 from jdml.runtime.storage import read_between
@@ -68,7 +68,7 @@ class LibsvmSummary:
         Raises:
           ValueError: ``zero_based`` is False, but the index 0 occurs.
         """
-        return _based(path, zero_based, self.min_index, self.max_index)
+        return _resolve_zero_based(path, zero_based, self.min_index, self.max_index)
 
     def num_features(self, path: str | os.PathLike[str], zero_based: ZeroBased) -> int:
         """Number of columns that the largest index requires."""
@@ -100,9 +100,9 @@ def read_libsvm(
       ValueError: a line is invalid (the message has its number, from 1), an index is beyond
         ``num_features``, or the file has no rows.
     """
-    dtype = floating(dtype)
+    dtype = validate_float_dtype(dtype)
     labels, indices, values, sizes = [], [], [], []
-    for *_, parsed in _pieces(path):
+    for *_, parsed in _parse_blocks(path):
         labels.append(parsed.labels.astype(dtype))
         # Indices are stored in 32 bits unless a piece has larger ones.
         narrow = np.max(parsed.indices, initial=0) < 2**31
@@ -111,12 +111,12 @@ def read_libsvm(
         sizes.append(parsed.row_sizes)
     columns = np.concatenate(indices)
     smallest, largest = (int(np.min(columns)), int(np.max(columns))) if columns.size else (0, -1)
-    starts_at_0 = _based(path, zero_based, smallest, largest)
+    starts_at_0 = _resolve_zero_based(path, zero_based, smallest, largest)
     needed = max(0, largest + (1 if starts_at_0 else 0))
-    num_features = checked_features(path, num_features, needed)
+    num_features = resolve_num_features(path, num_features, needed)
     if not starts_at_0:
         columns -= columns.dtype.type(1)
-    rows = _csr(np.concatenate(values), columns, np.concatenate(sizes), num_features)
+    rows = _make_csr(np.concatenate(values), columns, np.concatenate(sizes), num_features)
     return Examples(rows, np.concatenate(labels))
 
 
@@ -128,7 +128,7 @@ def scan_libsvm(path: str | os.PathLike[str]) -> LibsvmSummary:
       ValueError: a line is invalid (the message has its number), or the file has no rows.
     """
     pieces, fullest, smallest, largest = [], 0, 2**62, -1
-    for offset, end, line, parsed in _pieces(path):
+    for offset, end, line, parsed in _parse_blocks(path):
         pieces.append((offset, end, line, len(parsed.indices), parsed.labels))
         fullest = int(np.max(parsed.row_sizes, initial=fullest))
         smallest = int(np.min(parsed.indices, initial=smallest))
@@ -148,7 +148,7 @@ def scan_libsvm(path: str | os.PathLike[str]) -> LibsvmSummary:
     )
 
 
-def read_piece(
+def read_block(
     path: str | os.PathLike[str],
     offset: int,
     end: int,
@@ -169,19 +169,19 @@ def read_piece(
     text = read_between(path, offset, end)
     if len(text) != end - offset:
         raise ValueError(f"{path} has become shorter since it was scanned; scan it again.")
-    parsed = _parsed(path, text, line)
+    parsed = _parse_block(path, text, line)
     columns = parsed.indices if zero_based else parsed.indices - 1
     if columns.size:
         if np.min(columns) < 0:
             raise ValueError(f"{path}: the index 0 occurs, and zero_based is False.")
-        checked_features(path, num_features, int(np.max(columns)) + 1)
-    dtype = floating(dtype)
+        resolve_num_features(path, num_features, int(np.max(columns)) + 1)
+    dtype = validate_float_dtype(dtype)
     columns = columns.astype(np.int32 if num_features < 2**31 else np.int64)
-    rows = _csr(parsed.values.astype(dtype), columns, parsed.row_sizes, num_features)
+    rows = _make_csr(parsed.values.astype(dtype), columns, parsed.row_sizes, num_features)
     return Examples(rows, parsed.labels.astype(dtype))
 
 
-def _pieces(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, Parsed]]:
+def _parse_blocks(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, ParsedRows]]:
     """Parses the file in pieces of whole lines: ``(offset, end, first line, rows)`` of each."""
     with opened_utf8(existing(path, "LIBSVM file")) as file:
         rest, offset, line, has_rows = b"", file.tell(), 0, False
@@ -193,7 +193,7 @@ def _pieces(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, Parse
             text, rest = text[:cut], text[cut:]
             if not cut:  # the line is longer than one read
                 continue
-            parsed = _parsed(path, text, line)
+            parsed = _parse_block(path, text, line)
             yield offset, offset + cut, line, parsed
             offset, line = offset + cut, line + parsed.num_lines
             has_rows = has_rows or len(parsed.labels) > 0
@@ -201,7 +201,7 @@ def _pieces(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, Parse
         raise ValueError(f"{path} holds no rows; give a file that does.")
 
 
-def _parsed(path: str | os.PathLike[str], text: bytes, line: int) -> Parsed:
+def _parse_block(path: str | os.PathLike[str], text: bytes, line: int) -> ParsedRows:
     try:
         return parse(text)
     except MalformedLine as error:
@@ -211,7 +211,7 @@ def _parsed(path: str | os.PathLike[str], text: bytes, line: int) -> Parsed:
         ) from None
 
 
-def _csr(
+def _make_csr(
     values: npt.NDArray[Any], columns: npt.NDArray[Any], sizes: npt.NDArray[Any], num_features: int
 ) -> scipy.sparse.csr_array:
     pointers = np.zeros(len(sizes) + 1, columns.dtype if len(values) < 2**31 else np.int64)
@@ -219,7 +219,7 @@ def _csr(
     return scipy.sparse.csr_array((values, columns, pointers), shape=(len(sizes), num_features))
 
 
-def checked_features(path: str | os.PathLike[str], given: int | None, needed: int) -> int:
+def resolve_num_features(path: str | os.PathLike[str], given: int | None, needed: int) -> int:
     if given is None:
         return needed
     if needed > given:
@@ -230,7 +230,7 @@ def checked_features(path: str | os.PathLike[str], given: int | None, needed: in
     return given
 
 
-def _based(
+def _resolve_zero_based(
     path: str | os.PathLike[str], zero_based: ZeroBased, smallest: int, largest: int
 ) -> bool:
     if zero_based == "auto":
@@ -243,7 +243,7 @@ def _based(
     return zero_based
 
 
-def floating(dtype: npt.DTypeLike) -> np.dtype[Any]:
+def validate_float_dtype(dtype: npt.DTypeLike) -> np.dtype[Any]:
     found = np.dtype(dtype)
     if found not in (np.dtype(np.float32), np.dtype(np.float64)):
         raise ValueError(f"LIBSVM values are read as float32 or float64, got dtype {found}.")

@@ -31,7 +31,7 @@ for _chars, _class in (
         _CLASSES[_char] = _class
 
 
-def _allowed() -> npt.NDArray[np.bool_]:
+def _make_transition_table() -> npt.NDArray[np.bool_]:
     """Allowed combinations ``[byte class, digits in between, next byte class]``, flattened."""
     allowed = np.zeros((8, 2, 8), np.bool_)
     ends = [_SPACE, _NEWLINE]
@@ -49,14 +49,14 @@ def _allowed() -> npt.NDArray[np.bool_]:
     return allowed.reshape(-1)
 
 
-_FORBIDDEN = ~_allowed()
+_FORBIDDEN = ~_make_transition_table()
 _ONE_PER_LINE = bytes.maketrans(b" \t\r:", b"\n\n\n\n")
 _QUERY = re.compile(rb"^([ \t]*[^\s:]+[ \t]+)qid:\d+(?=\s)", re.MULTILINE)
 _LONE_PLUS = re.compile(rb"\+(?![\d.])")
 _HEADER = b"%%%%MatrixMarket matrix array real general\n%d 1\n"
 
 
-class Parsed(NamedTuple):
+class ParsedRows(NamedTuple):
     """The parsed rows of a text.
 
     Attributes:
@@ -82,7 +82,7 @@ class MalformedLine(Exception):
         self.line, self.reason = line, reason
 
 
-def parse(text: bytes) -> Parsed:
+def parse(text: bytes) -> ParsedRows:
     """Parses rows ``label index:value …``; skips comments after ``#``, empty lines and ``qid:…``.
 
     Args:
@@ -101,11 +101,11 @@ def parse(text: bytes) -> Parsed:
     if not _LONE_PLUS.search(plain):
         if b"+" in plain:  # SciPy's reader does not accept a leading plus sign
             plain = plain.replace(b"\n+", b"\n").replace(b":+", b":").removeprefix(b"+")
-        parsed = _regular(plain)
-    return _line_by_line(text) if parsed is None else parsed
+        parsed = _parse_vectorized(plain)
+    return _parse_line_by_line(text) if parsed is None else parsed
 
 
-def _regular(text: bytes) -> Parsed | None:
+def _parse_vectorized(text: bytes) -> ParsedRows | None:
     """Parses the whole text at once; returns ``None`` if any part of it is irregular."""
     classes = np.frombuffer(text.translate(bytes(_CLASSES)), np.uint8)
     places = np.flatnonzero(classes != _DIGIT).astype(np.int32 if len(text) < 2**31 else np.int64)
@@ -140,7 +140,7 @@ def _regular(text: bytes) -> Parsed | None:
         return None
     if not len(is_index):
         none = np.zeros(0)
-        return Parsed(none, none.astype(np.int64), none, none.astype(np.int64), num_lines)
+        return ParsedRows(none, none.astype(np.int64), none, none.astype(np.int64), num_lines)
     matrix_market = _HEADER % len(is_index) + text.translate(_ONE_PER_LINE)
     try:
         numbers = scipy.io.mmread(io.BytesIO(matrix_market)).reshape(-1)
@@ -158,10 +158,10 @@ def _regular(text: bytes) -> Parsed | None:
     ascends[begins[(begins > 0) & (begins < len(indices))] - 1] = True
     if not ascends.all():
         return None
-    return Parsed(numbers[first], indices, entries[:, 1].copy(), row_sizes, num_lines)
+    return ParsedRows(numbers[first], indices, entries[:, 1].copy(), row_sizes, num_lines)
 
 
-def _line_by_line(text: bytes) -> Parsed:
+def _parse_line_by_line(text: bytes) -> ParsedRows:
     labels: list[float] = []
     indices: list[int] = []
     values: list[float] = []
@@ -173,7 +173,7 @@ def _line_by_line(text: bytes) -> Parsed:
         words = line.partition(b"#")[0].split()
         if not words:
             continue
-        labels.append(_number(words[0], number, "the label"))
+        labels.append(_parse_number(words[0], number, "the label"))
         words = words[1:]
         if words and words[0].startswith(b"qid:") and words[0][4:].isdigit():
             words = words[1:]
@@ -181,16 +181,16 @@ def _line_by_line(text: bytes) -> Parsed:
         for word in words:
             index, colon, value = word.partition(b":")
             if not colon or not index.isdigit() or not int(index) < 2**53:
-                raise MalformedLine(number, f"expected index:value, got {_shown(word)}")
+                raise MalformedLine(number, f"expected index:value, got {_quote_word(word)}")
             if int(index) <= last:
                 raise MalformedLine(
                     number, f"index {int(index)} follows {last}; the indices of a row must increase"
                 )
             last = int(index)
             indices.append(last)
-            values.append(_number(value, number, f"the value of index {last}"))
+            values.append(_parse_number(value, number, f"the value of index {last}"))
         sizes.append(len(words))
-    return Parsed(
+    return ParsedRows(
         np.array(labels, np.float64),
         np.array(indices, np.int64),
         np.array(values, np.float64),
@@ -199,16 +199,16 @@ def _line_by_line(text: bytes) -> Parsed:
     )
 
 
-def _number(word: bytes, line: int, what: str) -> float:
+def _parse_number(word: bytes, line: int, what: str) -> float:
     try:
         number = float(word)
     except ValueError:
-        raise MalformedLine(line, f"{what} is not a number: {_shown(word)}") from None
+        raise MalformedLine(line, f"{what} is not a number: {_quote_word(word)}") from None
     if not np.isfinite(number) or b"_" in word:
-        raise MalformedLine(line, f"{what} is not a finite number: {_shown(word)}")
+        raise MalformedLine(line, f"{what} is not a finite number: {_quote_word(word)}")
     return number
 
 
-def _shown(word: bytes) -> str:
+def _quote_word(word: bytes) -> str:
     text = word.decode("utf-8", "replace")
     return repr(text if len(text) <= 40 else text[:40] + "…")

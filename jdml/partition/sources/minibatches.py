@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 import scipy.sparse
 
-from jdml.partition.divisions import reordered
+from jdml.partition.divisions import shuffle_worker_samples
 from jdml.partition.samples import check_state, permutation
 from jdml.partition.sources.libsvm import Examples
 from jdml.partition.sources.stream import Stream, read_ahead
@@ -71,7 +71,7 @@ class StreamBatches:
         """``(rows [batch, num_features], labels [batch])``, copies that the caller may change."""
         epoch, k = divmod(self.step, self.batches_per_epoch)
         if self._coming is None or k == 0:
-            self._coming = self._epoch(epoch, k)
+            self._coming = self._iterate_epoch(epoch, k)
         batch = next(self._coming)
         self.step += 1
         return batch
@@ -99,7 +99,7 @@ class StreamBatches:
         )
         self._coming = None
 
-    def _epoch(self, epoch: int, first: int) -> Iterator[Examples]:
+    def _iterate_epoch(self, epoch: int, first: int) -> Iterator[Examples]:
         """Yields the epoch's batches, starting at batch number ``first``."""
         order = permutation(self.stream.num_chunks, self.seed, epoch)
         sizes = np.diff(self.stream.starts)
@@ -108,7 +108,7 @@ class StreamBatches:
         at = first * self.batch  # number of the epoch's rows that were returned before
         start = int(np.searchsorted(ends, at, side="right"))
         skip = at - (int(ends[start - 1]) if start else 0)
-        return _mixed(self.stream, groups, start, skip, self.batch, (self.seed, epoch))
+        return _iterate_shuffled(self.stream, groups, start, skip, self.batch, (self.seed, epoch))
 
 
 def padded_rows(
@@ -135,7 +135,7 @@ def padded_rows(
     return columns, values
 
 
-def _mixed(
+def _iterate_shuffled(
     stream: Stream,
     groups: Sequence[np.ndarray],
     start: int,
@@ -151,19 +151,19 @@ def _mixed(
     read = read_ahead(stream, np.concatenate(groups[start:]).tolist())
     rest: list[Examples] = []
     for number in range(start, len(groups)):
-        mixed = _joined([Examples(*next(read)[:2]) for _ in groups[number]])
-        mixing = reordered(np.arange(len(mixed.labels)), *key, number)[skip:]
+        mixed = _concatenate_examples([Examples(*next(read)[:2]) for _ in groups[number]])
+        mixing = shuffle_worker_samples(np.arange(len(mixed.labels)), *key, number)[skip:]
         skip = 0
         while len(mixing):
             missing = batch - sum(len(x.labels) for x in rest)
             taken, mixing = mixing[:missing], mixing[missing:]
             rest.append(Examples(mixed.rows[taken], mixed.labels[taken]))
             if len(taken) == missing:
-                yield _joined(rest)
+                yield _concatenate_examples(rest)
                 rest = []
 
 
-def _joined(parts: list[Examples]) -> Examples:
+def _concatenate_examples(parts: list[Examples]) -> Examples:
     if len(parts) == 1:
         return parts[0]
     labels = np.concatenate([part.labels for part in parts])

@@ -101,10 +101,10 @@ class NpyRows:
         rows = np.empty((stop - start, *self.shape[1:]), self._stored)
         # On Python 3.11 NumPy's arrays are not typed as buffers.
         raw: Any = rows.reshape(-1).view(np.uint8)
-        self._fill(memoryview(raw), self._start + start * self.row_nbytes)
+        self._read_into(memoryview(raw), self._start + start * self.row_nbytes)
         return rows.astype(self.dtype, copy=False)
 
-    def _fill(self, view: memoryview, offset: int) -> None:
+    def _read_into(self, view: memoryview, offset: int) -> None:
         if isinstance(self.path, str):
             data = read_between(self.path, offset, offset + len(view))
             if len(data) < len(view):

@@ -9,7 +9,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jdml._checks import check_choice, check_number
-from jdml.partition.divisions import Indices, check_division, reordered
+from jdml.partition.divisions import Indices, check_partition_args, shuffle_worker_samples
 from jdml.partition.samples import generator, permutation
 from jdml.partition.sources.base import Batch, PlacedBatches
 
@@ -68,14 +68,14 @@ class Offline:
         self.seed, self.draws = int(seed), draws
         self.num_samples = _num_samples(data)
         check_choice("Offline", "draws", draws, _DRAWS)
-        check_division("Offline", "samples", self.num_samples, num_workers, self.seed)
+        check_partition_args("Offline", "samples", self.num_samples, num_workers, self.seed)
         check_number("Offline", "batch", batch, least=1)
-        self.parts = None if parts is None else self._checked(parts)
-        self.batches_per_epoch = self._smallest() // self.batch
+        self.parts = None if parts is None else self._validate_parts(parts)
+        self.batches_per_epoch = self._min_worker_samples() // self.batch
         """Number of batches of a worker in an epoch; an incomplete last batch is dropped."""
         if not self.batches_per_epoch and draws != "replacement":
             raise ValueError(
-                f"Offline: a worker has only {self._smallest()} samples, less than a batch of "
+                f"Offline: a worker has only {self._min_worker_samples()} samples, less than a batch of "
                 f"{batch}; use a smaller batch or fewer workers."
             )
         self._fixed = zlib.crc32(b"".join(np.asarray(p, "<i8").tobytes() for p in self.parts or ()))
@@ -107,7 +107,7 @@ class Offline:
         epoch, k = divmod(int(step), self.batches_per_epoch)
         found, order = self._orders[worker]
         if found != epoch:
-            order = self._order(worker, epoch)
+            order = self._make_epoch_order(worker, epoch)
             self._orders[worker] = (epoch, order)
         if isinstance(order, slice):
             start = order.start + k * self.batch
@@ -150,14 +150,14 @@ class Offline:
             "parts": self._fixed,
         }
 
-    def _order(self, worker: int, epoch: int) -> Indices | slice:
+    def _make_epoch_order(self, worker: int, epoch: int) -> Indices | slice:
         """Indices of the worker's samples, in the order of the epoch."""
         if self.draws == "in order" and self.parts is not None:
             part = self.parts[worker]
             neighbours = part[-1] - part[0] == len(part) - 1 and np.all(np.diff(part) == 1)
             return slice(int(part[0]), int(part[-1]) + 1) if neighbours else part
         if self.draws == "local" and self.parts is not None:
-            return reordered(self.parts[worker], self.seed, epoch, worker)
+            return shuffle_worker_samples(self.parts[worker], self.seed, epoch, worker)
         share, more = divmod(self.num_samples, self.num_workers)
         start = worker * share + min(worker, more)
         mine = slice(start, start + share + (worker < more))
@@ -166,15 +166,17 @@ class Offline:
         # Equals this worker's part of shuffle_split, without computing the other parts.
         moves = self.draws == "global"
         part = permutation(self.num_samples, self.seed, epoch if moves else 0)[mine].copy()
-        return part if moves or not epoch else reordered(part, self.seed, epoch, worker)
+        return (
+            part if moves or not epoch else shuffle_worker_samples(part, self.seed, epoch, worker)
+        )
 
-    def _smallest(self) -> int:
+    def _min_worker_samples(self) -> int:
         if self.parts is not None:
             return min(map(len, self.parts))
         whole = self.draws == "replacement"
         return self.num_samples if whole else self.num_samples // self.num_workers
 
-    def _checked(self, parts: Sequence[Indices]) -> list[Indices]:
+    def _validate_parts(self, parts: Sequence[Indices]) -> list[Indices]:
         if self.draws == "global":
             raise ValueError(
                 'Offline: parts= does not work with draws="global", which exchanges samples '

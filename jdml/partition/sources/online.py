@@ -17,7 +17,7 @@ from jax.sharding import Mesh, PartitionSpec
 from jdml._checks import check_number
 from jdml.partition.sources.base import Batch, PlacedBatches, check_axes
 
-_LARGEST = 2**32
+_UINT32_LIMIT = 2**32
 Draw = Callable[[jax.Array], dict[str, jax.Array]]
 
 
@@ -39,7 +39,7 @@ class Online:
     """
 
     def __init__(self, draw: Callable[[jax.Array], Batch], seed: int = 0) -> None:
-        if not 0 <= seed < _LARGEST:
+        if not 0 <= seed < _UINT32_LIMIT:
             raise ValueError(f"Online(seed={seed}): expected 0 .. 2**32 - 1.")
         self.draw, self.seed = draw, int(seed)
         self._drawn = jax.jit(self._draw)
@@ -51,9 +51,9 @@ class Online:
           ValueError: a Python int is not in ``0 .. 2**32 - 1``.
         """
         for name, value in (("worker", worker), ("step", step)):
-            if isinstance(value, (int, np.integer)) and not 0 <= value < _LARGEST:
+            if isinstance(value, (int, np.integer)) and not 0 <= value < _UINT32_LIMIT:
                 raise ValueError(f"Online: {name} {value}; expected 0 .. 2**32 - 1.")
-        return self._drawn(_unsigned(worker), _unsigned(step))
+        return self._drawn(_to_uint32(worker), _to_uint32(step))
 
     def batches(self, mesh: Mesh, workers: str | tuple[str, ...] = "data") -> PlacedBatches:
         """An endless iterator over global batches; each worker's samples are drawn on its devices.
@@ -71,7 +71,7 @@ class Online:
         def drawn(step: jax.Array) -> Batch:
             return self._draw(jax.lax.axis_index(axes), step)
 
-        return PlacedBatches(self, mesh, workers, make=lambda step: drawn(_unsigned(step)))
+        return PlacedBatches(self, mesh, workers, make=lambda step: drawn(_to_uint32(step)))
 
     def drawn_for(self, num_workers: int) -> "Online":
         """Returns this source: its samples are new for any number of workers."""
@@ -86,7 +86,7 @@ class Online:
         return self.draw(jax.random.fold_in(jax.random.fold_in(key, worker), step))
 
 
-def _unsigned(value: Any) -> Any:
+def _to_uint32(value: Any) -> Any:
     return np.uint32(value) if isinstance(value, (int, np.integer)) else value
 
 
@@ -108,7 +108,7 @@ def gaussian_linear(
     Raises:
       ValueError: an argument is out of range.
     """
-    w, scale = _checked("gaussian_linear", w, batch, scale)
+    w, scale = _validate_args("gaussian_linear", w, batch, scale)
     check_number("gaussian_linear", "noise", noise)
 
     def draw(key: jax.Array) -> dict[str, jax.Array]:
@@ -136,7 +136,7 @@ def gaussian_logistic(
     Raises:
       ValueError: an argument is out of range.
     """
-    w, scale = _checked("gaussian_logistic", w, batch, scale)
+    w, scale = _validate_args("gaussian_logistic", w, batch, scale)
 
     def draw(key: jax.Array) -> dict[str, jax.Array]:
         of_x, of_y = jax.random.split(key)
@@ -148,7 +148,7 @@ def gaussian_logistic(
     return draw
 
 
-def _checked(
+def _validate_args(
     caller: str, w: npt.ArrayLike, batch: int, scale: npt.ArrayLike
 ) -> tuple[jax.Array, jax.Array]:
     found = jnp.asarray(w)

@@ -144,12 +144,12 @@ class ArrayStream(Stream):
         self.sparse = scipy.sparse.issparse(rows)
         self._rows = scipy.sparse.csr_array(rows) if self.sparse else rows
         self.name, self.dtype = "arrays", np.dtype(rows.dtype)
-        self.shape = _checked_shape(self.name, rows.shape)
-        self.labels = _checked_labels(self.name, labels, self.shape[0])
+        self.shape = _validate_shape(self.name, rows.shape)
+        self.labels = _validate_labels(self.name, labels, self.shape[0])
         per_row = self.dtype.itemsize * self.shape[1]
         if self.sparse:
             per_row = -(-self._rows.nnz * (self.dtype.itemsize + 4) // self.shape[0])
-        self.starts = _cut(self.shape[0], chunk_rows, per_row, CHUNK_BYTES)
+        self.starts = _compute_chunk_starts(self.shape[0], chunk_rows, per_row, CHUNK_BYTES)
         if self.sparse:
             self.most_entries = int(np.diff(self._rows.indptr[self.starts]).max())
             self.most_row_entries = int(np.diff(self._rows.indptr).max())
@@ -183,14 +183,14 @@ class NpyStream(Stream):
     ) -> None:
         self._file = NpyRows(path)
         self.name, self.dtype = str(path), self._file.dtype
-        self.shape = _checked_shape(self.name, self._file.shape)
+        self.shape = _validate_shape(self.name, self._file.shape)
         if self.dtype.kind != "f":
             raise ValueError(f"{path} holds {self.dtype}; expected floats.")
         if isinstance(labels, (str, os.PathLike)):
             file = NpyRows(labels)
             labels = file.read(0, len(file))
-        self.labels = _checked_labels(self.name, labels, self.shape[0])
-        self.starts = _cut(self.shape[0], None, self._file.row_nbytes, chunk_bytes)
+        self.labels = _validate_labels(self.name, labels, self.shape[0])
+        self.starts = _compute_chunk_starts(self.shape[0], None, self._file.row_nbytes, chunk_bytes)
 
     def rows(self, number: int) -> Any:
         return self._file.read(*self.starts[number : number + 2].tolist())
@@ -228,7 +228,7 @@ class LibsvmStream(Stream):
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
         self.path, self.name = existing(path, "LIBSVM file"), str(path)
-        self.dtype = libsvm.floating(dtype)
+        self.dtype = libsvm.validate_float_dtype(dtype)
         if text_start(self.path) is None:
             raise ValueError(
                 f"{path} is compressed or in UTF-16, which cannot be streamed; unpack it and save "
@@ -238,7 +238,7 @@ class LibsvmStream(Stream):
         self.most_row_entries = summary.max_row_nonzeros
         self._based = summary.based(path, zero_based)
         needed = summary.num_features(path, zero_based)
-        self.shape = summary.num_rows, libsvm.checked_features(path, num_features, needed)
+        self.shape = summary.num_rows, libsvm.resolve_num_features(path, num_features, needed)
         self.labels = summary.labels.astype(self.dtype)
         # Pieces without a row are merged with a neighboring chunk.
         pieces = max(1, round(chunk_bytes / PARSED_AT_ONCE))
@@ -257,24 +257,24 @@ class LibsvmStream(Stream):
 
     def rows(self, number: int) -> Any:
         how: Any = {"num_features": self.shape[1], "zero_based": self._based, "dtype": self.dtype}
-        parts = [libsvm.read_piece(self.path, *piece, **how).rows for piece in self._pieces[number]]
+        parts = [libsvm.read_block(self.path, *piece, **how).rows for piece in self._pieces[number]]
         return parts[0] if len(parts) == 1 else scipy.sparse.vstack(parts, format="csr")
 
 
-def _checked_shape(name: str, shape: tuple[int, ...]) -> tuple[int, int]:
+def _validate_shape(name: str, shape: tuple[int, ...]) -> tuple[int, int]:
     if len(shape) != 2 or not shape[0]:
         raise ValueError(f"{name}: shape {shape}; expected [num_rows, num_features], with rows.")
     return shape[0], shape[1]
 
 
-def _checked_labels(name: str, labels: npt.ArrayLike, num_rows: int) -> npt.NDArray[Any]:
+def _validate_labels(name: str, labels: npt.ArrayLike, num_rows: int) -> npt.NDArray[Any]:
     found = np.asarray(labels)
     if found.shape != (num_rows,):
         raise ValueError(f"{name}: {num_rows} rows, and labels of shape {found.shape}.")
     return found
 
 
-def _cut(
+def _compute_chunk_starts(
     num_rows: int, chunk_rows: int | None, row_nbytes: int, chunk_bytes: int
 ) -> npt.NDArray[np.int64]:
     """The first row of each chunk; the sizes of chunks differ by at most one row."""
@@ -306,9 +306,9 @@ def accumulate(
       A pytree of NumPy arrays; floats are summed and returned in f64.
     """
     total: PyTree = None
-    with pass_line(stream, progress) as show:
+    with show_progress(stream, progress) as show:
         for chunk in read_ahead(stream, range(stream.num_chunks)):
-            part = jax.tree.map(_wide, contribution(chunk))
+            part = jax.tree.map(_promote_floats, contribution(chunk))
             total = part if total is None else jax.tree.map(np.add, total, part)
             show(chunk)
     return total
@@ -331,7 +331,7 @@ def read_ahead(stream: Stream, numbers: Iterable[int]) -> Iterator[Chunk]:
 
 
 @contextlib.contextmanager
-def pass_line(
+def show_progress(
     stream: Stream, progress: bool | None, title: str | None = None
 ) -> Iterator[Callable[[Chunk], None]]:
     """Shows a progress bar of rows; yields a function to call after each chunk."""
@@ -352,6 +352,6 @@ def pass_line(
         yield lambda chunk: bar.advance(task, len(chunk.labels))
 
 
-def _wide(x: Any) -> np.ndarray:
+def _promote_floats(x: Any) -> np.ndarray:
     array = np.asarray(x)
     return array.astype(np.float64) if array.dtype.kind == "f" else array

@@ -16,9 +16,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.partition.sources.stream import Chunk, Stream, pass_line
+from jdml.partition.sources.stream import Chunk, Stream, show_progress
 
-LARGEST_ARGUMENT = 64 << 10
+MAX_CALLBACK_ARG_BYTES = 64 << 10
 """Largest argument of a callback, in bytes. JAX copies arguments from 100 kB on in a thread pool.
 On a machine with two cores all its threads may be waiting for the same callback, which is a
 deadlock (observed with jax 0.12.0.1)."""
@@ -61,12 +61,14 @@ class StreamedRows:
 
     def matvec(self, w: jax.Array) -> jax.Array:
         """``X w``."""
-        return self._for_each_row(lambda x: self._product(x, w), w.shape[1:])
+        return self._for_each_row(lambda x: self._chunk_matvec(x, w), w.shape[1:])
 
     def rmatvec(self, v: jax.Array) -> jax.Array:
         """``Xᵀ v``."""
         zero = jnp.zeros((self.shape[1], *v.shape[1:]), self.dtype)
-        return self._pass(lambda i, total, v: self._pulled(total, self._read(i)[0], v), zero, v)
+        return self._fold_chunks(
+            lambda i, total, v: self._add_chunk_rmatvec(total, self._read(i)[0], v), zero, v
+        )
 
     def there_and_back(
         self, w: jax.Array, f: Callable[..., jax.Array], *of_samples: jax.Array
@@ -80,23 +82,23 @@ class StreamedRows:
         def more(i, totals, *own):
             pulled, total = totals
             x, num_rows = self._read(i)
-            v = f(self._product(x, w), *own)
+            v = f(self._chunk_matvec(x, w), *own)
             there = jnp.arange(len(v)) < num_rows
             v = jnp.where(there.reshape(-1, *(1,) * (v.ndim - 1)), v, 0)
-            return self._pulled(pulled, x, v), total + jnp.sum(v, axis=0)
+            return self._add_chunk_rmatvec(pulled, x, v), total + jnp.sum(v, axis=0)
 
         zeros = jnp.zeros((self.shape[1], *w.shape[1:]), self.dtype)
-        return self._pass(more, (zeros, jnp.zeros(w.shape[1:], self.dtype)), *of_samples)
+        return self._fold_chunks(more, (zeros, jnp.zeros(w.shape[1:], self.dtype)), *of_samples)
 
-    def _pass(self, f: Callable[..., Any], first: Any, *of_samples: jax.Array) -> Any:
+    def _fold_chunks(self, f: Callable[..., Any], initial: Any, *per_row: jax.Array) -> Any:
         """``total = f(number, total, *own)`` for each chunk, with its rows of these arrays."""
         most, starts = self.stream.most_rows, self._starts()
-        long = [jnp.concatenate((a, jnp.zeros((most, *a.shape[1:]), a.dtype))) for a in of_samples]
+        long = [jnp.concatenate((a, jnp.zeros((most, *a.shape[1:]), a.dtype))) for a in per_row]
 
         def more(i, total):
             return f(i, total, *(jax.lax.dynamic_slice_in_dim(a, starts[i], most) for a in long))
 
-        return jax.lax.fori_loop(0, self.stream.num_chunks, more, first)
+        return jax.lax.fori_loop(0, self.stream.num_chunks, more, initial)
 
     def squared_norms(self) -> jax.Array:
         """``|x_i|²``, ``[n]``."""
@@ -129,35 +131,35 @@ class StreamedRows:
             x, _ = self._read(i)
             return total + jnp.matmul(x.T, x * own[:, None].astype(x.dtype), precision="highest")
 
-        return self._pass(more, jnp.zeros((self.shape[1],) * 2, self.dtype), weights)
+        return self._fold_chunks(more, jnp.zeros((self.shape[1],) * 2, self.dtype), weights)
 
     def _sparse_gram(self, number: Any, weights: jax.Array) -> jax.Array:
         """``Xᵀ diag(weights) X`` for the rows of one chunk."""
 
         def of_chunk(i: Any, pieces: Any) -> np.ndarray:
-            rows = self._chunk(int(i)).rows
+            rows = self._fetch_chunk(int(i)).rows
             scale = np.concatenate([np.asarray(x) for x in pieces])[: rows.shape[0], None]
             return (rows.T @ rows.multiply(scale)).toarray().astype(self.dtype)
 
-        step = LARGEST_ARGUMENT // weights.dtype.itemsize
+        step = MAX_CALLBACK_ARG_BYTES // weights.dtype.itemsize
         pieces = [weights[k : k + step] for k in range(0, len(weights), step)]
         result = jax.ShapeDtypeStruct((self.shape[1],) * 2, self.dtype)
         return jax.pure_callback(of_chunk, result, number, pieces, vmap_method="sequential")
 
     def take(self, samples: Any) -> NoReturn:
-        self._no_single_rows()
+        self._reject_random_access()
 
     def dot(self, sample: Any, w: Any) -> NoReturn:
-        self._no_single_rows()
+        self._reject_random_access()
 
     def add(self, w: Any, sample: Any, scale: Any) -> NoReturn:
-        self._no_single_rows()
+        self._reject_random_access()
 
     @property
     def T(self) -> NoReturn:
-        self._no_single_rows()
+        self._reject_random_access()
 
-    def _no_single_rows(self) -> NoReturn:
+    def _reject_random_access(self) -> NoReturn:
         raise ValueError(
             f"{self.stream.name} is a stream, which does not provide single rows or columns. Use a "
             "method that uses all samples in every step, or mini-batches (StreamBatches)."
@@ -167,7 +169,7 @@ class StreamedRows:
         index = np.int32 if self.shape[0] + self.stream.most_rows < 2**31 else np.int64
         return jnp.asarray(self.stream.starts.astype(index))
 
-    def _product(self, x: Any, w: jax.Array) -> jax.Array:
+    def _chunk_matvec(self, x: Any, w: jax.Array) -> jax.Array:
         if not self.stream.sparse:
             return jnp.matmul(x, w, precision="highest")
         row, column, value = x
@@ -175,12 +177,12 @@ class StreamedRows:
         zero = jnp.zeros((self.stream.most_rows, *w.shape[1:]), self.dtype)
         return zero.at[row].add(terms, indices_are_sorted=True, mode="promise_in_bounds")
 
-    def _pulled(self, total: jax.Array, x: Any, part: jax.Array) -> jax.Array:
+    def _add_chunk_rmatvec(self, total: jax.Array, x: Any, v: jax.Array) -> jax.Array:
         """``total + Xᵀ part``, where X has the rows of one chunk."""
         if not self.stream.sparse:
-            return total + jnp.matmul(x.T, part, precision="highest")
+            return total + jnp.matmul(x.T, v, precision="highest")
         row, column, value = x
-        terms = value.reshape(-1, *(1,) * (part.ndim - 1)) * part[row]
+        terms = value.reshape(-1, *(1,) * (v.ndim - 1)) * v[row]
         return total.at[column].add(terms, mode="promise_in_bounds")
 
     def _read(self, number: Any) -> tuple[Any, Any]:
@@ -193,12 +195,12 @@ class StreamedRows:
             x = (index, index, of((entries,), self.dtype))
 
         def read(i: Any) -> tuple[Any, Any]:
-            padded = self.stream.padded(self._chunk(int(i)))
+            padded = self.stream.padded(self._fetch_chunk(int(i)))
             return padded.x, padded.num_rows
 
         return jax.pure_callback(read, (x, of((), np.int32)), number, vmap_method="sequential")
 
-    def _chunk(self, number: int) -> Chunk:
+    def _fetch_chunk(self, number: int) -> Chunk:
         """Returns this chunk, and starts a thread that reads the next one."""
         with self._lock:
             coming = self._coming
@@ -212,7 +214,7 @@ class StreamedRows:
                 self.num_passes += 1
                 self._bar.close()
                 title = f"{Path(self.stream.name).name}, pass {self.num_passes}"
-                line = pass_line(self.stream, self._progress, title)
+                line = show_progress(self.stream, self._progress, title)
                 self._show = self._bar.enter_context(line)
             self._show(chunk)
             if after == 0:

@@ -13,14 +13,14 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jdml.plan.chips.hardware import JAX_SHARE, chip_of
-from jdml.sharding.host_copy import takes_room
+from jdml.plan.chips.hardware import JAX_MEMORY_FRACTION, find_chip
+from jdml.sharding.host_copy import uses_device_memory
 
 MARGIN = 0.1
 """The share of an accelerator's memory that a plan leaves free: for the workspaces of cuDNN and
 cuBLAS, for kernels that autotuning chooses, and for gaps between the allocator's blocks."""
 
-_FOR_COMPILER = 200_000_000
+_COMPILER_RESERVE_BYTES = 200_000_000
 """What the compiler and its threads will yet take of a ``ulimit``. The unused half of the memory
 cannot serve for that, because a step may begin before the one before it has freed its arrays."""
 
@@ -37,38 +37,40 @@ class MemoryBudget(NamedTuple):
     usable: float
 
 
-def memory_budget_of(devices: Sequence[Any], gigabytes: float | None = None) -> MemoryBudget:
+def get_memory_budget(devices: Sequence[Any], gigabytes: float | None = None) -> MemoryBudget:
     """The memory of each of these devices, or what ``--mesh.memory`` gives; all processes ask."""
-    limit = _memory(devices)
+    limit = _get_device_memory(devices)
     if gigabytes:
         return MemoryBudget(max(limit, gigabytes * 1e9), gigabytes * 1e9)
     # A CPU shares its memory with the data and with other programs.
     return MemoryBudget(limit, limit * (0.5 if devices[0].platform == "cpu" else 1 - MARGIN))
 
 
-def held_by_others(devices: Sequence[Any], own: Sequence[Any], least: float) -> float:
+def count_other_array_bytes(
+    devices: Sequence[Any], excluded: Sequence[Any], min_bytes: float
+) -> float:
     """The bytes of all arrays but ``own`` on the fullest device, or 0 if they are below ``least``.
 
     All processes ask.
     """
     attached = set(devices) & set(jax.local_devices())
     totals = collections.Counter[Any]()
-    if attached and sum(x.nbytes for x in jax.live_arrays()) >= least:
+    if attached and sum(x.nbytes for x in jax.live_arrays()) >= min_bytes:
         gc.collect()  # a model that nothing refers to may still wait in a cycle
-        ours = _buffers(own)
-        for (device, address), size in _buffers(jax.live_arrays()).items():
+        ours = _get_buffer_sizes(excluded)
+        for (device, address), size in _get_buffer_sizes(jax.live_arrays()).items():
             if device in attached and (device, address) not in ours:
                 totals[device] += size
     most = max_over_processes(max(totals.values(), default=0))
-    return most if most >= least else 0
+    return most if most >= min_bytes else 0
 
 
-def _buffers(arrays: Iterable[Any]) -> dict[tuple[Any, int], int]:
+def _get_buffer_sizes(arrays: Iterable[Any]) -> dict[tuple[Any, int], int]:
     """The bytes by device and address, because several arrays can share a buffer."""
     return {
         (shard.device, shard.data.unsafe_buffer_pointer()): shard.data.nbytes
         for x in arrays
-        if takes_room(x) and not x.is_deleted()
+        if uses_device_memory(x) and not x.is_deleted()
         for shard in x.addressable_shards
     }
 
@@ -80,16 +82,18 @@ def max_over_processes(size: float) -> float:
     return float(multihost_utils.process_allgather(np.float32(size)).max())
 
 
-def _memory(devices: Sequence[Any]) -> float:
+def _get_device_memory(devices: Sequence[Any]) -> float:
     """Bytes of a device: as it reports, or as in the table; CPUs share the memory of their host."""
     local = [device for device in jax.local_devices() if device in devices]
     stats = local[0].memory_stats() if local else None
     if stats and stats.get("bytes_limit"):
         memory = stats["bytes_limit"]
-    elif known := chip_of(devices[0].device_kind):
+    elif known := find_chip(devices[0].device_kind):
         # The table has JAX's default share of a GPU (no torus); the commands or users set another.
         share = os.getenv("XLA_PYTHON_CLIENT_MEM_FRACTION") or os.getenv("XLA_CLIENT_MEM_FRACTION")
-        memory = known.memory * (float(share) / JAX_SHARE if share and not known.dims else 1)
+        memory = known.memory * (
+            float(share) / JAX_MEMORY_FRACTION if share and not known.dims else 1
+        )
     else:
         memory = host_memory() // max(len(local), 1)
     return -max_over_processes(-memory)  # the smallest device decides
@@ -109,5 +113,5 @@ def host_memory() -> int:
             used = re.search(rf"^{field}:\s+(\d+) kB", text, re.MULTILINE)
             if limit and used:
                 left = int(limit[1]) - 1024 * int(used[1])
-                limits.append(max(left - _FOR_COMPILER, left // 2, 1))
+                limits.append(max(left - _COMPILER_RESERVE_BYTES, left // 2, 1))
     return min(limits)

@@ -66,19 +66,23 @@ class Chip:
 _GOOGLE = "cloud.google.com/tpu/docs/"
 _NVIDIA = "NVIDIA's data sheets of the GPU and of DGX systems"
 
-JAX_SHARE = 0.75
+JAX_MEMORY_FRACTION = 0.75
 """The share of a GPU's memory that JAX takes, unless ``XLA_PYTHON_CLIENT_MEM_FRACTION`` is set."""
 
 
-def _gpu(name: str, flops: float, gib: float, bandwidth: float, link: float, slow: float) -> Chip:
-    memory = int(JAX_SHARE * gib * 2**30)
+def _make_gpu(
+    name: str, flops: float, gib: float, bandwidth: float, link: float, slow: float
+) -> Chip:
+    memory = int(JAX_MEMORY_FRACTION * gib * 2**30)
     chip = Chip(name, flops, memory, bandwidth, link, 0, None, 0.0, 12.0, slow, 8, _NVIDIA)
     return replace(chip, slow_dtypes=(("float32", 2),))
 
 
-def _card(name: str, flops: float, gib: float, bandwidth: float, pcie: float, source: str) -> Chip:
+def _make_pcie_gpu(
+    name: str, flops: float, gib: float, bandwidth: float, pcie: float, source: str
+) -> Chip:
     """A GPU on 16 lanes of PCIe. No data sheet names its network; 10 Gbit/s are assumed."""
-    return replace(_gpu(name, flops, gib, bandwidth, pcie, 10e9 / 8), source=source)
+    return replace(_make_gpu(name, flops, gib, bandwidth, pcie, 10e9 / 8), source=source)
 
 
 _PCIE_3, _PCIE_4 = 16e9, 32e9
@@ -160,20 +164,24 @@ _ALL = (
     ),
     # Error correction takes a sixteenth of the 16 and 24 GiB of these two.
     replace(
-        _card("t4", 65e12, 15, 320e9, _PCIE_3, "NVIDIA's data sheet of the T4"),
+        _make_pcie_gpu("t4", 65e12, 15, 320e9, _PCIE_3, "NVIDIA's data sheet of the T4"),
         slow_dtypes=(("float32", 8), ("bfloat16", 8)),
     ),
-    _card("l4", 121e12, 22.5, 300e9, _PCIE_4, "NVIDIA's data sheet of the L4"),
-    _card("rtx3090", 71e12, 24, 936e9, _PCIE_4, "NVIDIA's white paper on the Ampere GA102"),
-    _card("rtx4090", 165e12, 24, 1008e9, _PCIE_4, "NVIDIA's white paper on the Ada architecture"),
+    _make_pcie_gpu("l4", 121e12, 22.5, 300e9, _PCIE_4, "NVIDIA's data sheet of the L4"),
+    _make_pcie_gpu(
+        "rtx3090", 71e12, 24, 936e9, _PCIE_4, "NVIDIA's white paper on the Ampere GA102"
+    ),
+    _make_pcie_gpu(
+        "rtx4090", 165e12, 24, 1008e9, _PCIE_4, "NVIDIA's white paper on the Ada architecture"
+    ),
     # The "80 GB" of the data sheets are GiB. An H200 reports 140.4 GiB of its "141 GB", and a B200
     # 178 GiB of its "180 GB".
-    _gpu("a100_40gb", 312e12, 40, 1555e9, 300e9, 25e9),
-    _gpu("a100", 312e12, 80, 2039e9, 300e9, 25e9),
-    _gpu("h100", 989e12, 80, 3350e9, 450e9, 50e9),
-    _gpu("h100_pcie", 756e12, 80, 2000e9, 64e9, 50e9),  # PCIe 5, without NVLink bridges
-    _gpu("h200", 989e12, 140.4, 4800e9, 450e9, 50e9),
-    _gpu("b200", 2250e12, 178, 8000e9, 900e9, 50e9),
+    _make_gpu("a100_40gb", 312e12, 40, 1555e9, 300e9, 25e9),
+    _make_gpu("a100", 312e12, 80, 2039e9, 300e9, 25e9),
+    _make_gpu("h100", 989e12, 80, 3350e9, 450e9, 50e9),
+    _make_gpu("h100_pcie", 756e12, 80, 2000e9, 64e9, 50e9),  # PCIe 5, without NVLink bridges
+    _make_gpu("h200", 989e12, 140.4, 4800e9, 450e9, 50e9),
+    _make_gpu("b200", 2250e12, 178, 8000e9, 900e9, 50e9),
 )
 CHIPS = MappingProxyType({chip.name: chip for chip in _ALL})
 """By name. GPUs are the A100 (80 and 40 GB), H100 and H200 as SXM modules, the H100 as a PCIe card,
@@ -181,7 +189,7 @@ and the B200, in nodes of eight with one network card per GPU; and the PCIe card
 and RTX 4090."""
 
 # The first pattern that matches counts.
-_KINDS = {
+_DEVICE_KIND_PATTERNS = {
     "v4": r"TPU v4$",
     "v5e": r"TPU v5 ?(lite|e)",
     "v5p": r"TPU v5p?$",
@@ -200,10 +208,15 @@ _KINDS = {
 }
 
 
-def chip_of(device_kind: str) -> Chip | None:
+def find_chip(device_kind: str) -> Chip | None:
     """The chip that JAX names so in ``device.device_kind``; None if it is not in the table."""
     if re.search(r"\bMIG\b", device_kind):  # a part of a GPU, which has the whole one's name
         return None
     return next(
-        (CHIPS[name] for name, kind in _KINDS.items() if re.search(kind, device_kind)), None
+        (
+            CHIPS[name]
+            for name, kind in _DEVICE_KIND_PATTERNS.items()
+            if re.search(kind, device_kind)
+        ),
+        None,
     )

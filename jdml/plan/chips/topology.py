@@ -9,12 +9,12 @@ from typing import Any
 
 import jax
 
-from jdml.plan.chips.hardware import CHIPS, JAX_SHARE, Chip, chip_of
+from jdml.plan.chips.hardware import CHIPS, JAX_MEMORY_FRACTION, Chip, find_chip
 from jdml.runtime.warn import warn_once_per_job
 
 HOP_SECONDS = 1e-6
 """Latency from a chip to its neighbor; Austin et al., "How to Scale Your Model", 2025."""
-SLOW_SECONDS = 10e-6
+DCN_HOP_SECONDS = 10e-6
 """Approximate latency of the network of a data center."""
 
 
@@ -90,25 +90,25 @@ class Topology:
             if size % on_chip == 0:
                 size //= on_chip
                 on_chip = 1
-            whole = _whole_dims(free, size)
-            num_links = sum(2 if self._closes(dim) else 1 for dim in whole)
+            whole = _find_dims_with_product(free, size)
+            num_links = sum(2 if self._has_wraparound(dim) else 1 for dim in whole)
             for dim in whole:
                 free.remove(dim)
             for place, dim in enumerate(() if whole else tuple(free)):
                 part = math.gcd(size, dim)
                 size, free[place] = size // part, dim // part
-                closes = part == dim and self._closes(dim)
+                closes = part == dim and self._has_wraparound(dim)
                 num_links += 0 if part == 1 else 2 if closes else 1
             free = sorted((dim for dim in free if dim > 1), reverse=True)
             found[axis] = max(num_links, 1) * self.chip.link_bandwidth
         return found
 
-    def _closes(self, dim: int) -> bool:
+    def _has_wraparound(self, dim: int) -> bool:
         wraps = self.chip.wraps
         return wraps is not None and dim % wraps == 0 and min(self.shape) >= self.chip.cube
 
 
-def _whole_dims(free: list[int], size: int) -> tuple[int, ...]:
+def _find_dims_with_product(free: list[int], size: int) -> tuple[int, ...]:
     for count in range(len(free), 0, -1):
         for dims in itertools.combinations(free, count):
             if math.prod(dims) == size:
@@ -134,7 +134,7 @@ def topology_of(
     """
     devices = tuple(devices or jax.devices())
     kind = devices[0].device_kind
-    known = chip_of(kind)
+    known = find_chip(kind)
     if memory is None:
         local = [device for device in jax.local_devices() if device in devices]
         reported = (local[0].memory_stats() or {}) if local else {}
@@ -190,7 +190,7 @@ def parse_topology(text: str, *, memory_share: float | None = None) -> Topology:
                 f"memory share {memory_share} for {chip.name}: expected a share above 0 and up to "
                 "1, and only for GPUs"
             )
-        chip = replace(chip, memory=round(chip.memory / JAX_SHARE * memory_share))
+        chip = replace(chip, memory=round(chip.memory / JAX_MEMORY_FRACTION * memory_share))
     slices, shape = int(match[1] or 1), tuple(map(int, match[3].split("x")))
     topology = Topology(chip, shape, slices)
     if min(*shape, slices) < 1:

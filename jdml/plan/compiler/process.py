@@ -44,14 +44,14 @@ def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
         command = [sys.executable, "-m", "jdml.plan.compiler.process", str(file)]
         ran = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
         if ran.returncode:
-            return CompilerFailed(_reason(ran.returncode, ran.stderr))
+            return CompilerFailed(_describe_failure(ran.returncode, ran.stderr))
         result = pickle.loads(file.read_bytes())
     if isinstance(result, ValueError) and not isinstance(result, DoesNotFit):
         raise result
     return result
 
 
-def _reason(code: int, errors: str) -> str:
+def _describe_failure(code: int, errors: str) -> str:
     """Describes how the process ended, with the most informative line of its errors."""
     lines = [line.strip() for line in errors.splitlines() if line.strip()]
     telling = [line for line in lines if "Check failed" in line or "Error" in line] or lines[-1:]

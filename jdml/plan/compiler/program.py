@@ -85,26 +85,26 @@ def has_libtpu() -> bool:
     return importlib.util.find_spec("libtpu") is not None
 
 
-def no_compiler(topology: Topology) -> str | None:
+def explain_missing_compiler(topology: Topology) -> str | None:
     """The reason why this machine cannot compile for the topology, or None."""
     if topology.devices:
         return None
     if topology.is_tpu:
         return None if has_libtpu() else f"libtpu is not installed; to compile: {INSTALL}"
-    if topology.chip.name not in gpus.DESCRIBED:
-        return f"of the GPUs, only {', '.join(gpus.DESCRIBED)} are described to the compiler"
+    if topology.chip.name not in gpus.KNOWN_GPUS:
+        return f"of the GPUs, only {', '.join(gpus.KNOWN_GPUS)} are described to the compiler"
     if not gpus.has_cuda_plugin():
-        return f"JAX's CUDA plugin is not installed; to compile: {gpus.INSTALL}"
+        return f"JAX's CUDA plugin is not installed; to compile: {gpus.INSTALL_HINT}"
     return None
 
 
-def mesh_of(topology: Topology, layout: Layout) -> Mesh:
+def make_topology_mesh(topology: Topology, layout: Layout) -> Mesh:
     """A mesh of the topology's chips, which need not be attached.
 
     Raises:
       ValueError: this machine cannot compile for the topology.
     """
-    if reason := no_compiler(topology):
+    if reason := explain_missing_compiler(topology):
         raise ValueError(f"cannot compile for {topology} here: {reason}")
     if topology.is_tpu:
         devices = topology.devices or _tpu_devices(topology)
@@ -136,12 +136,12 @@ def compile_step(run: Any, layout: Layout, mesh: Mesh) -> Compiled:
       DoesNotFit: the program needs more memory than the chip has.
     """
     is_attached = bool(run.topology.devices)
-    with _compiling_for(mesh, is_attached):
+    with _compilation_context(mesh, is_attached):
         lowered, state = run.lower(layout, mesh)
         is_gpu = platform(mesh) == "gpu"
         options = CompilerOptions(overlap_options(mesh), mesh).passed if is_gpu else {}
     start, cpu_start = time.perf_counter(), time.process_time()
-    program = compile_for(lambda: lowered, mesh, is_attached, options)
+    program = compile_for_mesh(lambda: lowered, mesh, is_attached, options)
     seconds, cpu_seconds = time.perf_counter() - start, time.process_time() - cpu_start
     return Compiled(
         _read_memory(program, state, run.stored_activations(layout, program.as_text(), state)),
@@ -153,7 +153,7 @@ def compile_step(run: Any, layout: Layout, mesh: Mesh) -> Compiled:
     )
 
 
-def compile_for(
+def compile_for_mesh(
     lower: Callable[[], Any], mesh: Mesh, is_attached: bool, options: dict[str, Any] | None = None
 ) -> Any:
     """Lowers and compiles a program, also for GPUs that are only described.
@@ -162,8 +162,8 @@ def compile_for(
       DoesNotFit: the compiler finds no room for the program.
     """
     if platform(mesh) == "gpu" and not is_attached:
-        options = gpus.WITHOUT_GPUS | gpus.QUICKLY | (options or {})
-    with _compiling_for(mesh, is_attached):
+        options = gpus.WITHOUT_GPUS | gpus.FAST_COMPILE_OPTIONS | (options or {})
+    with _compilation_context(mesh, is_attached):
         try:
             return lower().compile(options or None)
         except jax.errors.JaxRuntimeError as error:
@@ -173,7 +173,7 @@ def compile_for(
 
 
 def measure_memory(
-    lower: Callable[[], Any], mesh: Mesh, limit: float, is_shared: bool
+    lower: Callable[[], Any], mesh: Mesh, limit: float, across_processes: bool
 ) -> MeasuredMemory:
     """Compiles a program, and reads its bytes on a device whose memory ends at ``limit``.
 
@@ -181,19 +181,19 @@ def measure_memory(
     largest result, and choose alike.
     """
     try:
-        program = compile_for(lower, mesh, is_attached=mesh.devices.flat[0] in jax.devices())
+        program = compile_for_mesh(lower, mesh, is_attached=mesh.devices.flat[0] in jax.devices())
     except DoesNotFit as error:  # only the compiler for TPUs refuses such a program
         own = MeasuredMemory(limit + (error.missing or math.inf), str(error))
     else:
         size = peak_bytes(program)
         own = MeasuredMemory(size, fixed=size - program.memory_analysis().temp_size_in_bytes)
-    if not is_shared:
+    if not across_processes:
         return own
     everyone = (MeasuredMemory(*x) for x in all_gather(list(own), "measuring a program"))
-    return max(everyone, key=lambda x: (bool(x.refusal), x.size))
+    return max(everyone, key=lambda x: (bool(x.compiler_error), x.size))
 
 
-def _compiling_for(mesh: Mesh, is_attached: bool) -> contextlib.AbstractContextManager[None]:
+def _compilation_context(mesh: Mesh, is_attached: bool) -> contextlib.AbstractContextManager[None]:
     is_described_gpu = platform(mesh) == "gpu" and not is_attached
     return gpus.compiling_without_gpus() if is_described_gpu else contextlib.nullcontext()
 
@@ -204,8 +204,10 @@ def _read_memory(program: Any, state: Any, activations: int) -> Memory:
     Parameters and optimizer state are read from the arguments. The gradients are counted as whole
     f32 arrays. What the program allocates beside these and the activations is temporary.
     """
-    parameters, everything = held_bytes(state.params), held_bytes(state)
-    gradients = sum(4 * _shard(x) // x.dtype.itemsize for x in jax.tree.leaves(state.params))
+    parameters, everything = count_device_bytes(state.params), count_device_bytes(state)
+    gradients = sum(
+        4 * _count_shard_bytes(x) // x.dtype.itemsize for x in jax.tree.leaves(state.params)
+    )
     # The peak need not hold all gradients and all activations at once.
     rest = max(peak_bytes(program) - everything, 0)
     gradients = min(gradients, rest)
@@ -219,11 +221,11 @@ def _read_memory(program: Any, state: Any, activations: int) -> Memory:
     )
 
 
-def _shard(x: Any) -> int:
+def _count_shard_bytes(x: Any) -> int:
     return math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
 
 
-def held_bytes(tree: PyTree) -> int:
+def count_device_bytes(tree: PyTree) -> int:
     """Bytes of a device's shards of some arrays or their shapes, without random keys."""
     leaves = [x for x in jax.tree.leaves(tree) if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)]
-    return sum(_shard(x) for x in leaves)
+    return sum(_count_shard_bytes(x) for x in leaves)

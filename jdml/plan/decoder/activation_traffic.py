@@ -25,29 +25,32 @@ import math
 from typing import Any
 
 from jdml.models import TransformerConfig
-from jdml.models.attention.divided import FORMS
+from jdml.models.attention.context_parallel import FORMS
 from jdml.models.attention.pieces import InPieces
 from jdml.models.experts.dropless import SLACK, rows_of_round
 from jdml.models.experts.placed import sizes_of
-from jdml.partition.pipeline.ends import spreading
-from jdml.partition.pipeline.messages import token_bytes
-from jdml.plan.decoder.layers import key_parts, mean_head_dim
-from jdml.plan.decoder.sharding import divided_config
+from jdml.partition.pipeline.activation_codec import token_bytes
+from jdml.partition.pipeline.end_params import make_broadcast_rounds
+from jdml.plan.decoder.flops import expert_rows_per_token
+from jdml.plan.decoder.layers import count_kv_shards, mean_head_dim
+from jdml.plan.decoder.sharding import adapt_config
 from jdml.plan.decoder.step import ChipStep
-from jdml.plan.decoder.work import expert_rows_per_token
-from jdml.plan.exchange import Transfer, all_reduced
-from jdml.plan.layout import Layout, codecs_of
-from jdml.plan.ticks import ticks_of
+from jdml.plan.exchange import Transfer, all_reduce_bytes
+from jdml.plan.layout import Layout, get_pipeline_codecs
+from jdml.plan.ticks import get_pipeline_ticks
 
 
-def stages_exchange(step: ChipStep) -> list[Transfer]:
+def predict_pipeline_traffic(step: ChipStep) -> list[Transfer]:
     """Exchanges between neighboring stages, and of the tables' gradients."""
     config, layout = step.config, step.layout
     if layout.stage == 1:
         return []
-    ticks, width = ticks_of(layout), config.embed_dim
-    codec, ends_codec = codecs_of(layout.pipeline_codec).values()
-    token = sum(token_bytes(codec, n) if codec else n * step.width for n in _widths(config, layout))
+    ticks, width = get_pipeline_ticks(layout), config.embed_dim
+    codec, ends_codec = get_pipeline_codecs(layout.pipeline_codec).values()
+    token = sum(
+        token_bytes(codec, n) if codec else n * step.width
+        for n in _get_message_widths(config, layout)
+    )
     activations = Transfer(
         "activations and their gradients",
         "stage",
@@ -59,32 +62,32 @@ def stages_exchange(step: ChipStep) -> list[Transfer]:
     )
     what, ends = "tables' gradients", step.held - step.stacked
     if ends_codec is None:
-        sent = all_reduced(layout.stage, 4 * ends)
+        sent = all_reduce_bytes(layout.stage, 4 * ends)
         return [activations, Transfer(what, "stage", sent, False, 1)]
-    columns, rounds = width // layout.fsdp, 1 + len(spreading(layout.stage))
+    columns, rounds = width // layout.fsdp, 1 + len(make_broadcast_rounds(layout.stage))
     sent = rounds * ends / columns * token_bytes(ends_codec, columns)
     return [activations, Transfer(what, "stage", sent, False, rounds, "neighbour")]
 
 
-def _widths(config: TransformerConfig, layout: Layout) -> list[int]:
+def _get_message_widths(config: TransformerConfig, layout: Layout) -> list[int]:
     """The vectors of a token between stages: hidden, the layers' own, shared keys and values."""
     own = config.num_layers * (config.parts.layer_embed_dim or 0)
     lenders = [stack.config for stack in config.stacks if stack.lends]
-    keys = [c.num_kv_heads * c.head_dim // key_parts(config, layout.model) for c in lenders]
+    keys = [c.num_kv_heads * c.head_dim // count_kv_shards(config, layout.model) for c in lenders]
     return [width for width in (config.embed_dim, own, *keys, *keys) if width]
 
 
-def sequences_exchange(step: ChipStep) -> list[Transfer]:
+def predict_sequence_traffic(step: ChipStep) -> list[Transfer]:
     """Exchanges of keys and values, or of positions for heads; and of the parameters' gradients."""
     config, layout, parts = step.config, step.layout, step.layout.seq
     if parts == 1:
         return []
-    ran, width, layers = divided_config(config, layout), step.width, step.layers
+    ran, width, layers = adapt_config(config, layout), step.width, step.layers
     positions = step.tokens
     heads = config.num_heads // layout.model
     # A chip sends only the key heads that its queries use, also if it has all.
     kv_heads = math.lcm(config.num_kv_heads, layout.model) // layout.model
-    keys = mean_head_dim(config, of_keys=True) * kv_heads / config.num_kv_heads
+    keys = mean_head_dim(config, times_kv_heads=True) * kv_heads / config.num_kv_heads
     again = 1 if config.recomputes == "full" else 0
     form = FORMS[ran.attention]("seq", parts, ran.causal, ran.seq_order, ran.attention_block)
     pieces = form.cut(step.seq // parts).pieces if isinstance(form, InPieces) else 1
@@ -106,10 +109,10 @@ def sequences_exchange(step: ChipStep) -> list[Transfer]:
     pattern: Any = {"ulysses": "all-to-all", "ring": "neighbour"}.get(ran.attention, "ring")
     times *= layers * layout.micro_batches
     attention = Transfer(what, "seq", layers * sent, hidden, times, pattern)
-    return [attention, _summed("seq", step)]
+    return [attention, _predict_gradient_sum("seq", step)]
 
 
-def experts_exchange(step: ChipStep) -> list[Transfer]:
+def predict_expert_traffic(step: ChipStep) -> list[Transfer]:
     """Exchanges of rows with experts, and of gradients of parameters that experts share."""
     config, parts, tokens = step.config, step.layout.expert, step.micro_tokens
     if parts == 1 or config.num_experts is None:
@@ -130,11 +133,11 @@ def experts_exchange(step: ChipStep) -> list[Transfer]:
     runs = step.layers * step.layout.micro_batches * 2 * passes
     what = "rows to experts and back"
     rows = Transfer(what, "expert", runs * sent, False, runs, "all-to-all", room)
-    return [rows, _summed("expert", step)]
+    return [rows, _predict_gradient_sum("expert", step)]
 
 
-def _summed(axis: str, step: ChipStep) -> Transfer:
+def _predict_gradient_sum(axis: str, step: ChipStep) -> Transfer:
     """Sum of gradients of the layers' parameters that the axis does not shard."""
     elements = sum(one.elements for one in step.shares if one.stacked and axis not in one.axes)
-    sent = all_reduced(step.parts((axis,)), step.width * elements)
+    sent = all_reduce_bytes(step.parts((axis,)), step.width * elements)
     return Transfer("gradients of the layers", axis, sent, True, step.layers)

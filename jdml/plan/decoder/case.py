@@ -17,16 +17,21 @@ from jdml._typing import PyTree
 from jdml.models import TransformerConfig, training_loss
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.chips.topology import Topology
-from jdml.plan.decoder.layouts import layouts, refusal
+from jdml.plan.decoder.layouts import find_rejection_reason, layouts
 from jdml.plan.decoder.prediction import predict_step
-from jdml.plan.decoder.sharding import abstract_model, decoder_pipeline, divided_config, rules_of
+from jdml.plan.decoder.sharding import (
+    abstract_model,
+    adapt_config,
+    decoder_pipeline,
+    make_decoder_rules,
+)
 from jdml.plan.decoder.step import ChipStep
-from jdml.plan.layout import Layout, PipelineCodec, codecs_of, schedule_of
+from jdml.plan.layout import Layout, PipelineCodec, get_pipeline_codecs, parse_schedule
 from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction
-from jdml.plan.ticks import ticks_of
+from jdml.plan.ticks import get_pipeline_ticks
 from jdml.sharding import specs
-from jdml.train.step.assembly import assemble_step, sample_axes
+from jdml.train.step.assembly import assemble_step, get_batch_axes
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,8 +61,8 @@ class Case(PlannedRun):
     def __post_init__(self) -> None:
         if self.batch < 1:
             raise ValueError(f"batch must be at least 1, got {self.batch}")
-        schedule_of(self.schedule)
-        codecs_of(self.pipeline_codec)
+        parse_schedule(self.schedule)
+        get_pipeline_codecs(self.pipeline_codec)
         if not 1 <= self.seq <= self.config.max_seq_len:
             raise ValueError(
                 f"seq={self.seq}: expected 1 to max_seq_len={self.config.max_seq_len} tokens; "
@@ -78,7 +83,7 @@ class Case(PlannedRun):
         return meshes if self.pipeline_codec == "none" else _with_codec(meshes, self.pipeline_codec)
 
     def refusal(self, layout: Layout) -> str | None:
-        return refusal(layout, self.config, self.topology, self.batch, self.seq)
+        return find_rejection_reason(layout, self.config, self.topology, self.batch, self.seq)
 
     def on_chip(self, layout: Layout) -> ChipStep:
         """The input of the formulas for this mesh."""
@@ -98,8 +103,8 @@ class Case(PlannedRun):
 
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
         config = self.config
-        graphdef, abstract = abstract_model(divided_config(config, layout))
-        rules = rules_of(config, layout)
+        graphdef, abstract = abstract_model(adapt_config(config, layout))
+        rules = make_decoder_rules(config, layout)
         params = nnx.to_pure_dict(abstract)
         param_specs = nnx.to_pure_dict(specs(abstract, mesh, rules))
 
@@ -117,7 +122,7 @@ class Case(PlannedRun):
             loss_fn, chain, mesh, has_workers=True, specs=param_specs, rules=rules
         )
         state = init_state.abstract(params)
-        placed = NamedSharding(mesh, P(sample_axes(mesh), "seq" if layout.seq > 1 else None))
+        placed = NamedSharding(mesh, P(get_batch_axes(mesh), "seq" if layout.seq > 1 else None))
         tokens = jax.ShapeDtypeStruct((self.batch, self.seq), jnp.int32, sharding=placed)
         return step.lower(state, {"inputs": tokens, "targets": tokens}), state
 
@@ -130,9 +135,9 @@ class Case(PlannedRun):
         sizes = {math.prod(x.sharding.shard_shape(x.shape)) for x in params}
         lead: tuple[int, ...] = (self.config.num_layers,)
         if layout.stage > 1:
-            ticks = ticks_of(layout)
+            ticks = get_pipeline_ticks(layout)
             lead = (ticks.slots["kept"], layout.layers_of(self.config) // ticks.chunks)
-        return _carried(text, lead, sizes)
+        return _count_loop_carry_bytes(text, lead, sizes)
 
 
 def _with_codec(candidates: list[Layout], codec: PipelineCodec) -> list[Layout]:
@@ -149,7 +154,7 @@ def _with_codec(candidates: list[Layout], codec: PipelineCodec) -> list[Layout]:
     ]
 
 
-def _carried(text: str, lead: tuple[int, ...], parameters: set[int]) -> int:
+def _count_loop_carry_bytes(text: str, leading_dims: tuple[int, ...], param_sizes: set[int]) -> int:
     """Bytes of arrays with these leading dims, except parameters, in the state of a loop.
 
     Parameters are identified by their size, so activations of the same size as a parameter are
@@ -165,7 +170,10 @@ def _carried(text: str, lead: tuple[int, ...], parameters: set[int]) -> int:
                 shape = [int(d) for d in dims.split(",")]
                 if "S(1)" in place:
                     continue  # in scratch memory
-                if tuple(shape[: len(lead)]) == lead and math.prod(shape) not in parameters:
+                if (
+                    tuple(shape[: len(leading_dims)]) == leading_dims
+                    and math.prod(shape) not in param_sizes
+                ):
                     total += math.prod(shape) * (2 if dtype == "bf16" else 4)
             largest = max(largest, total)
     return largest

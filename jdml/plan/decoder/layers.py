@@ -6,15 +6,17 @@ from jdml.models import TransformerConfig
 from jdml.models.delta_rule import CHUNK
 
 
-def mean_of_layers(config: TransformerConfig, of: Callable[[TransformerConfig], float]) -> float:
+def mean_over_layers(config: TransformerConfig, fn: Callable[[TransformerConfig], float]) -> float:
     """The mean over all layers of a function of a configuration with equal layers."""
-    return sum(len(stack.layers) * of(stack.config) for stack in config.stacks) / config.num_layers
+    return sum(len(stack.layers) * fn(stack.config) for stack in config.stacks) / config.num_layers
 
 
-def mean_head_dim(config: TransformerConfig, of_keys: bool = False) -> float:
+def mean_head_dim(config: TransformerConfig, times_kv_heads: bool = False) -> float:
     """The mean of ``head_dim``, or of ``num_kv_heads · head_dim``; 0 in a layer without scores."""
     sizes = (
-        len(stack.layers) * stack.config.head_dim * (stack.config.num_kv_heads if of_keys else 1)
+        len(stack.layers)
+        * stack.config.head_dim
+        * (stack.config.num_kv_heads if times_kv_heads else 1)
         for stack in config.stacks
         if stack.mixer == "attention"
     )
@@ -28,7 +30,7 @@ def dense_units(config: TransformerConfig) -> int:
     return config.parts.dense_mlp_dim or config.shared_experts * config.mlp_dim
 
 
-def delta_share(config: TransformerConfig) -> float:
+def delta_layer_fraction(config: TransformerConfig) -> float:
     """The share of the layers that have the gated delta rule in place of attention."""
     return sum(config.has_delta) / config.num_layers
 
@@ -65,12 +67,12 @@ def tensor_parallel_sizes(config: TransformerConfig) -> dict[str, int]:
     return sizes
 
 
-def key_parts(config: TransformerConfig, model: int) -> int:
+def count_kv_shards(config: TransformerConfig, model: int) -> int:
     """The shards of key and value heads on an axis ``model``; 1 unless it divides all of them."""
     of_global = config.global_heads or config
     return 1 if config.num_kv_heads % model or of_global.num_kv_heads % model else model
 
 
-def replicated_names(config: TransformerConfig, model: int) -> dict[str, None]:
+def get_kv_rule_overrides(config: TransformerConfig, model: int) -> dict[str, None]:
     """The changes to the rules of tensor parallelism for an axis ``model`` of this size."""
-    return {"kv_heads": None} if key_parts(config, model) < model else {}
+    return {"kv_heads": None} if count_kv_shards(config, model) < model else {}

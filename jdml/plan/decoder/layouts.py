@@ -10,11 +10,17 @@ from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
 from jdml.plan.chips.topology import Topology
 from jdml.plan.decoder.layers import tensor_parallel_sizes
-from jdml.plan.decoder.sharding import divided_config
-from jdml.plan.layout import AXES, Layout, factorisations, schedule_of, split_refusal
+from jdml.plan.decoder.sharding import adapt_config
+from jdml.plan.layout import (
+    AXES,
+    Layout,
+    enumerate_factorizations,
+    find_size_conflict,
+    parse_schedule,
+)
 
 
-def refusal(
+def find_rejection_reason(
     layout: Layout, config: TransformerConfig, topology: Topology, batch: int, seq: int
 ) -> str | None:
     """The reason why a layout is not possible, or None.
@@ -27,15 +33,15 @@ def refusal(
       seq: Tokens per sample.
     """
     return (
-        split_refusal(layout, topology, batch)
-        or _weights(layout, config)
-        or _experts(layout, config)
-        or _stages(layout, config)
-        or _sequence(layout, config, seq)
+        find_size_conflict(layout, topology, batch)
+        or _find_weight_conflict(layout, config)
+        or _find_expert_conflict(layout, config)
+        or _find_stage_conflict(layout, config)
+        or _find_sequence_conflict(layout, config, seq)
     )
 
 
-def _weights(layout: Layout, config: TransformerConfig) -> str | None:
+def _find_weight_conflict(layout: Layout, config: TransformerConfig) -> str | None:
     if config.embed_dim % layout.fsdp:
         return f"fsdp={layout.fsdp} does not divide embed_dim={config.embed_dim}"
     sizes = tensor_parallel_sizes(config)
@@ -47,7 +53,7 @@ def _weights(layout: Layout, config: TransformerConfig) -> str | None:
     return None
 
 
-def _experts(layout: Layout, config: TransformerConfig) -> str | None:
+def _find_expert_conflict(layout: Layout, config: TransformerConfig) -> str | None:
     if layout.expert == 1:
         return None
     if config.num_experts is None:
@@ -61,7 +67,7 @@ def _experts(layout: Layout, config: TransformerConfig) -> str | None:
     return None
 
 
-def _stages(layout: Layout, config: TransformerConfig) -> str | None:
+def _find_stage_conflict(layout: Layout, config: TransformerConfig) -> str | None:
     if layout.stage == 1:
         return None
     if config.num_layers < layout.stage * layout.chunks:
@@ -71,16 +77,16 @@ def _stages(layout: Layout, config: TransformerConfig) -> str | None:
             "stages are possible"
         )
     try:
-        schedule_of(layout.schedule).check(layout.stage, layout.micro_batches)
+        parse_schedule(layout.schedule).check(layout.stage, layout.micro_batches)
     except ValueError as error:
         return str(error)
     return None
 
 
-def _sequence(layout: Layout, config: TransformerConfig, seq: int) -> str | None:
+def _find_sequence_conflict(layout: Layout, config: TransformerConfig, seq: int) -> str | None:
     if layout.seq > 1 and any(config.has_delta):
         return f"seq={layout.seq}: gated delta-rule layers need whole sequences"
-    config = divided_config(config, layout)
+    config = adapt_config(config, layout)
     if config.attention not in DIVIDED:
         return None
     try:
@@ -123,8 +129,8 @@ def layouts(
     """
     reasons: dict[str, None] = {}
     found = []
-    for one in _meshes(config, topology.num_chips, batch, schedule):
-        reason = refusal(one, config, topology, batch, seq)
+    for one in _enumerate_layouts(config, topology.num_chips, batch, schedule):
+        reason = find_rejection_reason(one, config, topology, batch, seq)
         if reason is None:
             found.append(one)
         else:
@@ -143,22 +149,22 @@ def layouts(
     return found
 
 
-def axis_sizes(
+def enumerate_axis_sizes(
     config: TransformerConfig, num_chips: int, schedule: str = "1f1b"
 ) -> Iterator[dict[str, Any]]:
     """All sizes of the axes that multiply to the number of chips and do not exceed the model's."""
     most = {
         "model": math.gcd(*tensor_parallel_sizes(config).values()),
         "expert": config.num_experts or 1,
-        "stage": config.num_layers // schedule_of(schedule).chunks,
+        "stage": config.num_layers // parse_schedule(schedule).chunks,
     }
-    return factorisations(num_chips, list(reversed(AXES)), most)
+    return enumerate_factorizations(num_chips, list(reversed(AXES)), most)
 
 
-def _meshes(
+def _enumerate_layouts(
     config: TransformerConfig, num_chips: int, batch: int, schedule: str
 ) -> Iterator[Layout]:
-    for sizes in axis_sizes(config, num_chips, schedule):
+    for sizes in enumerate_axis_sizes(config, num_chips, schedule):
         mesh = Layout(**sizes, schedule=schedule)
         if mesh.stage == 1:
             yield mesh

@@ -21,12 +21,17 @@ from jdml.models.experts.dropless import SLACK, rows_of_round
 from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.config import AT_ONCE
 from jdml.plan.chips.topology import Topology
-from jdml.plan.decoder.layers import delta_bytes, delta_share, key_parts, mean_of_layers
-from jdml.plan.decoder.sharding import divided_config, shares
+from jdml.plan.decoder.layers import (
+    count_kv_shards,
+    delta_bytes,
+    delta_layer_fraction,
+    mean_over_layers,
+)
+from jdml.plan.decoder.sharding import adapt_config, get_weight_shards
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
-from jdml.plan.ticks import ticks_of
+from jdml.plan.ticks import get_pipeline_ticks
 
 STREAM_COPIES = 6
 """Number of arrays [batch, seq, embed] that a layer needs in its backward pass."""
@@ -36,7 +41,7 @@ EXPERT_COPIES = 8
 """Number of arrays of each width for the rows of experts: four, and their gradients."""
 EXPERT_COPIES_WITH_CAPACITY = 5
 """The same with a capacity limit, measured on GPUs."""
-LARGEST_IN_SCRATCH = 64 * 2**20
+MAX_SCRATCH_ARRAY_BYTES = 64 * 2**20
 """Bytes of the largest array that the compiler stores in a TPU's scratch memory."""
 
 
@@ -58,13 +63,13 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
     stream = width * tokens * config.embed_dim
     # With offloading, the activations of a layer leave the chip while the next one runs.
     kept_layers = min(2, layers) if config.offloads else layers
-    saved_of_layer = int(mean_of_layers(config, lambda own: _saved(own, step)))
+    saved_of_layer = int(mean_over_layers(config, lambda own: _count_residual_bytes(own, step)))
     saved = kept_layers * saved_of_layer
     saved += layers * width * tokens * (config.parts.layer_embed_dim or 0)
     between = 0
     narrow = width * stacked if width < 4 else 0
     if layout.stage > 1:
-        ticks = ticks_of(layout)
+        ticks = get_pipeline_ticks(layout)
         saved = saved * ticks.slots["kept"] // ticks.chunks
         between = stream * (ticks.slots["input"] + ticks.slots["gradient"])
     head, head_parts = step.head, step.parts(step.table_axes)
@@ -77,16 +82,16 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
     summed_whole = pieces is None and bool(step.replicating_axes)  # over all axes
     if pieces:
         wide = 4 * tokens * config.embed_dim  # the gradient of the head's input
-        passing = _beyond_scratch(3 * stream + wide + logits, max(wide, logits), topology)
+        passing = _subtract_scratch(3 * stream + wide + logits, max(wide, logits), topology)
         loss = (width + 4) * head // pieces + 4 * head // head_parts + passing
     else:
         copies = 1 + (1 / head_parts if scattered else width / 4) + summed_whole
-        passing = _beyond_scratch(3 * stream + logits, logits, topology)
+        passing = _subtract_scratch(3 * stream + logits, logits, topology)
         loss = (width + 4 * copies) * head + passing
 
     # The backward pass of a layer, with the gradients of the layers and of the head.
     weights = width * step.gathered // layers
-    scores = _scores(step)
+    scores = _count_live_scores(step)
     widest = max(max(x.config.mlp_dim, x.config.parts.dense_mlp_dim or 0) for x in config.stacks)
     hidden = width * tokens * widest // layout.model
     working = STREAM_COPIES * stream + max(
@@ -99,8 +104,8 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
         working -= saved_of_layer
     # In compiled programs, the arrays of a ring or of a pipeline's branch were not in scratch
     # memory.
-    if layout.stage == 1 and divided_config(config, layout).attention != "ring":
-        working = _beyond_scratch(working, max(4 * scores, hidden), topology)
+    if layout.stage == 1 and adapt_config(config, layout).attention != "ring":
+        working = _subtract_scratch(working, max(4 * scores, hidden), topology)
     if rank:
         trained = 4 * _adapter_elements(config, layout, rank)
         # Narrow weights are converted one layer at a time. Except on GPUs the head may be in f32 in
@@ -118,7 +123,7 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
     heads_gradient = 4 * head // head_parts if scattered or pieces else width * head
     if summed_whole:
         heads_gradient = 4 * head
-    layer = 4 * stacked + heads_gradient + weights + working + _in_transit(step)
+    layer = 4 * stacked + heads_gradient + weights + working + _count_exchange_bytes(step)
     # The update: after an all-reduce among the workers, from a fifth to all of the gradients exist
     # beside their means.
     update = 4 * held * (1.5 if layout.data > 1 and algorithm.codec is None else 1)
@@ -137,7 +142,7 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
 def frozen_bytes(config: TransformerConfig, layout: Layout, frozen_dtype: str) -> int:
     """Bytes of a chip's frozen weights; embedding and head are never narrower than bfloat16."""
     width = FROZEN_BYTES[frozen_dtype]
-    owned = shares(config, layout)
+    owned = get_weight_shards(config, layout)
     return int(sum(one.elements * (width if one.stacked else max(width, 2)) for one in owned))
 
 
@@ -145,7 +150,7 @@ def predict_generation(
     config: TransformerConfig, layout: Layout, positions: int, frozen_dtype: str = "float32"
 ) -> int:
     """The peak bytes on one chip while it writes one text of so many positions, with the prompt."""
-    width, owned = config.compute_dtype.itemsize, shares(config, layout)
+    width, owned = config.compute_dtype.itemsize, get_weight_shards(config, layout)
     stacked = sum(one.elements for one in owned if one.stacked)
     tables = sum(one.elements for one in owned if not one.stacked)
     # Weights in another dtype are converted: tables and f32 kernels once, the others for each use.
@@ -158,7 +163,7 @@ def predict_generation(
     layer = width * config.num_layer_params // layout.model
     keys = 2 * config.num_layers * config.num_kv_heads * config.head_dim
     prompt = STREAM_COPIES * config.embed_dim + HIDDEN_COPIES * config.mlp_dim // layout.model
-    text = width * positions * (keys // key_parts(config, layout.model) + prompt)
+    text = width * positions * (keys // count_kv_shards(config, layout.model) + prompt)
     return frozen_bytes(config, layout, frozen_dtype) + converted + layer + text
 
 
@@ -169,11 +174,11 @@ def _adapter_elements(config: TransformerConfig, layout: Layout, rank: int) -> i
     return rank * sides * layout.layers_of(config)
 
 
-def _scores(step: ChipStep) -> int:
+def _count_live_scores(step: ChipStep) -> int:
     """Attention scores that a chip stores at once: all of them, or one block for each head."""
     config, layout, tokens, seq = step.config, step.layout, step.micro_tokens, step.seq
     heads = config.num_heads // layout.model
-    ran = divided_config(config, layout)
+    ran = adapt_config(config, layout)
     if ran.attention == "auto":
         return 0  # a kernel keeps its scores in the chip's scratch memory
     if ran.attention in AT_ONCE:
@@ -182,12 +187,18 @@ def _scores(step: ChipStep) -> int:
     return samples * heads * min(ran.attention_block, seq // layout.seq) ** 2
 
 
-def _in_transit(step: ChipStep) -> float:
+def _count_exchange_bytes(step: ChipStep) -> float:
     """Bytes of keys that are being sent, and of rows that are processed by experts."""
     config, layout, tokens, width = step.config, step.layout, step.micro_tokens, step.width
     total = 0.0
     if layout.seq > 1:
-        keys = 2 * tokens * config.num_kv_heads * config.head_dim // key_parts(config, layout.model)
+        keys = (
+            2
+            * tokens
+            * config.num_kv_heads
+            * config.head_dim
+            // count_kv_shards(config, layout.model)
+        )
         # Keys being sent and in use; gradients being sent, their sum, and the chip's own part.
         total += keys * (2 * width + 3 * 4)
     if config.num_experts is not None:
@@ -209,23 +220,23 @@ def _in_transit(step: ChipStep) -> float:
     return total
 
 
-def _beyond_scratch(total: float, largest: int, topology: Topology) -> float:
+def _subtract_scratch(total: float, largest: int, topology: Topology) -> float:
     """The part of ``total`` bytes of short-lived arrays that does not fit in the scratch memory."""
-    if largest > LARGEST_IN_SCRATCH:
+    if largest > MAX_SCRATCH_ARRAY_BYTES:
         return total
     return max(total - topology.chip.scratch, 0.0)
 
 
-def _saved(config: TransformerConfig, step: ChipStep) -> int:
+def _count_residual_bytes(config: TransformerConfig, step: ChipStep) -> int:
     """Bytes that the forward pass of one layer with this configuration stores."""
     layout, tokens, seq = step.layout, step.micro_tokens, step.seq
     width, units = step.width, config.mlp_dim + (config.parts.dense_mlp_dim or 0)
     if config.recomputes == "full":
         return width * tokens * config.embed_dim
-    share, delta = delta_share(config), config.delta
+    share, delta = delta_layer_fraction(config), config.delta
     if config.recomputes == "dots":
         queries = config.num_heads * (1 + config.parts.attention_gate)
-        copies = layout.model // key_parts(step.config, layout.model)  # of replicated keys
+        copies = layout.model // count_kv_shards(step.config, layout.model)  # of replicated keys
         heads = config.head_dim * (queries + 2 * copies * config.num_kv_heads)
         if config.attention == "auto":
             heads += config.head_dim * config.num_heads  # the output

@@ -17,20 +17,20 @@ from jdml.partition.pipeline import (
     Pipeline,
     pipeline,
 )
-from jdml.partition.pipeline.division import LayerAssignment, divide
-from jdml.plan.decoder.layers import replicated_names
-from jdml.plan.layout import Layout, codecs_of, schedule_of
+from jdml.partition.pipeline.layer_assignment import LayerAssignment, assign_layers
+from jdml.plan.decoder.layers import get_kv_rule_overrides
+from jdml.plan.layout import Layout, get_pipeline_codecs, parse_schedule
 from jdml.sharding import Rules, presets, specs
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 
 
 @lru_cache(maxsize=512)
-def divisions_of(
+def assign_stack_layers(
     config: TransformerConfig, num_stages: int, chunks: int
 ) -> dict[str, LayerAssignment]:
     """By the name of a stack, the number of its layers in each part of a pipeline."""
-    whole = divide(config.num_layers, num_stages, chunks)
+    whole = assign_layers(config.num_layers, num_stages, chunks)
     return {stack.name: whole.among(stack.layers) for stack in config.stacks}
 
 
@@ -38,10 +38,12 @@ def has_equal_stages(config: TransformerConfig, layout: Layout) -> bool:
     """Whether all parts of the pipeline have the same number of layers of each kind."""
     if config.num_layers % (layout.stage * layout.chunks):
         return False
-    return all(one.equal for one in divisions_of(config, layout.stage, layout.chunks).values())
+    return all(
+        one.equal for one in assign_stack_layers(config, layout.stage, layout.chunks).values()
+    )
 
 
-def divided_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:
+def adapt_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:
     """The configuration of the model in a step with this layout.
 
     If ``seq`` shards the sequence and the configuration uses full attention, it is replaced by ring
@@ -87,9 +89,9 @@ def weight_axes(config: TransformerConfig, layout: Layout) -> tuple[str, ...]:
     return ("fsdp", "expert") if layout.expert > 1 and layout.stage == 1 and divides else ("fsdp",)
 
 
-def rules_of(config: TransformerConfig, layout: Layout) -> Rules:
+def make_decoder_rules(config: TransformerConfig, layout: Layout) -> Rules:
     """Rules for FSDP, tensor, context and expert parallelism, over the axes of the mesh."""
-    rules = presets.fsdp_tensor().replace(**replicated_names(config, layout.model))
+    rules = presets.fsdp_tensor().replace(**get_kv_rule_overrides(config, layout.model))
     if layout.expert > 1:
         rules = presets.expert_parallel(rules).replace(embed=weight_axes(config, layout))
         rules = rules.for_activations(embed=None)
@@ -105,8 +107,8 @@ def decoder_pipeline(model: Transformer, layout: Layout, mesh: Mesh) -> Pipeline
         mesh,
         num_layers=model.config.num_layers,
         micro_batches=layout.micro_batches,
-        schedule=schedule_of(layout.schedule),
-        **codecs_of(layout.pipeline_codec),
+        schedule=parse_schedule(layout.schedule),
+        **get_pipeline_codecs(layout.pipeline_codec),
     )
 
 
@@ -117,10 +119,10 @@ def abstract_model(config: TransformerConfig) -> tuple[Any, Any]:
         return nnx.split(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
 
 
-def shares(config: TransformerConfig, layout: Layout) -> tuple[WeightShard, ...]:
+def get_weight_shards(config: TransformerConfig, layout: Layout) -> tuple[WeightShard, ...]:
     """The shards of all parameters, in the model's order."""
     # Only these axes affect parameters, so that other layouts can share a cache entry.
-    return _shares(
+    return _compute_weight_shards(
         config,
         Layout(fsdp=layout.fsdp, model=layout.model, stage=layout.stage, expert=layout.expert),
         layout.chunks if layout.stage > 1 else 1,
@@ -128,25 +130,27 @@ def shares(config: TransformerConfig, layout: Layout) -> tuple[WeightShard, ...]
 
 
 @functools.lru_cache(maxsize=512)
-def _shares(config: TransformerConfig, layout: Layout, chunks: int) -> tuple[WeightShard, ...]:
+def _compute_weight_shards(
+    config: TransformerConfig, layout: Layout, chunks: int
+) -> tuple[WeightShard, ...]:
     sizes = layout.sizes
     mesh = AbstractMesh(
         tuple(sizes.values()), tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes)
     )
     _, state = abstract_model(config)
-    placed = specs(state, mesh, rules_of(config, layout))
-    found, divisions = [], divisions_of(config, layout.stage, chunks)
+    placed = specs(state, mesh, make_decoder_rules(config, layout))
+    found, divisions = [], assign_stack_layers(config, layout.stage, chunks)
     leaves = zip(leaves_with_paths(nnx.to_pure_dict(state)), jax.tree.leaves(placed), strict=True)
     for (path, leaf), spec in leaves:
         stacked = path.startswith("layers")
-        axes = tuple(a for entry in spec for a in axes_of(entry) if sizes[a] > 1)
+        axes = tuple(a for entry in spec for a in entry_to_axes(entry) if sizes[a] > 1)
         axes += ("stage",) if stacked and layout.stage > 1 else ()
         parts = math.prod(sizes[a] for a in axes)
         size = math.prod(leaf.shape)
         if stacked:
             division = divisions[path.split("/")[1] if len(divisions) > 1 else ""]
             size = size // division.num_layers * division.size * len(division.layers)
-        embed = next((axes_of(entry) for entry in spec if "fsdp" in axes_of(entry)), ())
+        embed = next((entry_to_axes(entry) for entry in spec if "fsdp" in entry_to_axes(entry)), ())
         gathered_over = tuple(axis for axis in embed if axis in axes)
         found.append(WeightShard(path, size // parts, axes, stacked, gathered_over))
     return tuple(found)

@@ -9,9 +9,9 @@ from jdml.models.head import has_room
 from jdml.models.lookup import SMALL_VOCABULARY
 from jdml.models.loss import is_cut, num_chunks
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.chips.hardware import CHIPS, JAX_SHARE
+from jdml.plan.chips.hardware import CHIPS, JAX_MEMORY_FRACTION
 from jdml.plan.chips.topology import Topology
-from jdml.plan.decoder.sharding import WeightShard, shares, weight_axes
+from jdml.plan.decoder.sharding import WeightShard, get_weight_shards, weight_axes
 from jdml.plan.layout import Layout
 
 
@@ -56,7 +56,7 @@ class ChipStep:
 
     @cached_property
     def shares(self) -> tuple[WeightShard, ...]:
-        return shares(self.config, self.layout)
+        return get_weight_shards(self.config, self.layout)
 
     @property
     def held(self) -> int:
@@ -114,7 +114,9 @@ class ChipStep:
         if chip is None or not (self.topology.is_gpu and self.exchanges_rows):
             return False
         columns = config.vocab_size // self.vocab_parts
-        return has_room(chip.memory / JAX_SHARE, self.micro_tokens, config.embed_dim, columns)
+        return has_room(
+            chip.memory / JAX_MEMORY_FRACTION, self.micro_tokens, config.embed_dim, columns
+        )
 
     @property
     def num_pieces(self) -> int | None:

@@ -30,20 +30,20 @@ without a ring, and exchanges the embedding's gradient in f32.
 """
 
 from jdml.plan.decoder.activation_traffic import (
-    experts_exchange,
-    sequences_exchange,
-    stages_exchange,
+    predict_expert_traffic,
+    predict_pipeline_traffic,
+    predict_sequence_traffic,
 )
-from jdml.plan.decoder.layers import key_parts, mean_head_dim
+from jdml.plan.decoder.layers import count_kv_shards, mean_head_dim
 from jdml.plan.decoder.sharding import WeightShard
 from jdml.plan.decoder.step import ChipStep
-from jdml.plan.exchange import Transfer, all_gathered, all_reduced
+from jdml.plan.exchange import Transfer, all_gather_bytes, all_reduce_bytes
 
-LARGEST_RING = 16
+MAX_RING_CHIPS = 16
 """Maximum number of chips for which a ring replaces the all-reduce of a layer's gradients."""
-INTO_STREAM = ("attention/out/kernel", "mlp/down/kernel")
+OUTPUT_KERNELS = ("attention/out/kernel", "mlp/down/kernel")
 """Kernels whose gradients are combined in a program for several slices, and so not scattered."""
-LARGEST_SCATTERED = 64 * 2**20
+MAX_REDUCE_SCATTER_BYTES = 64 * 2**20
 """Size of a piece's gradient up to which TPU's compiler keeps a reduce-scatter. It did so for 37 MB
 (v5e, v5p), and not for 175 MB and more."""
 
@@ -52,20 +52,23 @@ def predict_traffic(step: ChipStep) -> tuple[Transfer, ...]:
     """The relevant exchanges of a step, for one chip."""
     gathers = dict.fromkeys(share.gathered_over for share in step.shares if share.gathered_over)
     transfers = [
-        *(transfer for axes in gathers for transfer in _weights(step, axes)),
-        *_tables(step),
-        *_activations(step),
-        *stages_exchange(step),
-        *sequences_exchange(step),
-        *experts_exchange(step),
+        *(transfer for axes in gathers for transfer in _predict_weight_traffic(step, axes)),
+        *_predict_table_traffic(step),
+        *_predict_tensor_parallel_traffic(step),
+        *predict_pipeline_traffic(step),
+        *predict_sequence_traffic(step),
+        *predict_expert_traffic(step),
     ]
-    algorithm, sizes = step.algorithm, [_exchanged(share, step) for share in step.shares]
+    algorithm, sizes = (
+        step.algorithm,
+        [_count_exchanged_elements(share, step) for share in step.shares],
+    )
     sent = algorithm.sent_bytes(step.layout.data, sizes)
     transfers.append(Transfer(algorithm.name, "data", sent, False, 1 / algorithm.every))
     return tuple(one for one in transfers if one.sent_bytes > 0)
 
 
-def _weights(step: ChipStep, axes: tuple[str, ...]) -> list[Transfer]:
+def _predict_weight_traffic(step: ChipStep, axes: tuple[str, ...]) -> list[Transfer]:
     """Exchanges of the weights that are gathered over these axes, and of their gradients."""
     size, width, topology = step.parts(axes), step.width, step.topology
     scatters = step.returns_scattered(axes)
@@ -73,20 +76,24 @@ def _weights(step: ChipStep, axes: tuple[str, ...]) -> list[Transfer]:
     for share in step.shares:
         if share.gathered_over != axes or share.path.endswith("scale"):
             continue
-        if _travels_in_parts(share, step):
+        if _avoids_full_gather(share, step):
             continue  # see ``_tables``
         payload = width * share.elements
         if share.stacked:
-            gathered += all_gathered(size, payload) * _num_gathers(share, step)
+            gathered += all_gather_bytes(size, payload) * _num_gathers(share, step)
         else:
-            once += all_gathered(size, payload)
+            once += all_gather_bytes(size, payload)
             if step.replicating_axes:
                 continue  # its gradient is summed over all these axes, see ``_tables``
         wide = step.head_gradient_width if share.path.startswith("head") else width
-        scattered = scatters or (share.stacked and size <= LARGEST_RING)
-        if topology.num_slices > 1 and size > LARGEST_RING and share.path.endswith(INTO_STREAM):
+        scattered = scatters or (share.stacked and size <= MAX_RING_CHIPS)
+        if (
+            topology.num_slices > 1
+            and size > MAX_RING_CHIPS
+            and share.path.endswith(OUTPUT_KERNELS)
+        ):
             scattered = False
-        sent = all_reduced(size, wide * share.elements * size) * (0.5 if scattered else 1)
+        sent = all_reduce_bytes(size, wide * share.elements * size) * (0.5 if scattered else 1)
         if topology.is_tpu and share.stacked and scattered and size > 2:
             # A ring that overlaps with the product has one additional turn; a ring around one of
             # two dims has two.
@@ -101,7 +108,7 @@ def _weights(step: ChipStep, axes: tuple[str, ...]) -> list[Transfer]:
     ]
 
 
-def _tables(step: ChipStep) -> list[Transfer]:
+def _predict_table_traffic(step: ChipStep) -> list[Transfer]:
     """Exchanges for pieces of the head and rows of the embedding, and sums of their gradients.
 
     Sums are needed if axes shard the tokens but not the tables. They cover each chip's shard of a
@@ -112,11 +119,13 @@ def _tables(step: ChipStep) -> list[Transfer]:
     if pieces := step.num_pieces:
         head, runs = config.embed_dim * config.vocab_size / layout.model, layout.micro_batches
         # A single piece is gathered only once. TPUs all-reduce the gradient of a large one.
-        times = 2 if step.topology.is_tpu and 4 * head / pieces > LARGEST_SCATTERED else 1
-        sent = runs * all_gathered(size, (min(pieces, 2) * step.width + 4 * times) * head / size)
+        times = 2 if step.topology.is_tpu and 4 * head / pieces > MAX_REDUCE_SCATTER_BYTES else 1
+        sent = runs * all_gather_bytes(
+            size, (min(pieces, 2) * step.width + 4 * times) * head / size
+        )
         transfers.append(Transfer("head, a piece at a time", over, sent, False, 3 * pieces * runs))
     if step.exchanges_rows:  # token ids and rows forward, and gradients backward
-        sent = all_gathered(size, step.tokens * (4 + 2 * config.embed_dim * step.width / size))
+        sent = all_gather_bytes(size, step.tokens * (4 + 2 * config.embed_dim * step.width / size))
         transfers.append(Transfer("rows of the embedding", over, sent, False, 3))
     others = step.replicating_axes
     if not others or layout.stage > 1:
@@ -124,49 +133,51 @@ def _tables(step: ChipStep) -> list[Transfer]:
     axes = (*step.table_axes, *others)
     sums = dict.fromkeys((others, axes), 0.0)
     for share in (one for one in step.shares if not one.stacked):
-        if _travels_in_parts(share, step):
-            sums[others] += all_reduced(step.parts(others), 4 * share.elements)
+        if _avoids_full_gather(share, step):
+            sums[others] += all_reduce_bytes(step.parts(others), 4 * share.elements)
             continue
         wide = step.head_gradient_width if share.path.startswith("head") else step.width
         whole = share.elements * step.parts(share.gathered_over)
-        sums[axes] += all_reduced(step.parts(axes), wide * whole)
+        sums[axes] += all_reduce_bytes(step.parts(axes), wide * whole)
     what = "gradients of embedding and head"
     return transfers + [Transfer(what, "+".join(x), sent, False, 2) for x, sent in sums.items()]
 
 
-def _travels_in_parts(share: WeightShard, step: ChipStep) -> bool:
+def _avoids_full_gather(shard: WeightShard, step: ChipStep) -> bool:
     """Whether this is the head, and sent in pieces; or the embedding, and sent by rows."""
-    if share.path.startswith("head"):
+    if shard.path.startswith("head"):
         return bool(step.num_pieces)
-    return share.path.startswith("embed") and step.exchanges_rows
+    return shard.path.startswith("embed") and step.exchanges_rows
 
 
-def _exchanged(share: WeightShard, step: ChipStep) -> int:
+def _count_exchanged_elements(shard: WeightShard, step: ChipStep) -> int:
     """Number of f32 elements with the size of what the workers exchange for a parameter."""
     exact = step.algorithm.codec is None and not step.algorithm.averages
     is_whole = not step.table_axes and step.layout.stage == 1
-    if step.topology.is_tpu and exact and is_whole and share.path.startswith("embed"):
+    if step.topology.is_tpu and exact and is_whole and shard.path.startswith("embed"):
         # The gradient is summed in the compute dtype and only then converted to f32.
-        return share.elements * step.width // 4
-    return share.elements
+        return shard.elements * step.width // 4
+    return shard.elements
 
 
-def _num_gathers(share: WeightShard, step: ChipStep) -> int:
+def _num_gathers(shard: WeightShard, step: ChipStep) -> int:
     # If the sequence is sharded, tokens are not flattened, and the last product needs one gather
     # less.
-    spared = step.layout.seq > 1 and "attention/out" in share.path
-    return 3 if step.topology.is_tpu and "attention" in share.path and not spared else 2
+    spared = step.layout.seq > 1 and "attention/out" in shard.path
+    return 3 if step.topology.is_tpu and "attention" in shard.path and not spared else 2
 
 
-def _activations(step: ChipStep) -> list[Transfer]:
+def _predict_tensor_parallel_traffic(step: ChipStep) -> list[Transfer]:
     config, size, tokens = step.config, step.layout.model, step.tokens
     stream = tokens * config.embed_dim
     num_sums = (5 if config.recomputes == "full" else 4) * config.num_layers + 1
-    of_layers = num_sums * all_reduced(size, step.width * stream)
-    replicated = mean_head_dim(config, of_keys=True) if key_parts(config, size) < size else 0
-    of_keys = config.num_layers * all_reduced(size, 2 * 4 * tokens * replicated)
+    of_layers = num_sums * all_reduce_bytes(size, step.width * stream)
+    replicated = (
+        mean_head_dim(config, times_kv_heads=True) if count_kv_shards(config, size) < size else 0
+    )
+    of_keys = config.num_layers * all_reduce_bytes(size, 2 * 4 * tokens * replicated)
     # For each position the largest logit, the sum of exponentials, and the target's logit.
-    of_loss = all_reduced(size, step.head_gradient_width * stream + 4 * tokens * 3)
+    of_loss = all_reduce_bytes(size, step.head_gradient_width * stream + 4 * tokens * 3)
     chunks, _ = step.loss_chunks
     return [
         Transfer("sums over heads and hidden units", "model", of_layers, False, num_sums),

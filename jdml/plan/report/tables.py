@@ -14,8 +14,8 @@ from jdml.plan.roofline import Prediction
 from jdml.runtime.console import PortableConsole
 from jdml.runtime.wording import format_bytes
 
-CLASSES = ("parameters", "gradients", "optimiser", "activations", "temporaries")
-_MOST_ROWS = 12
+MEMORY_CATEGORIES = ("parameters", "gradients", "optimiser", "activations", "temporaries")
+_MAX_ROWS = 12
 
 
 def show(plan: Plan, console: Console | None = None) -> None:
@@ -30,21 +30,23 @@ def show(plan: Plan, console: Console | None = None) -> None:
         highlight=False,
         markup=False,
     )
-    console.print(_ranking(plan))
-    left = len(plan.ranked) - _MOST_ROWS
+    console.print(_make_ranking_table(plan))
+    left = len(plan.ranked) - _MAX_ROWS
     if left > 0:
         console.print(f"… and {left} more that fit the mesh sizes.")
     if plan.note:
         console.print(plan.note, markup=False, soft_wrap=True)
     for layout, compiled in plan.compiled.items():
-        console.print(f"\n{outcome(layout, compiled)}", markup=False, soft_wrap=True)
+        console.print(
+            f"\n{describe_compile_result(layout, compiled)}", markup=False, soft_wrap=True
+        )
         if isinstance(compiled, Compiled):
             predicted = plan.case.predict(layout)
-            console.print(_memory(predicted, compiled))
-            console.print(_traffic(predicted, compiled))
+            console.print(_make_memory_table(predicted, compiled))
+            console.print(_make_traffic_table(predicted, compiled))
 
 
-def outcome(layout: Layout, result: CompileResult) -> str:
+def describe_compile_result(layout: Layout, result: CompileResult) -> str:
     """How the compilation of a mesh ended."""
     if isinstance(result, Compiled):
         return f"{layout}: compiled in {result.seconds:.0f} s"
@@ -59,12 +61,14 @@ def wide_console() -> Console:
     return console
 
 
-def _ranking(plan: Plan) -> Table:
-    best = plan.ranked[:_MOST_ROWS]
+def _make_ranking_table(plan: Plan) -> Table:
+    best = plan.ranked[:_MAX_ROWS]
     pipelined = ", ".join(sorted({one.layout.schedule for one in best if one.layout.stage > 1}))
     title = "Meshes by predicted time of a step (lower bounds, ms)"
     table = Table(title=f"{title}; pipelines {pipelined}" if pipelined else title)
-    rows = [_row(one, bool(pipelined), any(x.recomputed for x in best)) for one in best]
+    rows = [
+        _make_ranking_row(one, bool(pipelined), any(x.recomputed for x in best)) for one in best
+    ]
     for name in rows[0]:
         is_text = name in ("mesh", "fits", "bound by")
         table.add_column(name, justify="left" if is_text else "right", no_wrap=name == "mesh")
@@ -73,50 +77,57 @@ def _ranking(plan: Plan) -> Table:
     return table
 
 
-def _row(one: Prediction, pipelined: bool, recomputes: bool) -> dict[str, str]:
+def _make_ranking_row(prediction: Prediction, pipelined: bool, recomputes: bool) -> dict[str, str]:
     row = {
-        "mesh": one.layout.mesh,
-        "micro-batches": str(one.layout.micro_batches) if one.layout.stage > 1 else "",
-        **({"recomputed": f"{one.recomputed:.0%}"} if recomputes else {}),
-        **{name: f"{1e3 * seconds:.1f}" for name, seconds in _seconds(one).items()},
-        "GB a chip": f"{one.memory.total / 1e9:.2f}",
-        "fits": "yes" if one.fits else "no",
-        "bound by": one.bound,
+        "mesh": prediction.layout.mesh,
+        "micro-batches": str(prediction.layout.micro_batches)
+        if prediction.layout.stage > 1
+        else "",
+        **({"recomputed": f"{prediction.recomputed:.0%}"} if recomputes else {}),
+        **{
+            name: f"{1e3 * seconds:.1f}"
+            for name, seconds in _get_time_breakdown(prediction).items()
+        },
+        "GB a chip": f"{prediction.memory.total / 1e9:.2f}",
+        "fits": "yes" if prediction.fits else "no",
+        "bound by": prediction.bound,
     }
     if not pipelined:
         del row["micro-batches"], row["bubble"]
     return row
 
 
-def _seconds(one: Prediction) -> dict[str, float]:
+def _get_time_breakdown(prediction: Prediction) -> dict[str, float]:
     return {
-        "step": one.seconds,
-        "products": one.compute_seconds,
-        "memory": one.memory_seconds,
-        "hidden": one.hidden_seconds,
-        "exposed": one.exposed_seconds,
-        "bubble": one.bubble_seconds,
-        "slow": one.slow_seconds,
+        "step": prediction.seconds,
+        "products": prediction.compute_seconds,
+        "memory": prediction.memory_seconds,
+        "hidden": prediction.hidden_seconds,
+        "exposed": prediction.exposed_seconds,
+        "bubble": prediction.bubble_seconds,
+        "slow": prediction.slow_seconds,
     }
 
 
-def _memory(predicted: Prediction, compiled: Compiled) -> Table:
+def _make_memory_table(predicted: Prediction, compiled: Compiled) -> Table:
     table = Table(
         "", title=f"GB per chip, of {predicted.capacity / 1e9:.2f} that a program may use"
     )
-    for name in (*CLASSES, "all"):
+    for name in (*MEMORY_CATEGORIES, "all"):
         table.add_column(name, justify="right")
     for name, memory in (("predicted", predicted.memory), ("compiled", compiled.memory)):
-        table.add_row(name, *(f"{size / 1e9:.3f}" for size in _classes(memory).values()))
+        table.add_row(
+            name, *(f"{size / 1e9:.3f}" for size in _get_memory_breakdown(memory).values())
+        )
     return table
 
 
-def _traffic(predicted: Prediction, compiled: Compiled) -> Table:
+def _make_traffic_table(predicted: Prediction, compiled: Compiled) -> Table:
     title = "MB that a chip sends in a step"
     table = Table("axes", "collective", "on the wire", "network", title=title)
     for name in ("runs", "MB compiled", "MB predicted"):
         table.add_column(name, justify="right")
-    expected = sent_by_axis(predicted)
+    expected = predicted_bytes_by_axis(predicted)
     for row in compiled_traffic(compiled):
         axes = row["axes"]
         table.add_row(
@@ -129,13 +140,13 @@ def _traffic(predicted: Prediction, compiled: Compiled) -> Table:
             "",
         )
     table.add_section()
-    for axis, total in compiled_by_axis(compiled).items():
+    for axis, total in compiled_bytes_by_axis(compiled).items():
         ours = expected.get(axis, 0.0)
         table.add_row(axis, "all", "", "", "", f"{total / 1e6:,.1f}", f"{ours / 1e6:,.1f}")
     return table
 
 
-def sent_by_axis(predicted: Prediction) -> dict[str, float]:
+def predicted_bytes_by_axis(predicted: Prediction) -> dict[str, float]:
     """Predicted bytes along each axis, for comparison with the text of a compiled program.
 
     These are the bytes that a chip sends per step, except for rows of experts, for which the text
@@ -147,7 +158,7 @@ def sent_by_axis(predicted: Prediction) -> dict[str, float]:
     return total
 
 
-def compiled_by_axis(compiled: Compiled) -> dict[str, int]:
+def compiled_bytes_by_axis(compiled: Compiled) -> dict[str, int]:
     """Bytes along each axis in a compiled program, for a step in which everything is exchanged.
 
     Exchanges over several axes at once are listed as ``"data+fsdp"``.
@@ -187,37 +198,39 @@ def to_json(plan: Plan) -> dict[str, Any]:
         **dict(zip(("batch", "sequence"), case.summary.batch_shape, strict=False)),
         "algorithm": case.algorithm.name,
         "note": plan.note,
-        "ranked": [_prediction(one) for one in plan.ranked],
-        "compiled": [{"mesh": key.sizes, **_compiled(one)} for key, one in plan.compiled.items()],
-    }
-
-
-def _prediction(one: Prediction) -> dict[str, Any]:
-    return {
-        "mesh": one.layout.sizes,
-        "fits": one.fits,
-        "bound": one.bound,
-        "pipeline": None
-        if one.layout.stage == 1
-        else {
-            "schedule": one.layout.schedule,
-            "micro_batches": one.layout.micro_batches,
-            "codec": one.layout.pipeline_codec,
-        },
-        "recomputed": one.recomputed,
-        "seconds": _seconds(one),
-        "flops": one.flops,
-        "memory_traffic_bytes": one.memory_bytes,
-        "memory_bytes": _classes(one.memory),
-        "capacity_bytes": one.capacity,
-        "exchanges": [
-            {"what": e.what, "axis": e.axis, "sent_bytes": e.sent_bytes, "hidden": e.hidden}
-            for e in one.exchanges
+        "ranked": [_prediction_to_json(one) for one in plan.ranked],
+        "compiled": [
+            {"mesh": key.sizes, **_compiled_to_json(one)} for key, one in plan.compiled.items()
         ],
     }
 
 
-def _compiled(compiled: CompileResult) -> dict[str, Any]:
+def _prediction_to_json(prediction: Prediction) -> dict[str, Any]:
+    return {
+        "mesh": prediction.layout.sizes,
+        "fits": prediction.fits,
+        "bound": prediction.bound,
+        "pipeline": None
+        if prediction.layout.stage == 1
+        else {
+            "schedule": prediction.layout.schedule,
+            "micro_batches": prediction.layout.micro_batches,
+            "codec": prediction.layout.pipeline_codec,
+        },
+        "recomputed": prediction.recomputed,
+        "seconds": _get_time_breakdown(prediction),
+        "flops": prediction.flops,
+        "memory_traffic_bytes": prediction.memory_bytes,
+        "memory_bytes": _get_memory_breakdown(prediction.memory),
+        "capacity_bytes": prediction.capacity,
+        "exchanges": [
+            {"what": e.what, "axis": e.axis, "sent_bytes": e.sent_bytes, "hidden": e.hidden}
+            for e in prediction.exchanges
+        ],
+    }
+
+
+def _compiled_to_json(compiled: CompileResult) -> dict[str, Any]:
     if isinstance(compiled, CompilerFailed):
         return {"fits": None, "message": str(compiled)}
     if isinstance(compiled, DoesNotFit):
@@ -226,10 +239,10 @@ def _compiled(compiled: CompileResult) -> dict[str, Any]:
         "fits": True,
         "compile_seconds": compiled.seconds,
         "flops": compiled.flops,
-        "memory_bytes": _classes(compiled.memory),
+        "memory_bytes": _get_memory_breakdown(compiled.memory),
         "collectives": compiled_traffic(compiled),
     }
 
 
-def _classes(memory: Memory) -> dict[str, int]:
-    return {name: getattr(memory, name) for name in (*CLASSES, "total")}
+def _get_memory_breakdown(memory: Memory) -> dict[str, int]:
+    return {name: getattr(memory, name) for name in (*MEMORY_CATEGORIES, "total")}

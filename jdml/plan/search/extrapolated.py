@@ -11,21 +11,21 @@ from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import (
     ListedPolicies,
     MemoryResult,
-    MemorySearchRules,
+    MemorySearchOptions,
     PolicyEstimate,
     search_memory,
 )
 from jdml.plan.step_plan import MemoryPolicy
 
-_RULES = MemorySearchRules(least_saving=1.4, in_sequence=True)
+_SEARCH_OPTIONS = MemorySearchOptions(min_shrink_factor=1.4, try_in_order=True)
 
 _UNKNOWN_EXCESS = 4
 """A program that the compiler refuses without a figure counts as so many times too large."""
 
 
 def search_by_extrapolation(
-    counts: Sequence[int],
-    pieces: Sequence[int],
+    micro_batch_counts: Sequence[int],
+    chunk_counts: Sequence[int],
     budget: MemoryBudget,
     measure: Callable[[MemoryPolicy], MeasuredMemory],
 ) -> MemoryResult[MemoryPolicy]:
@@ -42,17 +42,17 @@ def search_by_extrapolation(
         is_known = math.isfinite(memory.size)
         return memory if is_known else memory._replace(size=_UNKNOWN_EXCESS * budget.usable)
 
-    size, _, fixed = measure_or_guess(MemoryPolicy(counts[0], pieces=pieces[0]))
+    size, _, fixed = measure_or_guess(MemoryPolicy(micro_batch_counts[0], pieces=chunk_counts[0]))
     if fixed > budget.limit:  # no policy helps
-        counts, pieces = counts[:1], pieces[:1]
+        micro_batch_counts, chunk_counts = micro_batch_counts[:1], chunk_counts[:1]
     elif fixed >= budget.usable:  # no policy keeps the margin free
         budget = budget._replace(usable=budget.limit)
 
     def estimate(policy: MemoryPolicy) -> PolicyEstimate:
-        share = counts[0] * pieces[0] / (policy.accumulate * policy.pieces)
+        share = micro_batch_counts[0] * chunk_counts[0] / (policy.accumulate * policy.pieces)
         return PolicyEstimate(fixed + share * (size - fixed), fixed)
 
-    lists = [[MemoryPolicy(count, pieces=pieces[0]) for count in counts]]
-    lists += [[MemoryPolicy(counts[-1], pieces=number)] for number in pieces[1:]]
+    lists = [[MemoryPolicy(count, pieces=chunk_counts[0]) for count in micro_batch_counts]]
+    lists += [[MemoryPolicy(micro_batch_counts[-1], pieces=number)] for number in chunk_counts[1:]]
     models = (ListedPolicies(policies, estimate) for policies in lists)
-    return search_memory(models, budget, measure_or_guess, _RULES)
+    return search_memory(models, budget, measure_or_guess, _SEARCH_OPTIONS)

@@ -20,16 +20,16 @@ from jdml.plan.memory import MeasuredMemory
 Policy = TypeVar("Policy", bound=Hashable)
 Verdict = Literal["trusted", "fits", "fills the margin", "too large"]
 
-_FAR_TOO_LARGE = 3
+_SKIP_FIRST_MODEL_FACTOR = 3
 """The first cost model is passed over if its least estimate is so many times the limit."""
 
-_WORTH_PASSING_OVER = 0.9
+_SKIP_SIZE_RATIO = 0.9
 """A model that seems too large is tried anyway, unless the next needs at most this share of it."""
 
-_WORTH_COMPILING = 0.02
+_MIN_TIME_GAIN = 0.02
 """After a policy that fits, a faster one is measured only to save this share of a step's time."""
 
-_HOPEFUL, _WARY = 0.9, 1.05
+_OPTIMISTIC_FACTOR, _PESSIMISTIC_FACTOR = 0.9, 1.05
 """The memory that a faster policy adds, as shares of its corrected estimate."""
 
 
@@ -59,7 +59,7 @@ class MemoryCostModel(Protocol[Policy]):
     def default(self) -> Policy:
         """The policy that is taken if memory is plentiful."""
 
-    def policies(self, room: float, after: Policy | None = None) -> Sequence[Policy]:
+    def policies(self, capacity: float, after: Policy | None = None) -> Sequence[Policy]:
         """The policies to try for so many bytes, from the most preferred on.
 
         With ``after``, the policies listed with that one were too large. The result then has
@@ -77,24 +77,24 @@ class MemoryCostModel(Protocol[Policy]):
 class ListedPolicies(Generic[Policy]):
     """The cost model for policies that are all known beforehand; the first is the default."""
 
-    in_order: Sequence[Policy]
-    estimated: Callable[[Policy], PolicyEstimate]
+    candidates: Sequence[Policy]
+    estimate_fn: Callable[[Policy], PolicyEstimate]
 
     def default(self) -> Policy:
-        return self.in_order[0]
+        return self.candidates[0]
 
-    def policies(self, room: float, after: Policy | None = None) -> Sequence[Policy]:
-        return self.in_order if after is None else ()
+    def policies(self, capacity: float, after: Policy | None = None) -> Sequence[Policy]:
+        return self.candidates if after is None else ()
 
     def estimate(self, policy: Policy) -> PolicyEstimate:
-        return self.estimated(policy)
+        return self.estimate_fn(policy)
 
     def slowdown(self, policy: Policy) -> float:
         return 0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class MemorySearchRules:
+class MemorySearchOptions:
     """How far a caller trusts its estimates, and how many compilations it will wait for.
 
     Attributes:
@@ -107,11 +107,11 @@ class MemorySearchRules:
         measured one stays if none fits. Otherwise the one that has measured least stays.
     """
 
-    trusted_share: float = 0
-    caution: float = 1
-    least_saving: float = 1
-    most_guesses: float = math.inf
-    in_sequence: bool = False
+    trusted_fraction: float = 0
+    safety_factor: float = 1
+    min_shrink_factor: float = 1
+    max_guesses: float = math.inf
+    try_in_order: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,14 +131,14 @@ class MemoryResult(Generic[Policy]):
     size: float
     is_measured: bool
     verdict: Verdict
-    refusal: str = ""
+    compiler_error: str = ""
 
 
 def search_memory(
     models: Iterable[MemoryCostModel[Policy]],
     budget: MemoryBudget,
     measure: Callable[[Policy], MeasuredMemory] | None,
-    rules: MemorySearchRules,
+    options: MemorySearchOptions,
 ) -> MemoryResult[Policy]:
     """The most preferred policy that few measurements can show to fit.
 
@@ -153,49 +153,51 @@ def search_memory(
     fallbacks = iter(models)
     first = next(fallbacks)
     estimate = first.estimate(default := first.default())
-    if estimate.size <= rules.trusted_share * budget.usable:
+    if estimate.size <= options.trusted_fraction * budget.usable:
         return MemoryResult(default, estimate.size, False, "trusted")
     if measure is None or estimate.fixed > budget.limit:  # in the latter case no policy can help
-        search = _MemorySearch(first, budget, None, rules)
+        search = _MemorySearch(first, budget, None, options)
         return search.attempt(search.guess(first.policies(budget.usable)))
     results: list[MemoryResult[Policy]] = []
-    for model in _worth_trying(first, fallbacks, budget):
-        results += _MemorySearch(model, budget, measure, rules).attempts()
+    for model in _select_promising_models(first, fallbacks, budget):
+        results += _MemorySearch(model, budget, measure, options).attempts()
         if any(x.verdict != "too large" for x in results):
             break
-    if results[-1].verdict == "fits" or rules.in_sequence:
+    if results[-1].verdict == "fits" or options.try_in_order:
         return results[-1]
     # Of equal sizes, as after refusals without a figure, the later policy saves more.
     return min(reversed(results), key=lambda x: (x.verdict == "too large", x.size))
 
 
-def _worth_trying(
+def _select_promising_models(
     first: MemoryCostModel[Policy],
     fallbacks: Iterator[MemoryCostModel[Policy]],
     budget: MemoryBudget,
 ) -> Iterator[MemoryCostModel[Policy]]:
     """The models without those that seem too large and are followed by a much smaller one."""
     model: MemoryCostModel[Policy] | None = first
-    room = _FAR_TOO_LARGE * budget.limit  # fallbacks cost time, so the first gets every chance
+    room = (
+        _SKIP_FIRST_MODEL_FACTOR * budget.limit
+    )  # fallbacks cost time, so the first gets every chance
     while model is not None:
-        least = _least_estimate(model, budget.usable, room)
+        least = _find_min_estimate(model, budget.usable, room)
         if least <= room:
             yield model
         following = next(fallbacks, None)  # only now, because it may take a trace
         if least > room:
-            much_less = _WORTH_PASSING_OVER * least
-            if not following or _least_estimate(following, budget.usable, much_less) > much_less:
+            much_less = _SKIP_SIZE_RATIO * least
+            if not following or _find_min_estimate(following, budget.usable, much_less) > much_less:
                 yield model
         model, room = following, budget.usable
 
 
-def _least_estimate(model: MemoryCostModel[Policy], usable: float, enough: float) -> float:
+def _find_min_estimate(model: MemoryCostModel[Policy], usable: float, stop_at: float) -> float:
     """The least size of the model's policies, or else the first one found that is ``enough``."""
     least = math.inf
     policies = model.policies(usable)
     while policies:
         for policy in policies:
-            if (least := min(least, model.estimate(policy).size)) <= enough:
+            if (least := min(least, model.estimate(policy).size)) <= stop_at:
                 return least
         policies = model.policies(0, after=policies[-1])
     return least
@@ -208,15 +210,15 @@ class _MemorySearch(Generic[Policy]):
     model: MemoryCostModel[Policy]
     budget: MemoryBudget
     measure: Callable[[Policy], MeasuredMemory] | None
-    rules: MemorySearchRules
+    options: MemorySearchOptions
 
     def attempts(self) -> Iterator[MemoryResult[Policy]]:
         """Measures ever smaller policies, until one fits or none is left."""
-        rules, policies = self.rules, self.model.policies(self.budget.usable)
+        rules, policies = self.options, self.model.policies(self.budget.usable)
         while policies:
-            result = self.attempt(policies[0] if rules.in_sequence else self.guess(policies))
+            result = self.attempt(policies[0] if rules.try_in_order else self.guess(policies))
             if result.verdict == "fits":
-                result = self._faster_than(result, policies)
+                result = self._try_faster_policy(result, policies)
             for failures in itertools.count(1):
                 yield result
                 if result.verdict == "fits":
@@ -224,11 +226,11 @@ class _MemorySearch(Generic[Policy]):
                 policies = [x for x in policies if self._rank(x) < self._rank(result.policy)]
                 if not policies:
                     break
-                if failures < rules.most_guesses:
+                if failures < rules.max_guesses:
                     result = self.attempt(self.guess(policies, result))
                 else:
                     result = self.attempt(self._smallest(policies))
-            policies = self._further_policies(result)
+            policies = self._get_next_policies(result)
 
     def attempt(self, policy: Policy) -> MemoryResult[Policy]:
         """Measures a policy, or takes its estimate if nothing may be measured."""
@@ -243,10 +245,10 @@ class _MemorySearch(Generic[Policy]):
         self, policies: Sequence[Policy], failed: MemoryResult[Policy] | None = None
     ) -> Policy:
         """The first policy that should fit by the corrected estimates, or else the smallest."""
-        scale, most = self.rules.caution, math.inf
+        scale, most = self.options.safety_factor, math.inf
         if failed is not None:
-            scale *= self._correction(failed)
-            most = self.model.estimate(failed.policy).variable / self.rules.least_saving
+            scale *= self._correction_factor(failed)
+            most = self.model.estimate(failed.policy).variable / self.options.min_shrink_factor
         for policy in policies:
             estimate = self.model.estimate(policy)
             should_fit = estimate.fixed + scale * estimate.variable <= self.budget.usable
@@ -254,25 +256,25 @@ class _MemorySearch(Generic[Policy]):
                 return policy
         return self._smallest(policies)
 
-    def _faster_than(
+    def _try_faster_policy(
         self, fitting: MemoryResult[Policy], policies: Sequence[Policy]
     ) -> MemoryResult[Policy]:
         """A second guess close to the limit; the first was cautious, and remains if this fails."""
         known = self.model.estimate(fitting.policy)
         # An estimate that was too high counts arrays that XLA fuses away, in every block. One that
         # was too low rather lacks something that exists once, such as a kernel's workspace.
-        scale = min(self._correction(fitting), 1)
+        scale = min(self._correction_factor(fitting), 1)
         for policy in policies[: policies.index(fitting.policy)]:
             estimate = self.model.estimate(policy)
-            share = _HOPEFUL if estimate.recomputes == "none" else _WARY
+            share = _OPTIMISTIC_FACTOR if estimate.recomputes == "none" else _PESSIMISTIC_FACTOR
             expected = fitting.size + share * scale * (estimate.size - known.size)
             gain = self.model.slowdown(fitting.policy) - self.model.slowdown(policy)
-            if expected <= self.budget.usable and gain >= _WORTH_COMPILING:
+            if expected <= self.budget.usable and gain >= _MIN_TIME_GAIN:
                 faster = self.attempt(policy)
                 return faster if faster.verdict == "fits" else fitting
         return fitting
 
-    def _further_policies(self, failed: MemoryResult[Policy]) -> Sequence[Policy]:
+    def _get_next_policies(self, failed: MemoryResult[Policy]) -> Sequence[Policy]:
         """The next list: for as much less room as the estimate was too low, or else for no room."""
         estimated = self.model.estimate(failed.policy).size
         shortfall = estimated / failed.size if math.isfinite(failed.size) else 1
@@ -283,7 +285,7 @@ class _MemorySearch(Generic[Policy]):
                 return policies
         return ()
 
-    def _correction(self, result: MemoryResult[Policy]) -> float:
+    def _correction_factor(self, result: MemoryResult[Policy]) -> float:
         """The measured variable bytes, as a multiple of their estimate."""
         estimate = self.model.estimate(result.policy)
         return (result.size - estimate.fixed) / max(estimate.variable, 1)

@@ -14,7 +14,7 @@ from jdml.plan.roofline import Prediction
 
 MeshGoal = Literal["time", "data parallelism", "least recomputation"]
 
-_LEAST_BUBBLE = 9 / 8
+_MIN_BUBBLE_FACTOR = 9 / 8
 """The bubble of two stages with their eight micro-batches lengthens a step by this factor."""
 
 
@@ -24,7 +24,7 @@ class MeshCostModel(Protocol):
     def layouts(self) -> Sequence[Layout]:
         """The layouts that are always considered."""
 
-    def further_pipelines(self) -> Sequence[Layout]:
+    def pipeline_layouts(self) -> Sequence[Layout]:
         """Layouts with stages that are expensive to find; asked for only if they may win."""
 
     def predictions(self, layout: Layout) -> Iterator[Prediction | None]:
@@ -35,13 +35,13 @@ class MeshCostModel(Protocol):
 class PredictedMeshes:
     """The cost model for predictions that are cheap enough to make them for every layout."""
 
-    possible: Sequence[Layout]
+    candidates: Sequence[Layout]
     predict: Callable[[Layout], Prediction]
 
     def layouts(self) -> Sequence[Layout]:
-        return self.possible
+        return self.candidates
 
-    def further_pipelines(self) -> Sequence[Layout]:
+    def pipeline_layouts(self) -> Sequence[Layout]:
         return ()
 
     def predictions(self, layout: Layout) -> Iterator[Prediction]:
@@ -60,7 +60,7 @@ class MeshPreference:
 
     goal: MeshGoal = "time"
     tolerance: float = 1.0
-    most_work: float = math.inf
+    max_flops_ratio: float = math.inf
 
 
 @dataclasses.dataclass(frozen=True)
@@ -94,8 +94,8 @@ def search_mesh(models: Iterable[MeshCostModel], preference: MeshPreference) -> 
         search = _MeshSearch(preference)
         search.add(model, model.layouts())
         result = search.result()
-        if result.best is None or (preference.goal == "time" and search.waits_long()):
-            search.add(model, model.further_pipelines())
+        if result.best is None or (preference.goal == "time" and search.is_communication_bound()):
+            search.add(model, model.pipeline_layouts())
             result = search.result()
         if result.best is not None:
             break
@@ -109,7 +109,7 @@ class _BoundedLayout:
         first = next(predictions)
         assert first is not None
         self._remaining = predictions
-        self.first_bound = self.known = first
+        self.first_bound = self.bound = first
         self.may_fit = first.fits
         self.is_exact = False
 
@@ -120,7 +120,7 @@ class _BoundedLayout:
         except StopIteration:
             self.is_exact = True
         else:
-            self.known = tighter or self.known
+            self.bound = tighter or self.bound
             self.may_fit = tighter is not None and tighter.fits
 
 
@@ -136,65 +136,65 @@ class _MeshSearch:
 
     def result(self) -> MeshResult:
         best, decided_by = self._choose()
-        ranked = sorted((x.known for x in self._layouts), key=lambda x: (not x.fits, x.seconds))
+        ranked = sorted((x.bound for x in self._layouts), key=lambda x: (not x.fits, x.seconds))
         return MeshResult(best, decided_by, tuple(ranked))
 
-    def waits_long(self) -> bool:
+    def is_communication_bound(self) -> bool:
         """Whether exchanges cost the fastest layout more than the smallest bubble would."""
         fastest = self._best_by(lambda x: x.seconds)
         assert fastest is not None
         working = max(fastest.compute_seconds, fastest.memory_seconds)
-        return fastest.seconds > self._preference.tolerance * _LEAST_BUBBLE * working
+        return fastest.seconds > self._preference.tolerance * _MIN_BUBBLE_FACTOR * working
 
     def _choose(self) -> tuple[Prediction | None, MeshGoal]:
         goal = self._preference.goal
         if goal == "time":
             fastest = self._best_by(lambda x: x.seconds)
             longest = self._preference.tolerance * fastest.seconds if fastest else 0
-            return self._best_by(lambda x: (x.seconds > longest, _plainest_first(x))), goal
-        plainest = self._best_by(_plainest_first)
+            return self._best_by(lambda x: (x.seconds > longest, _simplicity_key(x))), goal
+        plainest = self._best_by(_simplicity_key)
         if goal == "least recomputation":
-            best = self._best_by(lambda x: (x.recomputed, _plainest_first(x)))
+            best = self._best_by(lambda x: (x.recomputed, _simplicity_key(x)))
             if best is not plainest:
                 return best, goal
         return plainest, "data parallelism"
 
     def _best_by(self, key: Callable[[Prediction], Any]) -> Prediction | None:
         remaining = list(self._layouts)
-        while (best := _least(remaining, key)) and self._is_wasteful(best):
+        while (best := _refine_to_minimum(remaining, key)) and self._is_wasteful(best):
             remaining.remove(best)
-        return best.known if best else None
+        return best.bound if best else None
 
-    def _is_wasteful(self, one: _BoundedLayout) -> bool:
+    def _is_wasteful(self, candidate: _BoundedLayout) -> bool:
         """Whether another layout that fits computes much less.
 
         An axis that finds nothing to divide sends nothing, which makes a small step look fast.
         """
         # If time decides, recomputation has been counted already, and the first bound has none.
-        own = one.first_bound if self._preference.goal == "time" else one.known
-        much_less = own.flops / self._preference.most_work
+        own = candidate.first_bound if self._preference.goal == "time" else candidate.bound
+        much_less = own.flops / self._preference.max_flops_ratio
         # A pipeline's operations are those of its busiest stage, so it is compared with pipelines.
         rivals = [
             x
             for x in self._layouts
-            if x.known.flops < much_less and (x.known.layout.stage > 1) == (own.layout.stage > 1)
+            if x.bound.flops < much_less and (x.bound.layout.stage > 1) == (own.layout.stage > 1)
         ]
-        least = _least(rivals, lambda x: x.flops)
-        return least is not None and least.known.flops < much_less
+        least = _refine_to_minimum(rivals, lambda x: x.flops)
+        return least is not None and least.bound.flops < much_less
 
 
-def _least(
+def _refine_to_minimum(
     layouts: Sequence[_BoundedLayout], key: Callable[[Prediction], Any]
 ) -> _BoundedLayout | None:
     """The layout that fits with the least key. A tighter bound must never have a smaller key."""
     while True:
-        least = min((x for x in layouts if x.may_fit), key=lambda x: key(x.known), default=None)
+        least = min((x for x in layouts if x.may_fit), key=lambda x: key(x.bound), default=None)
         if least is None or least.is_exact:
             return least
         least.refine()
 
 
-def _plainest_first(prediction: Prediction) -> tuple[float, ...]:
+def _simplicity_key(prediction: Prediction) -> tuple[float, ...]:
     """A key that prefers no stages, then more data parallelism, more FSDP, and less time."""
     layout = prediction.layout
     return layout.stage > 1, -layout.data, -layout.fsdp, prediction.seconds

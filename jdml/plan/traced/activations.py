@@ -12,22 +12,22 @@ from typing import Any, Literal, NamedTuple
 from jax.extend.core import JaxprEqn
 
 from jdml.plan.layout import Layout
-from jdml.rewrite.remat import Group, choose_blocks, recomputable, saves_dots
-from jdml.sharding.auto.choose import Choice
-from jdml.sharding.auto.positions import Positions
-from jdml.tracing.blocks import weights_and_data
-from jdml.tracing.graph import Array, Graph
-from jdml.tracing.primitives import Kind, kind_of
+from jdml.rewrite.remat import RematGroup, choose_remat_groups, dots_policy, find_remat_groups
+from jdml.sharding.auto.sequence_dims import SequenceDims
+from jdml.sharding.auto.weight_sharding import WeightSharding
+from jdml.tracing.graph import DataflowGraph, GraphArray
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.remat_blocks import split_weights_and_data
 from jdml.tracing.residuals import (
     Residual,
-    largest_recomputed,
+    estimate_residuals,
+    find_largest_remat,
+    find_pass_through_results,
     num_bytes,
-    passed_on,
-    residuals_by_equation,
 )
-from jdml.tracing.walk import AnyJaxpr, bodies, dtype_of, equations, open_jaxpr, shape_of
+from jdml.tracing.walk import AnyJaxpr, get_bodies, get_dtype, get_shape, open_jaxpr, walk_equations
 
-_MOST_FRACTIONS = 64
+_MAX_FRACTIONS = 64
 
 _PASSES_IF_STACKED = 4
 """A scan reads and writes what it keeps twice: into the stack of all iterations, and out of it."""
@@ -58,29 +58,31 @@ class RecomputableBlocks:
       others: The policy of the blocks that are not recomputed as a whole.
     """
 
-    def __init__(self, graph: Graph) -> None:
+    def __init__(self, graph: DataflowGraph) -> None:
         weights = set(graph.weights)
         is_weight = [x in weights for x in graph.scope.arguments]
-        self.groups = recomputable(graph.jaxpr, is_weight)
+        self.groups = find_remat_groups(graph.jaxpr, is_weight)
         self.count = sum(group.iterations for group in self.groups)
-        _, data = weights_and_data(graph.jaxpr, is_weight)
-        by_equation = residuals_by_equation(graph.jaxpr, data)
+        _, data = split_weights_and_data(graph.jaxpr, is_weight)
+        by_equation = estimate_residuals(graph.jaxpr, data)
         self.kept = [x for listed in by_equation for x in listed if not x.is_recomputed]
-        self.kept_by = _by_group(graph.jaxpr, self.groups, self.kept)
-        self.recomputed = largest_recomputed(by_equation)
-        flops = {product.result: product.flops for product in graph.products}
+        self.kept_by = _assign_residuals_to_groups(graph.jaxpr, self.groups, self.kept)
+        self.recomputed = find_largest_remat(by_equation)
+        flops = {product.result: product.flops for product in graph.matmuls}
         self.others: Literal["none", "dots"] = "none"
-        self.dots_of: dict[Group, list[Residual]] = {}
-        self.work: dict[Group, GroupFlops] = {}
+        self.dots_of: dict[RematGroup, list[Residual]] = {}
+        self.work: dict[RematGroup, GroupFlops] = {}
 
         def flops_of(found: Iterable[JaxprEqn]) -> float:
-            results = (graph.array_of.get(x) for equation in found for x in equation.outvars)
+            results = (graph.array_by_var.get(x) for equation in found for x in equation.outvars)
             return sum(flops.get(x, 0) for x in results if x)
 
         for group in self.groups:
             listed = [equation for block in group.blocks for equation in block.equations]
-            inner = list(equations(open_jaxpr(graph.jaxpr).replace(eqns=listed)))
-            unneeded = {x for block in group.blocks for x in passed_on(block.equations)}
+            inner = list(walk_equations(open_jaxpr(graph.jaxpr).replace(eqns=listed)))
+            unneeded = {
+                x for block in group.blocks for x in find_pass_through_results(block.equations)
+            }
             again = [x for x in inner if not unneeded.issuperset(x.outvars)]
             dots = {x for equation in again if _is_dot(equation) for x in equation.outvars}
             self.dots_of[group] = [x for x in self.kept_by[group] if x.variable in dots]
@@ -94,9 +96,9 @@ class RecomputableBlocks:
         blocks.others = "dots"
         return blocks
 
-    def shares(self, fraction: float) -> Iterator[tuple[Group, float, float]]:
+    def shares(self, fraction: float) -> Iterator[tuple[RematGroup, float, float]]:
         """Each group with a checkpoint, and its shares of iterations with "full" and "dots"."""
-        chosen, has_dots = choose_blocks(self.groups, fraction), self.others == "dots"
+        chosen, has_dots = choose_remat_groups(self.groups, fraction), self.others == "dots"
         for group in self.groups if has_dots else chosen:
             full = chosen.get(group, 0) / group.iterations
             yield group, full, 1 - full if has_dots else 0
@@ -104,7 +106,7 @@ class RecomputableBlocks:
     @property
     def fractions(self) -> list[float]:
         """The values of ``fraction`` that a search tries, from 0 to 1; only 0 without blocks."""
-        steps = min(self.count, _MOST_FRACTIONS)
+        steps = min(self.count, _MAX_FRACTIONS)
         return [0.0, *(math.ceil(self.count * (i + 1) / steps) / self.count for i in range(steps))]
 
     def flops(self, fraction: float) -> float:
@@ -115,28 +117,28 @@ class RecomputableBlocks:
 
 def _is_dot(equation: JaxprEqn) -> bool:
     """Whether the policy ``"dots"`` keeps the equation's results."""
-    kind = kind_of(equation)
-    if kind in (Kind.MATMUL, Kind.CONVOLUTION):
+    kind = get_op_kind(equation)
+    if kind in (OpKind.MATMUL, OpKind.CONVOLUTION):
         operands = (x.aval for x in equation.invars)
-        return saves_dots(equation.primitive, *operands, **equation.params)
+        return dots_policy(equation.primitive, *operands, **equation.params)
     # Fused attention is a custom derivative around a kernel.
-    inner = (x for body in bodies(equation) for x in body.jaxpr.eqns)
-    return any(kind_of(x) is Kind.KERNEL for x in (equation, *inner))
+    inner = (x for body in get_bodies(equation) for x in body.jaxpr.eqns)
+    return any(get_op_kind(x) is OpKind.KERNEL for x in (equation, *inner))
 
 
-def _by_group(
-    jaxpr: AnyJaxpr, groups: Sequence[Group], residuals: Iterable[Residual]
-) -> dict[Group, list[Residual]]:
+def _assign_residuals_to_groups(
+    jaxpr: AnyJaxpr, groups: Sequence[RematGroup], residuals: Iterable[Residual]
+) -> dict[RematGroup, list[Residual]]:
     """Gives each residual to at most one group, so that groups never save more than is stored."""
     owners = {}  # by all equations around one, because several calls may share a body
     for group in groups:
         for block in group.blocks:
             inner, around = jaxpr, list[Any]()
             for step in block.path:
-                around.insert(0, inner.eqns[step.number])
-                inner = bodies(around[0])[step.body].jaxpr
+                around.insert(0, inner.eqns[step.equation_index])
+                inner = get_bodies(around[0])[step.body_index].jaxpr
             owners.update({(x, *around): group for x in block.equations})
-    found: dict[Group, list[Residual]] = {group: [] for group in groups}
+    found: dict[RematGroup, list[Residual]] = {group: [] for group in groups}
     for x in residuals:
         places = (x.calls[depth:] for depth in range(len(x.calls)))
         if owner := next(filter(None, map(owners.get, places)), None):
@@ -144,7 +146,7 @@ def _by_group(
     return found
 
 
-class KeptBytes(NamedTuple):
+class ActivationBytes(NamedTuple):
     """Bytes on a chip: from the forward pass, and while the largest block is recomputed."""
 
     stored: float
@@ -152,33 +154,36 @@ class KeptBytes(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Activations:
+class ActivationMemory:
     """The residuals of a graph on one mesh."""
 
-    graph: Graph
+    graph: DataflowGraph
     blocks: RecomputableBlocks
-    choice: Choice
+    choice: WeightSharding
     layout: Layout
     accumulate: int
-    positions: Positions | None
+    positions: SequenceDims | None
 
-    def kept(self, fraction: float) -> KeptBytes:
+    def estimate_bytes(self, fraction: float) -> ActivationBytes:
         """The bytes if ``remat_blocks`` recomputes this fraction of the blocks."""
         stored = self._stored_without_remat
-        recomputed = self._bytes(self.blocks.recomputed)
+        recomputed = self._count_bytes(self.blocks.recomputed)
         inputs: dict[Any, float] = {}  # blocks share some, such as an encoder's output
         for group, full, dots in self.blocks.shares(fraction):
             share = full + dots
-            saved, largest = self._of_groups[group]
+            saved, largest = self._bytes_by_group[group]
             stored -= share * saved
             if dots:
-                stored += dots * self._of_dots[group]
+                stored += dots * self._dot_bytes_by_group[group]
             recomputed = max(recomputed, largest)
             for block in group.blocks:
-                inputs |= {x.variable: share * block.runs * self._bytes([x]) for x in block.inputs}
+                inputs |= {
+                    x.variable: share * block.num_runs * self._count_bytes([x])
+                    for x in block.inputs
+                }
             if 0 < full < 1:
                 stored += self._sliced_bytes(group)
-        return KeptBytes(stored + sum(inputs.values()), recomputed)
+        return ActivationBytes(stored + sum(inputs.values()), recomputed)
 
     def slowdown(self, fraction: float, flops_per_byte: float) -> float:
         """The time that recomputation adds, relative to that of a step's matmuls.
@@ -187,8 +192,8 @@ class Activations:
         """
         flops = moved = 0.0
         for group, full, dots in self.blocks.shares(fraction):
-            work, of_dots = self.blocks.work[group], self._of_dots[group]
-            rest = self._of_groups[group][0] - of_dots
+            work, of_dots = self.blocks.work[group], self._dot_bytes_by_group[group]
+            rest = self._bytes_by_group[group][0] - of_dots
             flops += full * work.full + dots * work.dots
             moved += _PASSES_IF_RECOMPUTED * (full + dots) * rest
             if group.iterations > 1:
@@ -197,60 +202,64 @@ class Activations:
         parts = self.layout.samples * self.layout.model * self.layout.seq * self.accumulate
         return (flops + flops_per_byte * moved * parts) / max(3 * self.choice.flops, 1)
 
-    def largest(self, fraction: float, number: int = 3) -> list[tuple[str, float]]:
+    def find_largest(self, fraction: float, number: int = 3) -> list[tuple[str, float]]:
         """The largest activations, each with its shape and line, and the bytes of all copies."""
         shares = list(self.blocks.shares(fraction))
         chosen = [x for group, _, _ in shares for x in group.blocks]
         dropped = {x.variable for block in chosen for x in block.residuals}
         dropped -= {x.variable for one, _, dots in shares if dots for x in self.blocks.dots_of[one]}
         kept = [x for x in self.blocks.kept if x.variable not in dropped]
-        inputs = (x._replace(copies=block.runs) for block in chosen for x in block.inputs)
+        inputs = (x._replace(copies=block.num_runs) for block in chosen for x in block.inputs)
         kept += {x.variable: x for x in inputs}.values()
-        kept += max([self.blocks.recomputed, *(x.residuals for x in chosen)], key=self._bytes)
+        kept += max([self.blocks.recomputed, *(x.residuals for x in chosen)], key=self._count_bytes)
         by_name: dict[str, list[Residual]] = collections.defaultdict(list)
         for x in kept:
             if x.has_data:
                 line = Path(x.line).name or "an unknown line"
-                by_name[f"{dtype_of(x.variable)}{list(shape_of(x.variable))} at {line}"].append(x)
+                by_name[f"{get_dtype(x.variable)}{list(get_shape(x.variable))} at {line}"].append(x)
         named = [
             (f"{count} × {name}" if (count := sum(x.copies for x in xs)) > 1 else name, size)
             for name, xs in by_name.items()
-            if (size := self._bytes(xs))
+            if (size := self._count_bytes(xs))
         ]
         return sorted(named, key=lambda pair: -pair[1])[:number]
 
-    def shard_bytes(self, array: Array) -> float:
+    def shard_bytes(self, array: GraphArray) -> float:
         """Bytes of a chip's part of an activation in a micro-batch, or of a gathered weight."""
         parts = {"batch": self.layout.samples * self.accumulate, "model": self.layout.model}
-        size = array.num_bytes / math.prod(parts[role] for role in self.choice.roles(array) if role)
+        size = array.num_bytes / math.prod(
+            parts[role] for role in self.choice.get_dim_roles(array) if role
+        )
         # A model whose own rules split the positions is taken to split every activation.
-        has_positions = self.positions.marked if self.positions else self.graph.has_samples
+        has_positions = self.positions.find_dims if self.positions else self.graph.depends_on_batch
         return size / self.layout.seq if has_positions(array) else size
 
     @functools.cached_property
     def _stored_without_remat(self) -> float:
-        return self._bytes(self.blocks.kept)
+        return self._count_bytes(self.blocks.kept)
 
     @functools.cached_property
-    def _of_groups(self) -> dict[Group, tuple[float, float]]:
+    def _bytes_by_group(self) -> dict[RematGroup, tuple[float, float]]:
         """What each group keeps unless it is recomputed, and what its largest block keeps."""
         found = {}
         for group in self.blocks.groups:
             # A loop gathers the weights of one layer at a time, recomputed or not.
-            runs_once = group.blocks[0].runs == 1
-            saved = self._bytes(x for x in self.blocks.kept_by[group] if x.has_data or runs_once)
-            inside = max(self._bytes(block.residuals) for block in group.blocks)
+            runs_once = group.blocks[0].num_runs == 1
+            saved = self._count_bytes(
+                x for x in self.blocks.kept_by[group] if x.has_data or runs_once
+            )
+            inside = max(self._count_bytes(block.residuals) for block in group.blocks)
             found[group] = saved, inside
         return found
 
     @functools.cached_property
-    def _of_dots(self) -> dict[Group, float]:
-        return {group: self._bytes(dots) for group, dots in self.blocks.dots_of.items()}
+    def _dot_bytes_by_group(self) -> dict[RematGroup, float]:
+        return {group: self._count_bytes(dots) for group, dots in self.blocks.dots_of.items()}
 
-    def _sliced_bytes(self, group: Group) -> float:
+    def _sliced_bytes(self, group: RematGroup) -> float:
         """A partly recomputed scan becomes two, which get copies of the weights' shards."""
         weights = (x for block in group.blocks for x in block.residuals if not x.has_data)
-        arrays = filter(None, (self.graph.array_of.get(x.variable) for x in weights))
+        arrays = filter(None, (self.graph.array_by_var.get(x.variable) for x in weights))
         elements = sum(self.shard_bytes(x) / x.dtype.itemsize for x in arrays) / self.layout.fsdp
         return group.iterations * elements * max(x.itemsize for x in self._weight_dtypes)
 
@@ -258,13 +267,13 @@ class Activations:
     def _weight_dtypes(self) -> set[Any]:
         return {x.dtype for x in self.graph.weights}
 
-    def _bytes(self, residuals: Iterable[Residual]) -> float:
+    def _count_bytes(self, residuals: Iterable[Residual]) -> float:
         total = 0.0
         for x in residuals:
             # Without FSDP a weight is used where it is stored, unless it is cast.
-            is_copy = self.layout.fsdp > 1 or dtype_of(x.variable) not in self._weight_dtypes
+            is_copy = self.layout.fsdp > 1 or get_dtype(x.variable) not in self._weight_dtypes
             if x.has_data or is_copy:
                 # The graph lacks the arrays inside a shard_map, which are shards already.
-                array = self.graph.array_of.get(x.variable)
+                array = self.graph.array_by_var.get(x.variable)
                 total += x.copies * (self.shard_bytes(array) if array else num_bytes(x.variable))
         return total

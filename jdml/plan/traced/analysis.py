@@ -9,19 +9,19 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.plan.layout import Layout
-from jdml.plan.traced.activations import Activations, RecomputableBlocks
-from jdml.plan.traced.merged import MergedOperations, merge
+from jdml.plan.traced.activations import ActivationMemory, RecomputableBlocks
+from jdml.plan.traced.merged_operations import MergedOperations, merge_operations
 from jdml.plan.traced.stages import PipelineLayers
 from jdml.rewrite.stages.loss import with_model_state
-from jdml.rewrite.stages.model import Call
-from jdml.sharding.auto.choose import Choice, choose
+from jdml.rewrite.stages.segmented_model import PipelineLossCall
 from jdml.sharding.auto.infer import trace_loss
-from jdml.sharding.auto.positions import Positions
+from jdml.sharding.auto.sequence_dims import SequenceDims
+from jdml.sharding.auto.weight_sharding import WeightSharding, choose_weight_sharding
 from jdml.sharding.constrain import no_mesh
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.call import TracedCall
-from jdml.tracing.graph import Graph
-from jdml.tracing.trace import graph_of_call
+from jdml.tracing.graph import DataflowGraph
+from jdml.tracing.trace import build_graph_from_call
 
 BASIC_AXES = ("data", "fsdp", "model")
 
@@ -42,18 +42,20 @@ class LossAnalysis:
         loss = with_model_state(loss_fn, model_state is not None)
         key = jax.eval_shape(jax.random.key, 0)
         self._loss_fn = loss_fn
-        self._call = Call(loss, params, model_state, batch, key, dims, BASIC_AXES)
-        self.choice = functools.cache(self._choice)
-        self.positions = functools.cache(self._positions)
-        self.merged = functools.cache(self._merged)
-        self._activations: dict[Hashable, Activations] = {}
+        self._call = PipelineLossCall(loss, params, model_state, batch, key, dims, BASIC_AXES)
+        self.choice = functools.cache(self._choose_sharding)
+        self.positions = functools.cache(self._find_sequence_dims)
+        self.merged = functools.cache(self._merge_operations)
+        self._activations: dict[Hashable, ActivationMemory] = {}
 
     @functools.cached_property
-    def graph(self) -> Graph:
+    def graph(self) -> DataflowGraph:
         (params, model_state, batch, _), dims = self._call.arguments, self._call.sample_dims
         with contextlib.suppress(TypeError, ValueError):
             of_state = [None] * len(jax.tree.leaves(model_state))
-            return graph_of_call(self.trace, len(jax.tree.leaves(params)), [*of_state, *dims])
+            return build_graph_from_call(
+                self.trace, len(jax.tree.leaves(params)), [*of_state, *dims]
+            )
         # This trace takes a loss with any results, and explains wrong arguments.
         sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
         return trace_loss(self._loss_fn, params, batch, model_state, BASIC_AXES, sample_dims)
@@ -62,12 +64,12 @@ class LossAnalysis:
     def trace(self) -> TracedCall:
         """In the form that a pipeline takes, so that the graph and the layers share it."""
         with no_mesh():
-            return self._call.traced()
+            return self._call.trace()
 
     def specs(self, sizes: Mapping[str, int]) -> PyTree:
         """What :func:`jdml.sharding.infer_specs` gives for a mesh of these sizes."""
         structure = jax.tree.structure(self._call.params)
-        return jax.tree.unflatten(structure, choose(self.graph, sizes).specs)
+        return jax.tree.unflatten(structure, choose_weight_sharding(self.graph, sizes).specs)
 
     @functools.cached_property
     def blocks(self) -> RecomputableBlocks:
@@ -75,7 +77,7 @@ class LossAnalysis:
 
     def activations(
         self, blocks: RecomputableBlocks, layout: Layout, accumulate: int
-    ) -> Activations:
+    ) -> ActivationMemory:
         """Layouts share them if a chip has the same part of each array in a micro-batch."""
         passes = accumulate * layout.micro_batches
         # Gathered weights have one size. Only a partly recomputed scan copies their shards.
@@ -84,7 +86,7 @@ class LossAnalysis:
         key = blocks, layout.samples * passes, fsdp, layout.model, layout.seq
         if key not in self._activations:
             positions = self.positions(layout.seq) if layout.seq > 1 else None
-            self._activations[key] = Activations(
+            self._activations[key] = ActivationMemory(
                 self.graph, blocks, self.choice(layout.model), layout, passes, positions
             )
         return self._activations[key]
@@ -103,23 +105,25 @@ class LossAnalysis:
         except ValueError as error:
             return str(error)
 
-    def _choice(self, model: int) -> Choice:
+    def _choose_sharding(self, model: int) -> WeightSharding:
         """Without ``fsdp``: the search for its dims is slow, and no formula depends on them."""
-        return choose(self.graph, {"model": model})
+        return choose_weight_sharding(self.graph, {"model": model})
 
-    def _positions(self, seq: int) -> Positions | None:
+    def _find_sequence_dims(self, seq: int) -> SequenceDims | None:
         """None unless all attention of the graph is jdml's."""
-        positions = Positions(self.graph, seq)
-        return positions if positions.longest and not positions.other_attention() else None
+        positions = SequenceDims(self.graph, seq)
+        return (
+            positions if positions.max_length and not positions.find_unfused_attention() else None
+        )
 
-    def _merged(
-        self, model: int, positions: Positions | None, has_stages: bool
+    def _merge_operations(
+        self, model: int, positions: SequenceDims | None, has_stages: bool
     ) -> MergedOperations:
         in_stages = self.layers().arrays if has_stages else ()
-        return merge(self.graph, self.choice(model), positions, in_stages)
+        return merge_operations(self.graph, self.choice(model), positions, in_stages)
 
 
-def analysis_of(
+def get_loss_analysis(
     loss_fn: Callable[..., Any],
     params: PyTree,
     batch: PyTree,
@@ -130,11 +134,11 @@ def analysis_of(
     leaves, structure = jax.tree.flatten((params, batch, model_state))
     shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves)
     dims = tuple(resolve_sample_dims("LossCase", batch, sample_dims))
-    return _cached(loss_fn, structure, shapes, dims)
+    return _get_cached_analysis(loss_fn, structure, shapes, dims)
 
 
 @functools.lru_cache(maxsize=3)  # for a loss and two rewrites of it
-def _cached(
+def _get_cached_analysis(
     loss_fn: Callable[..., Any], structure: Any, leaves: tuple[Any, ...], dims: tuple[Any, ...]
 ) -> LossAnalysis:
     return LossAnalysis(loss_fn, jax.tree.unflatten(structure, leaves), dims)

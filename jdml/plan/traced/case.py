@@ -20,31 +20,37 @@ from jdml._checks import check_choice, check_int, refuse
 from jdml._typing import PyTree
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.chips.topology import Topology
-from jdml.plan.layout import Layout, codecs_of, factorisations, schedule_of, split_refusal
+from jdml.plan.layout import (
+    Layout,
+    enumerate_factorizations,
+    find_size_conflict,
+    get_pipeline_codecs,
+    parse_schedule,
+)
 from jdml.plan.memory import Memory
 from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction, roofline
 from jdml.plan.traced.activations import RecomputableBlocks
-from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, analysis_of
-from jdml.plan.traced.stages import StageStep
-from jdml.plan.traced.step import LossStep
-from jdml.plan.traced.unknown import unknown_operation
+from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, get_loss_analysis
+from jdml.plan.traced.stages import PipelineStepCosts
+from jdml.plan.traced.step import StepCosts
+from jdml.plan.traced.unknown_memory import find_unknown_operation
 from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
 from jdml.rewrite.stages.loss import choose_micro_batches
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.paths import holds_modules
-from jdml.sharding.samples import common_rows, resolve_sample_dims
+from jdml.sharding.samples import batch_size_gcd, resolve_sample_dims
 from jdml.train.step.assembly import assemble_step, lower_for_shapes
-from jdml.train.step.frozen import Frozen, divide, trainable
+from jdml.train.step.frozen import FrozenSelector, filter_trainable, split_frozen
 
 Remat = Literal["auto", "none", "dots", "full"]
 
-_LARGEST_MODEL_AXIS = 64
+_MAX_MODEL_AXIS_SIZE = 64
 
-_FLOPS_PER_BYTE_OF_CPUS = 10
+_CPU_FLOPS_PER_BYTE = 10
 """Roughly what a CPU computes while it moves a byte; its topology has the speeds of a GPU."""
 
-_ADVISED_SHARE = 0.85
+_SUGGESTED_MEMORY_FRACTION = 0.85
 """An advised ``accumulate`` fills at most this share of a chip, because the estimate is rough."""
 
 
@@ -85,7 +91,7 @@ class LossCase(PlannedRun):
     accumulate: int = 1
     model_state: PyTree = None
     sample_dims: PyTree = 0
-    frozen: Frozen | None = None
+    frozen: FrozenSelector | None = None
     remat: Remat = "none"
     _: dataclasses.KW_ONLY
     more_axes: Sequence[str] = ("seq",)
@@ -124,36 +130,42 @@ class LossCase(PlannedRun):
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
         if only:
             return list(only)
-        meshes = self._meshes()
+        meshes = self._enumerate_layouts()
         # Without jdml's attention, no size of the axis has to be analyzed.
         has_positions = "seq" in self.more_axes and self._analysis.positions(1)
-        tried = meshes + (self._meshes("seq") if has_positions else [])
+        tried = meshes + (self._enumerate_layouts("seq") if has_positions else [])
         possible = [one for one in tried if not self.refusal(one)]
         if "stage" in self.more_axes and self.has_exact_pipelines():
             possible += self.pipelines
         # If none is possible, the last is refused with its reason; it needs the fewest samples.
         return possible or meshes[-1:]
 
-    def _meshes(self, *more: str) -> list[Layout]:
+    def _enumerate_layouts(self, *extra_axes: str) -> list[Layout]:
         """All sizes of the basic axes, with sizes above 1 for the given ones."""
-        most = {"model": min(self.topology.chip.group, _LARGEST_MODEL_AXIS)}
-        sizes: Any = factorisations(self.topology.num_chips, [*more, *BASIC_AXES[::-1]], most)
-        return [Layout(**one) for one in sizes if all(one[axis] > 1 for axis in more)]
+        most = {"model": min(self.topology.chip.group, _MAX_MODEL_AXIS_SIZE)}
+        sizes: Any = enumerate_factorizations(
+            self.topology.num_chips, [*extra_axes, *BASIC_AXES[::-1]], most
+        )
+        return [Layout(**one) for one in sizes if all(one[axis] > 1 for axis in extra_axes)]
 
     @functools.cached_property
     def pipelines(self) -> list[Layout]:
         """The possible layouts with stages, each with the default number of micro-batches."""
         rows, found = self._num_samples() // self.accumulate, []
-        for mesh in self._meshes("stage"):
+        for mesh in self._enumerate_layouts("stage"):
             with contextlib.suppress(ValueError):  # the batch is too small
-                number = choose_micro_batches(rows, mesh.sizes, schedule_of(mesh.schedule))
+                number = choose_micro_batches(rows, mesh.sizes, parse_schedule(mesh.schedule))
                 found.append(dataclasses.replace(mesh, micro_batches=number))
-        return [x for x in found if not self.refusal(x) and self._analysis.layers().gains_enough(x)]
+        return [
+            x
+            for x in found
+            if not self.refusal(x) and self._analysis.layers().saves_enough_memory(x)
+        ]
 
     def has_exact_pipelines(self) -> bool:
         """Whether there are :attr:`pipelines`, and they give the loss's results."""
         most = max((x.micro_batches * self.accumulate for x in self.pipelines), default=0)
-        return most > 0 and self._analysis.layers().keeps_results(most, self.whole_batch)
+        return most > 0 and self._analysis.layers().preserves_results(most, self.whole_batch)
 
     def refusal(self, layout: Layout) -> str | None:
         if layout.expert > 1:
@@ -163,12 +175,12 @@ class LossCase(PlannedRun):
             parts = f"data × fsdp × accumulate = {layout.samples * self.accumulate}"
             return f"{parts} does not divide the batch, {samples}"
         return (
-            split_refusal(layout, self.topology, samples // self.accumulate)
-            or self._refusal_of_stages(layout)
-            or self._refusal_of_positions(layout)
+            find_size_conflict(layout, self.topology, samples // self.accumulate)
+            or self._find_stage_conflict(layout)
+            or self._find_sequence_conflict(layout)
         )
 
-    def _refusal_of_stages(self, layout: Layout) -> str | None:
+    def _find_stage_conflict(self, layout: Layout) -> str | None:
         if layout.stage == 1:
             return None
         if layout.seq > 1:
@@ -179,19 +191,19 @@ class LossCase(PlannedRun):
             return str(error)
         return None
 
-    def _refusal_of_positions(self, layout: Layout) -> str | None:
+    def _find_sequence_conflict(self, layout: Layout) -> str | None:
         if layout.seq == 1:
             return None
         if (positions := self._analysis.positions(layout.seq)) is None:
             return "seq needs a loss whose attention is jdml's; see jdml.rewrite.fuse_attention"
-        if positions.longest % layout.seq:
-            return f"seq={layout.seq} does not divide the {positions.longest} positions"
+        if positions.max_length % layout.seq:
+            return f"seq={layout.seq} does not divide the {positions.max_length} positions"
         return None
 
     def estimate(self, layout: Layout) -> Prediction:
-        step = self._step(layout)
-        fraction = self._fraction(step)
-        return self._prediction(step, fraction, step.memory(self._optimizer_copies, fraction))
+        step = self._make_step_costs(layout)
+        fraction = self._choose_remat_fraction(step)
+        return self._make_prediction(step, fraction, step.memory(self._optimizer_copies, fraction))
 
     def lower_bound(self, layout: Layout) -> Prediction:
         """The prediction if activations took no memory; also a bound for a larger ``accumulate``.
@@ -201,36 +213,38 @@ class LossCase(PlannedRun):
         """
         if reason := self.refusal(layout):
             raise ValueError(f"{layout}: {reason}")
-        step = self._step(layout)
+        step = self._make_step_costs(layout)
         fraction = self.blocks.fractions[-1] if self.remat == "full" else 0.0
-        return self._prediction(step, fraction, step.state_memory(self._optimizer_copies))
+        return self._make_prediction(step, fraction, step.state_memory(self._optimizer_copies))
 
-    def _prediction(self, step: LossStep, fraction: float, memory: Memory) -> Prediction:
+    def _make_prediction(self, step: StepCosts, fraction: float, memory: Memory) -> Prediction:
         costs = (
             step.flops(fraction),
-            step.moved_bytes(fraction),
+            step.memory_traffic_bytes(fraction),
             step.transfers(self.algorithm, fraction),
         )
         found = roofline(self.topology, step.layout, *costs, memory)
-        found = dataclasses.replace(found, compute_seconds=self._slowness * found.compute_seconds)
-        if isinstance(step, StageStep):
+        found = dataclasses.replace(
+            found, compute_seconds=self._dtype_slowdown * found.compute_seconds
+        )
+        if isinstance(step, PipelineStepCosts):
             found = step.with_bubble(found)
         return dataclasses.replace(found, recomputed=fraction)
 
     def memory_by_fraction(self, layout: Layout) -> dict[float, Memory]:
         """The memory for fractions of the blocks that are recomputed, from none to all."""
-        step = self._step(layout)
+        step = self._make_step_costs(layout)
         return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.fractions}
 
     def slowdown_by_fraction(self, layout: Layout) -> dict[float, float]:
         """The time for keeping and recomputing activations, relative to that of the matmuls."""
-        chip, activations = self.topology.chip, self._step(layout).activations
-        of_chip = chip.flops / (self._slowness or 1) / chip.memory_bandwidth
-        flops_per_byte = _FLOPS_PER_BYTE_OF_CPUS if chip.name == "cpu" else of_chip
+        chip, activations = self.topology.chip, self._make_step_costs(layout).activations
+        of_chip = chip.flops / (self._dtype_slowdown or 1) / chip.memory_bandwidth
+        flops_per_byte = _CPU_FLOPS_PER_BYTE if chip.name == "cpu" else of_chip
         return {x: activations.slowdown(x, flops_per_byte) for x in self.blocks.fractions}
 
     @property
-    def _slowness(self) -> float:
+    def _dtype_slowdown(self) -> float:
         chip = self.topology.chip
         return sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
 
@@ -238,7 +252,7 @@ class LossCase(PlannedRun):
     def dtype_shares(self) -> dict[str, float]:
         """The share of the matmuls' operations in each dtype, which is their wider operand's."""
         flops: collections.Counter[str] = collections.Counter()
-        for one in (x for x in self._analysis.graph.products if x.flops):
+        for one in (x for x in self._analysis.graph.matmuls if x.flops):
             widest = max((x.dtype for x in one.operands.values()), key=lambda x: x.itemsize)
             flops[widest.name] += one.flops
         return {dtype: count / flops.total() for dtype, count in flops.items()}
@@ -249,7 +263,7 @@ class LossCase(PlannedRun):
         blocks = self._analysis.blocks
         return blocks.with_dots if self.remat == "dots" else blocks
 
-    def _fraction(self, step: LossStep) -> float:
+    def _choose_remat_fraction(self, step: StepCosts) -> float:
         if self.remat == "auto":
             for fraction in self.blocks.fractions:
                 if step.memory(self._optimizer_copies, fraction).total <= self.topology.chip.memory:
@@ -257,14 +271,14 @@ class LossCase(PlannedRun):
         return 0.0 if self.remat in ("none", "dots") else self.blocks.fractions[-1]
 
     def largest_arrays(self, layout: Layout) -> str:
-        step = self._step(layout)
-        largest = step.activations.largest(self._fraction(step))
+        step = self._make_step_costs(layout)
+        largest = step.activations.find_largest(self._choose_remat_fraction(step))
         named = ", ".join(f"{name} ({format_bytes(size)})" for name, size in largest)
         heading = "The largest activations, with shapes for the whole batch and sizes on one chip"
         return f"{heading}: {named}. " if named else ""
 
     def unknown_operation(self) -> str:
-        return unknown_operation(self._analysis.graph.jaxpr, self._is_trained, BASIC_AXES)
+        return find_unknown_operation(self._analysis.graph.jaxpr, self._is_trained, BASIC_AXES)
 
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "LossCase"]]:
         if self.remat in ("none", "dots") and self.blocks.count:
@@ -276,15 +290,18 @@ class LossCase(PlannedRun):
         for number in numbers:
             run = dataclasses.replace(self, accumulate=number)
             found = run.predict(layout)
-            if number == rows or found.memory.total <= _ADVISED_SHARE * found.capacity:
+            if number == rows or found.memory.total <= _SUGGESTED_MEMORY_FRACTION * found.capacity:
                 yield f"accumulate={number} or as many times fewer samples", run
                 return
 
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
-        has_state, fraction = self.model_state is not None, self._fraction(self._step(layout))
+        has_state, fraction = (
+            self.model_state is not None,
+            self._choose_remat_fraction(self._make_step_costs(layout)),
+        )
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
         # Workers cannot share out a batch such as a graph, but one program can take it whole.
-        is_shareable = common_rows(self.batch, self.sample_dims) % layout.samples == 0
+        is_shareable = batch_size_gcd(self.batch, self.sample_dims) % layout.samples == 0
         has_workers = is_shareable or self.algorithm.name != "exact"
         init_state, step = assemble_step(
             loss_fn,
@@ -314,16 +331,16 @@ class LossCase(PlannedRun):
             self.batch,
             mesh,
             micro_batches=layout.micro_batches,
-            schedule=schedule_of(layout.schedule),
+            schedule=parse_schedule(layout.schedule),
             specs=specs,
             model_state=self.model_state,
             sample_dims=self.sample_dims,
             whole_batch=self.whole_batch,
-            **codecs_of(layout.pipeline_codec),
+            **get_pipeline_codecs(layout.pipeline_codec),
         )
         return pipeline, pipeline.specs
 
-    def _step(self, layout: Layout) -> LossStep:
+    def _make_step_costs(self, layout: Layout) -> StepCosts:
         analysis = self._analysis
         positions = analysis.positions(layout.seq) if layout.seq > 1 else None
         merged = analysis.merged(layout.model, positions, layout.stage > 1)
@@ -332,8 +349,10 @@ class LossCase(PlannedRun):
         activations = analysis.activations(self.blocks, layout, self.accumulate)
         on_tpus = self.topology.chip.dims > 0
         if layout.stage > 1:
-            return StageStep(*common, analysis.layers(), activations=activations, on_tpus=on_tpus)
-        return LossStep(
+            return PipelineStepCosts(
+                *common, analysis.layers(), activations=activations, on_tpus=on_tpus
+            )
+        return StepCosts(
             *common,
             activations=activations,
             forward_passes=self.forward_passes,
@@ -350,8 +369,8 @@ class LossCase(PlannedRun):
     def _trained(self) -> PyTree:
         """The parameters, with None in place of those that get no gradient."""
         params = _shapes(self.params)
-        split = None if self.frozen is None else divide(params, self.frozen)
-        return trainable(params if split is None else split.trained(params))
+        split = None if self.frozen is None else split_frozen(params, self.frozen)
+        return filter_trainable(params if split is None else split.trained(params))
 
     @functools.cached_property
     def _optimizer_copies(self) -> float:
@@ -366,7 +385,7 @@ class LossCase(PlannedRun):
 
     @functools.cached_property
     def _analysis(self) -> LossAnalysis:
-        return analysis_of(
+        return get_loss_analysis(
             self.loss_fn, self.params, self.batch, self.model_state, self.sample_dims
         )
 

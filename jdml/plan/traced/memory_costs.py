@@ -6,7 +6,7 @@ import functools
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.search.memory import PolicyEstimate
-from jdml.plan.step_plan import NO_RECOMPUTATION, MemoryPolicy, Recomputation
+from jdml.plan.step_plan import NO_REMAT, MemoryPolicy, RematLevel
 from jdml.plan.traced.case import LossCase, Remat
 from jdml.plan.traced.costs import TracedCostModel
 
@@ -39,17 +39,17 @@ class TracedMemoryCosts:
         self._slowdowns = functools.cache(lambda *x: self._case(*x).slowdown_by_fraction(layout))
 
     def default(self) -> MemoryPolicy:
-        count = self._count(self._usable, 0) or self.model.given.accumulate
-        return MemoryPolicy(count, self.levels[0], self._pieces)
+        count = self._count(self._usable, 0) or self.model.base_case.accumulate
+        return MemoryPolicy(count, self.remat_levels[0], self._pieces)
 
-    def policies(self, room: float, after: MemoryPolicy | None = None) -> list[MemoryPolicy]:
+    def policies(self, capacity: float, after: MemoryPolicy | None = None) -> list[MemoryPolicy]:
         if after is None:
-            count = self._count(room, 0) or self.model.given.accumulate
+            count = self._count(capacity, 0) or self.model.base_case.accumulate
         else:
-            count = self._count(room, after.accumulate) or self._largest_count(after.accumulate)
+            count = self._count(capacity, after.accumulate) or self._largest_count(after.accumulate)
         if not count:
             return []
-        *others, last = (MemoryPolicy(count, level, self._pieces) for level in self.levels)
+        *others, last = (MemoryPolicy(count, level, self._pieces) for level in self.remat_levels)
         # A level is worth trying if it is faster than the last, and smaller than all faster ones.
         worthwhile: list[MemoryPolicy] = []
         for policy in sorted(
@@ -71,16 +71,14 @@ class TracedMemoryCosts:
         late = everything.activations + memory.temporaries + gradients
         summed = gradients if policy.accumulate > 1 else 0
         size = self.state_bytes + summed + max(early, late)
-        if level == self.levels[-1]:
+        if level == self.remat_levels[-1]:
             return PolicyEstimate(size, self.state_bytes, "all")
-        return PolicyEstimate(
-            size, self.state_bytes, "none" if level == NO_RECOMPUTATION else "some"
-        )
+        return PolicyEstimate(size, self.state_bytes, "none" if level == NO_REMAT else "some")
 
     def slowdown(self, policy: MemoryPolicy) -> float:
         return self._slowdowns(policy.accumulate, policy.remat.others)[policy.remat.fraction]
 
-    def predicted(self, policy: MemoryPolicy) -> Memory:
+    def predict_memory(self, policy: MemoryPolicy) -> Memory:
         """The memory by the formulas alone, without what is known exactly."""
         return self._memories(policy.accumulate, policy.remat.others)[policy.remat.fraction]
 
@@ -89,37 +87,37 @@ class TracedMemoryCosts:
         return self.model.case(self.layout, self._usable, count)
 
     @functools.cached_property
-    def levels(self) -> list[Recomputation]:
+    def remat_levels(self) -> list[RematLevel]:
         """Those that the run's ``remat`` allows; the first recomputes least, and the last most."""
         fractions = self.case().blocks.fractions
         if self.layout.stage > 1:  # its equal layers run one program
             fractions = sorted({0.0, fractions[-1]})
-        whole = [Recomputation(x) for x in fractions]
-        dots = [Recomputation(x, "dots") for x in fractions[:-1]]
+        whole = [RematLevel(x) for x in fractions]
+        dots = [RematLevel(x, "dots") for x in fractions[:-1]]
         return {
             "auto": [*whole[:-1], *dots, whole[-1]],
-            "none": [NO_RECOMPUTATION],
-            "dots": dots[:1] or [NO_RECOMPUTATION],
+            "none": [NO_REMAT],
+            "dots": dots[:1] or [NO_REMAT],
             "full": whole[-1:],
-        }[self.model.given.remat]
+        }[self.model.base_case.remat]
 
     def _make_case(self, count: int, others: Remat) -> LossCase:
         """The run in which the blocks beyond a fraction have the policy ``others``."""
         case = self.case(count)
         return case if case.blocks.others == others else dataclasses.replace(case, remat=others)
 
-    def _best_count(self, room: float, above: int) -> int:
+    def _best_count(self, capacity: float, above: int) -> int:
         """The fastest exact number of micro-batches above ``above`` that fits; 0 if none does."""
         model, layout = self.model, self.layout
         if not model.may_accumulate or self.case().refusal(layout):
             return 0
-        while found := model.best(layout, room, above):
-            if model.is_exact(layout, found.number):
-                return found.number
-            above = found.number
+        while found := model.find_best_accumulation(layout, capacity, above):
+            if model.is_exact(layout, found.num_micro_batches):
+                return found.num_micro_batches
+            above = found.num_micro_batches
         return 0
 
     def _largest_count(self, above: int) -> int:
         """The largest exact number of micro-batches above ``above``; 0 if there is none."""
-        larger = (x for x in reversed(self.model.counts(self.layout)) if x > above)
+        larger = (x for x in reversed(self.model.list_micro_batch_counts(self.layout)) if x > above)
         return next((x for x in larger if self.model.is_exact(self.layout, x)), 0)

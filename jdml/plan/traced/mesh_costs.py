@@ -30,7 +30,7 @@ class TracedMeshCosts:
     def layouts(self) -> list[Layout]:
         return list(filter(self.is_allowed, self.model.case(Layout(), self.memory).layouts()))
 
-    def further_pipelines(self) -> list[Layout]:
+    def pipeline_layouts(self) -> list[Layout]:
         if not self.allows_stages:
             return []
         return list(filter(self.is_allowed, self.model.case(Layout(), self.memory).pipelines))
@@ -43,7 +43,11 @@ class TracedMeshCosts:
             yield case.predict(layout)
         else:
             # The gradient is traced for the cost of micro-batches only if they would win for free.
-            for choose in (model.optimistic, model.best) if model.knows_speed else (model.best,):
+            for choose in (
+                (model.find_ideal_accumulation, model.find_best_accumulation)
+                if model.knows_speed
+                else (model.find_best_accumulation,)
+            ):
                 found = choose(layout, memory)
                 # The micro-batches may have been chosen for a share of the memory.
                 yield dataclasses.replace(found.prediction, capacity=int(memory)) if found else None

@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 from jdml.models.experts.batched import blocks_of
 from jdml.models.experts.products import block_size
-from jdml.plan.traced.activations import Activations
-from jdml.tracing.graph import Product
+from jdml.plan.traced.activations import ActivationMemory
+from jdml.tracing.graph import MatmulOp
 from jdml.tracing.ragged import GROUP
 
 
@@ -16,18 +16,20 @@ class RaggedOverhead(NamedTuple):
     temporary_bytes: float = 0.0
 
 
-def overhead_of(product: Product, activations: Activations, on_tpus: bool) -> RaggedOverhead:
+def estimate_ragged_overhead(
+    matmul: MatmulOp, activations: ActivationMemory, on_tpus: bool
+) -> RaggedOverhead:
     """That of a micro-batch's product; any other than a ragged one has none."""
-    if (ragged := product.ragged) is None or on_tpus or not ragged.num_rows:
+    if (ragged := matmul.ragged) is None or on_tpus or not ragged.num_rows:
         return RaggedOverhead()
-    arrays = list(zip(product.arrays, ragged.indices[:3], strict=True))
+    arrays = list(zip(matmul.arrays, ragged.indices[:3], strict=True))
     (kernels,) = (x for x, names in arrays if GROUP in names)
     with_rows = [x for x, names in arrays if GROUP not in names]
     row_bytes, groups = list(map(activations.shard_bytes, with_rows)), ragged.num_groups
     if ragged.platform is None:
         # XLA masks a copy of the rows for each group, and transposes it for the gradient.
         return RaggedOverhead(groups, 2 * groups * max(row_bytes))
-    is_split = any("batch" in activations.choice.roles(x) for x in with_rows)
+    is_split = any("batch" in activations.choice.get_dim_roles(x) for x in with_rows)
     parts = activations.layout.samples * activations.accumulate if is_split else 1
     rows = -(-ragged.num_rows // parts)
     if ragged.platform == "gpu":

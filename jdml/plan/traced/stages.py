@@ -12,26 +12,26 @@ from collections.abc import Iterable
 import jax
 
 from jdml.communicate.codecs import Codec
-from jdml.partition.pipeline.division import LayerAssignment, divide
-from jdml.partition.pipeline.messages import token_bytes
+from jdml.partition.pipeline.activation_codec import token_bytes
+from jdml.partition.pipeline.layer_assignment import LayerAssignment, assign_layers
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.exchange import Transfer, all_reduced
-from jdml.plan.layout import Layout, codecs_of, schedule_of
+from jdml.plan.exchange import Transfer, all_reduce_bytes
+from jdml.plan.layout import Layout, get_pipeline_codecs, parse_schedule
 from jdml.plan.memory import Memory
 from jdml.plan.roofline import Prediction
-from jdml.plan.ticks import ticks_of
-from jdml.plan.traced.activations import Activations
-from jdml.plan.traced.step import LossStep
-from jdml.rewrite.remat import Group
-from jdml.rewrite.stages.loss import LEAST_GAIN
-from jdml.rewrite.stages.model import Call, CutModel
-from jdml.rewrite.stages.trunk import Trunk
+from jdml.plan.ticks import get_pipeline_ticks
+from jdml.plan.traced.activations import ActivationMemory
+from jdml.plan.traced.step import StepCosts
+from jdml.rewrite.remat import RematGroup
+from jdml.rewrite.stages.global_batch import GlobalBatchSplit
+from jdml.rewrite.stages.loss import MIN_MEMORY_GAIN
+from jdml.rewrite.stages.segmented_model import PipelineLossCall, SegmentedModel
 from jdml.sharding.constrain import no_mesh
 from jdml.tracing.call import TracedCall
-from jdml.tracing.graph import Array, Graph
+from jdml.tracing.graph import DataflowGraph, GraphArray
 from jdml.tracing.residuals import Residual
 
-_UNFUSED = 2
+_UNFUSED_RESIDUAL_FACTOR = 2
 """A pipeline also stores the residuals that XLA would otherwise fuse away. A Llama on CPUs kept
 2.1 times the estimate with a Python loop, and 1.4 times with a scan."""
 
@@ -48,105 +48,109 @@ class PipelineLayers:
       ValueError: the loss cannot be a pipeline.
     """
 
-    def __init__(self, call: Call, whole: TracedCall, graph: Graph) -> None:
-        self._call, self._whole = call, whole
+    def __init__(
+        self, call: PipelineLossCall, full_trace: TracedCall, graph: DataflowGraph
+    ) -> None:
+        self._call, self._full_trace = call, full_trace
         with no_mesh():
-            self.model = model = CutModel(call, 1, whole, part=whole)
-        of_ends = {origin.leaf for origin in map(model.origin, model.ends) if origin}
-        self.kind_of_weight = {
-            origin.leaf: kind.numbers
-            for kind in model.kinds
+            self.model = model = SegmentedModel(call, 1, full_trace, part=full_trace)
+        of_ends = {origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin}
+        self.layers_by_weight = {
+            origin.leaf: kind.layer_indices
+            for kind in model.groups
             for column in kind.columns
-            for origin in map(model.origin, column)
+            for origin in map(model.find_origin, column)
             if origin and origin.leaf not in of_ends
         }
-        after = graph.reached_from(graph.weights[i] for i in self.kind_of_weight)
+        after = graph.find_dependents(graph.weights[i] for i in self.layers_by_weight)
         weights = set(filter(graph.is_weight, after))
-        own = {x for one in graph.products if weights.intersection(one.arrays) for x in one.arrays}
-        self.arrays = own | (after & graph.needed_for(own))
-        self.keeps_results = functools.cache(self._keeps_results)
-        self.weight_shares = functools.cache(self._weight_shares)
+        own = {x for one in graph.matmuls if weights.intersection(one.arrays) for x in one.arrays}
+        self.arrays = own | (after & graph.find_dependencies(own))
+        self.preserves_results = functools.cache(self._preserves_results)
+        self.weight_fractions = functools.cache(self._weight_fractions)
 
     @functools.cached_property
     def messages(self) -> list[jax.ShapeDtypeStruct]:
         """What a stage would send to the next for the whole batch."""
-        return list(self.model.channels.shapes)
+        return list(self.model.message_layout.shapes)
 
-    def division(self, layout: Layout) -> LayerAssignment:
+    def get_assignment(self, layout: Layout) -> LayerAssignment:
         """The number of layers in each part of the pipeline."""
-        return divide(len(self.model.layers), layout.stage, layout.chunks)
+        return assign_layers(len(self.model.layers), layout.stage, layout.chunks)
 
     def check(self, layout: Layout) -> None:
         """Raises ``ValueError`` if there are too few layers or micro-batches for the stages."""
-        self.division(layout)
-        schedule_of(layout.schedule).check(layout.stage, layout.micro_batches)
+        self.get_assignment(layout)
+        parse_schedule(layout.schedule).check(layout.stage, layout.micro_batches)
 
-    def gains_enough(self, layout: Layout) -> bool:
+    def saves_enough_memory(self, layout: Layout) -> bool:
         """Whether the stages divide so much of the weights that the pipeline gives no warning."""
-        spared = 1 - self.model.share_of_stage(self.division(layout))
-        return spared >= LEAST_GAIN * (1 - 1 / layout.stage)
+        spared = 1 - self.model.compute_stage_share(self.get_assignment(layout))
+        return spared >= MIN_MEMORY_GAIN * (1 - 1 / layout.stage)
 
-    def _weight_shares(self, division: LayerAssignment) -> dict[int, float]:
+    def _weight_fractions(self, division: LayerAssignment) -> dict[int, float]:
         """How much a stage holds of each weight of the layers, by its number."""
         return {
             weight: division.chunks * division.among(numbers).size / len(numbers)
-            for weight, numbers in self.kind_of_weight.items()
+            for weight, numbers in self.layers_by_weight.items()
         }
 
-    def _keeps_results(self, micro_batches: int, whole_batch: bool) -> bool:
+    def _preserves_results(self, micro_batches: int, whole_batch: bool) -> bool:
         """Whether ``pipeline_layers`` gives the loss, metrics and state of the whole batch."""
         call = self._call
         with no_mesh():
             try:
-                trunk = Trunk(call, micro_batches)
+                trunk = GlobalBatchSplit(call, micro_batches)
                 if trunk.obstacle:
                     return False
                 if whole_batch:  # the costs are those of the layers in the plain trace
-                    return len(trunk.model().layers) == len(self.model.layers)
-                CutModel(call, micro_batches, self._whole)
+                    return len(trunk.segment_body().layers) == len(self.model.layers)
+                SegmentedModel(call, micro_batches, self._full_trace)
             except ValueError:
                 return False
-            return not any(call.differences())
+            return not any(call.find_differences())
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class _InFlight(Activations):
+class _InFlightActivations(ActivationMemory):
     """What a stage keeps between the passes: ``share`` times the residuals of all layers."""
 
     layers: PipelineLayers
     share: float
 
-    def _bytes(self, residuals: Iterable[Residual]) -> float:
+    def _count_bytes(self, residuals: Iterable[Residual]) -> float:
         total = 0.0
         for x in residuals:
-            if self.graph.array_of.get(x.variable) not in self.layers.arrays:
-                total += super()._bytes([x])
+            if self.graph.array_by_var.get(x.variable) not in self.layers.arrays:
+                total += super()._count_bytes([x])
             elif x.has_data:  # the backward pass gathers and casts a layer's weights again
-                total += self.share * super()._bytes([x])
+                total += self.share * super()._count_bytes([x])
         return total
 
-    def _sliced_bytes(self, group: Group) -> float:
+    def _sliced_bytes(self, group: RematGroup) -> float:
         return 0.0
 
 
 @dataclasses.dataclass(frozen=True)
-class StageStep(LossStep):
+class PipelineStepCosts(StepCosts):
     """The costs of one chip in a pipeline."""
 
     layers: PipelineLayers
 
-    def with_bubble(self, found: Prediction) -> Prediction:
+    def with_bubble(self, prediction: Prediction) -> Prediction:
         """The prediction with the time that a stage waits, for a forward pass of a third."""
-        of_layers = (x for x in self.merged.products if x.result in self.layers.arrays)
-        share = self._own_flops(of_layers) / max(self._own_flops(self.merged.products), 1)
+        of_layers = (x for x in self.merged.matmuls if x.result in self.layers.arrays)
+        share = self._count_local_flops(of_layers) / max(
+            self._count_local_flops(self.merged.matmuls), 1
+        )
         # The work outside the layers lengthens the ticks, but does not count as waiting.
-        busy = (found.beside_seconds + found.exposed_seconds) * share
-        waiting = ticks_of(self.layout).waiting(busy / 3, 2 * busy / 3)
-        return dataclasses.replace(found, bubble_seconds=waiting)
+        busy = (prediction.beside_seconds + prediction.exposed_seconds) * share
+        waiting = get_pipeline_ticks(self.layout).compute_bubble_time(busy / 3, 2 * busy / 3)
+        return dataclasses.replace(prediction, bubble_seconds=waiting)
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
-        ticks, runs = ticks_of(self.layout), self.accumulate
-        codecs = codecs_of(self.layout.pipeline_codec)
+        ticks, runs = get_pipeline_ticks(self.layout), self.accumulate
+        codecs = get_pipeline_codecs(self.layout.pipeline_codec)
         between = Transfer(
             "activations and their gradients",
             "stage",
@@ -159,36 +163,39 @@ class StageStep(LossStep):
         ends = sum(
             size
             for number, (size, _) in enumerate(self._shards)
-            if self.is_trained[number] and number not in self.layers.kind_of_weight
+            if self.is_trained[number] and number not in self.layers.layers_by_weight
         )
-        sent = runs * all_reduced(self.layout.stage, ends)
+        sent = runs * all_reduce_bytes(self.layout.stage, ends)
         of_ends = Transfer("gradients outside the layers", "stage", sent, False, runs)
         return (*super().transfers(algorithm, fraction), between, *([of_ends] if ends else []))
 
     def memory(self, optimizer_copies: float, fraction: float) -> Memory:
         # All stages have buffers of one size, so nothing is saved unless all layers are recomputed.
         fraction = math.floor(fraction)
-        plain, slots = super().memory(optimizer_copies, fraction), ticks_of(self.layout).slots
+        plain, slots = (
+            super().memory(optimizer_copies, fraction),
+            get_pipeline_ticks(self.layout).slots,
+        )
         messages = self._message_bytes() * (slots["input"] + slots["gradient"])
-        unfused = 1 if fraction else _UNFUSED
+        unfused = 1 if fraction else _UNFUSED_RESIDUAL_FACTOR
         return dataclasses.replace(
             plain,
-            activations=int(self._in_flight.kept(fraction).stored * unfused + messages),
+            activations=int(self._in_flight.estimate_bytes(fraction).stored * unfused + messages),
             # A micro-batch's gradients exist beside their sums.
             temporaries=int(plain.temporaries + self._trained_bytes),
         )
 
     @functools.cached_property
-    def _in_flight(self) -> Activations:
-        slots = ticks_of(self.layout).slots
+    def _in_flight(self) -> ActivationMemory:
+        slots = get_pipeline_ticks(self.layout).slots
         parts = slots["kept"] + slots.get("kept_for_w", 0)
-        share = parts * self._division.size / self._division.num_layers
-        given = (getattr(self.activations, x.name) for x in dataclasses.fields(Activations))
-        return _InFlight(*given, layers=self.layers, share=share)  # type: ignore[misc]
+        share = parts * self._assignment.size / self._assignment.num_layers
+        given = (getattr(self.activations, x.name) for x in dataclasses.fields(ActivationMemory))
+        return _InFlightActivations(*given, layers=self.layers, share=share)  # type: ignore[misc]
 
     @functools.cached_property
-    def _division(self) -> LayerAssignment:
-        return self.layers.division(self.layout)
+    def _assignment(self) -> LayerAssignment:
+        return self.layers.get_assignment(self.layout)
 
     def _message_bytes(self, codec: Codec | None = None) -> float:
         total = 0.0
@@ -197,12 +204,12 @@ class StageStep(LossStep):
                 total += x.size * x.dtype.itemsize
             else:
                 total += x.size / x.shape[-1] * token_bytes(codec, x.shape[-1])
-        return total / (self.layout.samples * self.num_passes)
+        return total / (self.layout.samples * self.num_micro_batches)
 
-    def _share_of_work(self, array: Array) -> float:
+    def _stage_work_fraction(self, array: GraphArray) -> float:
         if array not in self.layers.arrays:
             return 1.0
-        return self._division.size * self._division.chunks / self._division.num_layers
+        return self._assignment.size * self._assignment.chunks / self._assignment.num_layers
 
-    def _share_of_weight(self, number: int) -> float:
-        return self.layers.weight_shares(self._division).get(number, 1.0)
+    def _stage_weight_fraction(self, number: int) -> float:
+        return self.layers.weight_fractions(self._assignment).get(number, 1.0)

@@ -10,8 +10,8 @@ from jdml import plan
 from jdml.models import TransformerConfig
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
 from jdml.models.transformer.config import Dtype
-from jdml.plan.chips.device_memory import memory_budget_of
-from jdml.plan.decoder.layers import replicated_names, tensor_parallel_sizes
+from jdml.plan.chips.device_memory import get_memory_budget
+from jdml.plan.decoder.layers import get_kv_rule_overrides, tensor_parallel_sizes
 from jdml.plan.decoder.memory import predict_generation
 from jdml.recipes.layout.devices import usual_dtype
 from jdml.sharding import make_mesh
@@ -69,7 +69,7 @@ class Placement:
         }
         mesh = make_mesh({"data": 1, "fsdp": 1, "model": number}, devices=self.devices[:number])
         notes = tuple(f"Using {note}." for note, holds in chosen.items() if holds)
-        return Placed(mesh, stored, {"dtype": dtype}, notes, replicated_names(shape, number))
+        return Placed(mesh, stored, {"dtype": dtype}, notes, get_kv_rule_overrides(shape, number))
 
     def _dtype(self, shape: TransformerConfig) -> tuple[Dtype, str]:
         return (self.dtype, "") if self.dtype else usual_dtype(self.devices[0], shape)
@@ -86,6 +86,6 @@ class Placement:
         positions = min(PROMPT + self.num_tokens, shape.max_seq_len)
         for number in self._numbers(shape):
             needed = predict_generation(shape, plan.Layout(model=number), positions, frozen_dtype)
-            if needed <= memory_budget_of(self.devices[:number]).usable:
+            if needed <= get_memory_budget(self.devices[:number]).usable:
                 return number
         return None

@@ -12,7 +12,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models import Transformer, load_tokenizer
 from jdml.models.pretrained.companions import GENERATION, TEMPLATE, read_companions
-from jdml.models.pretrained.hub import local_path
 from jdml.partition.tokens import holds_tokens
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.export.save import Files, Record, kept_tokenizer
@@ -23,9 +22,10 @@ from jdml.recipes.resolve.run_metadata import first_method_in, saved_options
 from jdml.runtime.storage import scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
-from jdml.train.privacy.guarantee import FORMAT, VOID, is_void
+from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_void
 from jdml.train.step.consensus import mean_over_dim_0
-from jdml.train.step.results import saved_result_paths
+from jdml.train.step.method_results import find_saved_result_paths
+from jdml.weight_files.hub import local_path
 
 
 class Checkpoint(NamedTuple):
@@ -45,7 +45,7 @@ class Checkpoint(NamedTuple):
         """The record of a model that is saved from this checkpoint."""
         privacy = self.config.get("privacy")
         if is_void(self.about):  # a script has trained on, and its copy has kept the configuration
-            privacy = {FORMAT: VOID}
+            privacy = {FORMAT: VOID_MESSAGE}
         elif privacy:
             privacy = of_island(self.config.get("island", {}).get("name"), privacy)
         return dataclasses.replace(Record.of_checkpoint(self.step, self.about), privacy=privacy)
@@ -70,7 +70,7 @@ class Checkpoint(NamedTuple):
         """
         graphdef, state = nnx.split(model)
         leaves, wanted = dict(leaves_with_paths(state)), {}
-        results = saved_result_paths(self.about)
+        results = find_saved_result_paths(self.about)
         sources = {path: results.get(f"params/{path}", f"params/{path}") for path in self.shapes}
         for path, source in sources.items():
             leaf, shape = leaves.get(path), tuple(self.about["leaves"][source]["shape"])

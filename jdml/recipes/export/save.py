@@ -28,17 +28,17 @@ from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
 from jdml.models.adapters.peft.names import TENSORS
 from jdml.models.adapters.peft.save import adapter_contents
 from jdml.models.pretrained.companions import as_json, parse_json, replaceable
-from jdml.models.pretrained.folder import CONFIG, read_json, weight_files
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
-from jdml.models.pretrained.safetensors import read_metadata
 from jdml.models.pretrained.save import model_contents
-from jdml.models.pretrained.staging import Contents, write_folders
 from jdml.recipes.parse import upgrade
 from jdml.recipes.privacy.statement import card, loss_of, remove_card
 from jdml.runtime.storage import as_path, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy import guarantee
+from jdml.weight_files.folder import CONFIG, read_json, weight_files
+from jdml.weight_files.safetensors import read_metadata
+from jdml.weight_files.staging import Contents, write_folders
 
 Files = Mapping[str, str | bytes]
 Location = str | Path | None
@@ -130,7 +130,7 @@ def save_model(
         raise ValueError(f"{reason}; move that folder, or give another --out.")
 
     def metadata(record: Record) -> dict[str, str]:
-        mark = {guarantee.FORMAT: guarantee.VOID} if loss_of(record.privacy) else {}
+        mark = {guarantee.FORMAT: guarantee.VOID_MESSAGE} if loss_of(record.privacy) else {}
         return {_RESULT: json.dumps(dataclasses.asdict(record)), **mark}
 
     def remove_stale_files() -> None:

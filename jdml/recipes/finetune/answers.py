@@ -9,10 +9,10 @@ from flax import nnx
 from jax.experimental import multihost_utils
 
 from jdml.models import Transformer
-from jdml.recipes.build.memory import Prompts, answer
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.job.job import Job
+from jdml.recipes.preflight.memory import Prompts, answer
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.sharding import use_rules
 

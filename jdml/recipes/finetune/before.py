@@ -13,7 +13,7 @@ from jdml.recipes.finetune.answers import Answers
 from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.job.job import Job
 from jdml.recipes.run.training import evaluate
-from jdml.train.monitor.progress import waiting
+from jdml.train.monitor.progress import log_if_slow
 from jdml.trainer import Trainer
 
 
@@ -55,7 +55,7 @@ class Before:
 
     def _losses(self, trainer: Trainer) -> dict[str, float]:
         log = self._job.console.print
-        with waiting(log, "evaluating or compiling"), ThreadPoolExecutor() as pool:
+        with log_if_slow(log, "evaluating or compiling"), ThreadPoolExecutor() as pool:
             # The loop finds the step in JAX's caches, or meets its error again. An accelerator
             # must be idle while its compiler times kernels.
             if self._job.layout.platform == "cpu" and jax.process_count() == 1:

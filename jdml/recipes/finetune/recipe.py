@@ -1,6 +1,5 @@
 """``jdml finetune`` from top to bottom."""
 
-from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.data.documents import LIBRARY, require_text
 from jdml.recipes.finetune.answers import Answers
 from jdml.recipes.finetune.before import Before
@@ -9,9 +8,10 @@ from jdml.recipes.finetune.model import first_model, model_to_trace
 from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.job.job import Job
 from jdml.recipes.pipeline import Outcome, exporter, report, run_command, show_costs
+from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.recipes.run.training import fit
 from jdml.runtime.wording import format_bytes
-from jdml.train.monitor.progress import waiting
+from jdml.train.monitor.progress import log_if_slow
 from jdml.trainer import Trainer
 
 
@@ -28,7 +28,7 @@ def finetune(options: FinetuneOptions) -> None:
 
 def _run(job: Job[FinetuneOptions]) -> None:
     """Trains a job whose data is tokenized, and whose options are all resolved and checked."""
-    with waiting(job.console.print, "preparing the model"):
+    with log_if_slow(job.console.print, "preparing the model"):
         job, model = first_model(job)
         before = Before(job, model)
     export = exporter(job, model)

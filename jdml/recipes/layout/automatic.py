@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 from jdml import plan
 from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.chips.device_memory import MemoryBudget
-from jdml.plan.decoder.layers import key_parts
-from jdml.plan.decoder.layouts import axis_sizes
+from jdml.plan.decoder.layers import count_kv_shards
+from jdml.plan.decoder.layouts import enumerate_axis_sizes
 from jdml.plan.decoder.memory import predict_generation, predict_memory
 from jdml.plan.decoder.prediction import predict_step
 from jdml.plan.decoder.sharding import has_equal_stages
@@ -111,12 +111,12 @@ def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
     given = {a: n for a in AXES if (n := getattr(mesh, a)) > 0 and not is_unset(n)}
     meshes = [
         with_pipeline(sizes, work.options)
-        for sizes in axis_sizes(work.shape, num_devices, work.options.pipeline.schedule)
+        for sizes in enumerate_axis_sizes(work.shape, num_devices, work.options.pipeline.schedule)
         if given.items() <= sizes.items()
     ]
     possible = [sizes for sizes in meshes if work.refusal(sizes) is None]
     if "model" not in given:  # replicated key and value heads cost memory, products and bytes
-        possible = [x for x in possible if key_parts(work.shape, x.model) == x.model]
+        possible = [x for x in possible if count_kv_shards(work.shape, x.model) == x.model]
     if "stage" not in given:  # the formulas lack the bytes that move trained layers to their stages
         possible = [x for x in possible if x.stage == 1 or has_equal_stages(work.shape, x)]
     if not possible:

@@ -17,10 +17,10 @@ from jdml._typing import PyTree
 from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.config import Remat
-from jdml.partition.pipeline.staged import StagedLoss
-from jdml.plan.chips.device_memory import MemoryBudget, memory_budget_of
-from jdml.plan.chips.hardware import chip_of
-from jdml.plan.decoder.sharding import has_equal_stages, rules_of
+from jdml.partition.pipeline.staged_loss import StagedLoss
+from jdml.plan.chips.device_memory import MemoryBudget, get_memory_budget
+from jdml.plan.chips.hardware import find_chip
+from jdml.plan.decoder.sharding import has_equal_stages, make_decoder_rules
 from jdml.recipes.layout.automatic import MemoryEstimate, estimate, fastest_mesh, remedy
 from jdml.recipes.layout.options import LayoutOptions
 from jdml.recipes.layout.sizes import (
@@ -34,12 +34,12 @@ from jdml.recipes.layout.training import DecoderProgram, Training, program_of
 from jdml.recipes.parse.unset import as_given
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import Rules, make_mesh, overlap_options
-from jdml.sharding.explicit import spec_of
+from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.platforms import first_device, platform
 from jdml.train import Privacy, make_evaluate
 from jdml.train.loss_scale import with_loss_scale
-from jdml.train.step.assembly import assemble_step, sample_axes
-from jdml.train.step.frozen import Frozen
+from jdml.train.step.assembly import assemble_step, get_batch_axes
+from jdml.train.step.frozen import FrozenSelector
 from jdml.trainer import Trainer
 
 
@@ -170,7 +170,7 @@ class DeviceLayout:
     @property
     def batch_axes(self) -> tuple[str, ...]:
         """The axes that shard the samples of a worker."""
-        return sample_axes(self.mesh)[1:]
+        return get_batch_axes(self.mesh)[1:]
 
     @property
     def batch_sharding(self) -> NamedSharding:
@@ -205,7 +205,7 @@ class DeviceLayout:
             lambda x: jax.ShapeDtypeStruct((rows, *x.shape[1:]), x.dtype, sharding=where), batch
         )
 
-    def program(self, model: Transformer, frozen: Frozen | None = None) -> DecoderProgram:
+    def program(self, model: Transformer, frozen: FrozenSelector | None = None) -> DecoderProgram:
         """The parameters and the loss of a model with ``changes`` that ``rules`` have placed."""
         return program_of(model, self.mesh, self.sizes, frozen)
 
@@ -213,7 +213,7 @@ class DeviceLayout:
         """The keywords with which ``jdml.Trainer`` runs a program on this layout."""
         return self._step_options(program) | {
             "mesh": self.mesh,
-            "specs": jax.tree.map(spec_of, program.params),
+            "specs": jax.tree.map(get_array_spec, program.params),
             # The decoder fuses and recomputes by its configuration, and fit_to_memory checks it.
             "fuse_attention": False,
             "memory": math.inf,
@@ -253,7 +253,7 @@ class DeviceLayout:
         model: Transformer,
         tx: optax.GradientTransformation,
         *,
-        frozen: Frozen | None = None,
+        frozen: FrozenSelector | None = None,
         skip_not_finite: bool = False,
         local_steps: bool = False,
     ) -> Training:
@@ -312,7 +312,7 @@ def choose_layout(
     devices = list(devices or jax.devices())
     slices = num_slices(options.mesh, devices)
     work = Workload(options, shape, batch, seq_len, adapters, frozen_dtype, slices)
-    room = memory_budget_of(devices, options.mesh.memory)
+    room = get_memory_budget(devices, options.mesh.memory)
     if options.mesh.auto:
         sizes = fastest_mesh(work, devices, room)
     else:
@@ -323,7 +323,7 @@ def choose_layout(
         sizes = with_micro_batches(sizes, options, batch)
     crossing = "stage" if sizes.data % slices else "data"
     mesh = make_mesh(sizes.sizes, dcn={crossing: slices}, devices=devices)
-    rules = rules_of(shape, sizes)
+    rules = make_decoder_rules(shape, sizes)
     if options.fsdp_codec != "none":  # weights would cross the axis of the experts without it
         rules = rules.replace(embed="fsdp").for_activations(embed=None)
     if options.zero:  # ZeRO shards what FSDP would
@@ -335,7 +335,7 @@ def choose_layout(
 
 def peak_flops(layout: DeviceLayout) -> float | None:
     """Operations per second of all chips in bfloat16; None for CPUs and for unknown chips."""
-    chip = chip_of(first_device(layout.mesh).device_kind)
+    chip = find_chip(first_device(layout.mesh).device_kind)
     return chip.flops * layout.mesh.devices.size if chip else None
 
 

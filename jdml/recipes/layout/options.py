@@ -4,15 +4,15 @@ import dataclasses
 import re
 from typing import Annotated, ClassVar, Literal, TypeVar
 
-from jdml.plan.layout import AXES, SCHEDULES, PipelineCodec, schedule_of
+from jdml.plan.layout import AXES, SCHEDULES, PipelineCodec, parse_schedule
 from jdml.recipes.options import Count, Options, Positive, Within
 from jdml.recipes.parse.unset import auto_default, is_unset
-from jdml.sharding.programs.gpus import DESCRIBED
+from jdml.sharding.programs.gpus import KNOWN_GPUS
 
 NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention", "fsdp_codec"})
 """The options that may change when a run resumes."""
 
-_GPUS = rf"({'|'.join(DESCRIBED)})(:[1-9][0-9]*)?"
+_GPUS = rf"({'|'.join(KNOWN_GPUS)})(:[1-9][0-9]*)?"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,7 +95,7 @@ class LayoutOptions(Options):
         super().__post_init__()
         _check_sizes(self.mesh)
         try:
-            schedule_of(self.pipeline.schedule)
+            parse_schedule(self.pipeline.schedule)
         except ValueError:
             raise ValueError(
                 f"--pipeline.schedule {self.pipeline.schedule!r} is not one of "
@@ -117,7 +117,7 @@ class LayoutOptions(Options):
                 )
         if self.gpus is not None and not re.fullmatch(_GPUS, self.gpus):
             raise ValueError(
-                f"--gpus {self.gpus}: expected one of {', '.join(DESCRIBED)}, and for several a "
+                f"--gpus {self.gpus}: expected one of {', '.join(KNOWN_GPUS)}, and for several a "
                 "number, as in t4:2."
             )
         if self.zero and self.fsdp_codec != "none":

@@ -12,9 +12,9 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
-from jdml.plan.decoder.layers import key_parts, tensor_parallel_sizes
+from jdml.plan.decoder.layers import count_kv_shards, tensor_parallel_sizes
 from jdml.plan.decoder.sharding import has_equal_stages
-from jdml.plan.layout import AXES, schedule_of
+from jdml.plan.layout import AXES, parse_schedule
 from jdml.recipes.layout.options import LayoutOptions, MeshConfig, PipelineConfig
 from jdml.recipes.parse.unset import as_given
 
@@ -103,7 +103,7 @@ def _default_model(mesh: MeshConfig, num_devices: int, shape: TransformerConfig 
         return 1
     given = max(mesh.data, 1) * max(mesh.fsdp, 1)
     left = 1 if num_devices % given else num_devices // given
-    divided = (*tensor_parallel_sizes(shape).values(), key_parts(shape, 2)) if shape else ()
+    divided = (*tensor_parallel_sizes(shape).values(), count_kv_shards(shape, 2)) if shape else ()
     return math.gcd(2, left, *divided)
 
 
@@ -205,7 +205,7 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     if work.changes(sizes).get("attention", shape.attention) == "ring" and sizes.seq > 1:
         yield f"{option} does not work with ring attention; use --seq-attention gather or ulysses."
     try:
-        schedule_of(sizes.schedule).check(sizes.stage, sizes.micro_batches)
+        parse_schedule(sizes.schedule).check(sizes.stage, sizes.micro_batches)
     except ValueError as error:
         yield f"--pipeline.micro-batches {sizes.micro_batches} with {option}: {error}"
 

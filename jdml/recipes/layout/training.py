@@ -26,12 +26,12 @@ from jdml._typing import PyTree
 from jdml.models import Transformer, training_loss
 from jdml.models.attention import unzigzag, zigzag
 from jdml.partition.pipeline import Pipeline
-from jdml.partition.pipeline.division import LayerAssignment
+from jdml.partition.pipeline.layer_assignment import LayerAssignment
 from jdml.plan.decoder.sharding import decoder_pipeline, has_equal_stages
-from jdml.sharding.constrain import manual_axes, without
+from jdml.sharding.constrain import manual_axes, remove_spec_axes
 from jdml.train import Step
 from jdml.train.evaluate import Evaluator
-from jdml.train.step.frozen import Frozen, divide
+from jdml.train.step.frozen import FrozenSelector, split_frozen
 
 
 class UnequalStages:
@@ -43,7 +43,7 @@ class UnequalStages:
       frozen: As for :func:`jdml.train.make_step`.
     """
 
-    def __init__(self, pipe: Pipeline, params: PyTree, frozen: Frozen | None) -> None:
+    def __init__(self, pipe: Pipeline, params: PyTree, frozen: FrozenSelector | None) -> None:
         assignments = jax.tree.map(lambda _: False, params)
         assignments[pipe.stack] = pipe.kinds.of_leaves(params[pipe.stack])
         leaves, self._treedef = jax.tree.flatten(params)
@@ -51,7 +51,9 @@ class UnequalStages:
             _Leaf(x.sharding, assignment or None, pipe.axis)
             for x, assignment in zip(leaves, jax.tree.leaves(assignments), strict=True)
         ]
-        self._is_frozen = divide(params, frozen).is_frozen if frozen else [False] * len(leaves)
+        self._is_frozen = (
+            split_frozen(params, frozen).is_frozen if frozen else [False] * len(leaves)
+        )
 
     def for_steps(self, params: PyTree) -> PyTree:
         """The parameters with the frozen ones on their stages; the given ones are deleted."""
@@ -78,7 +80,7 @@ class _Leaf:
         self, stored: NamedSharding, assignment: LayerAssignment | None, axis: str
     ) -> None:
         self.stored, self.assignment = stored, assignment
-        spec = without(stored.spec, frozenset({axis}))
+        spec = remove_spec_axes(stored.spec, frozenset({axis}))
         self.on_stages = stored.update(spec=P(None, axis, *spec) if assignment else spec)
         # Layers are padded while every device has a slice of each, so that one all-to-all follows.
         self.spread = stored.update(spec=P(None, None, *stored.spec))
@@ -126,14 +128,18 @@ class DecoderProgram:
 
     params: PyTree
     loss_fn: Callable[..., tuple[jax.Array, Any]]
-    frozen: Frozen | None
+    frozen: FrozenSelector | None
     graphdef: nnx.GraphDef[Transformer]
     stages: UnequalStages | None
 
     @property
     def trained(self) -> PyTree:
         """The parameters, with None for the frozen ones."""
-        return divide(self.params, self.frozen).trained(self.params) if self.frozen else self.params
+        return (
+            split_frozen(self.params, self.frozen).trained(self.params)
+            if self.frozen
+            else self.params
+        )
 
     def model_of(self, params: PyTree) -> Transformer:
         """The model with these parameters: all of them, without a worker dim.
@@ -167,7 +173,7 @@ class Training:
 
 
 def program_of(
-    model: Transformer, mesh: Mesh, sizes: plan.Layout, frozen: Frozen | None = None
+    model: Transformer, mesh: Mesh, sizes: plan.Layout, frozen: FrozenSelector | None = None
 ) -> DecoderProgram:
     """The program of a model, or of its shapes with shardings.
 

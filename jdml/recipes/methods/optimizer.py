@@ -14,7 +14,7 @@ from jdml.communicate.compression import Compression
 from jdml.recipes.methods.options import MethodOptions, ScheduleConfig
 from jdml.recipes.methods.table import ADAMS, FINE, SPARSE
 from jdml.train import decay_mask, muon_dimensions
-from jdml.train.step.diagnostics import GRAD_NORM, norm_of
+from jdml.train.step.diagnostics import GRAD_NORM, global_norm
 
 Workers = str | tuple[str, ...]
 
@@ -94,7 +94,7 @@ def _logging_norm() -> optax.GradientTransformation:
 
     def update(updates: Any, _: Any, params: Any = None) -> tuple[Any, GradientNormState]:
         # Its square can overflow, and a state that is not finite would end the run.
-        return updates, state(jnp.nan_to_num(norm_of(updates)))
+        return updates, state(jnp.nan_to_num(global_norm(updates)))
 
     return optax.GradientTransformation(lambda _: state(0), update)
 

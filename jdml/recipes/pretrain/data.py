@@ -9,7 +9,6 @@ from etils import epath
 
 from jdml.models import load_tokenizer
 from jdml.models.pretrained.companions import read_companions
-from jdml.models.pretrained.hub import local_path
 from jdml.partition.tokens import holds_tokens
 from jdml.recipes.data.documents import (
     TextOptions,
@@ -22,6 +21,7 @@ from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.parse.unset import as_given
 from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.text import read_corpus
+from jdml.weight_files.hub import local_path
 
 
 def read_data(

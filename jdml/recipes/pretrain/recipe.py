@@ -11,18 +11,18 @@ from jax.experimental import multihost_utils
 
 from jdml.models import Transformer, generate
 from jdml.models.pretrained.to_hf_config import write_config
-from jdml.recipes.build.memory import MemoryProfile, Prompts
 from jdml.recipes.data.token_stream import TokenStream, decode
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.job.job import Job
 from jdml.recipes.pipeline import Outcome, exporter, report, run_command, show_costs
+from jdml.recipes.preflight.memory import MemoryProfile, Prompts
 from jdml.recipes.pretrain.defaults import PretrainDefaults
 from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.recipes.run.training import fit
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.sharding import init, use_rules
-from jdml.sharding.platforms import quick_compilation
-from jdml.train.monitor.progress import waiting
+from jdml.sharding.platforms import fast_compile_options
+from jdml.train.monitor.progress import log_if_slow
 from jdml.train.monitor.report import comparison
 from jdml.trainer import Trainer
 
@@ -47,9 +47,11 @@ def _run(job: Job[PretrainOptions], *baselines: Job[PretrainOptions]) -> None:
 
 
 def _train(job: Job[PretrainOptions], is_exported: bool, with_sample: bool) -> Outcome:
-    with waiting(job.console.print, "preparing the model"):
+    with log_if_slow(job.console.print, "preparing the model"):
         mesh, rules = job.layout.mesh, job.layout.rules
-        model = init(lambda: _new_model(job), mesh, rules, compiler_options=quick_compilation(mesh))
+        model = init(
+            lambda: _new_model(job), mesh, rules, compiler_options=fast_compile_options(mesh)
+        )
     export = exporter(job, model) if is_exported else None
 
     program = job.program(model)

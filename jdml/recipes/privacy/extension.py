@@ -61,7 +61,7 @@ class PrivacyExtension(Extension):
         self._is_island = given.islands.store is not None
 
     def choose_first(self, resolver: ConfigResolver[Any], model_config: TransformerConfig) -> None:
-        if terms := read_ledger(self._folder).terms:
+        if terms := read_ledger(self._folder).config:
             kept = {"privacy.delta": terms.delta, "privacy.clip_norm": terms.clip_norm}
             resolver.keep(kept | {"batch": terms.batch}, "as when the run began")
         resolver.choose("privacy.clip_norm", CLIP_NORM, "nearly every gradient is clipped")
@@ -157,12 +157,12 @@ class PrivacyExtension(Extension):
 
     def wrap(self, fit: Fit, job: Job[Any]) -> Fit:
         def private_fit(**options: Any) -> RunResult:
-            result, terms = fit(**options, enforce_budget=True), self.budget.terms
+            result, terms = fit(**options, enforce_budget=True), self.budget.config
             self.budget.spent = spent = read_ledger(job.folder).steps
             if self._is_island:  # it does not take each of the job's steps
                 passes = spent * terms.batch / terms.num_documents
                 job.console.print(f"This island has read its data about {passes:.2f} times.")
-            if not self.budget.left and result.step < job.num_steps:
+            if not self.budget.steps_left and result.step < job.num_steps:
                 job.console.print(
                     f"The privacy budget is spent, so the run ends at step {result.step} of "
                     f"{job.num_steps}; only a larger --privacy.epsilon allows further steps."
@@ -226,7 +226,7 @@ def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPC
     assert epsilon
     assert delta
     assert clip_norm
-    if (old := ledger.terms) is None:
+    if (old := ledger.config) is None:
         # Samples that exceed the batch's shape then take a millionth of δ, also after ε is raised.
         # Local steps compute their padding, so they get no such reserve.
         highest = MOST_EPSILON if job.options.interval == 1 else epsilon
@@ -259,11 +259,11 @@ def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
         )
     remaining = job.num_steps - record.get("step", 0)
     # Only a lengthened run is refused; one that has lost steps to kills ends early (``_lines``).
-    if record and job.num_steps > record["config"]["steps"] and remaining > budget.left:
+    if record and job.num_steps > record["config"]["steps"] and remaining > budget.steps_left:
         raise ValueError(
             f"{job.num_steps} steps would exceed the privacy budget, ε = {budget.terms.epsilon:g}, "
             f"of which {budget.epsilon:.3g} is spent; they need "
-            f"{needed_for(budget.terms, budget.spent + remaining)}."
+            f"{needed_for(budget.config, budget.spent + remaining)}."
         )
 
 
@@ -296,7 +296,7 @@ def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
 def _lines(
     job: Job[OptionsT], budget: PrivacyBudget, layout: DeviceLayout, is_island: bool
 ) -> list[str]:
-    terms = budget.terms
+    terms = budget.config
     remaining = job.num_steps - newest_record(job.folder).get("step", 0)
     lines = [
         f"Privacy: ε = {terms.epsilon:g} and δ = {terms.delta:g} for each of "
@@ -306,9 +306,9 @@ def _lines(
     ]
     if budget.spent:
         lines.append(f"Earlier starts have spent ε = {budget.epsilon:.3g} in {budget.spent} steps.")
-    if budget.left < remaining and not is_island:
+    if budget.steps_left < remaining and not is_island:
         lines.append(
-            f"The budget allows {budget.left} of the remaining {remaining} steps, because steps "
+            f"The budget allows {budget.steps_left} of the remaining {remaining} steps, because steps "
             "that are repeated after a kill count again."
         )
     if is_island and job.options.fine_tuning:

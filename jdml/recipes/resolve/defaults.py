@@ -7,8 +7,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from jdml.models import TransformerConfig
-from jdml.plan.chips.device_memory import memory_budget_of
-from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
+from jdml.plan.chips.device_memory import get_memory_budget
+from jdml.plan.search.memory import (
+    ListedPolicies,
+    MemorySearchOptions,
+    PolicyEstimate,
+    search_memory,
+)
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.options import JobOptions, OptionsT
@@ -194,8 +199,8 @@ def choose_memory_policy(
                 raise
             return PolicyEstimate(math.inf)
 
-    budget = memory_budget_of(devices, options.mesh.memory)
-    found = search_memory([ListedPolicies(policies, estimate)], budget, None, MemorySearchRules())
+    budget = get_memory_budget(devices, options.mesh.memory)
+    found = search_memory([ListedPolicies(policies, estimate)], budget, None, MemorySearchOptions())
     layout = layout_with(found.policy)
     reason = "to fit in a device's memory" if layout.fits else "to need the least memory"
     accumulate, remat = layout.memory_policy

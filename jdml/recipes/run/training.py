@@ -19,7 +19,7 @@ from jdml.train import RunResult
 from jdml.train.running.recovery import NotFiniteError, with_advice
 from jdml.train.running.settings import RunKeywords
 from jdml.trainer import Trainer
-from jdml.trainer.trainer import lines_on_new_exchange
+from jdml.trainer.trainer import describe_new_exchange
 
 
 def evaluate(job: Job[Any], trainer: Trainer) -> dict[str, float]:
@@ -60,7 +60,7 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
     """
     options = job.options
     resumed_at = newest_record(job.folder).get("step", 0)
-    for line in [] if resumed_at else lines_on_new_exchange(trainer):
+    for line in [] if resumed_at else describe_new_exchange(trainer):
         job.console.print(line)
 
     def describe_folder() -> None:

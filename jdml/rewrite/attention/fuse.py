@@ -10,12 +10,12 @@ from jax.extend.core import ClosedJaxpr
 
 from jdml._checks import check_int, refuse
 from jdml._typing import PyTree
-from jdml.partition.pipeline.staged import StagedLoss
-from jdml.rewrite.attention.replacement import Attention
-from jdml.rewrite.attention.report import AttentionReport, Obstacle, require
-from jdml.rewrite.attention.search import Check, search
+from jdml.partition.pipeline.staged_loss import StagedLoss
+from jdml.rewrite.attention.fusion_pass import FusionCheck, fuse_jaxpr
+from jdml.rewrite.attention.replacement import FusedAttentionSpec
+from jdml.rewrite.attention.report import AttentionReport, FusionObstacle, require
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
-from jdml.sharding.layer_scan import is_taken_over, scanning_with
+from jdml.sharding.layer_scan import is_scan_overridden, override_scan
 from jdml.sharding.platforms import first_device
 
 
@@ -62,20 +62,24 @@ def fuse_attention(
     check_int("fuse_attention", "min_length", min_length, least=0)
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        found = search(jaxpr, is_weight, _if_it_gains(min_length, device or first_device()))
+        found = fuse_jaxpr(
+            jaxpr, is_weight, _make_benefit_check(min_length, device or first_device())
+        )
         if on_report is not None:
             on_report(AttentionReport.of(found.sites))
         return found.jaxpr
 
     @functools.wraps(loss_fn)
     def checked(*args: Any, **kwargs: Any) -> ClosedJaxpr:
-        with scanning_with(_refuse_in_backward) if is_taken_over() else contextlib.nullcontext():
+        with (
+            override_scan(_reject_in_backward) if is_scan_overridden() else contextlib.nullcontext()
+        ):
             return loss_fn(*args, **kwargs)
 
     return cast(Function, with_rewritten_jaxpr(checked, rewrite))
 
 
-def _refuse_in_backward(*_: Any) -> NoReturn:
+def _reject_in_backward(*_: Any) -> NoReturn:
     raise ValueError(
         "fuse_attention of a whole loss does not work with in_backward, which takes over the scan "
         "of the layers. Pass fuse_attention(layer) to scan_layers instead."
@@ -103,28 +107,32 @@ def explain_attention(
     return reports[0]
 
 
-def report_on(jaxpr: ClosedJaxpr, weights: PyTree, min_length: int, device: Any) -> AttentionReport:
+def explain_traced_attention(
+    jaxpr: ClosedJaxpr, weights: PyTree, min_length: int, device: Any
+) -> AttentionReport:
     """:func:`explain_attention` for a traced loss, whose first argument was ``weights``."""
     num_weights = len(jax.tree.leaves(weights))
     is_weight = [i < num_weights for i in range(len(jaxpr.in_avals))]
-    return AttentionReport.of(search(jaxpr, is_weight, _if_it_gains(min_length, device)).sites)
-
-
-def with_jdmls_cudnn(loss_fn: Function, takes_strips: bool) -> Function:
-    """Replaces only the loss's own calls of cuDNN; those with a bias only if ``takes_strips``."""
-
-    def check(attention: Attention, calls_cudnn: bool) -> None:
-        require(calls_cudnn and (takes_strips or attention.bias is None), Obstacle.OTHER)
-
-    return with_rewritten_jaxpr(
-        loss_fn, lambda jaxpr, is_weight: search(jaxpr, is_weight, check).jaxpr
+    return AttentionReport.of(
+        fuse_jaxpr(jaxpr, is_weight, _make_benefit_check(min_length, device)).sites
     )
 
 
-def _if_it_gains(min_length: int, device: Any) -> Check:
-    def check(attention: Attention, calls_cudnn: bool) -> None:
-        require(attention.bias is None, Obstacle.BIAS)  # strips are slower than cuDNN
+def replace_cudnn_calls(loss_fn: Function, include_biased: bool) -> Function:
+    """Replaces only the loss's own calls of cuDNN; those with a bias only if ``takes_strips``."""
+
+    def check(attention: FusedAttentionSpec, calls_cudnn: bool) -> None:
+        require(calls_cudnn and (include_biased or attention.bias is None), FusionObstacle.OTHER)
+
+    return with_rewritten_jaxpr(
+        loss_fn, lambda jaxpr, is_weight: fuse_jaxpr(jaxpr, is_weight, check).jaxpr
+    )
+
+
+def _make_benefit_check(min_length: int, device: Any) -> FusionCheck:
+    def check(attention: FusedAttentionSpec, calls_cudnn: bool) -> None:
+        require(attention.bias is None, FusionObstacle.BIAS)  # strips are slower than cuDNN
         is_long = attention.length >= min_length
-        require(calls_cudnn or is_long or attention.has_kernel(device), Obstacle.SHORT)
+        require(calls_cudnn or is_long or attention.has_kernel(device), FusionObstacle.SHORT)
 
     return check

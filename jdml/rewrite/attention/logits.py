@@ -19,20 +19,26 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.rewrite.attention.expressions import Expressions
-from jdml.rewrite.attention.own_rows import OwnRows, Step
-from jdml.rewrite.attention.report import Obstacle, require
-from jdml.rewrite.attention.scores import Term
-from jdml.rewrite.attention.views import ZERO, Factor, View, Views, factors
+from jdml.rewrite.attention.mask_expressions import MaskExpressionBuilder
+from jdml.rewrite.attention.mask_views import (
+    ZERO,
+    MaskCondition,
+    MaskView,
+    MaskViewFactory,
+    split_condition,
+)
+from jdml.rewrite.attention.report import FusionObstacle, require
+from jdml.rewrite.attention.scores import ScoreOp
+from jdml.rewrite.attention.unfused_fallback import FallbackOp, UnfusedFallback
 
-_HIDDEN = 1e6
+_STRONG_FILL = 1e6
 """A filler that is this far below 0 hides any logit. In float16, half of its range does."""
-_WEAKEST = 400.0
+_WEAKEST_FILL = 400.0
 """A filler that is closer to 0 is no mask: ordinary logits would often outweigh it."""
 _ONE = frozenset({1})
 
 
-class Logits:
+class LogitsAnalysis:
     """What the terms between the two matmuls amount to; raises ``NotProved`` for any others.
 
     Attributes:
@@ -41,99 +47,118 @@ class Logits:
       is_strong: Whether the fillers hide their keys for any logits.
     """
 
-    def __init__(self, terms: Sequence[Term], views: Views) -> None:
-        self._terms, self._views = terms, views
-        self.scale, self.is_strong = 1.0, True
-        self.factors: list[Factor] = []
-        self._ceiling = -_HIDDEN  # the highest filler, as the softmax gets it
-        self._unknown: list[tuple[View, float]] = []  # as in ``OwnRows``
-        self._masks: list[int] = []  # the positions of the terms that hide keys
-        self._softmax = [term.name for term in terms].index("softmax")
-        for i in reversed(range(self._softmax)):  # ``scale`` is then the factor after the term
-            known = len(self.factors)
-            self._read(terms[i])
-            self._masks += [i] * (len(self.factors) > known)
-        self._zeroed = {x for term in terms[self._softmax + 1 :] for x in self._kept_weights(term)}
+    def __init__(self, ops: Sequence[ScoreOp], views: MaskViewFactory) -> None:
+        self._ops, self._views = ops, views
+        self.scale, self.has_strong_fill = 1.0, True
+        self.conditions: list[MaskCondition] = []
+        self._max_fill = -_STRONG_FILL  # the highest filler, as the softmax gets it
+        self._unverified_masks: list[tuple[MaskView, float]] = []  # as in ``OwnRows``
+        self._mask_indices: list[int] = []  # the positions of the terms that hide keys
+        self._softmax_index = [term.name for term in ops].index("softmax")
+        for i in reversed(
+            range(self._softmax_index)
+        ):  # ``scale`` is then the factor after the term
+            known = len(self.conditions)
+            self._analyze_op(ops[i])
+            self._mask_indices += [i] * (len(self.conditions) > known)
+        self._post_softmax_conditions = {
+            x
+            for term in ops[self._softmax_index + 1 :]
+            for x in self._analyze_post_softmax_op(term)
+        }
         # Only the weights of hidden keys may be set to 0, which they are unless all are hidden.
-        require(self._zeroed <= {*self.factors}, Obstacle.DROPOUT)
+        require(self._post_softmax_conditions <= {*self.conditions}, FusionObstacle.DROPOUT)
 
-    def blind_weight(self) -> float | None:
+    def find_fully_masked_weight(self) -> float | None:
         """The multiple of the values' mean that a query gets if it sees no key, if that is one."""
         self._require_stable_softmax()
-        if any(self._terms[i].name in ("add", "sub") for i in self._masks):
+        if any(self._ops[i].name in ("add", "sub") for i in self._mask_indices):
             return None
-        filler, *others = {self._final_filler(i) for i in self._masks}
+        filler, *others = {self._compute_final_fill(i) for i in self._mask_indices}
         if others:
             return None
-        if self._zeroed:
-            return 0.0 if self._zeroed == {*self.factors} and math.isfinite(filler) else None
+        if self._post_softmax_conditions:
+            return (
+                0.0
+                if self._post_softmax_conditions == {*self.conditions} and math.isfinite(filler)
+                else None
+            )
         return 1.0 if math.isfinite(filler) else math.nan
 
-    def own_rows(self, dtype: Any, expressions: Expressions) -> OwnRows:
+    def make_fallback(self, dtype: Any, expressions: MaskExpressionBuilder) -> UnfusedFallback:
         """The model's operations on the first matmul's result, which has this dtype."""
         self._require_stable_softmax()
-        steps = [Step("convert", dtype)]
-        for term in self._terms:
-            operands = tuple(map(expressions.of_view, self._operands(term)))
-            steps.append(Step(term.name, term.dtype, operands))
-        unknown = tuple((expressions.of_view(view), limit) for view, limit in self._unknown)
-        return OwnRows(tuple(steps), self._ceiling, unknown)
+        steps = [FallbackOp("convert", dtype)]
+        for term in self._ops:
+            operands = tuple(map(expressions.from_view, self._get_operands(term)))
+            steps.append(FallbackOp(term.name, term.dtype, operands))
+        unknown = tuple(
+            (expressions.from_view(view), limit) for view, limit in self._unverified_masks
+        )
+        return UnfusedFallback(tuple(steps), self._max_fill, unknown)
 
-    def _operands(self, term: Term) -> list[View]:
-        return [self._views.of(x, term.dims) for x in term.operands]
+    def _get_operands(self, term: ScoreOp) -> list[MaskView]:
+        return [self._views.get_view(x, term.dims) for x in term.operands]
 
-    def _read(self, term: Term) -> None:
-        operands = self._operands(term)
+    def _analyze_op(self, term: ScoreOp) -> None:
+        operands = self._get_operands(term)
         if term.name in ("mul", "div"):
-            number = operands[0].number or 0.0
-            require(0 < number < math.inf, Obstacle.OTHER)
+            number = operands[0].uniform_value or 0.0
+            require(0 < number < math.inf, FusionObstacle.OTHER)
             self.scale *= number if term.name == "mul" else 1 / number
         elif term.name in ("add", "sub"):
-            self._read_added(operands[0], 1 if term.name == "add" else -1)
-        elif term.name in ("keep", "hide") and (found := _selected(term, operands[0])):
-            self._note_filler(operands[1].number or 0.0, term.dtype, Obstacle.WEAK_MASK)
-            self.factors += found
+            self._analyze_additive_mask(operands[0], 1 if term.name == "add" else -1)
+        elif term.name in ("keep", "hide") and (found := _split_where_condition(term, operands[0])):
+            self._record_fill(
+                operands[1].uniform_value or 0.0, term.dtype, FusionObstacle.WEAK_MASK
+            )
+            self.conditions += found
 
-    def _read_added(self, view: View, sign: int) -> None:
-        require(not view.formula.has_gradient, Obstacle.BIAS)
-        if view.values is not None:
-            for value in view.values - ZERO:
-                self._note_filler(sign * value, view.dtype, Obstacle.BIAS)
-            self.factors += factors(view, ZERO)
-        elif view.name == "add" or _converts_floats(view):
+    def _analyze_additive_mask(self, view: MaskView, sign: int) -> None:
+        require(not view.array.has_gradient, FusionObstacle.BIAS)
+        if view.possible_values is not None:
+            for value in view.possible_values - ZERO:
+                self._record_fill(sign * value, view.dtype, FusionObstacle.BIAS)
+            self.conditions += split_condition(view, ZERO)
+        elif view.name == "add" or _is_cast_from_float(view):
             for operand in view.operands:
-                self._read_added(operand, sign)
+                self._analyze_additive_mask(operand, sign)
         else:
             # Nothing proves that the batch has only 0 and 1 in ``(1 - mask) * -1e9``, so each step
             # checks that the product is 0 or at least half as low as the number.
-            numbers = [x.number for x in view.operands if view.name == "mul" and x.number]
+            numbers = [
+                x.uniform_value for x in view.operands if view.name == "mul" and x.uniform_value
+            ]
             limit = -abs(numbers[0]) / 2 if numbers else 0.0
-            self._note_filler(limit, view.dtype, Obstacle.BIAS)
-            self._unknown.append((view, sign * limit))
-            self.factors.append(Factor(view, ZERO))
-            self.is_strong = False
+            self._record_fill(limit, view.dtype, FusionObstacle.BIAS)
+            self._unverified_masks.append((view, sign * limit))
+            self.conditions.append(MaskCondition(view, ZERO))
+            self.has_strong_fill = False
 
-    def _note_filler(self, filler: float, dtype: Any, obstacle: Obstacle) -> None:
+    def _record_fill(self, filler: float, dtype: Any, obstacle: FusionObstacle) -> None:
         filler *= self.scale
-        require(filler <= -_WEAKEST, obstacle)
-        self._ceiling = max(self._ceiling, filler)
-        self.is_strong &= filler <= -min(_HIDDEN, float(jnp.finfo(dtype).max) / 2)
+        require(filler <= -_WEAKEST_FILL, obstacle)
+        self._max_fill = max(self._max_fill, filler)
+        self.has_strong_fill &= filler <= -min(_STRONG_FILL, float(jnp.finfo(dtype).max) / 2)
 
-    def _kept_weights(self, term: Term) -> list[Factor]:
+    def _analyze_post_softmax_op(self, term: ScoreOp) -> list[MaskCondition]:
         """The conditions under which a term after the softmax keeps a weight; it zeroes others."""
-        mask, *filler = self._operands(term)
+        mask, *filler = self._get_operands(term)
         if term.name == "mul":
-            require(mask.values is not None and mask.values <= {0, 1}, Obstacle.DROPOUT)
-            return factors(mask, _ONE)
-        require(filler[0].number == 0, Obstacle.DROPOUT)
-        return _selected(term, mask)
+            require(
+                mask.possible_values is not None and mask.possible_values <= {0, 1},
+                FusionObstacle.DROPOUT,
+            )
+            return split_condition(mask, _ONE)
+        require(filler[0].uniform_value == 0, FusionObstacle.DROPOUT)
+        return _split_where_condition(term, mask)
 
-    def _final_filler(self, position: int) -> float:
+    def _compute_final_fill(self, position: int) -> float:
         """A term's filler as the softmax gets it; a scale or a narrow dtype may make it -inf."""
-        filler = self._operands(self._terms[position])[1].number
-        for term in itertools.takewhile(lambda x: x.name != "peak", self._terms[position:]):
+        filler = self._get_operands(self._ops[position])[1].uniform_value
+        for term in itertools.takewhile(lambda x: x.name != "peak", self._ops[position:]):
             if term.name in ("mul", "div"):
-                number = self._operands(term)[0].number
+                number = self._get_operands(term)[0].uniform_value
                 filler = filler * number if term.name == "mul" else filler / number
             with np.errstate(over="ignore"):
                 filler = float(np.float64(filler).astype(term.dtype))
@@ -141,17 +166,17 @@ class Logits:
 
     def _require_stable_softmax(self) -> None:
         """A row of fillers underflows, unless exactly its own maximum is subtracted."""
-        *before, last = (x for x in self._terms[: self._softmax] if x.name != "convert")
+        *before, last = (x for x in self._ops[: self._softmax_index] if x.name != "convert")
         is_last = last.name == "peak" and all(x.name not in ("peak", "shift") for x in before)
-        floors = self._operands(last)
-        require(is_last and all(x.number == -math.inf for x in floors), Obstacle.OTHER)
+        floors = self._get_operands(last)
+        require(is_last and all(x.uniform_value == -math.inf for x in floors), FusionObstacle.OTHER)
 
 
-def _selected(term: Term, condition: View) -> list[Factor]:
-    return factors(condition, frozenset({term.name == "keep"}))
+def _split_where_condition(term: ScoreOp, condition: MaskView) -> list[MaskCondition]:
+    return split_condition(condition, frozenset({term.name == "keep"}))
 
 
-def _converts_floats(view: View) -> bool:
+def _is_cast_from_float(view: MaskView) -> bool:
     if view.name != "convert_element_type":
         return False
     return bool(jnp.issubdtype(view.operands[0].dtype, jnp.floating))

@@ -10,10 +10,10 @@ from typing import NamedTuple
 from jax.extend.core import JaxprEqn
 
 from jdml.runtime.wording import format_bytes
-from jdml.tracing.walk import frames_of
+from jdml.tracing.walk import get_frames
 
 
-class Obstacle(enum.Enum):
+class FusionObstacle(enum.Enum):
     """Why attention is not replaced."""
 
     WEAK_MASK = "its mask does not make the logits low enough to hide them"
@@ -21,40 +21,40 @@ class Obstacle(enum.Enum):
     DROPOUT = "its weights are changed after the softmax, as by dropout"
     VALUE_WIDTH = "its values are not as wide as its keys"
     PRECISION = "it needs a dtype or an algorithm that the kernels lack"
-    APART = "its parts are in different functions under jax.jit or jax.checkpoint"
+    SPLIT_ACROSS_CALLS = "its parts are in different functions under jax.jit or jax.checkpoint"
     SOFT_CAP = "its scores are capped"
     USED_ELSEWHERE = "its scores are also used elsewhere"
-    OTHER_DIM = "its softmax is not over the keys"
+    SOFTMAX_DIM = "its softmax is not over the keys"
     CUSTOM_DERIVATIVE = "its scores pass through a custom derivative"
     OTHER = "it does more to its scores than scale, mask and softmax"
     SHORT = "its sequences are too short to gain from it on these devices"
 
 
-class NotProved(Exception):
+class CannotFuseError(Exception):
     """Raised with the ``Obstacle`` as its argument."""
 
 
-def require(condition: bool, obstacle: Obstacle) -> None:
+def require(condition: bool, obstacle: FusionObstacle) -> None:
     """Raises ``NotProved`` unless the condition holds."""
     if not condition:
-        raise NotProved(obstacle)
+        raise CannotFuseError(obstacle)
 
 
-RECOMPUTE = "wrap the attention in jax.checkpoint, which computes them again"
+REMAT_ADVICE = "wrap the attention in jax.checkpoint, which computes them again"
 """The change for attention that jdml's functions cannot compute."""
 
-_BEYOND_THE_FUNCTIONS = (
-    Obstacle.SOFT_CAP,
-    Obstacle.USED_ELSEWHERE,
-    Obstacle.OTHER_DIM,
-    Obstacle.CUSTOM_DERIVATIVE,
-    Obstacle.OTHER,
+_UNSUPPORTED_BY_JDML_ATTENTION = (
+    FusionObstacle.SOFT_CAP,
+    FusionObstacle.USED_ELSEWHERE,
+    FusionObstacle.SOFTMAX_DIM,
+    FusionObstacle.CUSTOM_DERIVATIVE,
+    FusionObstacle.OTHER,
 )
-_ARGUMENTS = {
-    Obstacle.WEAK_MASK: ", mask=mask",
-    Obstacle.BIAS: ", bias=bias",
-    Obstacle.DROPOUT: ", dropout_rng=key, dropout_rate=rate",
-    Obstacle.PRECISION: ", precision=precision",
+_SUGGESTED_ARGUMENTS = {
+    FusionObstacle.WEAK_MASK: ", mask=mask",
+    FusionObstacle.BIAS: ", bias=bias",
+    FusionObstacle.DROPOUT: ", dropout_rng=key, dropout_rate=rate",
+    FusionObstacle.PRECISION: ", precision=precision",
 }
 
 
@@ -127,22 +127,22 @@ class AttentionReport:
         return "\n".join(self.lines()) or "the loss has no attention that stores its scores"
 
 
-def change_for(matmul: JaxprEqn, obstacle: Obstacle) -> str | None:
+def suggest_change(matmul: JaxprEqn, obstacle: FusionObstacle) -> str | None:
     """The change of one line that avoids the scores of the attention with this second matmul."""
-    if obstacle is Obstacle.SHORT:
+    if obstacle is FusionObstacle.SHORT:
         return None
-    if obstacle in _BEYOND_THE_FUNCTIONS:
-        return RECOMPUTE
+    if obstacle in _UNSUPPORTED_BY_JDML_ATTENTION:
+        return REMAT_ADVICE
     in_flax = [
         frame.function_name
-        for frame in frames_of(matmul)
+        for frame in get_frames(matmul)
         if "flax" in frame.file_name.split(os.sep) and frame.file_name.endswith("attention.py")
     ]
     if any(name.endswith("__call__") for name in in_flax):
         return "give the layer attention_fn=jdml.models.attention.flax_attention"
-    needs_flax = in_flax or obstacle in (Obstacle.DROPOUT, Obstacle.PRECISION)
+    needs_flax = in_flax or obstacle in (FusionObstacle.DROPOUT, FusionObstacle.PRECISION)
     function = "flax_attention" if needs_flax else "dot_product_attention"
     return (
-        f"call jdml.models.attention.{function}(q, k, v{_ARGUMENTS.get(obstacle, '')}) with arrays "
+        f"call jdml.models.attention.{function}(q, k, v{_SUGGESTED_ARGUMENTS.get(obstacle, '')}) with arrays "
         "of [batch, positions, heads, dim], and pass on any mask, bias or dropout that it has now"
     )

@@ -14,24 +14,24 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
-from jdml.rewrite.attention.formulas import Formula
-from jdml.rewrite.attention.labels import Dims, regrouped
-from jdml.rewrite.attention.report import Obstacle
-from jdml.tracing.primitives import Kind, kind_of, name_of
-from jdml.tracing.walk import aval_of, dtype_of, shape_of
+from jdml.rewrite.attention.dim_labels import DimLabels, reshape_labels
+from jdml.rewrite.attention.report import FusionObstacle
+from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
+from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.walk import get_aval, get_dtype, get_shape
 
 
-class SoftmaxStep(enum.IntEnum):
+class SoftmaxStage(enum.IntEnum):
     """How far the softmax has come. ``PEAK`` and ``SUM`` have one number for each row."""
 
-    PEAK = 1
-    SUM = 2
+    ROW_MAX = 1
+    ROW_SUM = 2
     LOGITS = 3
     EXPONENTIALS = 4
     WEIGHTS = 5
 
 
-class Term(NamedTuple):
+class ScoreOp(NamedTuple):
     """An operation of the scores in a ``dtype``, with ``operands`` that broadcast to ``dims``.
 
     Its ``name`` is one of
@@ -45,12 +45,12 @@ class Term(NamedTuple):
 
     name: str
     dtype: Any
-    operands: tuple[Formula, ...] = ()
-    dims: Dims = ()
+    operands: tuple[SymbolicArray, ...] = ()
+    dims: DimLabels = ()
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Scores:
+class TrackedScores:
     """An array that is computed from the result of ``matmul``.
 
     Attributes:
@@ -66,140 +66,152 @@ class Scores:
     """
 
     matmul: JaxprEqn
-    dims: Dims
-    stage: SoftmaxStep = SoftmaxStep.LOGITS
-    terms: tuple[Term, ...] = ()
-    floors: tuple[Formula, ...] = ()
+    dims: DimLabels
+    stage: SoftmaxStage = SoftmaxStage.LOGITS
+    ops: tuple[ScoreOp, ...] = ()
+    floors: tuple[SymbolicArray, ...] = ()
     reduced: frozenset[int] = frozenset()
-    logits: "Scores | None" = None
+    logits: "TrackedScores | None" = None
     num_bytes: int = 0
-    obstacle: Obstacle | None = None
+    obstacle: FusionObstacle | None = None
 
     @property
     def sizes(self) -> tuple[int, ...]:
         """The size of each label."""
-        return shape_of(self.matmul.outvars[0])
+        return get_shape(self.matmul.outvars[0])
 
-    def changed(self, **fields: Any) -> "Scores":
+    def replace(self, **fields: Any) -> "TrackedScores":
         """A copy with other fields."""
         return dataclasses.replace(self, **fields)
 
-    def followed_by(self, name: str, dtype: Any, *operands: Formula) -> "Scores":
+    def with_op(self, name: str, dtype: Any, *operands: SymbolicArray) -> "TrackedScores":
         """A copy with one more term."""
-        return self.changed(terms=(*self.terms, Term(name, dtype, operands, self.dims)))
+        return self.replace(terms=(*self.ops, ScoreOp(name, dtype, operands, self.dims)))
 
-    def blocked(self, obstacle: Obstacle | None) -> "Scores":
+    def with_obstacle(self, obstacle: FusionObstacle | None) -> "TrackedScores":
         """A copy with this obstacle, unless it has one."""
-        return self.changed(obstacle=self.obstacle or obstacle)
+        return self.replace(obstacle=self.obstacle or obstacle)
 
 
-def of_matmul(equation: JaxprEqn) -> Scores | None:
+def start_tracking(equation: JaxprEqn) -> TrackedScores | None:
     """The result of a ``dot_general``, if queries and keys could be its operands.
 
     They have a dim of samples or heads in common, which a layer's weights and inputs do not.
     """
     (summed, _), (batched, _) = equation.params["dimension_numbers"]
-    result = aval_of(equation.outvars[0])
+    result = get_aval(equation.outvars[0])
     if len(summed) != 1 or not batched or not jnp.issubdtype(result.dtype, jnp.floating):
         return None
-    return Scores(equation, tuple((i,) if size > 1 else () for i, size in enumerate(result.shape)))
+    return TrackedScores(
+        equation, tuple((i,) if size > 1 else () for i, size in enumerate(result.shape))
+    )
 
 
-def after(equation: JaxprEqn, operands: Sequence[Any]) -> Scores | None:
+def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | None:
     """The result of an equation on scores and formulas, if it is scores."""
-    name, kind, params = name_of(equation), kind_of(equation), equation.params
-    scores = max((x for x in operands if isinstance(x, Scores)), key=lambda x: x.stage)
+    name, kind, params = name_of(equation), get_op_kind(equation), equation.params
+    scores = max((x for x in operands if isinstance(x, TrackedScores)), key=lambda x: x.stage)
     if len(equation.outvars) != 1:
         return None
-    shape = shape_of(equation.outvars[0])
-    if kind is Kind.ANNOTATION:
+    shape = get_shape(equation.outvars[0])
+    if kind is OpKind.ANNOTATION:
         return scores
-    if kind is Kind.ELEMENTWISE:
-        return _elementwise(equation, operands, scores)
-    dims: Dims | None = None
+    if kind is OpKind.ELEMENTWISE:
+        return _propagate_elementwise(equation, operands, scores)
+    dims: DimLabels | None = None
     if name in ("reduce_max", "reduce_sum"):
-        return _reduced(equation, scores)
+        return _propagate_reduction(equation, scores)
     if name == "transpose":
         dims = tuple(scores.dims[i] for i in params["permutation"])
     elif name == "broadcast_in_dim":
         old = dict(zip(params["broadcast_dimensions"], scores.dims, strict=True))
         dims = tuple(old.get(i, ()) for i in range(len(shape)))
     elif name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
-        dims = regrouped(scores.dims, scores.sizes, shape)
-    elif kind is not Kind.REARRANGE:
+        dims = reshape_labels(scores.dims, scores.sizes, shape)
+    elif kind is not OpKind.REARRANGE:
         return None
     if dims is None:
-        return scores.changed(dims=((),) * len(shape)).blocked(Obstacle.OTHER)
-    return scores.changed(dims=dims)
+        return scores.replace(dims=((),) * len(shape)).with_obstacle(FusionObstacle.OTHER)
+    return scores.replace(dims=dims)
 
 
-def _reduced(equation: JaxprEqn, scores: Scores) -> Scores:
-    axes, shape = equation.params["axes"], shape_of(equation.invars[0])
+def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedScores:
+    axes, shape = equation.params["axes"], get_shape(equation.invars[0])
     labels = {label for i in axes for label in scores.dims[i]}
     is_max = name_of(equation) == "reduce_max"
-    is_expected = scores.stage is (SoftmaxStep.LOGITS if is_max else SoftmaxStep.EXPONENTIALS)
+    is_expected = scores.stage is (SoftmaxStage.LOGITS if is_max else SoftmaxStage.EXPONENTIALS)
     has_copies = math.prod(shape[i] for i in axes) != math.prod(scores.sizes[x] for x in labels)
-    return scores.changed(
+    return scores.replace(
         dims=tuple(dim for i, dim in enumerate(scores.dims) if i not in axes),
-        stage=SoftmaxStep.PEAK if is_max else SoftmaxStep.SUM,
+        stage=SoftmaxStage.ROW_MAX if is_max else SoftmaxStage.ROW_SUM,
         reduced=scores.reduced | labels,
-    ).blocked(None if is_expected and labels and not has_copies else Obstacle.OTHER)
+    ).with_obstacle(None if is_expected and labels and not has_copies else FusionObstacle.OTHER)
 
 
-def _elementwise(equation: JaxprEqn, operands: Sequence[Any], scores: Scores) -> Scores:
-    name, stage, result = name_of(equation), scores.stage, aval_of(equation.outvars[0])
+def _propagate_elementwise(
+    equation: JaxprEqn, operands: Sequence[Any], scores: TrackedScores
+) -> TrackedScores:
+    name, stage, result = name_of(equation), scores.stage, get_aval(equation.outvars[0])
     if len(scores.dims) != result.ndim:  # a scalar
-        return scores.changed(dims=((),) * result.ndim).blocked(Obstacle.OTHER)
+        return scores.replace(dims=((),) * result.ndim).with_obstacle(FusionObstacle.OTHER)
     others = [x for x in operands if x is not scores]
-    are_formulas = len(others) == len(operands) - 1 and all(isinstance(x, Formula) for x in others)
+    are_formulas = len(others) == len(operands) - 1 and all(
+        isinstance(x, SymbolicArray) for x in others
+    )
     is_first = operands[0] is scores
 
     if name in ("convert_element_type", "copy"):
         is_wide = jnp.issubdtype(result.dtype, jnp.floating) and result.dtype.itemsize >= 2
         # Rounding changes the fillers, and with them the result of a query that sees no key.
-        if stage in (SoftmaxStep.LOGITS, SoftmaxStep.PEAK) and result.dtype != dtype_of(
+        if stage in (SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX) and result.dtype != get_dtype(
             equation.invars[0]
         ):
-            scores = scores.followed_by("convert", result.dtype)
-        return scores.blocked(None if is_wide else Obstacle.OTHER)
+            scores = scores.with_op("convert", result.dtype)
+        return scores.with_obstacle(None if is_wide else FusionObstacle.OTHER)
     # Any number may be subtracted from a row, and its gradient cancels.
-    if stage is SoftmaxStep.PEAK and name == "stop_gradient":
+    if stage is SoftmaxStage.ROW_MAX and name == "stop_gradient":
         return scores
-    if stage is SoftmaxStep.PEAK and name == "max" and are_formulas:
+    if stage is SoftmaxStage.ROW_MAX and name == "max" and are_formulas:
         is_number = others[0].is_constant and not others[0].aval.shape
-        scores = scores.changed(floors=(*scores.floors, *others))
-        return scores.blocked(None if is_number else Obstacle.OTHER)
-    if stage is SoftmaxStep.LOGITS and name == "exp":
+        scores = scores.replace(floors=(*scores.floors, *others))
+        return scores.with_obstacle(None if is_number else FusionObstacle.OTHER)
+    if stage is SoftmaxStage.LOGITS and name == "exp":
         num_bytes = result.size * result.dtype.itemsize
-        return scores.changed(stage=SoftmaxStep.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
-    if is_first and len(others) == 1 and isinstance(rows := others[0], Scores):
-        if (name, stage, rows.stage) == ("sub", SoftmaxStep.LOGITS, SoftmaxStep.PEAK):
-            term = "peak" if rows.terms == scores.terms else "shift"
-            return _with_rows(scores, rows).followed_by(term, result.dtype, *rows.floors)
-        if (name, stage, rows.stage) == ("div", SoftmaxStep.EXPONENTIALS, SoftmaxStep.SUM):
-            weights = _with_rows(scores, rows).changed(stage=SoftmaxStep.WEIGHTS)
-            return weights.followed_by("softmax", result.dtype)
-    if stage in (SoftmaxStep.LOGITS, SoftmaxStep.WEIGHTS) and are_formulas:
-        if name == "select_n" and dtype_of(equation.invars[0]) == jnp.bool_:
+        return scores.replace(stage=SoftmaxStage.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
+    if is_first and len(others) == 1 and isinstance(rows := others[0], TrackedScores):
+        if (name, stage, rows.stage) == ("sub", SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX):
+            term = "peak" if rows.ops == scores.ops else "shift"
+            return _combine_with_row_statistic(scores, rows).with_op(
+                term, result.dtype, *rows.floors
+            )
+        if (name, stage, rows.stage) == ("div", SoftmaxStage.EXPONENTIALS, SoftmaxStage.ROW_SUM):
+            weights = _combine_with_row_statistic(scores, rows).replace(stage=SoftmaxStage.WEIGHTS)
+            return weights.with_op("softmax", result.dtype)
+    if stage in (SoftmaxStage.LOGITS, SoftmaxStage.WEIGHTS) and are_formulas:
+        if name == "select_n" and get_dtype(equation.invars[0]) == jnp.bool_:
             where_true = "keep" if operands[2] is scores else "hide"
-            return scores.followed_by(where_true, result.dtype, *others)
+            return scores.with_op(where_true, result.dtype, *others)
         is_affine = name == "add" or (name in ("div", "sub") and is_first)
-        if name == "mul" or (is_affine and stage is SoftmaxStep.LOGITS):
-            return scores.followed_by(name, result.dtype, *others)
-    return scores.blocked(_obstacle(name, stage))
+        if name == "mul" or (is_affine and stage is SoftmaxStage.LOGITS):
+            return scores.with_op(name, result.dtype, *others)
+    return scores.with_obstacle(_classify_obstacle(name, stage))
 
 
-def _with_rows(scores: Scores, rows: Scores) -> Scores:
+def _combine_with_row_statistic(scores: TrackedScores, rows: TrackedScores) -> TrackedScores:
     """Scores after an operation with the maxima or the sums of their rows."""
     # With as many keys as queries, the rows' numbers could also be broadcast along the wrong dim.
     expected = tuple(() if rows.reduced.issuperset(dim) else dim for dim in scores.dims)
     is_own = rows.matmul is scores.matmul and rows.logits is scores.logits
-    scores = scores.blocked(rows.obstacle).changed(reduced=scores.reduced | rows.reduced)
-    return scores.blocked(None if is_own and rows.dims == expected else Obstacle.OTHER)
+    scores = scores.with_obstacle(rows.obstacle).replace(reduced=scores.reduced | rows.reduced)
+    return scores.with_obstacle(None if is_own and rows.dims == expected else FusionObstacle.OTHER)
 
 
-def _obstacle(name: str, stage: SoftmaxStep) -> Obstacle:
-    if stage is SoftmaxStep.WEIGHTS and name in ("mul", "div", "select_n"):
-        return Obstacle.DROPOUT
-    of_logits = {"add": Obstacle.BIAS, "tanh": Obstacle.SOFT_CAP}
-    return of_logits.get(name, Obstacle.OTHER) if stage is SoftmaxStep.LOGITS else Obstacle.OTHER
+def _classify_obstacle(name: str, stage: SoftmaxStage) -> FusionObstacle:
+    if stage is SoftmaxStage.WEIGHTS and name in ("mul", "div", "select_n"):
+        return FusionObstacle.DROPOUT
+    of_logits = {"add": FusionObstacle.BIAS, "tanh": FusionObstacle.SOFT_CAP}
+    return (
+        of_logits.get(name, FusionObstacle.OTHER)
+        if stage is SoftmaxStage.LOGITS
+        else FusionObstacle.OTHER
+    )

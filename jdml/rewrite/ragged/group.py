@@ -10,26 +10,26 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import refuse
 from jdml.models.attention.whole import with_auto_axes
-from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.rewrite.ragged.primitive import grouped_dot
 from jdml.sharding.platforms import first_device
-from jdml.tracing.interpret import equations_of
+from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
-from jdml.tracing.ragged import RAGGED_DOT, ragged_of
+from jdml.tracing.ragged import RAGGED_DOT, describe_ragged_matmul
 from jdml.tracing.walk import (
     AnyJaxpr,
-    aval_of,
-    dtype_of,
-    line_of,
-    nested_equations,
-    rewritten,
-    size_of,
+    describe_location,
+    get_aval,
+    get_dtype,
+    get_size,
+    rewrite_jaxpr,
+    walk_equation_paths,
 )
 
 _FLOATS = (jnp.bfloat16, jnp.float16, jnp.float32, jnp.float64)
 
-_UNDERSTOOD = (
+_SUPPORTED_PARAMS = (
     "ragged_dot_dimension_numbers",
     "precision",
     "preferred_element_type",
@@ -75,12 +75,14 @@ def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
     def rewrite(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:
         if (platform := (device or first_device()).platform) == "tpu":
             return jaxpr
-        return rewritten(jaxpr, functools.partial(_replaced, platform), _has_own_rules)
+        return rewrite_jaxpr(
+            jaxpr, functools.partial(_replace_ragged_dot, platform), _has_custom_rules
+        )
 
     return with_rewritten_jaxpr(loss_fn, rewrite)
 
 
-class Site(NamedTuple):
+class RaggedDotSite(NamedTuple):
     """A ragged matmul of JAX: its line, its number of groups, and why it stays, or ``""``."""
 
     line: str
@@ -88,39 +90,43 @@ class Site(NamedTuple):
     obstacle: str
 
 
-def sites_in(jaxpr: AnyJaxpr) -> Iterator[Site]:
+def find_ragged_dots(jaxpr: AnyJaxpr) -> Iterator[RaggedDotSite]:
     """What :func:`group_ragged_dots` does with a traced function, outside of TPUs."""
-    for *around, equation in nested_equations(jaxpr):
-        if _is_dense(equation) and (ragged := ragged_of(equation)):
-            is_hidden = any(map(_has_own_rules, around))
-            obstacle = "it lies in a custom derivative" if is_hidden else _obstacle(equation)
-            yield Site(line_of(*around, equation), ragged.num_groups, obstacle)
+    for *around, equation in walk_equation_paths(jaxpr):
+        if _is_nonempty_ragged_dot(equation) and (ragged := describe_ragged_matmul(equation)):
+            is_hidden = any(map(_has_custom_rules, around))
+            obstacle = "it lies in a custom derivative" if is_hidden else _find_obstacle(equation)
+            yield RaggedDotSite(describe_location(*around, equation), ragged.num_groups, obstacle)
 
 
-def _is_dense(equation: JaxprEqn) -> bool:
+def _is_nonempty_ragged_dot(equation: JaxprEqn) -> bool:
     """Whether the equation is a ragged matmul of JAX that has anything to multiply."""
-    return name_of(equation) == RAGGED_DOT and all(map(size_of, equation.invars))
+    return name_of(equation) == RAGGED_DOT and all(map(get_size, equation.invars))
 
 
-def _has_own_rules(equation: JaxprEqn) -> bool:
+def _has_custom_rules(equation: JaxprEqn) -> bool:
     """Whether the equation's body is not what runs under ``jax.grad`` or ``jax.vmap``."""
     return name_of(equation) in (*CUSTOM_DERIVATIVES, "custom_vmap_call")
 
 
-def _obstacle(equation: JaxprEqn) -> str:
+def _find_obstacle(equation: JaxprEqn) -> str:
     for name, value in equation.params.items():
-        if name not in _UNDERSTOOD and value is not None:
+        if name not in _SUPPORTED_PARAMS and value is not None:
             return f"it has a {name}"
     if isinstance(equation.params["precision"], jax.lax.DotAlgorithm):
         return "its precision is a DotAlgorithm and no preset"
-    dtypes = map(dtype_of, (*equation.invars[:2], *equation.outvars))
+    dtypes = map(get_dtype, (*equation.invars[:2], *equation.outvars))
     return next((f"it has the dtype {x}" for x in dtypes if x not in _FLOATS), "")
 
 
-def _replaced(platform: str, equation: JaxprEqn) -> list[JaxprEqn]:
-    if not _is_dense(equation) or _obstacle(equation) or not (ragged := ragged_of(equation)):
+def _replace_ragged_dot(platform: str, equation: JaxprEqn) -> list[JaxprEqn]:
+    if (
+        not _is_nonempty_ragged_dot(equation)
+        or _find_obstacle(equation)
+        or not (ragged := describe_ragged_matmul(equation))
+    ):
         return [equation]
-    result = aval_of(equation.outvars[0])
+    result = get_aval(equation.outvars[0])
     product = functools.partial(
         grouped_dot,
         indices=ragged.indices,
@@ -128,4 +134,4 @@ def _replaced(platform: str, equation: JaxprEqn) -> list[JaxprEqn]:
         precision=equation.params["precision"],
         preferred_element_type=result.dtype,
     )
-    return equations_of(with_auto_axes(product, result), equation)
+    return trace_replacement(with_auto_axes(product, result), equation)

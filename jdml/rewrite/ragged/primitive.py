@@ -2,7 +2,7 @@
 
 It stays one equation until it is lowered. So every analysis of a loss sees a matmul of rows, and
 not the sorting and padding behind it, and the backward pass keeps no padding. Its derivatives and
-its ``vmap`` are the same primitive with other indices. On a mesh, ``jdml.sharding.guard`` runs it
+its ``vmap`` are the same primitive with other indices. On a mesh, ``jdml.sharding.xla_workarounds`` runs it
 on each device's shards.
 """
 
@@ -18,8 +18,8 @@ from jax.interpreters import ad, batching, mlir, xla
 from jax.sharding import PartitionSpec as P
 
 from jdml.models.experts.matmul import sums_of_groups, times_kernels
-from jdml.sharding.region import alike
-from jdml.tracing.ragged import GROUP, GROUPED_DOT, ROW, Names, RaggedIndices
+from jdml.sharding.region import unify_varying_axes
+from jdml.tracing.ragged import GROUP, GROUPED_DOT, ROW, IndexNames, RaggedIndices
 
 
 def grouped_dot(
@@ -34,7 +34,7 @@ def grouped_dot(
 ) -> jax.Array:
     """What ``jax.lax.ragged_dot_general`` computes, in the way that suits the platform."""
     return _grouped_dot_p.bind(
-        *alike(left, right, sizes),
+        *unify_varying_axes(left, right, sizes),
         indices=indices,
         platform=platform,
         precision=precision,
@@ -42,17 +42,17 @@ def grouped_dot(
     )
 
 
-def _result_type(
+def _abstract_eval(
     left: Any, right: Any, sizes: Any, *, indices: RaggedIndices, **params: Any
 ) -> Any:
-    lengths = indices.lengths(left.shape, right.shape, sizes.shape[-1])
+    lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
     # Updating an operand's type keeps its mesh, and the axes over which it varies.
     like = left.update(sharding=left.sharding.update(spec=P()), weak_type=False)
     shape = tuple(lengths[x] for x in indices.result)
     return like.update(shape=shape, dtype=params["preferred_element_type"])
 
 
-def _transposed(
+def _transpose_rule(
     gradient: Any, left: Any, right: Any, sizes: jax.Array, *, indices: RaggedIndices, **params: Any
 ) -> tuple[Any, Any, None]:
     """The gradient of an operand is the product of the other one and the result's gradient."""
@@ -65,7 +65,7 @@ def _transposed(
     return (found, None, None) if is_left else (None, found, None)
 
 
-def _batched(
+def _batching_rule(
     arrays: Sequence[jax.Array], dims: Sequence[Any], *, indices: RaggedIndices, **params: Any
 ) -> tuple[jax.Array, int]:
     """The rule for ``vmap``: the mapped dim becomes a new first index."""
@@ -83,7 +83,7 @@ def _batched(
     return grouped_dot(*moved, indices=mapped, **params), 0
 
 
-def _compute(
+def _compute_grouped_dot(
     left: jax.Array,
     right: jax.Array,
     sizes: jax.Array,
@@ -94,8 +94,8 @@ def _compute(
     preferred_element_type: Any,
 ) -> jax.Array:
     """Merges the dims of each role, and runs a grouped matmul for each independent product."""
-    lengths = indices.lengths(left.shape, right.shape, sizes.shape[-1])
-    batch, rows, inputs, outputs = indices.roles()
+    lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
+    batch, rows, inputs, outputs = indices.split_by_role()
     common = jnp.promote_types(left.dtype, right.dtype)
     operands = [(left.astype(common), indices.left), (right.astype(common), indices.right)]
     (x, of_x), (other, of_other) = sorted(operands, key=lambda pair: GROUP in pair[1])
@@ -105,38 +105,45 @@ def _compute(
     }
     product: Callable[..., jax.Array]
     if GROUP in of_other:
-        other = _merged(other, of_other, batch, (GROUP,), inputs, outputs)
+        other = _merge_dims(other, of_other, batch, (GROUP,), inputs, outputs)
         product = functools.partial(times_kernels, dtype=preferred_element_type, **options)
         order = (*batch, *rows, *outputs)
     else:
-        other = _merged(other, of_other, batch, rows, outputs)
+        other = _merge_dims(other, of_other, batch, rows, outputs)
         product = functools.partial(sums_of_groups, num_groups=lengths[GROUP], **options)
         order = (*batch, GROUP, *inputs, *outputs)
-    groups = _groups(sizes, indices.sizes, {name: lengths[name] for name in (*batch, *rows)})
-    x, groups = _merged(x, of_x, batch, rows, inputs), _merged(groups, (*batch, *rows), batch, rows)
-    with jax.default_matmul_precision(_name_of(precision)):
+    groups = _compute_group_ids(
+        sizes, indices.sizes, {name: lengths[name] for name in (*batch, *rows)}
+    )
+    x, groups = (
+        _merge_dims(x, of_x, batch, rows, inputs),
+        _merge_dims(groups, (*batch, *rows), batch, rows),
+    )
+    with jax.default_matmul_precision(_get_precision_name(precision)):
         result = jax.vmap(product)(x, other, groups)
     result = result.astype(preferred_element_type).reshape([lengths[name] for name in order])
     return result.transpose([order.index(name) for name in indices.result])
 
 
-def _groups(sizes: jax.Array, of_sizes: Names, lengths: Mapping[str, int]) -> jax.Array:
+def _compute_group_ids(
+    sizes: jax.Array, of_sizes: IndexNames, lengths: Mapping[str, int]
+) -> jax.Array:
     """The group of each row, with a dim for each of the ``lengths``; E after the last group."""
     ends = jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[..., None]
     groups = jnp.sum(jnp.arange(lengths[ROW], dtype=jnp.int32) >= ends, axis=-2, dtype=jnp.int32)
     names = (*of_sizes[:-1], ROW)
-    in_order = _merged(groups, names, *((name,) * (name in names) for name in lengths))
+    in_order = _merge_dims(groups, names, *((name,) * (name in names) for name in lengths))
     return jnp.broadcast_to(in_order, tuple(lengths.values()))
 
 
-def _merged(x: jax.Array, names: Names, *parts: Names) -> jax.Array:
+def _merge_dims(x: jax.Array, names: IndexNames, *parts: IndexNames) -> jax.Array:
     """The array whose dims have these names, with one dim for each part."""
     dims = [[names.index(name) for name in part] for part in parts]
     shape = [math.prod(x.shape[dim] for dim in part) for part in dims]
     return x.transpose([dim for part in dims for dim in part]).reshape(shape)
 
 
-def _name_of(precision: Any) -> str | None:
+def _get_precision_name(precision: Any) -> str | None:
     """For ``jax.default_matmul_precision``; of the operands' two precisions, the higher one."""
     if isinstance(precision, tuple):
         return max(precision, key=lambda x: x.value).name.lower()
@@ -145,13 +152,13 @@ def _name_of(precision: Any) -> str | None:
 
 _grouped_dot_p = core.Primitive(GROUPED_DOT)
 _grouped_dot_p.def_impl(functools.partial(xla.apply_primitive, _grouped_dot_p))
-_grouped_dot_p.def_abstract_eval(_result_type)
+_grouped_dot_p.def_abstract_eval(_abstract_eval)
 ad.defjvp(
     _grouped_dot_p,
     lambda tangent, _, right, sizes, **params: grouped_dot(tangent, right, sizes, **params),
     lambda tangent, left, _, sizes, **params: grouped_dot(left, tangent, sizes, **params),
     None,
 )
-ad.primitive_transposes[_grouped_dot_p] = _transposed
-batching.primitive_batchers[_grouped_dot_p] = _batched
-mlir.register_lowering(_grouped_dot_p, mlir.lower_fun(_compute, multiple_results=False))
+ad.primitive_transposes[_grouped_dot_p] = _transpose_rule
+batching.primitive_batchers[_grouped_dot_p] = _batching_rule
+mlir.register_lowering(_grouped_dot_p, mlir.lower_fun(_compute_grouped_dot, multiple_results=False))

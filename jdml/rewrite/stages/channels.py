@@ -14,11 +14,11 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Var
 
-from jdml.partition.pipeline.stage import get, put_at
-from jdml.rewrite.stages.parts import ModelPart
-from jdml.tracing.components import components
-from jdml.tracing.signature import is_key, type_of
-from jdml.tracing.walk import dtype_of
+from jdml.partition.pipeline.stage import get_at, put_at
+from jdml.rewrite.stages.segments import ModelSegment
+from jdml.tracing.components import find_components
+from jdml.tracing.signature import get_shape_and_dtype, is_prng_key
+from jdml.tracing.walk import get_dtype
 
 Message = list[jax.Array]
 
@@ -27,11 +27,11 @@ Message = list[jax.Array]
 class _Channel:
     """One of its activations, and for each row the borders between parts at which it is in use."""
 
-    example: Var
-    rows: list[set[int]]
+    prototype: Var
+    slots: list[set[int]]
 
 
-class Channels:
+class MessageLayout:
     """The place of each activation in the message.
 
     Args:
@@ -43,9 +43,11 @@ class Channels:
       rows: The row of each activation in its channel.
     """
 
-    def __init__(self, parts: Sequence[ModelPart], kinds: Sequence[Sequence[ModelPart]]) -> None:
+    def __init__(
+        self, parts: Sequence[ModelSegment], kinds: Sequence[Sequence[ModelSegment]]
+    ) -> None:
         last_read = {x: number for number, part in enumerate(parts) for x in part.reads}
-        self.writes: dict[ModelPart, list[Var]] = {}
+        self.writes: dict[ModelSegment, list[Var]] = {}
         peers: list[tuple[Var, ...]] = []
         for kind in kinds:
             results = zip(*(part.results for part in kind), strict=True)
@@ -58,27 +60,29 @@ class Channels:
             for number, part in enumerate(parts)
             for x in self.writes[part]
         }
-        self.rows: dict[Var, int] = {}
-        self._numbers: dict[Var, int] = {}
+        self.slots: dict[Var, int] = {}
+        self._channel_indices: dict[Var, int] = {}
         self._channels: list[_Channel] = []
-        for group in components(list(borders), peers):
+        for group in find_components(list(borders), peers):
             rows: list[set[int]] = []
             for x in group:
                 free = (i for i, used in enumerate(rows) if used.isdisjoint(borders[x]))
-                self.rows[x] = next(free, len(rows))
-                if self.rows[x] == len(rows):
+                self.slots[x] = next(free, len(rows))
+                if self.slots[x] == len(rows):
                     rows.append(set())
-                rows[self.rows[x]] |= borders[x]
-            self._numbers |= dict.fromkeys(group, self._add(_Channel(group[0], rows)))
+                rows[self.slots[x]] |= borders[x]
+            self._channel_indices |= dict.fromkeys(
+                group, self._allocate_channel(_Channel(group[0], rows))
+            )
 
-    def _add(self, new: _Channel) -> int:
+    def _allocate_channel(self, new: _Channel) -> int:
         """The number of a channel for these rows; an earlier one if they are free in it."""
         for number, old in enumerate(self._channels):
-            is_alike = type_of(old.example) == type_of(new.example) and len(old.rows) == len(
-                new.rows
-            )
-            if is_alike and all(map(set.isdisjoint, old.rows, new.rows)):
-                old.rows = list(map(set.union, old.rows, new.rows))
+            is_alike = get_shape_and_dtype(old.prototype) == get_shape_and_dtype(
+                new.prototype
+            ) and len(old.slots) == len(new.slots)
+            if is_alike and all(map(set.isdisjoint, old.slots, new.slots)):
+                old.slots = list(map(set.union, old.slots, new.slots))
                 return number
         self._channels.append(new)
         return len(self._channels) - 1
@@ -88,33 +92,35 @@ class Channels:
         """The arrays of a message."""
         found = []
         for channel in self._channels:
-            one = jax.eval_shape(as_numbers, jax.ShapeDtypeStruct(*type_of(channel.example)))
-            rows = (len(channel.rows),) if len(channel.rows) > 1 else ()
+            one = jax.eval_shape(
+                unwrap_keys, jax.ShapeDtypeStruct(*get_shape_and_dtype(channel.prototype))
+            )
+            rows = (len(channel.slots),) if len(channel.slots) > 1 else ()
             found.append(jax.ShapeDtypeStruct((*rows, *one.shape), one.dtype))
         return found
 
     def read(self, message: Message, variable: Var, row: Any) -> jax.Array:
         """An activation in the variable's channel."""
-        number = self._numbers[variable]
-        has_rows = len(self._channels[number].rows) > 1
-        return as_value(get(message[number], row) if has_rows else message[number], variable)
+        number = self._channel_indices[variable]
+        has_rows = len(self._channels[number].slots) > 1
+        return rewrap_keys(get_at(message[number], row) if has_rows else message[number], variable)
 
     def write(self, message: Message, variable: Var, row: Any, value: jax.Array) -> None:
         """Puts an activation into the variable's channel."""
-        number = self._numbers[variable]
-        value = jnp.asarray(as_numbers(value), message[number].dtype)
-        has_rows = len(self._channels[number].rows) > 1
+        number = self._channel_indices[variable]
+        value = jnp.asarray(unwrap_keys(value), message[number].dtype)
+        has_rows = len(self._channels[number].slots) > 1
         message[number] = put_at(message[number], value, row) if has_rows else value
 
 
-def as_numbers(x: Any) -> jax.Array:
+def unwrap_keys(x: Any) -> jax.Array:
     """The array, or the bits of random keys, which can be padded and sent."""
     x = jnp.asarray(x)
-    return jax.random.key_data(x) if is_key(x) else x
+    return jax.random.key_data(x) if is_prng_key(x) else x
 
 
-def as_value(x: jax.Array, variable: Var) -> jax.Array:
+def rewrap_keys(x: jax.Array, variable: Var) -> jax.Array:
     """The inverse of :func:`as_numbers`, for a value of this variable."""
-    if not is_key(variable.aval):
+    if not is_prng_key(variable.aval):
         return x
-    return jax.random.wrap_key_data(x, dtype=dtype_of(variable))
+    return jax.random.wrap_key_data(x, dtype=get_dtype(variable))

@@ -17,37 +17,37 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import abridged, check_int, refuse
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
-from jdml.partition.batches.differences import listed
+from jdml.partition.accumulation.averaging_differences import select_for_report
 from jdml.partition.pipeline import Schedule, one_f_one_b, pipeline
-from jdml.partition.pipeline.division import LayerAssignment, divide
-from jdml.partition.pipeline.messages import check_codec
-from jdml.partition.pipeline.schedule import InRounds, ShortGPipe
-from jdml.partition.pipeline.stacks import StackedWeight
-from jdml.partition.pipeline.staged import StagedLoss
-from jdml.partition.pipeline.within import WithinStages
-from jdml.rewrite.stages.functions import Functions
-from jdml.rewrite.stages.model import Call, CutModel
-from jdml.rewrite.stages.trunk import Trunk
-from jdml.rewrite.stages.weights import WeightLayout
+from jdml.partition.pipeline.activation_codec import check_codec
+from jdml.partition.pipeline.intra_stage_sharding import IntraStageLayout
+from jdml.partition.pipeline.layer_assignment import LayerAssignment, assign_layers
+from jdml.partition.pipeline.schedule import RepeatedSchedule, ShortGPipe
+from jdml.partition.pipeline.stacked_weights import StackedWeight
+from jdml.partition.pipeline.staged_loss import StagedLoss
+from jdml.rewrite.stages.global_batch import GlobalBatchSplit
+from jdml.rewrite.stages.segmented_model import PipelineLossCall, SegmentedModel
+from jdml.rewrite.stages.stage_functions import StageFunctions
+from jdml.rewrite.stages.weights import StageWeightLayout
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import infer_specs
-from jdml.sharding.constrain import no_mesh, without
+from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import broadcast_specs, holds_modules
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.batch_size_dependence import DependenceCause
 from jdml.tracing.call import TracedCall
-from jdml.tracing.flow import needed_for
-from jdml.tracing.growth import Cause
-from jdml.tracing.interpret import run
-from jdml.tracing.walk import line_of
+from jdml.tracing.dataflow import find_needed_equations
+from jdml.tracing.interpret import run_equations
+from jdml.tracing.walk import describe_location
 
 AXIS = "stage"
-_SAMPLE_AXES = ("data", "fsdp")
+_BATCH_AXES = ("data", "fsdp")
 
 _MICRO_BATCHES_PER_STAGE = 4
 """The default, if the batch allows it. The bubble is then below a fifth."""
 
-LEAST_GAIN = 0.5
+MIN_MEMORY_GAIN = 0.5
 """A model gains little if a stage is spared less than this share of what FSDP would spare it."""
 
 
@@ -125,29 +125,29 @@ def pipeline_layers(
     dims = resolve_sample_dims("pipeline", batch, sample_dims)
     loss = with_model_state(loss_fn, model_state is not None)
     key = jax.eval_shape(jax.random.key, 0)
-    call = Call(loss, params, model_state, batch, key, dims, mesh.axis_names)
+    call = PipelineLossCall(loss, params, model_state, batch, key, dims, mesh.axis_names)
     micro_batches = choose_micro_batches(call.num_samples, mesh.shape, schedule, micro_batches)
     with no_mesh():
-        trunk = Trunk(call, micro_batches) if whole_batch else None
+        trunk = GlobalBatchSplit(call, micro_batches) if whole_batch else None
         if trunk is not None and not trunk.obstacle:
-            model = trunk.model()
+            model = trunk.segment_body()
         else:
-            model = CutModel(call, micro_batches, call.traced())
-    division = _division(model, mesh, schedule)
+            model = SegmentedModel(call, micro_batches, call.trace())
+    division = _assign_layers_to_stages(model, mesh, schedule)
     _warn_of_little_gain(model, division)
     with no_mesh():
         if trunk is None:
             _warn_of_sums(call, micro_batches)
-            _warn_of_rules(model, (), micro_batches)
+            _warn_of_custom_derivatives(model, (), micro_batches)
         elif trunk.obstacle:
             _warn_of_differences(call, micro_batches)
-            _warn_of_rules(model, trunk.mixing_rules(), micro_batches)
+            _warn_of_custom_derivatives(model, trunk.find_mixing_derivatives(), micro_batches)
 
     if specs is None and any(mesh.shape.get(axis, 1) > 1 for axis in ("fsdp", "model")):
         given = {"model_state": model_state, "sample_dims": sample_dims}
         specs = infer_specs(loss_fn, params, batch, mesh, **given)
-    flat = [without(x or P(), frozenset({AXIS})) for x in broadcast_specs(specs, params)]
-    layout = WeightLayout(model, division, params, flat, mesh, AXIS)
+    flat = [remove_spec_axes(x or P(), frozenset({AXIS})) for x in broadcast_specs(specs, params)]
+    layout = StageWeightLayout(model, division, params, flat, mesh, AXIS)
     structure = jax.tree.structure(params)
     return LayerPipeline(
         loss_fn=loss_fn,
@@ -158,12 +158,14 @@ def pipeline_layers(
         ends_codec=ends_codec,
         sample_dims=sample_dims,
         division=division,
-        share=model.share_of_stage(division),
+        share=model.compute_stage_share(division),
         specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=True)),
         spread_specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=False)),
         whole_batch=whole_batch,
         obstacle=trunk.obstacle if trunk else "",
-        has_weight_rules=any(model.program.from_rules.intersection(x.inputs) for x in model.layers),
+        has_weight_rules=any(
+            model.program.nonlinear_rule_results.intersection(x.inputs) for x in model.layers
+        ),
         _layout=layout,
     )
 
@@ -196,7 +198,7 @@ class LayerPipeline(StagedLoss):
     share: float
     specs: PyTree
     spread_specs: PyTree
-    _layout: WeightLayout
+    _layout: StageWeightLayout
     axis: str = AXIS
     whole_batch: bool = False
     obstacle: str = ""
@@ -222,7 +224,7 @@ class LayerPipeline(StagedLoss):
         *states, batch, key = arguments
         model_state = states[0] if states else None
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
-        call = Call(
+        call = PipelineLossCall(
             with_model_state(self.loss_fn, bool(states)), params, model_state, batch, key, dims
         )
         loss, (metrics, model_state) = self._run(call)
@@ -249,7 +251,7 @@ class LayerPipeline(StagedLoss):
             return None
         longer = copy.copy(self)
         longer.micro_batches *= rounds
-        longer.schedule = InRounds(self.schedule.chunks, each=self.schedule, rounds=rounds)
+        longer.schedule = RepeatedSchedule(self.schedule.chunks, inner=self.schedule, rounds=rounds)
         return longer
 
     def for_batch(self, params: PyTree, model_state: PyTree, batch: PyTree) -> Self:
@@ -257,8 +259,8 @@ class LayerPipeline(StagedLoss):
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
         loss = with_model_state(self.loss_fn, model_state is not None)
         key = jax.eval_shape(jax.random.key, 0)
-        call = Call(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
-        rows, parts = call.num_samples, math.prod(self.mesh.shape.get(x, 1) for x in _SAMPLE_AXES)
+        call = PipelineLossCall(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
+        rows, parts = call.num_samples, math.prod(self.mesh.shape.get(x, 1) for x in _BATCH_AXES)
         stages, count = self.division.num_stages, self.micro_batches
         if rows % parts:  # the devices of a stage repeat each other's work on the fewest samples
             count = rows
@@ -267,7 +269,7 @@ class LayerPipeline(StagedLoss):
         elif rows % (count * parts):
             count = choose_micro_batches(rows, self.mesh.shape, self.schedule)
         with no_mesh():
-            if self.is_exact and Trunk(call, count).obstacle:
+            if self.is_exact and GlobalBatchSplit(call, count).obstacle:
                 count = 1
         if count == self.micro_batches:
             return self
@@ -283,10 +285,10 @@ class LayerPipeline(StagedLoss):
         return tuple(stack for stack in jax.tree.leaves(layout.stacks) if stack.paths)
 
     @property
-    def _within(self) -> WithinStages:
-        return self.within or WithinStages(self.specs, _SAMPLE_AXES)
+    def _within(self) -> IntraStageLayout:
+        return self.within or IntraStageLayout(self.specs, _BATCH_AXES)
 
-    def _run(self, call: Call) -> tuple[jax.Array, tuple[Any, PyTree]]:
+    def _run(self, call: PipelineLossCall) -> tuple[jax.Array, tuple[Any, PyTree]]:
         if call.num_samples % self.micro_batches:
             raise ValueError(
                 f"pipeline: {self.micro_batches} micro-batches do not divide a batch of "
@@ -294,22 +296,28 @@ class LayerPipeline(StagedLoss):
             )
         count = self.micro_batches
         if self.is_exact:
-            trunk = Trunk(call, count)
+            trunk = GlobalBatchSplit(call, count)
             if not trunk.obstacle:
                 return trunk.run(
-                    lambda part: self._averaged(
-                        part, part.traced(count), lambda: Trunk(call, count).model()
+                    lambda part: self._run_averaged(
+                        part,
+                        part.trace(count),
+                        lambda: GlobalBatchSplit(call, count).segment_body(),
                     )
                 )
             if count > 1:  # this batch is cut in another way than the example
                 _warn_of_differences(call, count)
-        whole = call.traced()
-        return self._averaged(call, whole, functools.partial(CutModel, call, count, whole))
+        whole = call.trace()
+        return self._run_averaged(
+            call, whole, functools.partial(SegmentedModel, call, count, whole)
+        )
 
-    def _averaged(self, call: Call, whole: TracedCall, cut: Callable[[], CutModel]) -> Any:
+    def _run_averaged(
+        self, call: PipelineLossCall, whole: TracedCall, cut: Callable[[], SegmentedModel]
+    ) -> Any:
         """The means of the results over the micro-batches; ``cut`` runs inside the stages."""
-        model = CutModel(call, self.micro_batches, whole)
-        functions = Functions(model, cut, [*(x for x in call.sample_dims if x is not None), 0])
+        model = SegmentedModel(call, self.micro_batches, whole)
+        functions = StageFunctions(model, cut, [*(x for x in call.sample_dims if x is not None), 0])
         pipe = pipeline(
             functions.first,
             functions.blocks,
@@ -322,38 +330,43 @@ class LayerPipeline(StagedLoss):
             ends_codec=self.ends_codec,
         )
         specs = jax.tree.leaves(self._within.specs)
-        layout = WeightLayout(model, pipe.division, call.params, specs, self.mesh, AXIS)
+        layout = StageWeightLayout(model, pipe.division, call.params, specs, self.mesh, AXIS)
         pipe = pipe.placed(self._within._replace(specs=layout.pipeline_specs))
 
         # What depends on no sample is computed once, outside the stages.
         program = model.program
-        outside = {i: x for i, x in enumerate(program.outputs) if i not in model.averaged}
+        outside = {i: x for i, x in enumerate(program.outputs) if i not in model.averaged_outputs}
         arguments = jax.tree.leaves(call.arguments)
         values = program.constants | dict(zip(program.inputs[:-1], arguments, strict=True))
-        run(needed_for(program.instructions, [*layout.variables, *outside.values()]), values)
+        run_equations(
+            find_needed_equations(program.instructions, [*layout.variables, *outside.values()]),
+            values,
+        )
 
         leaves = zip(jax.tree.leaves(call.batch), call.sample_dims, strict=True)
         samples = [jnp.moveaxis(x, dim, 0) for x, dim in leaves if dim is not None]
         positions = jnp.arange(call.num_positions(self.micro_batches), dtype=jnp.uint32)
         # What only metrics read must get no gradient of zeros, as in ``Functions``.
-        computed = (x for x in layout.variables if x in program.makers)
-        unused = [x for x in computed if x not in model.with_gradient]
+        computed = (x for x in layout.variables if x in program.producers)
+        unused = [x for x in computed if x not in model.differentiated]
         inputs = values | {x: jax.lax.stop_gradient(values[x]) for x in unused}
-        loss, metrics = pipe(layout.for_pipeline(inputs), [*samples, positions], call.key)
+        loss, metrics = pipe(layout.make_pipeline_params(inputs), [*samples, positions], call.key)
 
         means, count = split_count(metrics)
         outputs = {i: values[x] for i, x in outside.items()} | {int(i): x for i, x in means.items()}
-        outputs[next(iter(model.averaged))] = loss
-        if model.count is not None:
-            outputs[model.count] = count
-        return whole.rebuild([_like(outputs[i], x) for i, x in enumerate(whole.jaxpr.out_avals)])
+        outputs[next(iter(model.averaged_outputs))] = loss
+        if model.count_output is not None:
+            outputs[model.count_output] = count
+        return whole.rebuild(
+            [_restore_dtype(outputs[i], x) for i, x in enumerate(whole.jaxpr.out_avals)]
+        )
 
 
 def choose_micro_batches(
     num_samples: int, sizes: Mapping[str, int], schedule: Schedule, given: int | None = None
 ) -> int:
     """The number of micro-batches on a mesh with these sizes; refuses a given one that fails."""
-    stages, parts = sizes[AXIS], math.prod(sizes.get(axis, 1) for axis in _SAMPLE_AXES)
+    stages, parts = sizes[AXIS], math.prod(sizes.get(axis, 1) for axis in _BATCH_AXES)
     if given is not None:
         check_int("pipeline", "micro_batches", given)
         schedule.check(stages, given)
@@ -384,27 +397,29 @@ def with_model_state(loss_fn: Callable[..., Any], has_state: bool) -> Callable[.
     return loss
 
 
-def _like(x: Any, aval: Any) -> jax.Array:
+def _restore_dtype(x: Any, aval: Any) -> jax.Array:
     """A float output in the loss's own dtype; the mean of an integer metric stays a float."""
     return jnp.asarray(x, aval.dtype if jnp.issubdtype(aval.dtype, jnp.floating) else None)
 
 
-def _division(model: CutModel, mesh: Mesh, schedule: Schedule) -> LayerAssignment:
+def _assign_layers_to_stages(
+    model: SegmentedModel, mesh: Mesh, schedule: Schedule
+) -> LayerAssignment:
     stages, num_layers = mesh.shape[AXIS], len(model.layers)
     if num_layers < stages * schedule.chunks:
-        share = model.share_of_stage(divide(num_layers, num_layers, 1))
+        share = model.compute_stage_share(assign_layers(num_layers, num_layers, 1))
         chunks = f" of {schedule.chunks} chunks" if schedule.chunks > 1 else ""
         raise ValueError(
             f"pipeline: the model has {num_layers} repeated layers, too few for {stages} stages"
             f"{chunks}. With one layer each, a stage would hold {100 * share:.0f} % of the "
             "parameters. Use fewer stages, or FSDP: the mesh axis 'fsdp'."
         )
-    return divide(num_layers, stages, schedule.chunks)
+    return assign_layers(num_layers, stages, schedule.chunks)
 
 
-def _warn_of_little_gain(model: CutModel, division: LayerAssignment) -> None:
-    share, stages = model.share_of_stage(division), division.num_stages
-    if 1 - share < LEAST_GAIN * (1 - 1 / stages):
+def _warn_of_little_gain(model: SegmentedModel, division: LayerAssignment) -> None:
+    share, stages = model.compute_stage_share(division), division.num_stages
+    if 1 - share < MIN_MEMORY_GAIN * (1 - 1 / stages):
         warn_once_per_job(
             f"pipeline: this model gains little. Each of {stages} stages holds {100 * share:.0f} % "
             "of its parameters, because only equal, repeated layers can be divided. With FSDP, "
@@ -412,8 +427,8 @@ def _warn_of_little_gain(model: CutModel, division: LayerAssignment) -> None:
         )
 
 
-def _warn_of_differences(call: Call, micro_batches: int) -> None:
-    if found := listed(call.differences()):
+def _warn_of_differences(call: PipelineLossCall, micro_batches: int) -> None:
+    if found := select_for_report(call.find_differences()):
         warn_once_per_job(
             f"pipeline: {'; '.join(map(str, found))}, but {micro_batches} micro-batches each "
             "compute it on their own part of the batch, so the results are not those of one "
@@ -422,9 +437,11 @@ def _warn_of_differences(call: Call, micro_batches: int) -> None:
         )
 
 
-def _warn_of_rules(model: CutModel, mixing: Sequence[JaxprEqn], micro_batches: int) -> None:
-    calls = [*(rule.call for rule in model.rules_of_terms()), *mixing]
-    if lines := list(dict.fromkeys(map(line_of, calls))):
+def _warn_of_custom_derivatives(
+    model: SegmentedModel, mixing: Sequence[JaxprEqn], micro_batches: int
+) -> None:
+    calls = [*(rule.call for rule in model.find_per_micro_batch_derivatives()), *mixing]
+    if lines := list(dict.fromkeys(map(describe_location, calls))):
         warn_once_per_job(
             f"pipeline: the custom derivative at {abridged(lines, 3)} may need the gradient of the "
             f"whole batch, but {micro_batches} micro-batches each apply it to their own, so the "
@@ -433,8 +450,10 @@ def _warn_of_rules(model: CutModel, mixing: Sequence[JaxprEqn], micro_batches: i
         )
 
 
-def _warn_of_sums(call: Call, micro_batches: int) -> None:
-    if names := [x.path for x in call.differences() if x.does == Cause.SUM.value]:
+def _warn_of_sums(call: PipelineLossCall, micro_batches: int) -> None:
+    if names := [
+        x.path for x in call.find_differences() if x.description == DependenceCause.SUM.value
+    ]:
         warn_once_per_job(
             f"pipeline: the loss returns sums over its samples ({abridged(names, 3)}), but "
             f"micro-batches are averaged, which gives 1/{micro_batches} of one device's value. "

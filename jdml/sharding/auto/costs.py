@@ -24,19 +24,19 @@ from typing import NamedTuple
 
 import jax.numpy as jnp
 
-from jdml.sharding.auto.placement import Layout, Placement
-from jdml.tracing.graph import Array
+from jdml.sharding.auto.placement import ArrayPlacement, BatchAxisLayout
+from jdml.tracing.graph import GraphArray
 
 
-class Move(NamedTuple):
+class ReshardBytes(NamedTuple):
     """Bytes that a device sends to bring an array to a contraction, and its gradient back."""
 
-    there: float
-    back: float
+    forward: float
+    backward: float
 
 
 @dataclasses.dataclass(frozen=True)
-class Costs:
+class ReshardCosts:
     """The table above for one placement.
 
     Attributes:
@@ -48,34 +48,36 @@ class Costs:
       micro_batches: How often a step runs the graph before it all-reduces the gradients.
     """
 
-    placement: Placement
+    placement: ArrayPlacement
     on_cpus: bool = False
-    places_weights: bool = False
+    can_place_weights: bool = False
     worker_axes: tuple[str, ...] = ()
     micro_batches: int = 1
 
-    def move(self, array: Array, split: Layout, dividing: Iterable[str]) -> Move:
+    def compute_bytes(
+        self, array: GraphArray, split: BatchAxisLayout, dividing: Iterable[str]
+    ) -> ReshardBytes:
         """The bytes for an array that is ``split`` in a contraction that these axes divide."""
         placement = self.placement
-        resting, parts = placement.resting(array), placement.num_parts
-        size = placement.shard_bytes(array, split) * self.widening(array)
+        resting, parts = placement.get_default_layout(array), placement.count_shards
+        size = placement.shard_bytes(array, split) * self.get_widening_factor(array)
         gathered = resting.keys() - split.keys()
         moved = {axis for axis in split if resting.get(axis, split[axis]) != split[axis]}
-        if self.places_weights and placement.is_of_weights(array):
+        if self.can_place_weights and placement.is_weight_like(array):
             moved = set()
         exchange = size * (1 - 1 / parts(moved))
         there = exchange + size * (1 - 1 / parts(gathered))
         if not jnp.issubdtype(array.dtype, jnp.inexact):  # indices have no gradient
-            return Move(there, 0)
+            return ReshardBytes(there, 0)
         # Only an axis that divides the contraction leaves partial sums of the gradient.
         summed = set(dividing) - split.keys()
         scatter = size * (1 - 1 / parts(summed & gathered)) * (2 if self.on_cpus else 1)
         reduce = 2 * size / parts(gathered) * (1 - 1 / parts(summed - gathered))
-        if placement.is_of_weights(array):
+        if placement.is_weight_like(array):
             reduce /= self.micro_batches
         gather = size * (parts(split.keys() - resting.keys()) - 1)
-        return Move(there, exchange + scatter + reduce + gather)
+        return ReshardBytes(there, exchange + scatter + reduce + gather)
 
-    def widening(self, array: Array) -> float:
+    def get_widening_factor(self, array: GraphArray) -> float:
         """The bytes on the wire for each byte of the array."""
         return max(4 / array.dtype.itemsize, 1) if self.on_cpus else 1

@@ -16,20 +16,26 @@ from rich.text import Text
 from jdml._typing import PyTree
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto import traffic
-from jdml.sharding.auto.choose import MIN_SIZE, Choice, choose
-from jdml.sharding.auto.costs import Costs
-from jdml.sharding.auto.division import Division
+from jdml.sharding.auto.costs import ReshardCosts
 from jdml.sharding.auto.infer import trace_loss
-from jdml.sharding.auto.placement import Placement
+from jdml.sharding.auto.partitioning import ContractionPartitioning
+from jdml.sharding.auto.placement import ArrayPlacement
+from jdml.sharding.auto.weight_sharding import MIN_SIZE, WeightSharding, choose_weight_sharding
 from jdml.sharding.check import input_leaves
 from jdml.sharding.describe import as_text
-from jdml.sharding.fit import AnyMesh, axes_of, fit, num_parts, shape_of
+from jdml.sharding.divisibility import (
+    AnyMesh,
+    count_shards,
+    entry_to_axes,
+    fit_spec,
+    get_leaf_shape,
+)
 from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.path_patterns import fold_paths
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.tracing.graph import Array, Dim, Graph
+from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 
 
 class WeightRow(NamedTuple):
@@ -78,9 +84,9 @@ class Explanation:
         num_dims = max(len(weight.shape) for weight in weights)
         for row, (_, shape, spec, reason, *_) in enumerate(weights):
             for dim, size in enumerate(shape):
-                axes = axes_of(spec[dim]) if dim < len(spec) else ()
+                axes = entry_to_axes(spec[dim]) if dim < len(spec) else ()
                 drawn.update(axes)
-                parts = num_parts(axes, mesh)
+                parts = count_shards(axes, mesh)
                 cuts = [(dim + 0.9 * part / parts, 0.9 / parts) for part in range(parts)]
                 color = colors[axes[0]] if axes else "lightgray"
                 plot.broken_barh(cuts, (row - 0.05, 0.4), facecolor=color, edgecolor="white")
@@ -147,39 +153,47 @@ def explain_specs(
     """
     mesh = as_any_mesh("explain_specs", mesh)
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
-    choice, params = choose(graph, mesh.shape, min_size), as_pytree(params)
+    choice, params = choose_weight_sharding(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]
-    placement = Placement(graph, given, mesh.shape, ["fsdp"], mesh.shape.get("data", 1))
-    division = Division(Costs(placement, on_cpus=compiled is not None and platform(mesh) == "cpu"))
-    staying = division.staying_weights()
+    placement = ArrayPlacement(graph, given, mesh.shape, ["fsdp"], mesh.shape.get("data", 1))
+    division = ContractionPartitioning(
+        ReshardCosts(placement, on_cpus=compiled is not None and platform(mesh) == "cpu")
+    )
+    staying = division.find_stationary_weights()
     single: list[WeightRow] = []
     for (path, _), weight, spec, inferred in zip(
         leaves_with_paths(params), graph.weights, given, choice.specs, strict=True
     ):
-        fit(path, weight.shape, spec, mesh)
-        reason = _reason(weight, inferred, graph, choice, mesh, min_size, weight in staying)
+        fit_spec(path, weight.shape, spec, mesh)
+        reason = _explain_spec(weight, inferred, graph, choice, mesh, min_size, weight in staying)
         if _axes_by_dim(spec, mesh) != _axes_by_dim(inferred, mesh):
             reason = f"given; inferred is {inferred}"
-        num_bytes = weight.num_bytes // num_parts(sum(_axes_by_dim(spec, mesh).values(), ()), mesh)
+        num_bytes = weight.num_bytes // count_shards(
+            sum(_axes_by_dim(spec, mesh).values(), ()), mesh
+        )
         single.append(WeightRow(path, weight.shape, spec, reason, 1, num_bytes))
-    rows = _folded(single)
+    rows = _merge_similar_rows(single)
 
     floor = {
-        "fsdp": traffic.floor_over_batch_axes(division),
-        "model": traffic.floor_over_model_axes(division),
+        "fsdp": traffic.min_bytes_over_batch_axes(division),
+        "model": traffic.min_bytes_over_model_axes(division),
     }
     floor = {axis: x for axis, x in floor.items() if mesh.shape.get(axis, 1) > 1}
-    notes = tuple(filter(None, (traffic.undivided_work(division), *_unknown_operations(graph))))
+    notes = tuple(
+        filter(
+            None, (traffic.describe_replicated_work(division), *_describe_unknown_operations(graph))
+        )
+    )
     if compiled is None:
         return Explanation(rows, mesh, floor, None, None, notes)
     _check_program(compiled, params, given, mesh)
-    listed = [x for x, _ in traffic.sent_by_loss(compiled, placement, mesh)]
+    listed = [x for x, _ in traffic.find_loss_collectives(compiled, placement, mesh)]
     sent = {"fsdp": traffic.total_bytes(x for x in listed if x.axes != ("model",))}
     sent["model"] = traffic.total_bytes(listed) - sent["fsdp"]
     return Explanation(rows, mesh, floor, sent, peak_bytes(compiled), notes)
 
 
-def _folded(single: list[WeightRow]) -> tuple[WeightRow, ...]:
+def _merge_similar_rows(single: list[WeightRow]) -> tuple[WeightRow, ...]:
     kinds = [(row.shape, row.spec, row.reason) for row in single]
     return tuple(
         WeightRow(name, *kinds[own[0]], len(own), sum(single[i].bytes_per_device for i in own))
@@ -187,8 +201,8 @@ def _folded(single: list[WeightRow]) -> tuple[WeightRow, ...]:
     )
 
 
-def _unknown_operations(graph: Graph) -> list[str]:
-    places = dict.fromkeys((node.name, node.line) for node in graph.unknown)
+def _describe_unknown_operations(graph: DataflowGraph) -> list[str]:
+    places = dict.fromkeys((node.name, node.line) for node in graph.unknown_nodes)
     return [
         f"jdml has no rule for the operation {name} at {line}, and assumes that it needs its "
         "arrays whole."
@@ -202,7 +216,7 @@ def _check_program(compiled: Any, params: PyTree, specs: list[P], mesh: AnyMesh)
     inputs = sorted(input_leaves(compiled), key=lambda leaf: leaf[0].count("/"))
     for (path, weight), spec in zip(leaves_with_paths(params), specs, strict=True):
         # The state's key, or a leaf of the batch, may have the name of a parameter.
-        size = shape_of(weight)
+        size = get_leaf_shape(weight)
         named = (leaf for leaf in inputs if leaf[0].endswith(f"/{path}"))
         own = (leaf for leaf in named if tuple(leaf[1])[len(leaf[1]) - len(size) :] == size)
         _, shape, sharding = next(own, (None, (), None))
@@ -217,19 +231,27 @@ def _check_program(compiled: Any, params: PyTree, specs: list[P], mesh: AnyMesh)
 
 
 def _axes_by_dim(spec: P, mesh: AnyMesh) -> dict[int, tuple[str, ...]]:
-    return {i: axes_of(entry) for i, entry in enumerate(spec) if num_parts(entry, mesh) > 1}
+    return {
+        i: entry_to_axes(entry) for i, entry in enumerate(spec) if count_shards(entry, mesh) > 1
+    }
 
 
-def _reason(
-    weight: Array, spec: P, graph: Graph, choice: Choice, mesh: AnyMesh, min_size: int, stays: bool
+def _explain_spec(
+    weight: GraphArray,
+    spec: P,
+    graph: DataflowGraph,
+    choice: WeightSharding,
+    mesh: AnyMesh,
+    min_size: int,
+    stays: bool,
 ) -> str:
     positions = {axis: i for i, axes in _axes_by_dim(spec, mesh).items() for axis in axes}
     sizes, reasons = {axis: mesh.shape.get(axis, 1) for axis in ("fsdp", "model")}, []
     if max(sizes.values()) == 1:
         return "the mesh shards no weights"
     if "model" in positions:
-        dim = choice.classes.of(weight)[positions["model"]]
-        reasons.append(f"split by {_kind_of(dim, graph, choice)}")
+        dim = choice.dim_groups.get_groups(weight)[positions["model"]]
+        reasons.append(f"split by {_name_dim_group(dim, graph, choice)}")
     elif weight.size >= min_size and sizes["model"] > 1:
         reasons.append("no dim is cheap to split over 'model'")
     if "fsdp" in positions:
@@ -239,13 +261,13 @@ def _reason(
     return "; ".join(reasons) or "too small to shard"
 
 
-def _kind_of(c: Dim, graph: Graph, choice: Choice) -> str:
+def _name_dim_group(c: DimId, graph: DataflowGraph, choice: WeightSharding) -> str:
     """The usual name of a class, from the products that it takes part in."""
     kinds = []
-    for product in graph.products:
-        having = [array for array in product.arrays if c in choice.classes.of(array)]
+    for product in graph.matmuls:
+        having = [array for array in product.arrays if c in choice.dim_groups.get_groups(array)]
         if len(having) == 3:  # a batch of products, of activations alone or with weights
-            return "heads" if all(map(choice.classes.has_batch, having)) else "experts"
+            return "heads" if all(map(choice.dim_groups.has_batch_dim, having)) else "experts"
         if product.kind == "lookup" and having == [product.operands.get(0)]:
             return "vocabulary"
         kinds += [product.kind] if having else []

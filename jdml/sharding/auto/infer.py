@@ -9,14 +9,14 @@ from flax import nnx
 
 from jdml._checks import check_int, refuse
 from jdml._typing import PyTree
-from jdml.sharding.auto.choose import MIN_SIZE, choose
+from jdml.sharding.auto.weight_sharding import MIN_SIZE, choose_weight_sharding
 from jdml.sharding.constrain import no_mesh
-from jdml.sharding.fit import AnyMesh
+from jdml.sharding.divisibility import AnyMesh
 from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.paths import as_pytree, holds_modules
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.graph import Graph
-from jdml.tracing.trace import trace
+from jdml.tracing.graph import DataflowGraph
+from jdml.tracing.trace import trace_graph
 
 
 def infer_specs(
@@ -75,7 +75,7 @@ def infer_specs(
             "weights are split; add one, as in make_mesh({'data': 1, 'fsdp': -1})"
         )
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
-    specs = choose(graph, mesh.shape, min_size).specs
+    specs = choose_weight_sharding(graph, mesh.shape, min_size).specs
     return jax.tree.unflatten(jax.tree.structure(as_pytree(params)), specs)
 
 
@@ -86,7 +86,7 @@ def trace_loss(
     model_state: PyTree = None,
     axis_names: tuple[str, ...] = ("data",),
     sample_dims: PyTree = 0,
-) -> Graph:
+) -> DataflowGraph:
     """The graph of a loss function of ``make_step``, which may use these axes in collectives."""
     if isinstance(model_state, str):  # make_step's argument of this name says how to merge it
         refuse("infer_specs", "model_state", model_state, "the state itself, or its shapes")
@@ -112,6 +112,6 @@ def trace_loss(
 
     dims = resolve_sample_dims("infer_specs", batch, sample_dims)
     with no_mesh():
-        return trace(
+        return trace_graph(
             call, params, batch, model_state, sample_dims=dims, axis_names=axis_names
         ).graph

@@ -13,74 +13,92 @@ from jax.extend.core import JaxprEqn, Var
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.auto.activations import ActivationSpecs, Constraints
+from jdml.sharding.auto.activations import ActivationConstraints, ArrayConstraints
 from jdml.sharding.constrain import manual_axes
-from jdml.sharding.kernel import placed
-from jdml.tracing.graph import Array, Scope
-from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import Atom, JaxprT, aval_of, bodies, shape_of, with_body, with_equations
+from jdml.sharding.kernel import assign_kernel_axes
+from jdml.tracing.graph import GraphArray, GraphScope
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.walk import (
+    Atom,
+    JaxprT,
+    get_aval,
+    get_bodies,
+    get_shape,
+    replace_body,
+    replace_equations,
+)
 
-_Moved = dict[tuple[Array, tuple[P, ...]], Any]
+_ConstrainedVars = dict[tuple[GraphArray, tuple[P, ...]], Any]
 """The variables of one jaxpr that hold an array after these constraints."""
 
 
 class ConstraintInserter:
     """Copies a jaxpr, with constraints before and after its contractions, cuts and loops."""
 
-    def __init__(self, specs: ActivationSpecs, mesh: Mesh) -> None:
-        self._specs = specs
+    def __init__(self, specs: ActivationConstraints, mesh: Mesh) -> None:
+        self._constraints = specs
         self._mesh = mesh
-        self._template = functools.cache(functools.partial(traced_constraint, mesh))
+        self._template = functools.cache(functools.partial(trace_constraint, mesh))
         nodes = specs.placement.graph.nodes
         self._reshapes = {id(x.equations[-1]): x for x in nodes if x.name == "reshape"}
 
-    def rewritten(self, jaxpr: JaxprT, scope: Scope) -> JaxprT:
+    def rewrite(self, jaxpr: JaxprT, scope: GraphScope) -> JaxprT:
         """The jaxpr with its constraints; the same object if it gets none, for JAX's caches."""
         equations = []
-        moved: _Moved = {}
+        moved: _ConstrainedVars = {}
         for number, equation in enumerate(jaxpr.eqns):
-            for body in bodies(equation):
+            for body in get_bodies(equation):
                 inner = scope.inner.get((number, body.name, body.branch))
-                if inner and (new := self.rewritten(body.jaxpr, inner)) is not body.jaxpr:
-                    equation = with_body(equation, body._replace(jaxpr=new))
-            equations += self._constrained(equation, number, scope, moved)
-        return with_equations(jaxpr, equations)
+                if inner and (new := self.rewrite(body.jaxpr, inner)) is not body.jaxpr:
+                    equation = replace_body(equation, body._replace(jaxpr=new))
+            equations += self._constrain_equation(equation, number, scope, moved)
+        return replace_equations(jaxpr, equations)
 
-    def _constrained(
-        self, equation: JaxprEqn, number: int, scope: Scope, moved: _Moved
+    def _constrain_equation(
+        self, equation: JaxprEqn, number: int, scope: GraphScope, moved: _ConstrainedVars
     ) -> list[JaxprEqn]:
-        if product := scope.products.get(number):
-            specs = self._specs.of_product(product)
-            if kind_of(equation) is Kind.KERNEL and (spec := self._specs.of_kernel(product)):
-                equation = placed(equation, self._mesh, spec, self._specs.positions_axis)
-            return self._around(equation, product.operands, [product.result], specs, moved)
-        if cut := scope.cuts.get(number):
-            specs = self._specs.of_cut(cut)
-            return self._around(equation, dict(enumerate(cut.operands)), cut.results, specs, moved)
+        if product := scope.matmuls.get(number):
+            specs = self._constraints.for_contraction(product)
+            if get_op_kind(equation) is OpKind.KERNEL and (
+                spec := self._constraints.get_kernel_spec(product)
+            ):
+                equation = assign_kernel_axes(
+                    equation, self._mesh, spec, self._constraints.positions_axis
+                )
+            return self._wrap_in_constraints(
+                equation, product.operands, [product.result], specs, moved
+            )
+        if cut := scope.slices.get(number):
+            specs = self._constraints.for_slice(cut)
+            return self._wrap_in_constraints(
+                equation, dict(enumerate(cut.operands)), cut.results, specs, moved
+            )
         if loop := scope.loops.get(number):
-            specs = self._specs.of_loop(loop, scope.inner[number, "jaxpr", None])
+            specs = self._constraints.for_loop(loop, scope.inner[number, "jaxpr", None])
             operands = dict(enumerate((*loop.operands, *loop.stacked)))
-            return self._around(equation, operands, loop.results, specs, moved)
+            return self._wrap_in_constraints(equation, operands, loop.results, specs, moved)
         if reshape := self._reshapes.get(id(equation)):
-            specs = self._specs.of_reshape(reshape.operands[0], reshape.results[0])
+            specs = self._constraints.for_reshape(reshape.operands[0], reshape.results[0])
             # Calls that share a body share this node, so its arrays may be another call's.
-            return self._around(equation, {0: reshape.operands[0]}, reshape.results, specs, {})
+            return self._wrap_in_constraints(
+                equation, {0: reshape.operands[0]}, reshape.results, specs, {}
+            )
         return [equation]
 
-    def _around(
+    def _wrap_in_constraints(
         self,
         equation: JaxprEqn,
-        operands: Mapping[int, Array],
-        results: Sequence[Array],
-        specs: Constraints,
-        moved: _Moved,
+        operands: Mapping[int, GraphArray],
+        results: Sequence[GraphArray],
+        specs: ArrayConstraints,
+        moved: _ConstrainedVars,
     ) -> list[JaxprEqn]:
         """The equation, after the constraints of its operands and before those of its results."""
         inputs, outputs = list(equation.invars), list(equation.outvars)
         # Where axes are Explicit the types determine the layout, and JAX refuses constraints.
         if (
             not any(specs.values())
-            or AxisType.Explicit in aval_of(outputs[0]).sharding.mesh.axis_types
+            or AxisType.Explicit in get_aval(outputs[0]).sharding.mesh.axis_types
         ):
             return [equation]
         before, after = [], []
@@ -91,22 +109,22 @@ class ConstraintInserter:
                 moved[key] = inputs[position]
                 for spec in key[1]:
                     source, moved[key] = moved[key], Var(inputs[position].aval)
-                    before.append(self._constraint(equation, source, moved[key], spec))
+                    before.append(self._make_constraint(equation, source, moved[key], spec))
             inputs[position] = moved.get(key, inputs[position])
         for position, array in enumerate(results):
             for spec in specs.get(array, ()):
                 target, outputs[position] = outputs[position], Var(outputs[position].aval)
-                after.append(self._constraint(equation, outputs[position], target, spec))
+                after.append(self._make_constraint(equation, outputs[position], target, spec))
         return [*before, equation.replace(invars=inputs, outvars=outputs), *reversed(after)]
 
-    def _constraint(self, equation: JaxprEqn, source: Atom, target: Var, spec: P) -> JaxprEqn:
+    def _make_constraint(self, equation: JaxprEqn, source: Atom, target: Var, spec: P) -> JaxprEqn:
         """``target = with_sharding_constraint(source, spec)``, at the equation's line."""
-        template = self._template(shape_of(source), spec)
+        template = self._template(get_shape(source), spec)
         context: dict[str, Any] = {"source_info": equation.source_info, "ctx": equation.ctx}
         return template.replace(invars=[source], outvars=[target], **context)
 
 
-def traced_constraint(mesh: Mesh, shape: tuple[int, ...], spec: P) -> JaxprEqn:
+def trace_constraint(mesh: Mesh, shape: tuple[int, ...], spec: P) -> JaxprEqn:
     """An equation that JAX made itself, because its parameters differ between versions."""
     # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
     sharding = spec if manual_axes() else NamedSharding(mesh, spec)

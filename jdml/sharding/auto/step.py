@@ -13,38 +13,42 @@ from jdml._typing import PyTree
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto import traffic
-from jdml.sharding.auto.activations import ActivationSpecs
-from jdml.sharding.auto.costs import Costs
-from jdml.sharding.auto.division import Division
+from jdml.sharding.auto.activations import ActivationConstraints
+from jdml.sharding.auto.costs import ReshardCosts
 from jdml.sharding.auto.insert import ConstraintInserter
-from jdml.sharding.auto.placement import Placement
-from jdml.sharding.auto.positions import SEQ, Positions
-from jdml.sharding.auto.sequence import SequenceSpecs
+from jdml.sharding.auto.partitioning import ContractionPartitioning
+from jdml.sharding.auto.placement import ArrayPlacement
+from jdml.sharding.auto.sequence import SequenceConstraints
+from jdml.sharding.auto.sequence_dims import SEQ, SequenceDims
 from jdml.sharding.auto.traffic import UPDATE_SCOPE as UPDATE_SCOPE
-from jdml.sharding.explicit import is_explicit_around
-from jdml.sharding.fit import axes_of, num_parts
-from jdml.sharding.guard.rewrite import guarded, needs_guard
+from jdml.sharding.divisibility import count_shards, entry_to_axes
+from jdml.sharding.explicit import is_explicit_mesh_set
+from jdml.sharding.partial_gradients.passes import (
+    StepLayout,
+    defer_gradient_reductions,
+    expose_partial_gradients,
+)
 from jdml.sharding.platforms import platform
-from jdml.sharding.quantized.costs import cheapest_division
-from jdml.sharding.quantized.rewrite import quantized
+from jdml.sharding.quantized.costs import find_cheapest_partitioning
+from jdml.sharding.quantized.rewrite import quantize_collectives
 from jdml.sharding.rules import Rules
-from jdml.sharding.terms.passes import StepLayout, summed_after_loops, with_terms_shown
+from jdml.sharding.xla_workarounds.rewrite import apply_workarounds, needs_workarounds
 from jdml.tracing.call import TracedCall, trace_call
-from jdml.tracing.graph import Graph
-from jdml.tracing.trace import graph_of_call
+from jdml.tracing.graph import DataflowGraph
+from jdml.tracing.trace import build_graph_from_call
 
 MAX_FACTOR, MIN_EXCESS = 3, 2**20
 """A step that sends this many times its floor, and this many bytes more, gets a warning."""
 
 _log = logging.getLogger("jdml.sharding")
 
-_PRODUCTS_PER_CONSTRAINT = 4
+_CONTRACTIONS_PER_CONSTRAINT = 4
 """A model whose rules constrain one activation for this many products is left as it is."""
 
 
 @dataclasses.dataclass(frozen=True)
-class LaterSums:
-    """What the caller of a pass does with the gradients (``jdml.sharding.terms``).
+class DeferredReductions:
+    """What the caller of a pass does with the gradients (``jdml.sharding.partial_gradients``).
 
     Attributes:
       axes: The batch axes along which it keeps their terms apart.
@@ -78,13 +82,13 @@ class ActivationPass:
         constrains: bool = True,
         only_for_positions: bool = False,
         quantizes: bool = True,
-        later: LaterSums | None = None,
+        deferred: DeferredReductions | None = None,
     ) -> None:
-        self._quantizes, self._later = quantizes, later or LaterSums()
+        self._quantizes, self._deferred = quantizes, deferred or DeferredReductions()
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
         self._only_for_positions = only_for_positions
-        self._unchecked: Division | None = None
+        self._unchecked: ContractionPartitioning | None = None
 
     def call(
         self,
@@ -106,62 +110,66 @@ class ActivationPass:
 
     def is_needed(self) -> bool:
         """Whether XLA will partition what is being traced, or a ``vmap`` maps it over an axis."""
-        return needs_guard(self._mesh) and not is_explicit_around()
+        return needs_workarounds(self._mesh) and not is_explicit_mesh_set()
 
     def evaluate(
         self, traced: TracedCall, specs: Sequence[P], sample_dims: Sequence[int | None]
     ) -> PyTree:
         """:meth:`call` for a function that has been traced already."""
-        jaxpr, graph = traced.jaxpr, graph_of_call(traced, len(specs), sample_dims)
+        jaxpr, graph = traced.jaxpr, build_graph_from_call(traced, len(specs), sample_dims)
         graph.has_gradients = True
-        axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in axes_of(e))}
-        positions = None if SEQ in axes else self._positions(graph)
-        is_sharded = num_parts(axes, self._mesh) > 1 and not self._only_for_positions
+        axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}
+        positions = None if SEQ in axes else self._find_sequence_dims(graph)
+        is_sharded = count_shards(axes, self._mesh) > 1 and not self._only_for_positions
         if (positions or is_sharded) and not (self._has_rules and is_annotated(graph)):
             sizes = self._mesh.shape
-            placement = Placement(graph, specs, sizes, self._batch_axes, positions=positions)
-            division = cheapest_division(self._costs(placement))
+            placement = ArrayPlacement(graph, specs, sizes, self._batch_axes, positions=positions)
+            division = find_cheapest_partitioning(self._make_costs(placement))
             # What a shard_map of the model has to send is unknown.
-            self._unchecked = None if graph.num_regions else division
+            self._unchecked = None if graph.num_shard_maps else division
             if self._constrains:
                 wanted = (
-                    SequenceSpecs(division, positions) if positions else ActivationSpecs(division)
+                    SequenceConstraints(division, positions)
+                    if positions
+                    else ActivationConstraints(division)
                 )
-                jaxpr = ConstraintInserter(wanted, self._mesh).rewritten(jaxpr, graph.scope)
-        jaxpr = self._with_terms(jaxpr, graph, StepLayout(specs, self._mesh, self._batch_axes))
-        jaxpr = guarded(jaxpr, graph, specs, self._mesh, self._batch_axes)
+                jaxpr = ConstraintInserter(wanted, self._mesh).rewrite(jaxpr, graph.scope)
+        jaxpr = self._rewrite_reductions(
+            jaxpr, graph, StepLayout(specs, self._mesh, self._batch_axes)
+        )
+        jaxpr = apply_workarounds(jaxpr, graph, specs, self._mesh, self._batch_axes)
         return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
 
-    def _costs(self, placement: Placement) -> Costs:
-        return Costs(
+    def _make_costs(self, placement: ArrayPlacement) -> ReshardCosts:
+        return ReshardCosts(
             placement,
             on_cpus=platform(self._mesh) == "cpu",
-            worker_axes=self._later.axes if self._later.are_workers else (),
-            micro_batches=self._later.micro_batches if self._later.axes else 1,
+            worker_axes=self._deferred.axes if self._deferred.are_workers else (),
+            micro_batches=self._deferred.micro_batches if self._deferred.axes else 1,
         )
 
-    def _with_terms(
-        self, jaxpr: core.ClosedJaxpr, graph: Graph, layout: StepLayout
+    def _rewrite_reductions(
+        self, jaxpr: core.ClosedJaxpr, graph: DataflowGraph, layout: StepLayout
     ) -> core.ClosedJaxpr:
         """Sums each gradient once: along the axes that shard weights, and then the others."""
-        axes = self._later.axes or layout.replica_axes
+        axes = self._deferred.axes or layout.replica_axes
         if self._quantizes:
-            jaxpr = quantized(jaxpr, graph, layout, axes)
-        if self._constrains and axes != layout.splitting_axes:
-            jaxpr = summed_after_loops(jaxpr, graph, layout, layout.splitting_axes, axes)
-        if self._later.axes:
-            return with_terms_shown(jaxpr, graph, layout, axes)
+            jaxpr = quantize_collectives(jaxpr, graph, layout, axes)
+        if self._constrains and axes != layout.active_batch_axes:
+            jaxpr = defer_gradient_reductions(jaxpr, graph, layout, layout.active_batch_axes, axes)
+        if self._deferred.axes:
+            return expose_partial_gradients(jaxpr, graph, layout, axes)
         if self._constrains and axes:
-            return summed_after_loops(jaxpr, graph, layout, axes)
+            return defer_gradient_reductions(jaxpr, graph, layout, axes)
         return jaxpr
 
-    def _positions(self, graph: Graph) -> Positions | None:
+    def _find_sequence_dims(self, graph: DataflowGraph) -> SequenceDims | None:
         """The positions of a graph with jdml's attention, if ``seq`` is there to split them."""
         parts = self._mesh.shape.get(SEQ, 1)
-        if parts == 1 or not self._constrains or _is_bound(SEQ):
+        if parts == 1 or not self._constrains or _is_axis_bound(SEQ):
             return None
-        positions = Positions(graph, parts)
-        return positions if positions.longest else None
+        positions = SequenceDims(graph, parts)
+        return positions if positions.max_length else None
 
     def check(
         self, compile: Callable[[], jax.stages.Compiled], steps: int = 1, micro_batches: int = 1
@@ -174,23 +182,29 @@ class ActivationPass:
         if division is None:
             return
         placement = division.placement
-        if excess := self._excess(compile(), division, steps, micro_batches):
-            warn_once_per_job(f"{excess} {self._remedy(placement)}")
+        if excess := self._describe_excess_traffic(compile(), division, steps, micro_batches):
+            warn_once_per_job(f"{excess} {self._suggest_remedy(placement)}")
         elif "fsdp" in placement.model_axes:
             # A small model stays below the warning's limit, but would not when it grows.
-            remedy = self._remedy(placement)
+            remedy = self._suggest_remedy(placement)
             log_once_per_job(_log, "The axis 'fsdp' shards weights, but not the batch. %s", remedy)
-        elif undivided := traffic.undivided_work(division):
+        elif undivided := traffic.describe_replicated_work(division):
             log_once_per_job(_log, "%s", undivided)
 
-    def _excess(
-        self, compiled: jax.stages.Compiled, division: Division, steps: int, micro_batches: int
+    def _describe_excess_traffic(
+        self,
+        compiled: jax.stages.Compiled,
+        division: ContractionPartitioning,
+        steps: int,
+        micro_batches: int,
     ) -> str | None:
         """Names the largest exchange of a program that sends several times its floor."""
-        exchanges = traffic.sent_by_loss(compiled, division.placement, self._mesh)
+        exchanges = traffic.find_loss_collectives(compiled, division.placement, self._mesh)
         sent = traffic.total_bytes(x for x, _ in exchanges) / steps
-        floor = traffic.floor_over_batch_axes(division) + traffic.floor_over_model_axes(division)
-        floor = (floor + traffic.floor_over_positions(division)) * micro_batches
+        floor = traffic.min_bytes_over_batch_axes(division) + traffic.min_bytes_over_model_axes(
+            division
+        )
+        floor = (floor + traffic.min_bytes_over_seq_axis(division)) * micro_batches
         if sent < max(MAX_FACTOR * floor, floor + MIN_EXCESS):
             return None
         largest, where = max(exchanges, key=lambda pair: traffic.total_bytes(pair[:1]))
@@ -200,7 +214,7 @@ class ActivationPass:
             f"at {where}, with {format_bytes(traffic.total_bytes([largest]) / steps)}."
         )
 
-    def _remedy(self, placement: Placement) -> str:
+    def _suggest_remedy(self, placement: ArrayPlacement) -> str:
         if "fsdp" in placement.model_axes:
             return "Split the batch over 'fsdp' too: batch_axes=('fsdp',), or jit_step's batch=."
         if not self._constrains:
@@ -218,7 +232,7 @@ class ActivationPass:
         )
 
 
-def _is_bound(axis: str) -> bool:
+def _is_axis_bound(axis: str) -> bool:
     """Whether a surrounding ``vmap`` or ``shard_map`` runs over the axis, as over workers."""
     try:
         jax.lax.axis_size(axis)
@@ -227,7 +241,7 @@ def _is_bound(axis: str) -> bool:
     return True
 
 
-def is_annotated(graph: Graph) -> bool:
+def is_annotated(graph: DataflowGraph) -> bool:
     """Whether the model constrains its activations throughout, as ``Transformer`` does."""
-    num_constraints = len(graph.constraints) // 2 + graph.num_regions  # operands and results
-    return num_constraints * _PRODUCTS_PER_CONSTRAINT >= len(graph.products)
+    num_constraints = len(graph.constraints) // 2 + graph.num_shard_maps  # operands and results
+    return num_constraints * _CONTRACTIONS_PER_CONSTRAINT >= len(graph.matmuls)

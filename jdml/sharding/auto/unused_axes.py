@@ -8,10 +8,10 @@ from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.sharding.auto.positions import SEQ
-from jdml.sharding.explicit import spec_of
-from jdml.sharding.fit import axes_of
-from jdml.tracing.primitives import named_axes
+from jdml.sharding.auto.sequence_dims import SEQ
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.explicit import get_array_spec
+from jdml.tracing.primitives import get_named_axes
 
 _USUAL_USES = {
     SEQ: "It splits positions if the model calls jdml.models.attention.dot_product_attention, or "
@@ -20,13 +20,13 @@ _USUAL_USES = {
 }
 
 
-def not_sharding(mesh: Mesh, used: Iterable[str], arrays: PyTree) -> tuple[str, ...]:
+def find_non_sharding_axes(mesh: Mesh, used: Iterable[str], arrays: PyTree) -> tuple[str, ...]:
     """Axes longer than 1 that are not in ``used`` and over which no array is sharded."""
-    taken = set(used).union(*(_axes_of_spec(spec_of(x)) for x in jax.tree.leaves(arrays)))
+    taken = set(used).union(*(_get_spec_axes(get_array_spec(x)) for x in jax.tree.leaves(arrays)))
     return tuple(a for a, size in mesh.shape.items() if size > 1 and a not in taken)
 
 
-def not_named(axes: Iterable[str], equations: Iterable[JaxprEqn]) -> list[str]:
+def find_unreferenced_axes(axes: Iterable[str], equations: Iterable[JaxprEqn]) -> list[str]:
     """Those of the axes that no constraint, spec, type or collective of the equations names."""
     named: set[str | None] = set()
     for equation in equations:
@@ -37,12 +37,12 @@ def not_named(axes: Iterable[str], equations: Iterable[JaxprEqn]) -> list[str]:
         constraints = (getattr(sharding, "spec", None) for sharding in shardings)
         for spec in (*constraints, *params.get("in_specs", ()), *params.get("out_specs", ())):
             if isinstance(spec, PartitionSpec):
-                named |= _axes_of_spec(spec)
-        named |= {*named_axes(equation), params.get("positions_axis")}
+                named |= _get_spec_axes(spec)
+        named |= {*get_named_axes(equation), params.get("positions_axis")}
     return [axis for axis in axes if axis not in named]
 
 
-def about_unused(mesh: Mesh, axis: str, for_batch: str) -> str:
+def explain_unused_axis(mesh: Mesh, axis: str, batch_option: str) -> str:
     """What an unused axis costs, and the remedies; ``for_batch`` would shard the batch over it."""
     size = mesh.shape[axis]
     others = {a: n for a, n in mesh.shape.items() if a != axis}
@@ -52,10 +52,10 @@ def about_unused(mesh: Mesh, axis: str, for_batch: str) -> str:
         usual = f"Did you mean {nearest[0]!r}? Otherwise shard"
     return (
         f"All {size} devices along it do the same work and store the same arrays. {usual} the "
-        f"batch over it ({for_batch}), or parameters (specs, rules), or build the mesh without it: "
+        f"batch over it ({batch_option}), or parameters (specs, rules), or build the mesh without it: "
         f"make_mesh({others or {'data': size}})."
     )
 
 
-def _axes_of_spec(spec: PartitionSpec) -> set[str]:
-    return {axis for entry in spec for axis in axes_of(entry)}
+def _get_spec_axes(spec: PartitionSpec) -> set[str]:
+    return {axis for entry in spec for axis in entry_to_axes(entry)}

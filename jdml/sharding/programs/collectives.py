@@ -15,7 +15,12 @@ import jax
 from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.programs import hlo
 from jdml.sharding.programs.loops import trip_count
-from jdml.sharding.programs.replica_groups import Places, groups_of, longest_chain, slice_groups
+from jdml.sharding.programs.replica_groups import (
+    MeshPositions,
+    longest_chain,
+    parse_groups,
+    parse_slice_groups,
+)
 
 KINDS = (
     "all-reduce",
@@ -141,9 +146,11 @@ def collectives(
     """
     mesh = None if mesh is None else as_any_mesh("collectives", mesh)
     module = hlo.parse(compiled)
-    found = list(_walk(module.frame, set()))
-    places = Places(module, mesh, _device_order(compiled)) if found and mesh is not None else None
-    return [_described(*one, places) for one in found]
+    found = list(_walk(module.entry_frame, set()))
+    places = (
+        MeshPositions(module, mesh, _device_order(compiled)) if found and mesh is not None else None
+    )
+    return [_make_collective(*one, places) for one in found]
 
 
 def bytes_per_axis(
@@ -184,19 +191,21 @@ def bytes_per_axis(
     return total
 
 
-def counted_branches(name: str, runs: Iterable[int], turns: int) -> Any:
+def counted_branches(name: str, runs: Iterable[int], iterations: int) -> Any:
     """The scope ``branch.NAME`` for a ``switch`` in a loop whose branches are known in advance.
 
     Branch i runs in ``runs[i]`` of the loop's ``turns``. The compiled program keeps these numbers
     in the names of its instructions, from which :func:`collectives` reads ``Collective.share``.
     """
-    return jax.named_scope(f"branch.{name}.runs-{'-'.join(map(str, runs))}-of-{turns}")
+    return jax.named_scope(f"branch.{name}.runs-{'-'.join(map(str, runs))}-of-{iterations}")
 
 
-def counted_loop(turns: Iterable[int]) -> Any:
+def counted_loop(trip_counts: Iterable[int]) -> Any:
     """The same for a loop whose length varies; ``turns`` has the length of each of its runs."""
-    turns = list(turns)
-    return jax.named_scope(f"loop.most-{max(turns)}.runs-{sum(turns)}-of-{max(turns) * len(turns)}")
+    trip_counts = list(trip_counts)
+    return jax.named_scope(
+        f"loop.most-{max(trip_counts)}.runs-{sum(trip_counts)}-of-{max(trip_counts) * len(trip_counts)}"
+    )
 
 
 # --- Finding collectives ----------------------------------------------------------------------
@@ -207,24 +216,26 @@ def _communicates(this: hlo.Instruction) -> bool:
         return "_xla_megascale_transfer_type" in this.attributes
     # A start that calls a computation represents a collective inside it, which is listed there.
     return this.opcode.removesuffix("-start") in KINDS and not (
-        this.opcode.endswith("-start") and this.refers("calls")
+        this.opcode.endswith("-start") and this.get_references("calls")
     )
 
 
-def _walk(frame: hlo.Frame, started: set[str]) -> Iterator[tuple[hlo.Frame, hlo.Instruction]]:
+def _walk(
+    frame: hlo.CallFrame, started: set[str]
+) -> Iterator[tuple[hlo.CallFrame, hlo.Instruction]]:
     """All frames share ``started``, because a chain may start before a loop and continue inside."""
     for this in frame.computation.instructions.values():
         if _communicates(this):
             yield frame, this
-        for name, role in hlo.called(this):
+        for name, role in hlo.get_callees(this):
             inner = frame.enter(this, name)
             for item in _walk(inner, started):
-                key = chain_of(item[1])
-                if role != "fusion" or key is None or _is_first(inner, key, started):
+                key = get_async_chain_id(item[1])
+                if role != "fusion" or key is None or _is_first_copy(inner, key, started):
                     yield item
 
 
-def chain_of(this: hlo.Instruction) -> str | None:
+def get_async_chain_id(this: hlo.Instruction) -> str | None:
     """An identifier that all copies of one of TPU's fused asynchronous collectives share."""
     if "async_collective_fusion_config" not in this.attributes:
         return None
@@ -233,7 +244,7 @@ def chain_of(this: hlo.Instruction) -> str | None:
     return " ".join(m[0] for m in (channel, chain) if m) + " " + this.opcode
 
 
-def _is_first(inner: hlo.Frame, key: str, started: set[str]) -> bool:
+def _is_first_copy(inner: hlo.CallFrame, key: str, started: set[str]) -> bool:
     """Whether to count this copy: the one that starts the collective, or else the first found.
 
     TPU programs repeat the collective in the fusion that starts it, in each fusion that computes in
@@ -249,14 +260,14 @@ def _is_first(inner: hlo.Frame, key: str, started: set[str]) -> bool:
 # --- Describing each collective ---------------------------------------------------------------
 
 
-def _operands(frame: hlo.Frame, this: hlo.Instruction) -> list[hlo.Array]:
-    inline = hlo.arrays(this.arguments)
+def _get_operand_arrays(frame: hlo.CallFrame, this: hlo.Instruction) -> list[hlo.HloArray]:
+    inline = hlo.parse_arrays(this.arguments)
     if inline:
         return inline
-    return [a for name in this.operands for a in hlo.arrays(frame.look_up(name).type)]
+    return [a for name in this.operands for a in hlo.parse_arrays(frame.look_up(name).type)]
 
 
-def _is_scattered(frame: hlo.Frame, this: hlo.Instruction) -> bool:
+def _is_fused_reduce_scatter(frame: hlo.CallFrame, this: hlo.Instruction) -> bool:
     """Whether each device keeps only its slice of an all-reduce: a reduce-scatter on TPUs."""
     if this.opcode != "all-reduce" or frame.call is None or frame.call.opcode != "fusion":
         return False
@@ -264,31 +275,33 @@ def _is_scattered(frame: hlo.Frame, this: hlo.Instruction) -> bool:
     return bool(users) and all(i.opcode == "dynamic-slice" for i in users)
 
 
-def _described(frame: hlo.Frame, this: hlo.Instruction, places: Places | None) -> Collective:
+def _make_collective(
+    frame: hlo.CallFrame, this: hlo.Instruction, places: MeshPositions | None
+) -> Collective:
     between_slices = this.opcode == "send"
     if between_slices:  # one send to the host's runtime for each collective between TPU slices
         transfer = re.search(r'_xla_megascale_transfer_type="(\w+)"', this.attributes)
         kind = transfer[1].lower().replace("_", "-") if transfer else "send"
         kind = "collective-permute" if kind == "one-to-one" else kind
-        operands = hlo.arrays(frame.look_up(this.operands[0]).type)[:1]
-        written = slice_groups(this.attributes)
-        groups = () if places is None else places.of_ids(written)
+        operands = hlo.parse_arrays(frame.look_up(this.operands[0]).type)[:1]
+        written = parse_slice_groups(this.attributes)
+        groups = () if places is None else places.from_device_ids(written)
     else:
-        kind, operands = this.opcode.removesuffix("-start"), _operands(frame, this)
+        kind, operands = this.opcode.removesuffix("-start"), _get_operand_arrays(frame, this)
         attributes = re.sub(r'"(?:[^"\\]|\\.)*"', '""', this.attributes)
         if kind == "ragged-all-to-all" or "slice_sizes=" in attributes:
             operands = operands[:1]  # the other operands are the output buffer, offsets and sizes
-        written = groups_of(frame.module, kind, attributes)
-        groups = written if places is None else places.of_places(written)
+        written = parse_groups(frame.module, kind, attributes)
+        groups = written if places is None else places.from_device_numbers(written)
     permutes = kind == "collective-permute"
     axes, partial = None, False
     if places is not None and (groups or not between_slices):
-        axes, partial = places.axes(groups, product=not permutes)
+        axes, partial = places.find_axes(groups, check_coverage=not permutes)
     starts = any(x is not None and x.opcode.endswith("-start") for x in (this, frame.call))
-    loops, conditional, share = _control_flow(frame)
-    branches, share_of_branches = _branches(frame, this)
+    loops, conditional, share = _find_control_flow(frame)
+    branches, share_of_branches = _find_named_branches(frame, this)
     return Collective(
-        kind="reduce-scatter" if _is_scattered(frame, this) else kind,
+        kind="reduce-scatter" if _is_fused_reduce_scatter(frame, this) else kind,
         axes=axes,
         partial=partial,
         dtypes=tuple(a.dtype for a in operands),
@@ -298,7 +311,7 @@ def _described(frame: hlo.Frame, this: hlo.Instruction, places: Places | None) -
         loops=loops,
         conditional=conditional,
         branches=branches,
-        asynchronous=between_slices or starts or chain_of(this) is not None,
+        asynchronous=between_slices or starts or get_async_chain_id(this) is not None,
         between_slices=between_slices,
         name=this.name,
         share=share * share_of_branches,
@@ -310,11 +323,13 @@ _COUNTED = re.compile(r"(.+)\.runs-([\d\-]+)-of-(\d+)")
 _LOOP = re.compile(r'\bloop\.most-(\d+)\.runs-(\d+)-of-(\d+)/while"')
 
 
-def _branches(frame: hlo.Frame, this: hlo.Instruction) -> tuple[tuple[tuple[str, int], ...], float]:
+def _find_named_branches(
+    frame: hlo.CallFrame, this: hlo.Instruction
+) -> tuple[tuple[tuple[str, int], ...], float]:
     """An instruction's named branches and their share, from its metadata or its callers'."""
     found, share = _BRANCH.findall(this.attributes), 1.0
     while not found and frame.call is not None and frame.parent is not None:
-        found = _BRANCH.findall(_name_of_branch(frame) or frame.call.attributes)
+        found = _BRANCH.findall(_get_branch_name(frame) or frame.call.attributes)
         frame = frame.parent
     branches = []
     for name, index in found:
@@ -325,28 +340,28 @@ def _branches(frame: hlo.Frame, this: hlo.Instruction) -> tuple[tuple[tuple[str,
     return tuple(branches), share
 
 
-def _control_flow(frame: hlo.Frame) -> tuple[tuple[int | None, ...], bool, float]:
+def _find_control_flow(frame: hlo.CallFrame) -> tuple[tuple[int | None, ...], bool, float]:
     """``loops`` and ``conditional`` of a frame, and the ``share`` of its counted loops."""
     if frame.call is None or frame.parent is None:
         return (), False, 1.0
-    call, (loops, conditional, share) = frame.call, _control_flow(frame.parent)
+    call, (loops, conditional, share) = frame.call, _find_control_flow(frame.parent)
     if call.opcode != "while":
         return loops, conditional or call.opcode == "conditional", share
     stated = _LOOP.search(call.attributes)
     trips = int(stated[1]) if stated else trip_count(frame.parent, call)
-    if trips is not None and frame.computation.name in call.refers("condition"):
+    if trips is not None and frame.computation.name in call.get_references("condition"):
         trips += 1  # the condition runs once more than the body
     return (*loops, trips), conditional, share * (int(stated[2]) / int(stated[3]) if stated else 1)
 
 
-def _name_of_branch(frame: hlo.Frame) -> str | None:
+def _get_branch_name(frame: hlo.CallFrame) -> str | None:
     """JAX's name for the instructions of the frame, if the frame is a named branch."""
     call = frame.call
     if call is None or call.opcode != "conditional":
         return None
     name = re.search(r'op_name="([^"]*\bbranch\.[\w.\-]+/cond)"', call.attributes)
-    numbered = call.refers("branch_computations")
-    ways = numbered or call.refers("false_computation", "true_computation")
+    numbered = call.get_references("branch_computations")
+    ways = numbered or call.get_references("false_computation", "true_computation")
     return name and f"{name[1]}/branch_{ways.index(frame.computation.name)}_fun"
 
 

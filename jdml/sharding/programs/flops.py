@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jdml.sharding.programs.hlo import Frame, Instruction, called, parse
+from jdml.sharding.programs.hlo import CallFrame, Instruction, get_callees, parse
 from jdml.sharding.programs.loops import trip_count
 
 Dims = tuple[int, ...]
@@ -18,20 +18,20 @@ Dims = tuple[int, ...]
 _CUBLAS = ("__cublas$gemm", "__cublas$lt$matmul")
 
 
-def flops(frame: Frame, this: Instruction) -> int:
+def instruction_flops(frame: CallFrame, this: Instruction) -> int:
     """Operations of one instruction, with all computations that it calls; exact, without padding.
 
     The body of a loop is multiplied by its trip count (by one, if the count is unknown). Of several
     branches the most expensive one counts.
     """
     if this.opcode == "dot" or this.target.startswith(_CUBLAS):
-        return _dot(frame, this)
+        return _dot_flops(frame, this)
     if this.opcode == "convolution":
-        return _convolution(frame, this)
+        return _convolution_flops(frame, this)
     total = 0
     branches = [0]
-    for name, role in called(this):
-        inside = _of_frame(frame.enter(this, name))
+    for name, role in get_callees(this):
+        inside = _frame_flops(frame.enter(this, name))
         if role == "branch":
             branches.append(inside)
         elif role == "body":
@@ -44,33 +44,33 @@ def flops(frame: Frame, this: Instruction) -> int:
 
 def program_flops(compiled: Any) -> int:
     """Operations of matmuls and convolutions, on one device, per call of the program."""
-    return _of_frame(parse(compiled).frame)
+    return _frame_flops(parse(compiled).entry_frame)
 
 
-def _of_frame(frame: Frame) -> int:
-    return sum(flops(frame, i) for i in frame.computation.instructions.values())
+def _frame_flops(frame: CallFrame) -> int:
+    return sum(instruction_flops(frame, i) for i in frame.computation.instructions.values())
 
 
-def _dims(type_text: str) -> Dims:
+def _parse_shape(type_text: str) -> Dims:
     match = re.search(r"[a-z]\w*\[([\d,]*)\]", type_text)
     assert match is not None
     return tuple(int(d) for d in re.findall(r"\d+", match[1]))
 
 
-def _dot(frame: Frame, this: Instruction) -> int:
-    left = _dims(frame.look_up(this.operands[0]).type)
+def _dot_flops(frame: CallFrame, this: Instruction) -> int:
+    left = _parse_shape(frame.look_up(this.operands[0]).type)
     # A dot has lhs_contracting_dims={1}, a call of cuBLAS "lhs_contracting_dimensions":["1"].
     contracted = re.search(r'lhs_contracting_dim\w+"?[=:] ?[{\[]([^}\]]*)', this.attributes)
     dims = [] if contracted is None else [int(d) for d in re.findall(r"\d+", contracted[1])]
-    return 2 * math.prod(_dims(this.type)) * math.prod(left[d] for d in dims)
+    return 2 * math.prod(_parse_shape(this.type)) * math.prod(left[d] for d in dims)
 
 
-def _convolution(frame: Frame, this: Instruction) -> int:
+def _convolution_flops(frame: CallFrame, this: Instruction) -> int:
     """Counts like XLA's cost analysis: only products with input elements, not with padding."""
     labels = re.search(r"dim_labels=(\w+)_(\w+)->(\w+)", this.attributes)
     assert labels is not None
-    image, kernel = (_dims(frame.look_up(name).type) for name in this.operands)
-    output = _dims(this.type)
+    image, kernel = (_parse_shape(frame.look_up(name).type) for name in this.operands)
+    output = _parse_shape(this.type)
     products = kernel[labels[2].index("i")]
     products *= output[labels[3].index("b")] * output[labels[3].index("f")]
     window = re.search(r"window=\{([^}]*)\}", this.attributes)

@@ -22,12 +22,12 @@ from jdml._internals.kernels import opaque_cudnn
 from jdml.runtime.extras import install_command
 from jdml.sharding.platforms import first_device
 
-INSTALL = f"{install_command('cuda')} (Linux, 4 GB; no GPU is needed to compile)"
-NODE = 8
+INSTALL_HINT = f"{install_command('cuda')} (Linux, 4 GB; no GPU is needed to compile)"
+GPUS_PER_NODE = 8
 """Number of GPUs in a node."""
 WITHOUT_GPUS = {"xla_gpu_mock_custom_calls": True}
 """Compiler options for use inside :func:`compiling_without_gpus`."""
-QUICKLY: dict[str, Any] = {
+FAST_COMPILE_OPTIONS: dict[str, Any] = {
     "xla_gpu_enable_triton_gemm": False,
     "xla_backend_optimization_level": 0,
     "xla_gpu_disable_gpuasm_optimizations": True,
@@ -35,7 +35,7 @@ QUICKLY: dict[str, Any] = {
 """Compiler options that leave matmuls to cuBLAS, and the code of the other kernels unoptimized."""
 
 
-class _Gpu(NamedTuple):
+class _GpuSpec(NamedTuple):
     name: str
     capability: tuple[int, int]
     multiprocessors: int
@@ -50,19 +50,21 @@ class _Gpu(NamedTuple):
 
 
 _GPUS = {
-    "t4": _Gpu("Tesla T4", (7, 5), 40, 64, 64, 1.59, 15, 320, 4, 0, 1024),
-    "l4": _Gpu("NVIDIA L4", (8, 9), 58, 128, 100, 2.04, 22.5, 300, 48, 0, 1536),
-    "rtx3090": _Gpu("NVIDIA GeForce RTX 3090", (8, 6), 82, 128, 100, 1.70, 24, 936, 6, 0, 1536),
-    "rtx4090": _Gpu("NVIDIA GeForce RTX 4090", (8, 9), 128, 128, 100, 2.52, 24, 1008, 72, 0, 1536),
-    "a100": _Gpu("NVIDIA A100-SXM4-80GB", (8, 0), 108, 64, 164, 1.41, 80, 2039, 40, 12),
-    "h100": _Gpu("NVIDIA H100 80GB HBM3", (9, 0), 132, 128, 228, 1.98, 80, 3350, 50, 18),
-    "b200": _Gpu("NVIDIA B200", (10, 0), 148, 128, 228, 1.97, 178, 8000, 126, 18),
+    "t4": _GpuSpec("Tesla T4", (7, 5), 40, 64, 64, 1.59, 15, 320, 4, 0, 1024),
+    "l4": _GpuSpec("NVIDIA L4", (8, 9), 58, 128, 100, 2.04, 22.5, 300, 48, 0, 1536),
+    "rtx3090": _GpuSpec("NVIDIA GeForce RTX 3090", (8, 6), 82, 128, 100, 1.70, 24, 936, 6, 0, 1536),
+    "rtx4090": _GpuSpec(
+        "NVIDIA GeForce RTX 4090", (8, 9), 128, 128, 100, 2.52, 24, 1008, 72, 0, 1536
+    ),
+    "a100": _GpuSpec("NVIDIA A100-SXM4-80GB", (8, 0), 108, 64, 164, 1.41, 80, 2039, 40, 12),
+    "h100": _GpuSpec("NVIDIA H100 80GB HBM3", (9, 0), 132, 128, 228, 1.98, 80, 3350, 50, 18),
+    "b200": _GpuSpec("NVIDIA B200", (10, 0), 148, 128, 228, 1.97, 178, 8000, 126, 18),
 }
-DESCRIBED = tuple(_GPUS)
+KNOWN_GPUS = tuple(_GPUS)
 """The chips that :func:`gpu_devices` knows."""
 
 
-def generation_of(device_kind: str) -> int:
+def get_gpu_generation(device_kind: str) -> int:
     """The major compute capability of a described GPU; 0 for any other device."""
     return next((gpu.capability[0] for gpu in _GPUS.values() if gpu.name == device_kind), 0)
 
@@ -73,7 +75,7 @@ def has_cuda_plugin() -> bool:
     return any(plugin.name.startswith("xla_cuda") for plugin in plugins)
 
 
-def gpu_devices(chip: str = "h100", num_gpus: int = NODE) -> list[jax.Device]:
+def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.Device]:
     """GPUs that need not be attached, for ``make_mesh(..., devices=)``.
 
     On a machine without a driver, set ``JAX_PLATFORMS=cpu``, so that the plugin opens no device.
@@ -87,12 +89,16 @@ def gpu_devices(chip: str = "h100", num_gpus: int = NODE) -> list[jax.Device]:
     """
     if chip not in _GPUS:
         raise ValueError(f"cannot compile for {chip!r}: expected one of {', '.join(_GPUS)}")
-    if num_gpus < 1 or (num_gpus > NODE and num_gpus % NODE):
-        raise ValueError(f"num_gpus: expected 1 to {NODE} or whole nodes of {NODE}, got {num_gpus}")
+    if num_gpus < 1 or (num_gpus > GPUS_PER_NODE and num_gpus % GPUS_PER_NODE):
+        raise ValueError(
+            f"num_gpus: expected 1 to {GPUS_PER_NODE} or whole nodes of {GPUS_PER_NODE}, got {num_gpus}"
+        )
     if not has_cuda_plugin():
-        raise ValueError(f"cannot compile for GPUs: JAX's CUDA plugin is not installed. {INSTALL}")
+        raise ValueError(
+            f"cannot compile for GPUs: JAX's CUDA plugin is not installed. {INSTALL_HINT}"
+        )
     # NVLink domains × hosts in each × GPUs in each host
-    shape = f"{-(-num_gpus // NODE)}x1x{min(num_gpus, NODE)}"
+    shape = f"{-(-num_gpus // GPUS_PER_NODE)}x1x{min(num_gpus, GPUS_PER_NODE)}"
     described = topologies.get_topology_desc(
         platform="cuda", target_config=_target_config(_GPUS[chip]), topology=shape
     )
@@ -128,7 +134,7 @@ def _use_cache(enabled: bool) -> None:
     compilation_cache.reset_cache()  # JAX reads the setting only once
 
 
-def _target_config(gpu: _Gpu) -> str:
+def _target_config(gpu: _GpuSpec) -> str:
     """XLA's ``GpuTargetConfigProto`` as text."""
     major, minor = gpu.capability
     features = "feature_extension: ACCELERATED_FEATURES" if major >= 9 else ""

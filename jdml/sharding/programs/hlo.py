@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 
-class Array(NamedTuple):
+class HloArray(NamedTuple):
     """One array in an HLO type: its dtype in HLO's notation, and its bytes without tile padding."""
 
     dtype: str
@@ -27,7 +27,7 @@ class Instruction(NamedTuple):
     arguments: str  # the text between the opcode's parentheses
     attributes: str  # the text after the parentheses
 
-    def refers(self, *keys: str) -> tuple[str, ...]:
+    def get_references(self, *keys: str) -> tuple[str, ...]:
         """Names of the computations in attributes such as ``body=%f`` or ``calls={%f, %g}``."""
         names: list[str] = []
         for key in keys:
@@ -50,7 +50,7 @@ class Instruction(NamedTuple):
     @property
     def num_bytes(self) -> int:
         """Bytes of all results."""
-        return sum(array.num_bytes for array in arrays(self.type))
+        return sum(array.num_bytes for array in parse_arrays(self.type))
 
 
 class Computation(NamedTuple):
@@ -59,45 +59,47 @@ class Computation(NamedTuple):
     root: str
 
 
-class Module(NamedTuple):
+class HloModule(NamedTuple):
     computations: dict[str, Computation]
     entry: str
     num_replicas: int
     num_partitions: int
 
     @property
-    def frame(self) -> "Frame":
+    def entry_frame(self) -> "CallFrame":
         """The frame of the whole program."""
-        return Frame(self, self.computations[self.entry])
+        return CallFrame(self, self.computations[self.entry])
 
 
-class Frame(NamedTuple):
+class CallFrame(NamedTuple):
     """A computation and the instruction that calls it, linked to the frame of the caller."""
 
-    module: Module
+    module: HloModule
     computation: Computation
-    parent: "Frame | None" = None
+    parent: "CallFrame | None" = None
     call: Instruction | None = None
 
     def look_up(self, name: str) -> Instruction:
         return self.computation.instructions[name]
 
-    def enter(self, call: Instruction, name: str) -> "Frame":
+    def enter(self, call: Instruction, name: str) -> "CallFrame":
         """The frame of the computation with this name, which ``call`` runs."""
-        return Frame(self.module, self.module.computations[name], self, call)
+        return CallFrame(self.module, self.module.computations[name], self, call)
 
     @property
     def root(self) -> Instruction:
         return self.look_up(self.computation.root)
 
 
-NO_WORK = frozenset({"parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all"})
+NO_OP_OPCODES = frozenset(
+    {"parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all"}
+)
 """Opcodes that only name or arrange values."""
 
 _ARRAY = re.compile(r"([a-z]\w*)\[([\d,<= ]*)\](\{[^}]*\})?")
 
 
-def arrays(type_text: str) -> list[Array]:
+def parse_arrays(type_text: str) -> list[HloArray]:
     """The arrays of an HLO type, with tuples flattened; tokens and contexts have no bytes.
 
     ``pred`` takes one byte. Like XLA, this counts one byte per element for a dtype of fewer than
@@ -110,7 +112,7 @@ def arrays(type_text: str) -> list[Array]:
         packed = re.search(r"E\((\d+)\)", layout)
         bits = int(packed[1]) if packed else max(bits, 8) if bits else 0
         size = math.prod(map(int, re.findall(r"\d+", dims)))
-        found.append(Array(dtype, (size * bits + 7) // 8))
+        found.append(HloArray(dtype, (size * bits + 7) // 8))
     return found
 
 
@@ -123,7 +125,7 @@ _BARE_OPERAND = re.compile(r"([A-Za-z_][\w.\-]*)(?=\s*(?:,|$))")
 _COMMENT = re.compile(r"/\*.*?\*/")
 
 
-def _matching(text: str, start: int) -> int:
+def _skip_parentheses(text: str, start: int) -> int:
     """Index just past the parenthesis that closes the one at ``start``; strings are skipped."""
     depth = 0
     for token in _STRING_OR_PARENTHESIS.finditer(text, start):
@@ -133,12 +135,12 @@ def _matching(text: str, start: int) -> int:
     raise ValueError(f"expected balanced parentheses in the HLO line {text[:200]!r}")
 
 
-def _instruction(name: str, rest: str) -> Instruction:
+def _parse_instruction(name: str, rest: str) -> Instruction:
     rest = _COMMENT.sub("", rest) if "/*" in rest else rest
-    end = _matching(rest, 0) if rest.startswith("(") else rest.index(" ")
+    end = _skip_parentheses(rest, 0) if rest.startswith("(") else rest.index(" ")
     opening = rest.index("(", end)
     plain = _PLAIN_ARGUMENTS.match(rest, opening)
-    closing = plain.end() if plain else _matching(rest, opening)
+    closing = plain.end() if plain else _skip_parentheses(rest, opening)
     arguments = rest[opening + 1 : closing - 1]
     operands = _OPERAND.findall(arguments)
     if not operands:  # printed without the percent sign
@@ -147,7 +149,7 @@ def _instruction(name: str, rest: str) -> Instruction:
     return Instruction(name, rest[:end], opcode, tuple(operands), arguments, rest[closing:])
 
 
-def text_of(compiled: Any) -> str:
+def get_text(compiled: Any) -> str:
     """The text of ``jitted.lower(...).compile()``; a text stays as it is."""
     text = compiled if isinstance(compiled, str) else compiled.as_text()
     if not text:
@@ -155,17 +157,17 @@ def text_of(compiled: Any) -> str:
     return text
 
 
-def parse(compiled: Any) -> Module:
+def parse(compiled: Any) -> HloModule:
     """Parses a compiled program, or its text.
 
     Raises:
       ValueError: the text is not HLO (StableHLO of ``lowered.as_text()``, for example).
     """
-    return _parse(text_of(compiled))
+    return _parse(get_text(compiled))
 
 
 @functools.lru_cache(maxsize=1)  # several checks read the same step, one after the other
-def _parse(text: str) -> Module:
+def _parse(text: str) -> HloModule:
     computations: dict[str, Computation] = {}
     entry = current = root = None
     instructions: dict[str, Instruction] = {}
@@ -179,7 +181,7 @@ def _parse(text: str) -> Module:
             computations[current] = Computation(current, instructions, root or "")
             current = None
         elif match := _INSTRUCTION.match(line):
-            instructions[match[2]] = _instruction(match[2], match[3])
+            instructions[match[2]] = _parse_instruction(match[2], match[3])
             root = match[2] if match[1] else root
     if entry is None:
         raise ValueError(
@@ -191,10 +193,10 @@ def _parse(text: str) -> Module:
         match = re.search(rf"\b{key}=(\d+)", text.partition("\n")[0])
         return int(match[1]) if match else 1
 
-    return Module(computations, entry, number("replica_count"), number("num_partitions"))
+    return HloModule(computations, entry, number("replica_count"), number("num_partitions"))
 
 
-_CALLED: dict[str, dict[str, tuple[str, ...]]] = {
+_CALLEE_ATTRIBUTES: dict[str, dict[str, tuple[str, ...]]] = {
     "while": {"condition": ("condition",), "body": ("body",)},
     "conditional": {"branch": ("branch_computations", "true_computation", "false_computation")},
     "fusion": {"fusion": ("calls",)},
@@ -206,12 +208,12 @@ _CALLED: dict[str, dict[str, tuple[str, ...]]] = {
 }
 
 
-def called(this: Instruction) -> Iterator[tuple[str, str]]:
+def get_callees(this: Instruction) -> Iterator[tuple[str, str]]:
     """``(computation, role)`` for every computation that the instruction may run.
 
     Roles: ``"condition"`` and ``"body"`` of a loop, ``"branch"``, ``"fusion"``, ``"call"``.
     Computations applied to single elements (``to_apply`` of a reduction) are left out.
     """
-    for role, keys in _CALLED.get(this.opcode, {}).items():
-        for name in this.refers(*keys):
+    for role, keys in _CALLEE_ATTRIBUTES.get(this.opcode, {}).items():
+        for name in this.get_references(*keys):
             yield name, role

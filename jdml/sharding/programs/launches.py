@@ -15,11 +15,11 @@ from jdml.sharding.programs import hlo
 from jdml.sharding.programs.loops import known_trip_count
 
 _CONTROL = ("while", "conditional", "call")
-_NO_KERNEL = hlo.NO_WORK | {"opt-barrier", "add-dependency", *_CONTROL}
+_NO_KERNEL = hlo.NO_OP_OPCODES | {"opt-barrier", "add-dependency", *_CONTROL}
 
 
 @dataclass(frozen=True)
-class Executed:
+class ExecutedInstruction:
     """An instruction that the host runs; ``loops`` is as in :class:`HostWait`."""
 
     instruction: hlo.Instruction
@@ -73,7 +73,7 @@ def launches(compiled: Any) -> Launches:
       ValueError: the argument is no compiled program.
     """
     total, targets, waits = 0, Counter[str](), []
-    for one in executed(compiled):
+    for one in iter_executed_instructions(compiled):
         this = one.instruction
         if this.opcode == "conditional":
             waits.append(HostWait("conditional", one.loops, this.source, this.name))
@@ -86,18 +86,18 @@ def launches(compiled: Any) -> Launches:
     return Launches(total, dict(targets), tuple(waits))
 
 
-def executed(compiled: Any) -> Iterator[Executed]:
+def iter_executed_instructions(compiled: Any) -> Iterator[ExecutedInstruction]:
     """Every instruction outside of kernels, in scheduled order, through loops and branches."""
-    return _walk(hlo.parse(compiled).frame, ())
+    return _walk(hlo.parse(compiled).entry_frame, ())
 
 
-def _walk(frame: hlo.Frame, loops: tuple[int | None, ...]) -> Iterator[Executed]:
+def _walk(frame: hlo.CallFrame, loops: tuple[int | None, ...]) -> Iterator[ExecutedInstruction]:
     for this in frame.computation.instructions.values():
-        yield Executed(this, loops)
+        yield ExecutedInstruction(this, loops)
         if this.opcode not in _CONTROL:
             continue
         turns = known_trip_count(this)
         inside = (*loops, turns) if this.opcode == "while" else loops
-        for name, role in hlo.called(this):
+        for name, role in hlo.get_callees(this):
             if role != "condition" or turns is None:  # with a known count the condition never runs
                 yield from _walk(frame.enter(this, name), inside)

@@ -7,21 +7,29 @@ A value is represented as ``element + offset``: element k of the state of the ne
 import re
 from typing import TypeAlias
 
-from jdml.sharding.programs.hlo import Frame, Instruction
+from jdml.sharding.programs.hlo import CallFrame, Instruction
 
-_Linear: TypeAlias = tuple[int | None, int] | None
-_SAME = {"copy", "copy-start", "copy-done", "bitcast", "convert", "reshape", "opt-barrier"}
+_SymbolicInt: TypeAlias = tuple[int | None, int] | None
+_IDENTITY_OPCODES = {
+    "copy",
+    "copy-start",
+    "copy-done",
+    "bitcast",
+    "convert",
+    "reshape",
+    "opt-barrier",
+}
 
 
-def _called(frame: Frame, call: Instruction, key: str) -> Frame:
-    return frame.enter(call, call.refers(key)[0])
+def _enter_callee(frame: CallFrame, call: Instruction, key: str) -> CallFrame:
+    return frame.enter(call, call.get_references(key)[0])
 
 
-def _is_loop(frame: Frame) -> bool:
+def _is_loop(frame: CallFrame) -> bool:
     return frame.call is not None and frame.call.opcode == "while"
 
 
-def _argument(frame: Frame, index: int, element: int | None) -> _Linear:
+def _evaluate_parameter(frame: CallFrame, index: int, element: int | None) -> _SymbolicInt:
     """The value of parameter ``index`` of the frame (or of one of its elements) in the caller."""
     if _is_loop(frame):
         return (-1 if element is None else element, 0)
@@ -29,37 +37,39 @@ def _argument(frame: Frame, index: int, element: int | None) -> _Linear:
         return None
     operands = frame.call.operands
     if frame.call.opcode == "conditional":
-        branches = frame.call.refers("branch_computations", "true_computation", "false_computation")
+        branches = frame.call.get_references(
+            "branch_computations", "true_computation", "false_computation"
+        )
         index = 1 + branches.index(frame.computation.name)
-    return _linear(frame.parent, operands[index], element)
+    return _evaluate(frame.parent, operands[index], element)
 
 
-def _linear(frame: Frame, name: str, element: int | None = None) -> _Linear:
+def _evaluate(frame: CallFrame, name: str, element: int | None = None) -> _SymbolicInt:
     """Traces an integer scalar (or an element of a tuple) through copies, tuples, fusions, sums."""
     this = frame.look_up(name)
     op = this.opcode
     if op == "parameter":
-        return _argument(frame, int(this.arguments), element)
-    if op in _SAME and this.operands:
-        return _linear(frame, this.operands[0], element)
+        return _evaluate_parameter(frame, int(this.arguments), element)
+    if op in _IDENTITY_OPCODES and this.operands:
+        return _evaluate(frame, this.operands[0], element)
     if op in ("fusion", "call"):
-        inner = _called(frame, this, "calls" if op == "fusion" else "to_apply")
-        return _linear(inner, inner.computation.root, element)
+        inner = _enter_callee(frame, this, "calls" if op == "fusion" else "to_apply")
+        return _evaluate(inner, inner.computation.root, element)
     if element is not None:
         if op == "tuple":
-            return _linear(frame, this.operands[element])
+            return _evaluate(frame, this.operands[element])
         if op == "while" and _is_invariant(frame, this, element):
-            return _linear(frame, this.operands[0], element)
+            return _evaluate(frame, this.operands[0], element)
         return None
     if op == "constant":
         integer = re.fullmatch(r"-?\d+", this.arguments.strip())
         return (None, int(integer[0])) if integer else None
     if op == "get-tuple-element":
         index = re.search(r"\bindex=(\d+)", this.attributes)
-        return _linear(frame, this.operands[0], int(index[1])) if index else None
+        return _evaluate(frame, this.operands[0], int(index[1])) if index else None
     if op in ("add", "subtract"):
-        left = _linear(frame, this.operands[0])
-        right = _linear(frame, this.operands[1])
+        left = _evaluate(frame, this.operands[0])
+        right = _evaluate(frame, this.operands[1])
         if left is None or right is None:
             return None
         if op == "subtract":
@@ -70,17 +80,17 @@ def _linear(frame: Frame, name: str, element: int | None = None) -> _Linear:
     return None
 
 
-def _next(frame: Frame, loop: Instruction, element: int) -> _Linear:
+def _evaluate_iteration(frame: CallFrame, loop: Instruction, element: int) -> _SymbolicInt:
     """An element of the loop state after one iteration, in terms of the state before it."""
-    body = _called(frame, loop, "body")
-    return _linear(body, body.computation.root, None if element < 0 else element)
+    body = _enter_callee(frame, loop, "body")
+    return _evaluate(body, body.computation.root, None if element < 0 else element)
 
 
-def _is_invariant(frame: Frame, loop: Instruction, element: int) -> bool:
-    return _next(frame, loop, element) == (element, 0)
+def _is_invariant(frame: CallFrame, loop: Instruction, element: int) -> bool:
+    return _evaluate_iteration(frame, loop, element) == (element, 0)
 
 
-def _known(frame: Frame, value: _Linear) -> int | None:
+def _resolve_constant(frame: CallFrame, value: _SymbolicInt) -> int | None:
     """The integer, if it can be traced to constants through loops that do not change it."""
     if value is None or value[0] is None:
         return None if value is None else value[1]
@@ -93,8 +103,8 @@ def _known(frame: Frame, value: _Linear) -> int | None:
     assert outside is not None
     if not _is_invariant(outside, loop, element):
         return None
-    start = _linear(outside, loop.operands[0], None if element < 0 else element)
-    base = _known(outside, start)
+    start = _evaluate(outside, loop.operands[0], None if element < 0 else element)
+    base = _resolve_constant(outside, start)
     return None if base is None else base + value[1]
 
 
@@ -107,7 +117,7 @@ def known_trip_count(loop: Instruction) -> int | None:
     return int(known[1]) if known else None
 
 
-def trip_count(frame: Frame, loop: Instruction) -> int | None:
+def trip_count(frame: CallFrame, loop: Instruction) -> int | None:
     """The trip count of ``loop`` (a ``while`` in ``frame``); None if it is unknown.
 
     CPU and GPU programs contain XLA's ``known_trip_count``. For TPU programs the count is derived
@@ -115,18 +125,20 @@ def trip_count(frame: Frame, loop: Instruction) -> int | None:
     """
     if (known := known_trip_count(loop)) is not None:
         return known
-    test = _called(frame, loop, "condition")
+    test = _enter_callee(frame, loop, "condition")
     compare = test.root
-    while compare.opcode in ("fusion", "call", *_SAME):
-        if compare.opcode in _SAME:
+    while compare.opcode in ("fusion", "call", *_IDENTITY_OPCODES):
+        if compare.opcode in _IDENTITY_OPCODES:
             compare = test.look_up(compare.operands[0])
         else:
-            test = _called(test, compare, "calls" if compare.opcode == "fusion" else "to_apply")
+            test = _enter_callee(
+                test, compare, "calls" if compare.opcode == "fusion" else "to_apply"
+            )
             compare = test.root
     direction = re.search(r"\bdirection=(\w+)", compare.attributes)
     if compare.opcode != "compare" or direction is None or direction[1] not in _MIRRORED:
         return None
-    sides = [_linear(test, operand) for operand in compare.operands]
+    sides = [_evaluate(test, operand) for operand in compare.operands]
     for counter, bound, relation in (
         (sides[0], sides[1], direction[1]),
         (sides[1], sides[0], _MIRRORED[direction[1]]),
@@ -134,11 +146,11 @@ def trip_count(frame: Frame, loop: Instruction) -> int | None:
         if counter is None or counter[0] is None:
             continue
         element: int = counter[0]
-        turned = _next(frame, loop, element)
+        turned = _evaluate_iteration(frame, loop, element)
         if turned is None or turned[0] != element or turned[1] == 0:
             continue
-        begin = _linear(frame, loop.operands[0], None if element < 0 else element)
-        first, limit = _known(frame, begin), _known(test, bound)
+        begin = _evaluate(frame, loop.operands[0], None if element < 0 else element)
+        first, limit = _resolve_constant(frame, begin), _resolve_constant(test, bound)
         if first is None or limit is None:
             return None
         return _num_steps(first + counter[1], limit, turned[1], relation)

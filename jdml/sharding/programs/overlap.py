@@ -15,8 +15,8 @@ import jax
 from jdml.sharding.mesh import Sizes, as_any_mesh, as_mesh
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import hlo
-from jdml.sharding.programs.collectives import Collective, chain_of, collectives
-from jdml.sharding.programs.flops import flops
+from jdml.sharding.programs.collectives import Collective, collectives, get_async_chain_id
+from jdml.sharding.programs.flops import instruction_flops
 
 ASYNCHRONOUS_ON_TPU = {
     "xla_tpu_enable_async_all_to_all": "true",
@@ -50,7 +50,7 @@ all-reduces of several layers. Likewise only small matmuls are merged: one matmu
 and values, or for two of them, waits for all its kernels, and copies them in every pass.
 """
 
-_IDLE = hlo.NO_WORK | {
+_CHEAP_OPCODES = hlo.NO_OP_OPCODES | {
     "partition-id",
     "replica-id",
     *(f"{kind}-{end}" for kind in ("copy", "slice", "async") for end in ("start", "done")),
@@ -118,7 +118,7 @@ def overlap(
       ValueError: the argument is no compiled program, or its text is not in scheduled order.
     """
     mesh = None if mesh is None else as_any_mesh("overlap", mesh)
-    text = hlo.text_of(compiled)
+    text = hlo.get_text(compiled)
     listed = collectives(compiled, mesh)
     if not listed:
         return []
@@ -129,39 +129,43 @@ def overlap(
             "same time. Pass jitted.lower(...).compile() or its whole as_text()."
         )
     module = hlo.parse(text)
-    frames = [hlo.Frame(module, computation) for computation in module.computations.values()]
+    frames = [hlo.CallFrame(module, computation) for computation in module.computations.values()]
     places = {name: frame for frame in frames for name in frame.computation.instructions}
     callers = {
         name: (frame, this)
         for frame in frames
         for this in frame.computation.instructions.values()
-        for name, role in hlo.called(this)
+        for name, role in hlo.get_callees(this)
         if role in ("fusion", "call")
     }
-    return [_around(item, places[item.name], callers) for item in listed]
+    return [_find_overlap(item, places[item.name], callers) for item in listed]
 
 
-def _around(
-    item: Collective, frame: hlo.Frame, callers: dict[str, tuple[hlo.Frame, hlo.Instruction]]
+def _find_overlap(
+    item: Collective,
+    frame: hlo.CallFrame,
+    callers: dict[str, tuple[hlo.CallFrame, hlo.Instruction]],
 ) -> Overlap:
     module = frame.module
     start = frame.look_up(item.name)
-    chain = chain_of(start)
+    chain = get_async_chain_id(start)
     if item.asynchronous and (chain is not None or not start.opcode.endswith(("-start", "send"))):
         # The collective is in a fusion or a computation of its own, whose caller is the start.
         frame, start = callers[frame.computation.name]
     order = list(frame.computation.instructions.values())
     first = order.index(start)
-    last = _done(module, order, first, chain) if item.asynchronous else first
+    last = _find_done_index(module, order, first, chain) if item.asynchronous else first
     between = tuple(
-        (this.name, flops(frame, this))
+        (this.name, instruction_flops(frame, this))
         for this in order[first + 1 : last]
-        if this.opcode not in _IDLE and not _is_collective(module, this)
+        if this.opcode not in _CHEAP_OPCODES and not _is_collective(module, this)
     )
     return Overlap(item, start.name, order[last].name, between)
 
 
-def _done(module: hlo.Module, order: list[hlo.Instruction], first: int, chain: str | None) -> int:
+def _find_done_index(
+    module: hlo.HloModule, order: list[hlo.Instruction], first: int, chain: str | None
+) -> int:
     """Position of the wait for what ``order[first]`` starts; ``first`` if it is not found."""
     names = {order[first].name}
     for place, this in enumerate(order[first + 1 :], first + 1):
@@ -173,27 +177,35 @@ def _done(module: hlo.Module, order: list[hlo.Instruction], first: int, chain: s
                 return place
             if this.opcode.endswith("-update"):
                 names.add(this.name)
-        elif chain in map(chain_of, _inside(module, this)) and _calls(module, this, "Done"):
+        elif chain in map(
+            get_async_chain_id, _get_fused_instructions(module, this)
+        ) and _has_async_marker(module, this, "Done"):
             return place
     return first
 
 
-def _inside(module: hlo.Module, this: hlo.Instruction) -> list[hlo.Instruction]:
+def _get_fused_instructions(module: hlo.HloModule, this: hlo.Instruction) -> list[hlo.Instruction]:
     if this.opcode not in ("fusion", "fusion-start"):
         return []
     return [
-        i for name in this.refers("calls") for i in module.computations[name].instructions.values()
+        i
+        for name in this.get_references("calls")
+        for i in module.computations[name].instructions.values()
     ]
 
 
-def _calls(module: hlo.Module, this: hlo.Instruction, *ends: str) -> bool:
+def _has_async_marker(module: hlo.HloModule, this: hlo.Instruction, *ends: str) -> bool:
     """Whether a TPU's fusion holds the ``"Start"`` or the ``"Done"`` of a collective."""
-    return any(i.target == f"AsyncCollective{end}" for i in _inside(module, this) for end in ends)
+    return any(
+        i.target == f"AsyncCollective{end}"
+        for i in _get_fused_instructions(module, this)
+        for end in ends
+    )
 
 
-def _is_collective(module: hlo.Module, this: hlo.Instruction) -> bool:
+def _is_collective(module: hlo.HloModule, this: hlo.Instruction) -> bool:
     """Whether this is a collective, its start or its done, and not a fusion that also computes."""
     kinds = ("all-", "collective-", "reduce-scatter", "ragged-all-to-all", "send", "recv")
     if this.opcode == "fusion-start":
-        return any(i.opcode.startswith(kinds) for i in _inside(module, this))
-    return this.opcode.startswith(kinds) or _calls(module, this, "Start", "Done")
+        return any(i.opcode.startswith(kinds) for i in _get_fused_instructions(module, this))
+    return this.opcode.startswith(kinds) or _has_async_marker(module, this, "Start", "Done")

@@ -13,9 +13,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from jdml.sharding.programs.hlo import Module
+from jdml.sharding.programs.hlo import HloModule
 
-Groups = tuple[tuple[int, ...], ...]
+DeviceGroups = tuple[tuple[int, ...], ...]
 
 
 def _ints(text: str) -> list[int]:
@@ -27,7 +27,7 @@ def _iota(dims: str, transpose: str | None) -> np.ndarray:
     return ids.transpose(_ints(transpose)) if transpose else ids
 
 
-def _mesh_axes(match: re.Match[str]) -> list[list[int]]:
+def _parse_mesh_groups(match: re.Match[str]) -> list[list[int]]:
     """Groups of ``mesh['a'=2,'b'=4], device_ids=([4,2]T(1,0)) {'a','b':(2)2}``.
 
     ``'b':(p)s`` is the factor of size s of b that has p positions to its left (major) side.
@@ -68,10 +68,10 @@ _MESH = re.compile(
 )
 
 
-def _written(attributes: str) -> list[list[int]] | None:
+def _parse_replica_groups(attributes: str) -> list[list[int]] | None:
     """The groups with the numbers in the text; None stands for one group of all devices."""
     if match := _MESH.search(attributes):
-        return _mesh_axes(match)
+        return _parse_mesh_groups(match)
     if match := _IOTA.search(attributes):
         return _iota(match[2], match[3]).reshape(_ints(match[1])[0], -1).tolist()
     if match := _LISTS.search(attributes):
@@ -85,7 +85,9 @@ def _written(attributes: str) -> list[list[int]] | None:
     return None
 
 
-def _placed(module: Module, attributes: str, ids: list[list[int]] | None, kind: str) -> Groups:
+def _to_device_numbers(
+    module: HloModule, attributes: str, ids: list[list[int]] | None, kind: str
+) -> DeviceGroups:
     """Positions for the numbers in the text, which count replicas, partitions or both (in HLO)."""
     replicas, partitions = module.num_replicas, module.num_partitions
     if "use_global_device_ids=true" in attributes:
@@ -100,16 +102,16 @@ def _placed(module: Module, attributes: str, ids: list[list[int]] | None, kind: 
     return tuple(tuple(r * partitions + p for p in g) for g in ids for r in range(replicas))
 
 
-def groups_of(module: Module, kind: str, attributes: str) -> Groups:
+def parse_groups(module: HloModule, kind: str, attributes: str) -> DeviceGroups:
     """Groups of positions that exchange with one another (pairs for ``collective-permute``)."""
     if kind != "collective-permute":
-        return _placed(module, attributes, _written(attributes), kind)
+        return _to_device_numbers(module, attributes, _parse_replica_groups(attributes), kind)
     match = re.search(r"\bsource_target_pairs=\{([\d,{}\s]*?)\}(?:,\s*[a-z_]|\s*$|\s)", attributes)
     pairs = [_ints(p) for p in re.findall(r"\{([\d,]+)\}", match[1] + "}")] if match else []
-    return _placed(module, attributes, pairs, kind) if pairs else ()
+    return _to_device_numbers(module, attributes, pairs, kind) if pairs else ()
 
 
-def slice_groups(attributes: str) -> Groups:
+def parse_slice_groups(attributes: str) -> DeviceGroups:
     """Groups (or pairs) of an exchange between TPU slices, as device ids: 100000·slice + device.
 
     The text contains ``"{1,2}x{0:15}"`` (each device with its counterparts in the other slices),
@@ -139,7 +141,7 @@ def longest_chain(pairs: Sequence[Sequence[int]]) -> int:
     return longest
 
 
-class Places:
+class MeshPositions:
     """Maps the device numbers of a program to coordinates on a mesh.
 
     Args:
@@ -148,7 +150,7 @@ class Places:
       order: the devices in the program's order, if known; their order in ``mesh`` may differ.
     """
 
-    def __init__(self, module: Module, mesh: Any, order: Sequence[jax.Device] | None = None):
+    def __init__(self, module: HloModule, mesh: Any, order: Sequence[jax.Device] | None = None):
         self.names = tuple(mesh.axis_names)
         self.sizes = tuple(mesh.shape[name] for name in self.names)
         num_devices = module.num_replicas * module.num_partitions
@@ -172,32 +174,37 @@ class Places:
                 f"expected a mesh of {num_devices} devices, as many as the program runs on, got "
                 f"{dict(zip(self.names, self.sizes, strict=True))} = {places.size}"
             )
-        self.places = places.tolist()
-        self._known: dict[tuple[Groups, bool], tuple[tuple[str, ...], bool]] = {}
+        self.positions = places.tolist()
+        self._axes_cache: dict[tuple[DeviceGroups, bool], tuple[tuple[str, ...], bool]] = {}
         self.by_id = {device.id: i for i, device in enumerate(devices or [])}
 
-    def of_ids(self, ids: Groups) -> Groups:
+    def from_device_ids(self, ids: DeviceGroups) -> DeviceGroups:
         """Positions in ``mesh.devices.flat`` of device ids; empty if the mesh lacks one of them."""
         if not all(i in self.by_id for group in ids for i in group):
             return ()
         return tuple(tuple(self.by_id[i] for i in group) for group in ids)
 
-    def of_places(self, groups: Groups) -> Groups:
+    def from_device_numbers(self, groups: DeviceGroups) -> DeviceGroups:
         """Positions in ``mesh.devices.flat`` of the program's device numbers."""
-        return tuple(tuple(self.places[i] for i in group) for group in groups)
+        return tuple(tuple(self.positions[i] for i in group) for group in groups)
 
-    def axes(self, positions: Groups, *, product: bool) -> tuple[tuple[str, ...], bool]:
+    def find_axes(
+        self, positions: DeviceGroups, *, check_coverage: bool
+    ) -> tuple[tuple[str, ...], bool]:
         """The axes along which members of a group differ, and whether the group only covers a part.
 
         Use ``product=False`` for the pairs of a permutation, which never cover their axes fully.
         """
-        if (positions, product) not in self._known:  # a step uses a few groups many times
+        if (
+            positions,
+            check_coverage,
+        ) not in self._axes_cache:  # a step uses a few groups many times
             differs = np.zeros(len(self.names), bool)
             for group in positions:
                 points = np.stack(np.unravel_index(list(group), self.sizes))
                 differs |= (points != points[:, :1]).any(axis=1)
             axes = tuple(name for name, d in zip(self.names, differs, strict=True) if d)
             full = math.prod(s for s, d in zip(self.sizes, differs, strict=True) if d)
-            partial = product and any(len(group) != full for group in positions)
-            self._known[positions, product] = axes, partial
-        return self._known[positions, product]
+            partial = check_coverage and any(len(group) != full for group in positions)
+            self._axes_cache[positions, check_coverage] = axes, partial
+        return self._axes_cache[positions, check_coverage]

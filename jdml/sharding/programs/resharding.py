@@ -16,7 +16,7 @@ from jdml.sharding.programs import hlo
 
 _SAME_ARRAY = {"copy", "bitcast", "reshape", "transpose", "convert", "all-gather-done", "fusion"}
 _LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")},)
-_OWN = str(Path(__file__).parents[2])
+_JDML_ROOT = str(Path(__file__).parents[2])
 
 
 class FullGather(NamedTuple):
@@ -58,45 +58,47 @@ def full_gathers(compiled: Any, min_bytes: int = 2**16) -> list[FullGather]:
       compiled: ``jitted.lower(...).compile()``, or its text.
       min_bytes: smaller arrays are ignored.
     """
-    text = hlo.text_of(compiled)
-    lines = _Lines(text)
+    text = hlo.get_text(compiled)
+    lines = _SourceMap(text)
     found = set()
     module = hlo.parse(text)
     for computation in module.computations.values():
         known = computation.instructions
         for this in known.values():
-            sliced = _sliced(this, module)
+            sliced = _find_sliced_operands(this, module)
             if not sliced or not _depends_on_device(this, known):
                 continue
             for name, slice_ in sliced.items():
-                gathered = _gathered(name, known)
+                gathered = _find_all_gather(name, known)
                 if gathered is None or gathered.num_bytes < min_bytes:
                     continue
-                where = lines.where(gathered)
+                where = lines.locate(gathered)
                 if where == "?":  # an argument of the program has no line
-                    where = lines.where(slice_)
+                    where = lines.locate(slice_)
                 array = gathered.type.split("{")[0]
                 found.add(FullGather(where, gathered.source or "?", array, gathered.num_bytes))
     return sorted(found, key=lambda move: (-move.num_bytes, move))
 
 
-def origins(text: str, names: Iterable[str]) -> list[tuple[str, str]]:
+def find_source_locations(text: str, names: Iterable[str]) -> list[tuple[str, str]]:
     """``(where, operation)``, as in :class:`FullGather`, of the instructions with these names."""
-    lines, computations = _Lines(text), hlo.parse(text).computations.values()
+    lines, computations = _SourceMap(text), hlo.parse(text).computations.values()
     instructions = {name: x for one in computations for name, x in one.instructions.items()}
-    return [(lines.where(instructions[name]), instructions[name].source) for name in names]
+    return [(lines.locate(instructions[name]), instructions[name].source) for name in names]
 
 
-def _sliced(this: hlo.Instruction, module: hlo.Module) -> dict[str, hlo.Instruction]:
+def _find_sliced_operands(
+    this: hlo.Instruction, module: hlo.HloModule
+) -> dict[str, hlo.Instruction]:
     """The operands that an instruction slices, directly or in a fusion, each with its slice."""
     if this.opcode == "dynamic-slice":
         return {this.operands[0]: this}
     found: dict[str, hlo.Instruction] = {}
-    for name in this.refers("calls") if this.opcode == "fusion" else ():
+    for name in this.get_references("calls") if this.opcode == "fusion" else ():
         fused = module.computations[name].instructions
         for inner in fused.values():
             if inner.opcode == "dynamic-slice":
-                for source in _sources(inner.operands[:1], fused):
+                for source in _iter_ancestors(inner.operands[:1], fused):
                     if source.opcode == "parameter":
                         found.setdefault(this.operands[int(source.arguments)], inner)
     return found
@@ -104,11 +106,11 @@ def _sliced(this: hlo.Instruction, module: hlo.Module) -> dict[str, hlo.Instruct
 
 def _depends_on_device(this: hlo.Instruction, known: dict[str, hlo.Instruction]) -> bool:
     """Whether an operand is the device's number, or an offset that is computed from it."""
-    sources = _sources(this.operands, known, lambda source: source.num_bytes <= 64)
+    sources = _iter_ancestors(this.operands, known, lambda source: source.num_bytes <= 64)
     return any(source.opcode == "partition-id" for source in sources)
 
 
-def _sources(
+def _iter_ancestors(
     names: Iterable[str],
     known: dict[str, hlo.Instruction],
     follow: Callable[[hlo.Instruction], bool] = lambda _: True,
@@ -125,7 +127,7 @@ def _sources(
             open_ += known[name].operands
 
 
-def _gathered(name: str, known: dict[str, hlo.Instruction]) -> hlo.Instruction | None:
+def _find_all_gather(name: str, known: dict[str, hlo.Instruction]) -> hlo.Instruction | None:
     """The all-gather that produced an operand, if the partitioner has added one."""
     while name in known:
         this = known[name]
@@ -137,27 +139,29 @@ def _gathered(name: str, known: dict[str, hlo.Instruction]) -> hlo.Instruction |
     return None
 
 
-class _Lines:
+class _SourceMap:
     """The tables at the beginning of a program text that map instructions to source lines."""
 
     def __init__(self, text: str) -> None:
-        self._files = dict(re.findall(r'^(\d+) "(.*)"$', _table(text, "FileNames"), re.M))
-        self._places = {
+        self._files = dict(re.findall(r'^(\d+) "(.*)"$', _extract_table(text, "FileNames"), re.M))
+        self._locations = {
             number: (self._files.get(file, "?"), line)
             for number, file, line in re.findall(
-                r"^(\d+) \{file_name_id=(\d+) .*?\bline=(\d+)", _table(text, "FileLocations"), re.M
+                r"^(\d+) \{file_name_id=(\d+) .*?\bline=(\d+)",
+                _extract_table(text, "FileLocations"),
+                re.M,
             )
         }
         self._frames = {
-            int(number): (self._places.get(place, ("?", "0")), int(parent or 1) - 1)
+            int(number): (self._locations.get(place, ("?", "0")), int(parent or 1) - 1)
             for number, place, parent in re.findall(
                 r"^(\d+) \{file_location_id=(\d+)(?: parent_frame_id=(\d+))?",
-                _table(text, "StackFrames"),
+                _extract_table(text, "StackFrames"),
                 re.M,
             )
         }
 
-    def where(self, this: hlo.Instruction) -> str:
+    def locate(self, this: hlo.Instruction) -> str:
         """``FullGather.where`` of an instruction."""
         frame = re.search(r"stack_frame_id=(\d+)", this.attributes)
         direct = re.search(r'source_file="([^"]*)" source_line=(\d+)', this.attributes)
@@ -167,11 +171,11 @@ class _Lines:
             place, parent = self._frames[number]
             places.append(place)
             number = parent if parent < number else 0
-        users = [place for place in places if not place[0].startswith((*_LIBRARIES, _OWN))]
+        users = [place for place in places if not place[0].startswith((*_LIBRARIES, _JDML_ROOT))]
         file, line = (users or places or [("?", "")])[0]
         return f"{file}:{line}" if line else file
 
 
-def _table(text: str, name: str) -> str:
+def _extract_table(text: str, name: str) -> str:
     found = re.search(rf"^{name}\n(.*?)\n\n", text, re.M | re.S)
     return found[1] + "\n" if found else ""

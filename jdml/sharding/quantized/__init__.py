@@ -16,5 +16,5 @@ Reading order:
 2. ``costs``: which weights are worth gathering, now that it is cheaper.
 3. ``layouts``: how the arrays between a stored weight and its matmuls are sharded.
 4. ``regions``: what each device computes and sends.
-5. ``rewrite``: the pass; ``jdml.sharding.terms`` keeps the terms of the gradients apart for it.
+5. ``rewrite``: the pass; ``jdml.sharding.partial_gradients`` keeps the terms of the gradients apart for it.
 """

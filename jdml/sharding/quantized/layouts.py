@@ -10,49 +10,55 @@ from collections.abc import Callable, Iterable, Mapping
 
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.guard.estimate import Estimate, Layout
-from jdml.sharding.quantized.marks import marks_in
-from jdml.tracing.graph import Array, Node
-from jdml.tracing.primitives import Kind, name_of
+from jdml.sharding.quantized.marks import find_marks
+from jdml.sharding.xla_workarounds.sharding_estimate import AxesPerDim, ShardingEstimate
+from jdml.tracing.graph import GraphArray, GraphNode
+from jdml.tracing.primitives import OpKind, name_of
 
-Layouts = dict[Array, Layout]
+Layouts = dict[GraphArray, AxesPerDim]
 
-_Edge = tuple[Array, Array, Node]
+_Edge = tuple[GraphArray, GraphArray, GraphNode]
 
 
-def is_constraint(node: Node) -> bool:
+def is_constraint(node: GraphNode) -> bool:
     """Whether the node is a sharding constraint."""
     return name_of(node.equations[-1]) == "sharding_constraint"
 
 
-def sharded_dim(layout: Layout, axis: str) -> int | None:
+def find_sharded_dim(layout: AxesPerDim, axis: str) -> int | None:
     """The dim whose shards a gather over this axis concatenates, if there is one."""
     return next((dim for dim, axes in enumerate(layout) if axes[-1:] == (axis,)), None)
 
 
-def stored_layouts(estimate: Estimate, axis: str) -> tuple[Layouts, Layouts]:
+def find_fsdp_layouts(estimate: ShardingEstimate, axis: str) -> tuple[Layouts, Layouts]:
     """The layouts of the arrays that ``axis`` shards: those made of weights, and of gradients."""
-    graph, marks = estimate.graph, marks_in(estimate.graph)
+    graph, marks = estimate.graph, find_marks(estimate.graph)
     edges = [
         (operand, result, node)
         for node in graph.nodes
-        if node.kind in (Kind.ELEMENTWISE, Kind.ANNOTATION, Kind.REARRANGE)
+        if node.kind in (OpKind.ELEMENTWISE, OpKind.ANNOTATION, OpKind.REARRANGE)
         for operand in node.operands
         for result in node.results
     ]
 
-    def backward(layout: Layout, edge: _Edge) -> Layout:
-        return () if estimate.classes.has_batch(edge[1]) else _moved(layout, edge, estimate.sizes)
+    def backward(layout: AxesPerDim, edge: _Edge) -> AxesPerDim:
+        return (
+            ()
+            if estimate.dim_groups.has_batch_dim(edge[1])
+            else _transfer_layout(layout, edge, estimate.sizes)
+        )
 
-    def forward(layout: Layout, edge: _Edge) -> Layout:
+    def forward(layout: AxesPerDim, edge: _Edge) -> AxesPerDim:
         _, result, node = edge
         if not graph.is_weight(result):
             return ()
         if is_constraint(node):
-            return constrained_layout(node, estimate)
-        return _moved(layout, edge, estimate.sizes)
+            return get_constraint_layout(node, estimate)
+        return _transfer_layout(layout, edge, estimate.sizes)
 
-    stored = _spread({x: estimate.of(x) for x in graph.weights}, edges, forward, axis)
+    stored = _propagate_layouts(
+        {x: estimate.get_layout(x) for x in graph.weights}, edges, forward, axis
+    )
     weights = {x.params["mark"]: x.results[0] for x in marks if not x.params["is_gradient"]}
     of_gradients = {}
     for node in (x for x in marks if x.params["is_gradient"]):
@@ -63,19 +69,22 @@ def stored_layouts(estimate: Estimate, axis: str) -> tuple[Layouts, Layouts]:
     of_weights = {x: stored[x] for x in weights.values() if x in stored}
     reversed_edges = [(result, operand, node) for operand, result, node in edges]
     return (
-        _spread(of_weights, edges, forward, axis),
-        _spread(of_gradients, reversed_edges, backward, axis),
+        _propagate_layouts(of_weights, edges, forward, axis),
+        _propagate_layouts(of_gradients, reversed_edges, backward, axis),
     )
 
 
-def constrained_layout(constraint: Node, estimate: Estimate) -> Layout:
+def get_constraint_layout(constraint: GraphNode, estimate: ShardingEstimate) -> AxesPerDim:
     """The axes that a constraint names."""
     spec = getattr(constraint.equations[-1].params["sharding"], "spec", P())
-    return estimate.layout_of_spec(spec, len(constraint.results[0].dims))
+    return estimate.spec_to_layout(spec, len(constraint.results[0].dims))
 
 
-def _spread(
-    known: Layouts, edges: Iterable[_Edge], move: Callable[[Layout, _Edge], Layout], axis: str
+def _propagate_layouts(
+    known: Layouts,
+    edges: Iterable[_Edge],
+    move: Callable[[AxesPerDim, _Edge], AxesPerDim],
+    axis: str,
 ) -> Layouts:
     """Carries layouts along the edges, for as long as the axis shards a dim."""
     leaving = collections.defaultdict(list)
@@ -85,22 +94,22 @@ def _spread(
     waiting = collections.deque(known.items())
     while waiting:
         array, layout = waiting.popleft()
-        if array not in found and sharded_dim(layout, axis) is not None:
+        if array not in found and find_sharded_dim(layout, axis) is not None:
             found[array] = layout
             waiting.extend((edge[1], move(layout, edge)) for edge in leaving[array])
     return found
 
 
-def _moved(layout: Layout, edge: _Edge, sizes: Mapping[str, int]) -> Layout:
+def _transfer_layout(layout: AxesPerDim, edge: _Edge, sizes: Mapping[str, int]) -> AxesPerDim:
     """The layout at the other end of an edge; a dim loses axes that do not divide it."""
     moved = []
-    for dim, size in zip(_source_dims(*edge), edge[1].shape, strict=True):
+    for dim, size in zip(_find_source_dims(*edge), edge[1].shape, strict=True):
         axes = () if dim is None else layout[dim]
         moved.append(() if size % math.prod(sizes[axis] for axis in axes) else axes)
     return tuple(moved)
 
 
-def _source_dims(source: Array, target: Array, node: Node) -> list[int | None]:
+def _find_source_dims(source: GraphArray, target: GraphArray, node: GraphNode) -> list[int | None]:
     """For each dim of the target, the dim of the source that it continues."""
     dims: list[int | None] = list(range(len(source.dims)))
     if node.name == "transpose":

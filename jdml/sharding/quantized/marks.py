@@ -9,11 +9,11 @@ from jax.interpreters import ad, batching, mlir
 
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.rules import FsdpCodec
-from jdml.tracing.graph import Graph, Node
+from jdml.tracing.graph import DataflowGraph, GraphNode
 
 
 @dataclasses.dataclass(frozen=True)
-class Request:
+class QuantizationRequest:
     """How a loss wants its weights and their gradients to be sent.
 
     Attributes:
@@ -36,26 +36,26 @@ class Request:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Mark:
+class WeightMark:
     """One weight in one call of a loss; ``number`` is its place among the loss's weights."""
 
-    request: Request
-    number: int
+    request: QuantizationRequest
+    weight_index: int
 
 
-def marked(weight: Any, mark: Mark) -> Any:
+def mark_weight(weight: Any, mark: WeightMark) -> Any:
     """The weight, with a mark that its gradient will have too."""
     return mark_p.bind(weight, mark=mark, is_gradient=False)
 
 
-def marks_in(graph: Graph) -> list[Node]:
+def find_marks(graph: DataflowGraph) -> list[GraphNode]:
     """The marks of weights and of gradients."""
     return [node for node in graph.nodes if node.name == mark_p.name]
 
 
-def request_in(graph: Graph) -> Request | None:
+def find_request(graph: DataflowGraph) -> QuantizationRequest | None:
     """What the marks of a graph ask for, if it has any."""
-    requests = list(dict.fromkeys(node.params["mark"].request for node in marks_in(graph)))
+    requests = list(dict.fromkeys(node.params["mark"].request for node in find_marks(graph)))
     if len(requests) > 1:
         first, second, *_ = (request.codec for request in requests)
         raise ValueError(
@@ -65,7 +65,7 @@ def request_in(graph: Graph) -> Request | None:
     return requests[0] if requests else None
 
 
-def _left_over(x: Any, *, mark: Mark, is_gradient: bool) -> Any:
+def _evaluate_leftover_mark(x: Any, *, mark: WeightMark, is_gradient: bool) -> Any:
     """A mark that no step has replaced. An evaluation is meant to be exact, but training is not."""
     if is_gradient:
         mark.request.warn_unused(
@@ -75,13 +75,13 @@ def _left_over(x: Any, *, mark: Mark, is_gradient: bool) -> Any:
     return x
 
 
-def _transposed(gradient: Any, _: Any, *, mark: Mark, is_gradient: bool) -> list[Any]:
+def _transpose_rule(gradient: Any, _: Any, *, mark: WeightMark, is_gradient: bool) -> list[Any]:
     return [mark_p.bind(gradient, mark=mark, is_gradient=not is_gradient)]
 
 
 mark_p = core.Primitive("jdml_fsdp_mark")
-mark_p.def_impl(_left_over)
+mark_p.def_impl(_evaluate_leftover_mark)
 mark_p.def_abstract_eval(lambda x, **_: x)
-mlir.register_lowering(mark_p, lambda _, x, **params: [_left_over(x, **params)])
-ad.deflinear2(mark_p, _transposed)
+mlir.register_lowering(mark_p, lambda _, x, **params: [_evaluate_leftover_mark(x, **params)])
+ad.deflinear2(mark_p, _transpose_rule)
 batching.defvectorized(mark_p)

@@ -10,50 +10,52 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
-from jdml.sharding.guard.estimate import Axes, Estimate
-from jdml.sharding.quantized import regions
-from jdml.sharding.quantized.layouts import constrained_layout, is_constraint, stored_layouts
-from jdml.sharding.quantized.marks import mark_p, marks_in, request_in
+from jdml.sharding.partial_gradients.flow import LinearFlow, ReductionPlan
+from jdml.sharding.partial_gradients.passes import StepLayout, is_replicated_along
+from jdml.sharding.partial_gradients.rewrite import PartialGradientRewriter
+from jdml.sharding.partial_gradients.sources import find_batch_reductions, make_partial_sum_source
+from jdml.sharding.quantized import codec_collectives
+from jdml.sharding.quantized.layouts import find_fsdp_layouts, get_constraint_layout, is_constraint
+from jdml.sharding.quantized.marks import find_marks, find_request, mark_p
 from jdml.sharding.rules import FsdpCodec
-from jdml.sharding.terms.flow import LinearFlow, Terms
-from jdml.sharding.terms.passes import StepLayout, is_whole
-from jdml.sharding.terms.rewrite import TermsRewriter
-from jdml.sharding.terms.sources import source_of_samples, sums_over_samples
-from jdml.tracing.graph import Array, Graph, Node, Scope
-from jdml.tracing.interpret import bind, constants_of, evaluate, is_plain_call
+from jdml.sharding.xla_workarounds.sharding_estimate import Axes, ShardingEstimate
+from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode, GraphScope
+from jdml.tracing.interpret import bind, evaluate, get_constants, is_plain_call
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import AnyJaxpr, Body, JaxprT, bodies, open_jaxpr, with_body
+from jdml.tracing.walk import AnyJaxpr, EquationBody, JaxprT, get_bodies, open_jaxpr, replace_body
 
-_KEEPS_ELEMENTS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
+_ELEMENT_PRESERVING_OPS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
 """The operations that may as well run after a gather, or before a sum."""
 
 _CONTRACTIONS = ("dot_general", "conv_general_dilated")
 
-_Path = tuple[int, ...]
+_EquationPath = tuple[int, ...]
 """The identities of the calls and loops around an equation, and its own."""
 
-_Gathers = dict[int, tuple[Any, Callable[[], Any]]]
+_LazyGathers = dict[int, tuple[Any, Callable[[], Any]]]
 """By its identity, each sharded value of one body, with a function that gathers it at most once."""
 
 
-def quantized(jaxpr: ClosedJaxpr, graph: Graph, layout: StepLayout, last: Axes = ()) -> ClosedJaxpr:
+def quantize_collectives(
+    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: StepLayout, last: Axes = ()
+) -> ClosedJaxpr:
     """The jaxpr in which marked weights, and their gradients, travel through their codec.
 
-    The arguments are those of :func:`jdml.sharding.terms.passes.summed_after_loops`.
+    The arguments are those of :func:`jdml.sharding.partial_gradients.passes.defer_gradient_reductions`.
     """
-    request = request_in(graph)
+    request = find_request(graph)
     if request is None:
         return jaxpr
     axis, mesh = request.codec.axis, layout.mesh
-    jaxpr = _with_reductions(layout.estimate(graph, jaxpr), request.codec, mesh, last)
+    jaxpr = _quantize_reductions(layout.estimate(graph, jaxpr), request.codec, mesh, last)
     estimate = layout.estimate(graph, jaxpr)
-    graph, plan = estimate.graph, _Plan(estimate, axis)
-    rewriter = _Rewriter(plan, request.codec, mesh)
-    jaxpr = rewriter.traced(jaxpr, graph.scope, ())
+    graph, plan = estimate.graph, _GatherPlan(estimate, axis)
+    rewriter = _GatherRewriter(plan, request.codec, mesh)
+    jaxpr = rewriter.retrace(jaxpr, graph.scope, ())
 
     if request.report is not None:
-        sent = graph.needed_for(rewriter.gathered)
-        request.report({x.params["mark"].number for x in marks_in(graph) if x.results[0] in sent})
+        sent = graph.find_dependencies(rewriter.gathered)
+        request.report({x.params["mark"].number for x in find_marks(graph) if x.results[0] in sent})
     if not plan.weights:
         request.warn_unused(f"the axis {axis!r} shards no weight. Change the mesh or the specs.")
     elif axis not in layout.batch_axes:
@@ -66,35 +68,41 @@ def quantized(jaxpr: ClosedJaxpr, graph: Graph, layout: StepLayout, last: Axes =
     return jaxpr
 
 
-def _with_reductions(estimate: Estimate, codec: FsdpCodec, mesh: Mesh, last: Axes) -> ClosedJaxpr:
+def _quantize_reductions(
+    estimate: ShardingEstimate, codec: FsdpCodec, mesh: Mesh, last: Axes
+) -> ClosedJaxpr:
     """The jaxpr in which each device adds up its terms of a gradient, and sends them encoded."""
-    graph, (_, layouts) = estimate.graph, stored_layouts(estimate, codec.axis)
-    nodes = (x for x in sums_over_samples(graph) if x.name != "reduce_sum")  # vectors stay exact
-    sums = ((x.results[0], source_of_samples(x, estimate, mesh)) for x in nodes)
+    graph, (_, layouts) = estimate.graph, find_fsdp_layouts(estimate, codec.axis)
+    nodes = (
+        x for x in find_batch_reductions(graph) if x.name != "reduce_sum"
+    )  # vectors stay exact
+    sums = ((x.results[0], make_partial_sum_source(x, estimate, mesh)) for x in nodes)
     sources = {array: x for array, x in sums if x is not None and codec.axis in x.axes}
     # A codec takes no complex numbers.
     sendable = {x for x in layouts if jnp.issubdtype(x.dtype, jnp.floating)}
 
-    def passes(node: Node) -> bool:
+    def passes(node: GraphNode) -> bool:
         """Terms are whole gradients, for which FSDP has no room in a stack of layers."""
-        return node.name in (*_KEEPS_ELEMENTS, "add_any", "link", "carry")
+        return node.name in (*_ELEMENT_PRESERVING_OPS, "add_any", "link", "carry")
 
-    terms = Terms({}, {}, {})
+    terms = ReductionPlan({}, {}, {})
     for axes in dict.fromkeys(x.axes for x in sources.values()):
         flow = LinearFlow(graph, axes, (x for x in sources if sources[x].axes == axes), passes)
-        has_room = functools.partial(is_whole, estimate=estimate, axes=axes)
-        found = flow.terms(sendable, may_divide=has_room)
-        terms = Terms(
-            terms.kept | found.kept, terms.summed | found.summed, terms.linear | found.linear
+        has_room = functools.partial(is_replicated_along, estimate=estimate, axes=axes)
+        found = flow.plan_reductions(sendable, may_convert=has_room)
+        terms = ReductionPlan(
+            terms.unreduced | found.unreduced,
+            terms.reduced | found.reduced,
+            terms.linear_operands | found.linear_operands,
         )
 
-    def summation(array: Array, terms: jax.Array, axes: Axes) -> jax.Array:
-        return regions.summed(terms, axes, last, layouts[array], codec, mesh)
+    def summation(array: GraphArray, terms: jax.Array, axes: Axes) -> jax.Array:
+        return codec_collectives.reduce_gradient(terms, axes, last, layouts[array], codec, mesh)
 
-    return TermsRewriter(graph, terms, sources, mesh, summation).jaxpr()
+    return PartialGradientRewriter(graph, terms, sources, mesh, summation).make_jaxpr()
 
 
-class _Plan:
+class _GatherPlan:
     """Where a graph gathers its weights.
 
     Attributes:
@@ -103,48 +111,48 @@ class _Plan:
       changed: The calls and loops in which something may change.
     """
 
-    def __init__(self, estimate: Estimate, axis: str) -> None:
+    def __init__(self, estimate: ShardingEstimate, axis: str) -> None:
         self._estimate, self._axis, graph = estimate, axis, estimate.graph
-        self.weights, _ = stored_layouts(estimate, axis)
-        operands = (x for product in graph.products for x in product.operands.values())
-        self._contracted = graph.needed_for(filter(graph.is_weight, operands))
+        self.weights, _ = find_fsdp_layouts(estimate, axis)
+        operands = (x for product in graph.matmuls for x in product.operands.values())
+        self._contracted = graph.find_dependencies(filter(graph.is_weight, operands))
 
-        self.nodes: dict[_Path, list[Node]] = collections.defaultdict(list)
-        self.changed: set[_Path] = set()
-        involved = self.weights.keys() | {x.results[0] for x in marks_in(graph)}
+        self.nodes: dict[_EquationPath, list[GraphNode]] = collections.defaultdict(list)
+        self.affected_paths: set[_EquationPath] = set()
+        involved = self.weights.keys() | {x.results[0] for x in find_marks(graph)}
         for node in graph.nodes:
             path = tuple(map(id, node.equations))
             self.nodes[path].append(node)
             if not involved.isdisjoint((*node.operands, *node.results)):
-                self.changed.update(path[: depth + 1] for depth in range(len(path)))
+                self.affected_paths.update(path[: depth + 1] for depth in range(len(path)))
 
-    def gathers_weights(self, node: Node) -> bool:
+    def gathers_weights(self, node: GraphNode) -> bool:
         """Whether XLA would gather the sharded weights among the node's operands."""
         if is_constraint(node):  # as before a look-up, or a loop that keeps its weights
-            axes = sum(constrained_layout(node, self._estimate), ())
+            axes = sum(get_constraint_layout(node, self._estimate), ())
             return self._axis not in axes and node.results[0] in self._contracted
-        return node.name in _CONTRACTIONS and any(map(self._is_split_by_samples, node.operands))
+        return node.name in _CONTRACTIONS and any(map(self._is_batch_sharded, node.operands))
 
-    def _is_split_by_samples(self, array: Array) -> bool:
-        classes = self._estimate.classes
-        dims = zip(classes.of(array), self._estimate.of(array), strict=True)
+    def _is_batch_sharded(self, array: GraphArray) -> bool:
+        classes = self._estimate.dim_groups
+        dims = zip(classes.get_groups(array), self._estimate.get_layout(array), strict=True)
         return any(c in classes.batch and self._axis in axes for c, axes in dims)
 
 
-class _Rewriter:
+class _GatherRewriter:
     """Evaluates jaxprs by a plan; ``gathered`` are the arrays that it has gathered so far."""
 
-    def __init__(self, plan: _Plan, codec: FsdpCodec, mesh: Mesh) -> None:
+    def __init__(self, plan: _GatherPlan, codec: FsdpCodec, mesh: Mesh) -> None:
         self._plan, self._codec, self._mesh = plan, codec, mesh
-        self.gathered: set[Array] = set()
+        self.gathered: set[GraphArray] = set()
 
-    def traced(self, jaxpr: JaxprT, scope: Scope, path: _Path) -> JaxprT:
+    def retrace(self, jaxpr: JaxprT, scope: GraphScope, path: _EquationPath) -> JaxprT:
         """A new jaxpr. A loop or a checkpoint gathers its weights itself, and so frees them."""
 
         def body(*arguments: Any) -> list[Any]:
-            gathers: _Gathers = {}
+            gathers: _LazyGathers = {}
             for array, value in zip(scope.arguments, arguments, strict=True):
-                self._offer_gather(array, value, gathers)
+                self._register_lazy_gather(array, value, gathers)
             return self._evaluate(jaxpr, arguments, scope, path, gathers)
 
         new = jax.make_jaxpr(body)(*(x.aval for x in open_jaxpr(jaxpr).invars))
@@ -154,9 +162,9 @@ class _Rewriter:
         self,
         jaxpr: AnyJaxpr,
         arguments: Sequence[Any],
-        scope: Scope,
-        path: _Path,
-        gathers: _Gathers,
+        scope: GraphScope,
+        path: _EquationPath,
+        gathers: _LazyGathers,
     ) -> list[Any]:
         numbers = {id(equation): number for number, equation in enumerate(jaxpr.eqns)}
 
@@ -165,40 +173,42 @@ class _Rewriter:
                 return None
             own, number = (*path, id(equation)), numbers[id(equation)]
             nodes = self._plan.nodes[own]
-            inner = [(x, scope.inner.get((number, x.name, x.branch))) for x in bodies(equation)]
+            inner = [(x, scope.inner.get((number, x.name, x.branch))) for x in get_bodies(equation)]
             entered = [(body, its_scope) for body, its_scope in inner if its_scope is not None]
             if entered:
-                results = self._call(equation, operands, entered, own, gathers)
+                results = self._evaluate_call(equation, operands, entered, own, gathers)
             else:
-                results = self._operation(nodes[-1], operands, gathers)
+                results = self._evaluate_primitive(nodes[-1], operands, gathers)
             # The last nodes of a call or a loop are the links to its results.
             arrays = [array for node in nodes for array in node.results][-len(results) :]
             for array, value in zip(arrays, results, strict=True):
-                self._offer_gather(array, value, gathers)
+                self._register_lazy_gather(array, value, gathers)
             return results
 
         return evaluate(jaxpr, arguments, rule)
 
-    def _call(
+    def _evaluate_call(
         self,
         equation: JaxprEqn,
         operands: list[Any],
-        entered: list[tuple[Body, Scope]],
-        path: _Path,
-        gathers: _Gathers,
+        entered: list[tuple[EquationBody, GraphScope]],
+        path: _EquationPath,
+        gathers: _LazyGathers,
     ) -> list[Any]:
         """The results of a call, a loop or a branch."""
-        if path not in self._plan.changed and not any(id(x) in gathers for x in operands):
+        if path not in self._plan.affected_paths and not any(id(x) in gathers for x in operands):
             return bind(equation, operands)
         for body, scope in entered:
             # A plain call shares its caller's gathers. A checkpoint could not hold its constants.
-            if is_plain_call(equation) and not constants_of(body.jaxpr):
+            if is_plain_call(equation) and not get_constants(body.jaxpr):
                 return self._evaluate(body.jaxpr, operands, scope, path, gathers)
-            new = self.traced(body.jaxpr, scope, path)
-            equation = with_body(equation, body._replace(jaxpr=new))
+            new = self.retrace(body.jaxpr, scope, path)
+            equation = replace_body(equation, body._replace(jaxpr=new))
         return bind(equation, operands)
 
-    def _operation(self, node: Node, operands: list[Any], gathers: _Gathers) -> list[Any]:
+    def _evaluate_primitive(
+        self, node: GraphNode, operands: list[Any], gathers: _LazyGathers
+    ) -> list[Any]:
         """The results of an equation without bodies."""
         plan, equation, result = self._plan, node.equations[-1], node.results[0]
         if equation.primitive is mark_p:
@@ -210,20 +220,24 @@ class _Rewriter:
                 equation, [gathers[id(x)][1]() if id(x) in gathers else x for x in operands]
             )
         results = bind(equation, operands)
-        if name_of(equation) in _KEEPS_ELEMENTS and jnp.issubdtype(result.dtype, jnp.floating):
+        if name_of(equation) in _ELEMENT_PRESERVING_OPS and jnp.issubdtype(
+            result.dtype, jnp.floating
+        ):
             # The weight is gathered as it is stored, once for all its casts and transposes.
             _, gather = gathers[id(operands[0])]
             again = functools.cache(lambda: bind(equation, [gather()])[0])
             gathers.setdefault(id(results[0]), (results[0], again))
         return results
 
-    def _offer_gather(self, array: Array, value: Any, gathers: _Gathers) -> None:
+    def _register_lazy_gather(self, array: GraphArray, value: Any, gathers: _LazyGathers) -> None:
         if array not in self._plan.weights or not jnp.issubdtype(array.dtype, jnp.floating):
             return
 
         @functools.cache
         def gather() -> jax.Array:
             self.gathered.add(array)
-            return regions.gathered(value, self._plan.weights[array], self._codec, self._mesh)
+            return codec_collectives.gather_weight(
+                value, self._plan.weights[array], self._codec, self._mesh
+            )
 
         gathers.setdefault(id(value), (value, gather))

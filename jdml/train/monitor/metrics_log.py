@@ -12,7 +12,7 @@ from jdml.runtime import storage
 from jdml.runtime.full_disk import is_full
 from jdml.train.monitor.trackers import Row as Row
 from jdml.train.monitor.trackers import Tracker
-from jdml.train.saving.claim import claim, release
+from jdml.train.saving.file_lock import acquire, release
 
 _log = logging.getLogger(__name__)
 
@@ -54,20 +54,20 @@ class MetricsLog:
         self._failed: set[type] = set()
         self._has_warned = False
         if self.path is not None:
-            self.rows = _up_to(resume_step, self.path)
+            self.rows = _read_up_to(resume_step, self.path)
             if write:
                 self._lock = self.path.with_name(f".{self.path.name}.in-use")
-                claim(self._lock, str(self.path))
-                self.rows = _up_to(resume_step, self.path)  # rows of the run that is resumed
-                self._file = self._rewritten(self.path)
+                acquire(self._lock, str(self.path))
+                self.rows = _read_up_to(resume_step, self.path)  # rows of the run that is resumed
+                self._file = self._rewrite_file(self.path)
         for tracker in self._trackers:
             tracker.begin(self.rows)
 
     def append(self, row: Row) -> None:
         """Adds a row and writes it to the file."""
         self.rows.append(row)
-        self._write(lambda file: file.append(_line(row)))
-        self._tell(lambda tracker: tracker.append(row))
+        self._write(lambda file: file.append(_to_json_line(row)))
+        self._call_trackers(lambda tracker: tracker.append(row))
 
     def flush(self) -> None:
         """Stores the rows that the file lacks; ``fit`` calls this before it saves a checkpoint."""
@@ -78,8 +78,8 @@ class MetricsLog:
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self._file is not None and self.path is not None:
             self._write(lambda file: file.close())
-            self._file = self._rewritten(self.path)
-        self._tell(lambda tracker: tracker.begin(self.rows))
+            self._file = self._rewrite_file(self.path)
+        self._call_trackers(lambda tracker: tracker.begin(self.rows))
 
     def _write(self, call: Callable[["_DiskFile | _BucketFile"], None]) -> None:
         """Calls the file, if any. An error is only logged, or the unsaved steps would be lost."""
@@ -96,7 +96,7 @@ class MetricsLog:
                     error.strerror or error,
                 )
 
-    def _tell(self, call: Callable[[Tracker], object]) -> None:
+    def _call_trackers(self, call: Callable[[Tracker], object]) -> None:
         """Calls each tracker; one that fails must not end the run, whose log has every row."""
         for tracker in self._trackers:
             try:
@@ -106,13 +106,13 @@ class MetricsLog:
                     self._failed.add(type(tracker))
                     _log.warning("%s fails; the run goes on: %r", type(tracker).__name__, error)
 
-    def _rewritten(self, path: Path) -> "_DiskFile | _BucketFile":
+    def _rewrite_file(self, path: Path) -> "_DiskFile | _BucketFile":
         kind = _BucketFile if storage.scheme_of(path) else _DiskFile
-        return kind(path, "".join(_line(row) for row in self.rows))
+        return kind(path, "".join(_to_json_line(row) for row in self.rows))
 
     def close(self) -> None:
         """Closes the file and the trackers."""
-        self._tell(lambda tracker: tracker.close())
+        self._call_trackers(lambda tracker: tracker.close())
         self._trackers = ()
         self._write(lambda file: file.close())
         self._file = None
@@ -131,7 +131,7 @@ class _DiskFile:
     """A log file on a disk. It holds only whole lines; on a full disk the rest waits in memory."""
 
     def __init__(self, path: Path, text: str) -> None:
-        self._waiting = bytearray()
+        self._pending = bytearray()
         try:
             storage.replace_text(path, text)
         except OSError as error:
@@ -143,21 +143,21 @@ class _DiskFile:
             size = sum(len(x) for x, _ in itertools.takewhile(lambda x: x[0] == x[1], pairs))
             with path.open("ab") as file:
                 file.truncate(size)
-            self._waiting += text.encode()[size:]
+            self._pending += text.encode()[size:]
         self._file = path.open("ab", buffering=0)
 
     def append(self, line: str) -> None:
-        self._waiting += line.encode()
+        self._pending += line.encode()
         self.flush()
 
     def flush(self) -> None:
         size, written = self._file.seek(0, os.SEEK_END), 0
         try:
-            while written < len(self._waiting):
-                written += self._file.write(memoryview(self._waiting)[written:])
+            while written < len(self._pending):
+                written += self._file.write(memoryview(self._pending)[written:])
         finally:
-            whole = self._waiting.rfind(b"\n", 0, written) + 1
-            del self._waiting[:whole]
+            whole = self._pending.rfind(b"\n", 0, written) + 1
+            del self._pending[:whole]
             if whole < written:
                 self._file.truncate(size + whole)
 
@@ -171,12 +171,12 @@ class _BucketFile:
 
     def __init__(self, path: Path, text: str) -> None:
         self._path, self._text = path, [text]
-        self._next = 0.0
+        self._next_flush = 0.0
         self.flush()
 
     def append(self, line: str) -> None:
         self._text.append(line)
-        if time.monotonic() > self._next:
+        if time.monotonic() > self._next_flush:
             self.flush()
 
     def flush(self) -> None:
@@ -187,7 +187,7 @@ class _BucketFile:
         finally:
             now = time.monotonic()
             # Writing takes at most 2 % of the time.
-            self._next = now + max(30.0, 50 * (now - began))
+            self._next_flush = now + max(30.0, 50 * (now - began))
 
     def close(self) -> None:
         self.flush()
@@ -202,7 +202,11 @@ def read_metrics(path: str | os.PathLike[str]) -> list[Row]:
     path, rows = storage.as_path(path), []
     storage.refresh(path)
     lines = path.read_text("utf-8").splitlines(keepends=True) if path.exists() else []
-    if lines and not lines[-1].endswith("\n") and (len(lines) > 1 or _begins_a_row(lines[0])):
+    if (
+        lines
+        and not lines[-1].endswith("\n")
+        and (len(lines) > 1 or _is_truncated_record(lines[0]))
+    ):
         lines.pop()
     for line in lines:
         try:
@@ -218,15 +222,15 @@ def read_metrics(path: str | os.PathLike[str]) -> list[Row]:
     return rows
 
 
-def _begins_a_row(text: str) -> bool:
+def _is_truncated_record(text: str) -> bool:
     """Whether the text may be what a crash has left of a row; lost data can read as zeros."""
     start = '{"step": '
     return start.startswith(text.rstrip("\0")[: len(start)])
 
 
-def _up_to(step: int, path: Path) -> list[Row]:
+def _read_up_to(step: int, path: Path) -> list[Row]:
     return [row for row in read_metrics(path) if row["step"] <= step]
 
 
-def _line(row: Row) -> str:
+def _to_json_line(row: Row) -> str:
     return json.dumps(row) + "\n"

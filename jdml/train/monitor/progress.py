@@ -16,7 +16,7 @@ from jdml.runtime.wording import format_bytes as format_bytes
 LINES_PER_RUN = 20
 """Approximate number of progress lines that a run prints if the output is not a terminal."""
 
-FIRST_LINE = 4
+FIRST_LINE_STEPS = 4
 """The first line is printed after this many steps, for an early estimate of the time left."""
 
 MAX_METRICS = 6
@@ -30,15 +30,15 @@ class ProgressDisplay:
     """
 
     def __init__(
-        self, console: Console, name: str, first: int, num_steps: int, eval_every: int = 0
+        self, console: Console, name: str, first_step: int, num_steps: int, eval_every: int = 0
     ):
         self._console = console
         self._name = name
         self._every = max(1, num_steps // LINES_PER_RUN)
         self._num_steps = num_steps
-        self._first = first
+        self._first_step = first_step
         self._speed = self._weight = self._weighted_seconds = 0.0
-        self._began = self._updated = time.perf_counter()
+        self._start_time = self._updated = time.perf_counter()
         self._eval_every, self._eval_seconds, self._step_seconds = eval_every, 0.0, 0.0
         self._num_evaluations = 0
         self._progress: Progress | None = None
@@ -54,14 +54,14 @@ class ProgressDisplay:
             )
             self._progress.start()
             self._task = self._progress.add_task(
-                self._name, total=self._num_steps, completed=self._first, text=""
+                self._name, total=self._num_steps, completed=self._first_step, text=""
             )
         return self
 
     def update(
         self,
         row: Mapping[str, Any],
-        own: bool = False,
+        is_local_loss: bool = False,
         evaluated: Collection[str] | None = None,
         metrics: Collection[str] = (),
         samples_per_second: float = 0.0,
@@ -81,11 +81,14 @@ class ProgressDisplay:
             self._weighted_seconds = 0.9 * self._weighted_seconds + 1 / speed
             self._speed = self._weight / self._weighted_seconds
         left = self._seconds_left(step, evaluated is not None)
-        is_due = step % self._every == 0 or step in (self._first + FIRST_LINE, self._num_steps)
+        is_due = step % self._every == 0 or step in (
+            self._first_step + FIRST_LINE_STEPS,
+            self._num_steps,
+        )
         prints_line = evaluated is not None or (is_due and self._progress is None)
         if not prints_line and self._progress is None:
             return
-        parts = [f"loss {format_value(row['loss'])}" + " (this process)" * own]
+        parts = [f"loss {format_value(row['loss'])}" + " (this process)" * is_local_loss]
         numbers = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
         numbers += [k for k in evaluated or () if isinstance(row[k], int | float)]
         parts += [f"{k} {format_value(row[k])}" for k in numbers]
@@ -112,15 +115,15 @@ class ProgressDisplay:
         """Estimates the time left from the mean time of a step and that of the last evaluation."""
         before, self._updated = self._updated, time.perf_counter()
         self._num_evaluations += has_evaluated
-        if step <= self._first + 1:  # the first step also loads the program
-            self._began = self._updated
+        if step <= self._first_step + 1:  # the first step also loads the program
+            self._start_time = self._updated
             return 0.0
         if has_evaluated and self._eval_every:
             seconds = max(self._updated - before - self._step_seconds, 0)
-            self._began += seconds
+            self._start_time += seconds
             if self._num_evaluations > 1:  # the first one is compiled, which is not repeated
                 self._eval_seconds = seconds
-        self._step_seconds = (self._updated - self._began) / (step - self._first - 1)
+        self._step_seconds = (self._updated - self._start_time) / (step - self._first_step - 1)
         steps = self._num_steps - step
         evaluations = -(-steps // self._eval_every) if self._eval_every else 0
         return steps * self._step_seconds + evaluations * self._eval_seconds
@@ -131,7 +134,7 @@ class ProgressDisplay:
 
 
 @contextlib.contextmanager
-def waiting(log: Callable[[str], object], what: str, seconds: float = 10) -> Iterator[None]:
+def log_if_slow(log: Callable[[str], object], what: str, seconds: float = 10) -> Iterator[None]:
     """Prints a line once the block has lasted ``seconds``, and whenever that time has doubled."""
     done = threading.Event()
 

@@ -48,15 +48,15 @@ def plot_runs(
     """
     keys = {key for rows in runs.values() for row in rows for key in row}
     evaluated = "train_loss" if "train_loss" in keys and "val_loss" not in keys else "val_loss"
-    curves = [_Curves("step", "loss", evaluated, f"loss, {unit}" if unit else "loss")]
+    curves = [_PanelSpec("step", "loss", evaluated, f"loss, {unit}" if unit else "loss")]
     if len({rows[-1].get("bytes_sent") for rows in runs.values() if rows}) > 1:
         curves.append(curves[0]._replace(x="bytes_sent"))
     for metric in metrics:
         name = metric.removeprefix("val_")
-        curves.append(_Curves("step", name, metric, name))
+        curves.append(_PanelSpec("step", name, metric, name))
     figure, panels = make_panels(len(curves), 1, {1: 3.6, 2: 2.9}.get(len(curves), 2.4))
     for panel, drawn in zip(panels[:, 0], curves, strict=True):
-        _draw(panel, runs, drawn, saved_steps or {})
+        _draw_panel(panel, runs, drawn, saved_steps or {})
         if drawn.x == "step":
             panel.set_xlabel("steps")
             panel.locator_params("x", integer=True)
@@ -69,17 +69,17 @@ def plot_runs(
     write_figure(figure, path, dpi=120)
 
 
-class _Curves(NamedTuple):
+class _PanelSpec(NamedTuple):
     """A panel: the log's columns for its x axis, its steps and its evaluations, and its label."""
 
     x: str
-    trained: str
-    evaluated: str
+    train_key: str
+    eval_key: str
     label: str
 
 
-def _draw(
-    panel: Any, runs: Mapping[str, Rows], curves: _Curves, saved_steps: Mapping[str, int]
+def _draw_panel(
+    panel: Any, runs: Mapping[str, Rows], curves: _PanelSpec, saved_steps: Mapping[str, int]
 ) -> None:
     """Each run's evaluations with marks, and the values of its steps as a faint line."""
     x, trained, evaluated, label = curves
@@ -119,12 +119,12 @@ def _draw(
     name_lines(panel, names, FONT)
 
 
-def _add_legend(panel: Any, entries: Mapping[str, _Style], colour: str) -> None:
+def _add_legend(panel: Any, entries: Mapping[str, _Style], color: str) -> None:
     """One row above the panel, where it covers no curve."""
     from matplotlib.lines import Line2D
 
     panel.legend(
-        handles=[Line2D([], [], label=name, color=colour, **x) for name, x in entries.items()],
+        handles=[Line2D([], [], label=name, color=color, **x) for name, x in entries.items()],
         loc="lower left",
         bbox_to_anchor=(0, 1),
         ncols=len(entries),

@@ -10,12 +10,12 @@ import jax
 
 from jdml.runtime.storage import staged
 
-FIRST = 2
+WARMUP_CALLS = 2
 """Number of calls before the trace starts; these load the program and fill caches."""
 
 
 @contextlib.contextmanager
-def traced(
+def profile_calls(
     call: Callable[..., Any], folder: str | os.PathLike[str] | None, num_calls: int = 3
 ) -> Iterator[Callable[..., Any]]:
     """Yields ``call`` with tracing of ``num_calls`` calls, from the third on.
@@ -39,11 +39,11 @@ def traced(
 
         def run(*args: Any, **keywords: Any) -> Any:
             number = next(numbers)
-            if number == FIRST:
+            if number == WARMUP_CALLS:
                 tracing.enter_context(jax.profiler.trace(own, create_perfetto_trace=True))
             with jax.profiler.StepTraceAnnotation("step", step_num=number):
                 result = call(*args, **keywords)
-            if number == FIRST + num_calls - 1:
+            if number == WARMUP_CALLS + num_calls - 1:
                 jax.block_until_ready(result)
                 tracing.close()
             return result

@@ -22,7 +22,7 @@ from jdml.runtime.warn import warn
 
 Row = dict[str, Any]
 
-_OURS = ".jdml"
+_EVENT_FILE_SUFFIX = ".jdml"
 
 
 class Tracker(Protocol):
@@ -71,7 +71,7 @@ class TensorBoard:
         here = self._open.enter_context(staged(self._folder))
         here.mkdir(parents=True, exist_ok=True)
         # TensorBoard's EventFileWriter has a thread, which ends with a traceback on a full disk.
-        name = f"events.out.tfevents.{int(time.time()):010d}.{uuid.uuid4().hex[:12]}{_OURS}"
+        name = f"events.out.tfevents.{int(time.time()):010d}.{uuid.uuid4().hex[:12]}{_EVENT_FILE_SUFFIX}"
         self._writer = self._make(self._open.enter_context((here / name).open("wb")))
         self._write(file_version="brain.Event:2")
         for row in rows:
@@ -85,7 +85,7 @@ class TensorBoard:
 
     def append(self, row: Row) -> None:
         assert self._writer is not None
-        for name, value in _one_by_one(row):
+        for name, value in _flatten_scalars(row):
             if not isinstance(value, numbers.Real):
                 warn(f"TensorBoard leaves out {name!r}: it is no number.")
             elif name != "step":
@@ -105,10 +105,14 @@ def _event_files(folder: Path) -> list[Path]:
     """The event files that :class:`TensorBoard` has written to the folder."""
     refresh(folder)
     files = folder.iterdir() if folder.is_dir() else ()
-    return [f for f in files if f.name.startswith("events.out.tfevents.") and f.suffix == _OURS]
+    return [
+        f
+        for f in files
+        if f.name.startswith("events.out.tfevents.") and f.suffix == _EVENT_FILE_SUFFIX
+    ]
 
 
-def _one_by_one(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten_scalars(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Names and values of a row; the entries of a list, array or dict are called ``name/key``."""
     for key, value in values.items():
         if hasattr(value, "tolist"):
@@ -116,7 +120,7 @@ def _one_by_one(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[s
         if isinstance(value, list | tuple):
             value = dict(enumerate(value))
         if isinstance(value, Mapping):
-            yield from _one_by_one(value, f"{prefix}{key}/")
+            yield from _flatten_scalars(value, f"{prefix}{key}/")
         else:
             yield f"{prefix}{key}", value
 
@@ -166,7 +170,7 @@ class WeightsAndBiases:
         replace_text(known, f"{self._run.id}\n")
 
     def append(self, row: Row) -> None:
-        self._run.log(dict(_one_by_one(row)))
+        self._run.log(dict(_flatten_scalars(row)))
 
     def close(self) -> None:
         self._run.finish()

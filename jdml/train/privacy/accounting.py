@@ -16,10 +16,10 @@ import numpy as np
 from jdml._checks import check_number
 from jdml.runtime.extras import require
 
-_SHARES_OF_CUTS = (1e-3, 1e-2, 0.1, 0.5)
+_TRUNCATION_FRACTIONS = (1e-3, 1e-2, 0.1, 0.5)
 """Shares of δ, of which the smallest that suffices is set aside for cut samples."""
 
-_LEAST_NOISE, _MOST_NOISE, _PRECISION = 0.3, 1000.0, 1.002
+_MIN_NOISE, _MAX_NOISE, _PRECISION = 0.3, 1000.0, 1.002
 _FINE, _COARSE = 1e-4, 2e-3
 """Grids of the privacy loss. The coarse one takes less time, and gives a larger bound."""
 
@@ -69,11 +69,11 @@ def _epsilon(steps: Iterable[PrivateSteps], delta: float, grid: float) -> float:
         return 0.0
     if any(x.noise_multiplier == 0 for x in taken):
         return math.inf
-    losses = _composed(taken, grid)
+    losses = _compose_distributions(taken, grid)
     cut = sum(x.num_steps * x.cut_probability for x in taken)
     if not cut:
         return float(losses.get_epsilon_for_delta(delta))
-    for share in _SHARES_OF_CUTS:
+    for share in _TRUNCATION_FRACTIONS:
         epsilon = float(losses.get_epsilon_for_delta((1 - share) * delta))
         # (1 + e^ε) · cut <= share · δ, in logarithms.
         if np.logaddexp(0, epsilon) + math.log(cut) <= math.log(share * delta):
@@ -137,30 +137,30 @@ def noise_for(
             low, high = (low, middle) if is_enough(middle, grid) else (middle, high)
         return high
 
-    if not is_enough(_MOST_NOISE):
+    if not is_enough(_MAX_NOISE):
         raise ValueError(
             f"no noise keeps {num_steps} steps within epsilon={epsilon:g} and delta={delta:g}; "
             f"{epsilon_of(before, delta):.3g} is spent already. Raise epsilon or delta, or take "
             "fewer steps."
         )
     # The coarse grid's noise is enough, and usually near the least; go down in growing steps.
-    high, factor = least(_LEAST_NOISE, _MOST_NOISE, _COARSE), _PRECISION
-    while (low := high / factor) > _LEAST_NOISE and is_enough(low):
+    high, factor = least(_MIN_NOISE, _MAX_NOISE, _COARSE), _PRECISION
+    while (low := high / factor) > _MIN_NOISE and is_enough(low):
         high, factor = low, factor**4
-    return least(max(low, _LEAST_NOISE), high, _FINE)
+    return least(max(low, _MIN_NOISE), high, _FINE)
 
 
 @functools.lru_cache(maxsize=4)
-def _composed(steps: tuple[PrivateSteps, ...], grid: float) -> Any:
+def _compose_distributions(steps: tuple[PrivateSteps, ...], grid: float) -> Any:
     """The privacy loss distribution of all steps."""
     *before, last = steps
-    one = _one_step(last.sampling_rate, last.noise_multiplier, grid)
+    one = _make_step_distribution(last.sampling_rate, last.noise_multiplier, grid)
     losses = one.self_compose(int(last.num_steps))
-    return _composed(tuple(before), grid).compose(losses) if before else losses
+    return _compose_distributions(tuple(before), grid).compose(losses) if before else losses
 
 
 @functools.lru_cache(maxsize=4)
-def _one_step(sampling_rate: float, noise_multiplier: float, grid: float) -> Any:
+def _make_step_distribution(sampling_rate: float, noise_multiplier: float, grid: float) -> Any:
     require("accounting of privacy", ["dp_accounting"], "privacy")
     from dp_accounting.pld import privacy_loss_distribution
 

@@ -24,7 +24,7 @@ from jdml.train.state import TrainState
 
 FORMAT = "jdml.privacy.1"
 
-_ENTRIES = 100
+_WRITES_PER_RUN = 100
 """A run records its steps ahead, in about this many writes; a kill wastes the rest of one."""
 
 
@@ -40,7 +40,7 @@ class PrivacyLedger:
 
     starts: list[str]
     steps: int
-    terms: DPConfig | None
+    config: DPConfig | None
 
 
 def read_ledger(run: Path) -> PrivacyLedger:
@@ -53,7 +53,7 @@ def read_ledger(run: Path) -> PrivacyLedger:
     def entries() -> dict[str, Any]:
         storage.refresh(folder := run / "privacy")
         files = [x for x in folder.iterdir() if x.suffix == ".json"] if folder.is_dir() else []
-        return {file.stem: _entry(file) for file in files}
+        return {file.stem: _read_entry(file) for file in files}
 
     found = run_on_rank0(entries)
     used = [DPConfig(**terms) for steps, terms in found.values() if steps]
@@ -61,7 +61,7 @@ def read_ledger(run: Path) -> PrivacyLedger:
     return PrivacyLedger(sorted(found), sum(steps for steps, _ in found.values()), terms)
 
 
-def _entry(file: Path) -> tuple[int, dict[str, Any]]:
+def _read_entry(file: Path) -> tuple[int, dict[str, Any]]:
     with contextlib.suppress(ValueError, TypeError, KeyError):
         fields = json.loads(file.read_bytes())
         if fields["format"] == FORMAT and fields["steps"] >= 0:
@@ -81,30 +81,30 @@ class PrivacyBudget:
       most: The steps that the budget allows.
     """
 
-    def __init__(self, run: Path, terms: DPConfig, ledger: PrivacyLedger, num_steps: int) -> None:
-        self._run, self._ledger, self._num_steps = run, ledger, num_steps
-        self.terms, self.spent = terms, ledger.steps
-        self.most: int = run_on_rank0(lambda: terms.most_steps(num_steps))
-        self._start: str = run_on_rank0(lambda: uuid.uuid4().hex[:12])
-        self._curve = epsilon_curve(terms.steps(min(num_steps, self.most)), terms.delta)
-        self._entered = ledger.steps
+    def __init__(self, run: Path, config: DPConfig, ledger: PrivacyLedger, num_steps: int) -> None:
+        self._folder, self._ledger, self._num_steps = run, ledger, num_steps
+        self.config, self.spent = config, ledger.steps
+        self.max_steps: int = run_on_rank0(lambda: config.most_steps(num_steps))
+        self._start_id: str = run_on_rank0(lambda: uuid.uuid4().hex[:12])
+        self._curve = epsilon_curve(config.steps(min(num_steps, self.max_steps)), config.delta)
+        self._recorded = ledger.steps
 
     @property
-    def left(self) -> int:
+    def steps_left(self) -> int:
         """The steps that may still be taken."""
-        return max(0, self.most - self.spent)
+        return max(0, self.max_steps - self.spent)
 
     @property
     def epsilon(self) -> float:
         """An upper bound on what has been spent."""
-        return min(self._curve(self.spent), self.terms.epsilon)
+        return min(self._curve(self.spent), self.config.epsilon)
 
     def guarantee(self) -> dict[str, float]:
         """The privacy parameters that checkpoints, exports and a store of islands record."""
-        steps = self.terms.steps(self.most)
+        steps = self.config.steps(self.max_steps)
         return {
-            "epsilon": self.terms.epsilon,
-            "delta": self.terms.delta,
+            "epsilon": self.config.epsilon,
+            "delta": self.config.delta,
             # Three digits suffice for a check, and tell less of the number of documents.
             "noise_multiplier": float(f"{steps.noise_multiplier:.3g}"),
             "sampling_rate": float(f"{steps.sampling_rate:.3g}"),
@@ -113,10 +113,10 @@ class PrivacyBudget:
 
     def join(self) -> dict[str, Any]:
         """An island's entry in its store: the guarantee, and the names of the run's starts."""
-        self._enter(self.spent)
-        return self.guarantee() | {"start": self._start, "earlier": self._ledger.starts}
+        self._record_steps(self.spent)
+        return self.guarantee() | {"start": self._start_id, "earlier": self._ledger.starts}
 
-    def around(
+    def wrap_hook(
         self, inner: StepHook | None, before_message: Callable[[], None] = lambda: None
     ) -> StepHook:
         """Wraps a hook to count the steps, log ``epsilon``, and stop when the budget is spent.
@@ -136,47 +136,52 @@ class PrivacyBudget:
                 self.spent += 1
                 # Further steps are entered ahead. The first is entered only now, before its result
                 # is used, so that a start which ends while it compiles has spent nothing.
-                if self.spent >= self._entered:
+                if self.spent >= self._recorded:
                     before_message()
-                    self._enter(self.spent + min(self.left, max(1, self._num_steps // _ENTRIES)))
+                    self._record_steps(
+                        self.spent
+                        + min(self.steps_left, max(1, self._num_steps // _WRITES_PER_RUN))
+                    )
             turn = None if inner is None else inner(state, number, metrics, stopping)
             turn = turn or HookResult(state, number)
             goes_on = metrics is None or (turn.step < self._num_steps and not turn.stop)
             row = {**turn.row, "epsilon": self.epsilon}
-            return turn._replace(row=row, stop=turn.stop or (goes_on and not self.left))
+            return turn._replace(row=row, stop=turn.stop or (goes_on and not self.steps_left))
 
         return between
 
-    def settle(self) -> None:
+    def release_unused(self) -> None:
         """After an orderly end, returns the steps that were recorded ahead and not taken."""
-        if self._entered > self.spent:
-            self._enter(self.spent)
+        if self._recorded > self.spent:
+            self._record_steps(self.spent)
 
     def _begin(self) -> None:
         # Only now does this start own the folder.
-        if read_ledger(self._run).steps != self._entered:
-            raise ValueError(f"Another start has trained in {self._run} meanwhile; start again.")
-        if not self.left:
+        if read_ledger(self._folder).steps != self._recorded:
+            raise ValueError(f"Another start has trained in {self._folder} meanwhile; start again.")
+        if not self.steps_left:
             raise ValueError(
-                f"The privacy budget of {self._run}, ε = {self.terms.epsilon:g}, is spent; only a "
+                f"The privacy budget of {self._folder}, ε = {self.terms.epsilon:g}, is spent; only a "
                 "larger ε allows further steps."
             )
-        self._enter(self.spent)  # a ledger that cannot be written fails before the first step
+        self._record_steps(
+            self.spent
+        )  # a ledger that cannot be written fails before the first step
 
-    def _enter(self, total: int) -> None:
-        entry = {"format": FORMAT, "steps": total - self._ledger.steps, "terms": vars(self.terms)}
+    def _record_steps(self, total: int) -> None:
+        entry = {"format": FORMAT, "steps": total - self._ledger.steps, "terms": vars(self.config)}
 
         def write() -> None:
-            (folder := self._run / "privacy").mkdir(parents=True, exist_ok=True)
-            storage.replace_text(folder / f"{self._start}.json", json.dumps(entry) + "\n")
+            (folder := self._folder / "privacy").mkdir(parents=True, exist_ok=True)
+            storage.replace_text(folder / f"{self._start_id}.json", json.dumps(entry) + "\n")
             if storage.scheme_of(folder) is None:
-                _sync(folder)
+                _fsync_folder(folder)
 
         run_on_rank0(write)
-        self._entered = total
+        self._recorded = total
 
 
-def _sync(folder: Path) -> None:
+def _fsync_folder(folder: Path) -> None:
     """Makes a renaming survive the loss of power, where the file system can."""
     with contextlib.suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)

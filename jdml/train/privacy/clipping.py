@@ -16,13 +16,13 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.equations import with_results
 from jdml._typing import PyTree
-from jdml.sharding.counts import over, split_count, times, with_count
+from jdml.sharding.counts import divide_by_count, multiply_by_weight, split_count, with_count
 from jdml.sharding.quantized.marks import mark_p
-from jdml.tracing.primitives import Kind, kind_of, named_axes
-from jdml.tracing.walk import Atom, aval_of, equations, shape_of, size_of
+from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
+from jdml.tracing.walk import Atom, get_aval, get_shape, get_size, walk_equations
 from jdml.train.privacy.sampler import PoissonSample
-from jdml.train.step.frozen import seen_by_loss, trainable
-from jdml.train.step.loss.gradients import Gradients, Metrics, SharedInputs
+from jdml.train.step.frozen import filter_trainable, unwrap_lookahead
+from jdml.train.step.loss.gradients import GradientResult, Metrics, SharedInputs
 
 CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
 
@@ -40,12 +40,12 @@ class ClippedSums(NamedTuple):
     not_finite: jax.Array
 
 
-def clipped_sum_of(
-    of_batch: Callable[..., Gradients],
+def make_clipped_sum(
+    grad_fn: Callable[..., GradientResult],
     clip_norm: float,
     batch_axes: tuple[str, ...],
-    row_axes: frozenset[str],
-) -> Callable[..., Gradients]:
+    example_axes: frozenset[str],
+) -> Callable[..., GradientResult]:
     """Returns ``(params, (), sample, key, shared) -> Gradients`` for one worker.
 
     The sample's arrays are ``[micro-batches, rows, ...]``, and only the first ``shared.num_parts``
@@ -60,14 +60,14 @@ def clipped_sum_of(
 
     def of_worker(
         params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
-    ) -> Gradients:
+    ) -> GradientResult:
         def plain(row: PyTree, key: jax.Array) -> PyTree:
-            return of_batch(params, (), row, key, SharedInputs(None, shared.frozen))[:3]
+            return grad_fn(params, (), row, key, SharedInputs(None, shared.frozen))[:3]
 
         def of_row(row: PyTree, key: jax.Array) -> tuple[list[Factors], jax.Array, Metrics]:
             # Traced inside the vmap, whose axes the derivative of a shard_map must know.
             traced, (gradients, *others) = jax.make_jaxpr(plain, return_shape=True)(row, key)
-            _check_row(traced, others[1], row_axes)
+            _check_example_loss(traced, others[1], example_axes)
             factors, found = _evaluate_factored(traced, len(jax.tree.leaves(gradients)), row, key)
             return factors, *jax.tree.unflatten(jax.tree.structure(others), found)
 
@@ -90,11 +90,15 @@ def clipped_sum_of(
             zeros = jax.tree.map(
                 lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(of_part, jnp.int32(0))
             )
-            last = len(sample.present) if shared.num_parts is None else shared.num_parts
+            last = (
+                len(sample.present)
+                if shared.num_micro_batches is None
+                else shared.num_micro_batches
+            )
             sums = jax.lax.fori_loop(0, last, add, zeros)
-        loss, metrics = over((sums.loss, sums.metrics), sums.used)
+        loss, metrics = divide_by_count((sums.loss, sums.metrics), sums.used)
         gradients = jax.tree.unflatten(
-            jax.tree.structure(trainable(seen_by_loss(params))), sums.gradients
+            jax.tree.structure(filter_trainable(unwrap_lookahead(params))), sums.gradients
         )
         return gradients, loss, with_count(metrics, sums.used), sums.not_finite
 
@@ -119,13 +123,13 @@ def _clip_and_sum(
     weights = jnp.where(present & finite, clip_norm / jnp.maximum(norms, clip_norm), 0.0)
 
     def total(factors: Factors) -> jax.Array:
-        weighed = times(factors[0], weights)  # also turns NaN into 0
+        weighed = multiply_by_weight(factors[0], weights)  # also turns NaN into 0
         if len(factors) == 1:
             return jnp.sum(weighed, axis=0)
         # Accelerators would otherwise round the factors, and with them the bound, to 8 or 11 bits.
-        return jnp.matmul(weighed.T, times(factors[1], used), precision="highest")
+        return jnp.matmul(weighed.T, multiply_by_weight(factors[1], used), precision="highest")
 
-    terms = times((losses, metrics | {CLIPPED: norms > clip_norm}), used)
+    terms = multiply_by_weight((losses, metrics | {CLIPPED: norms > clip_norm}), used)
     loss, metrics = jax.tree.map(lambda x: jnp.sum(x, axis=0), terms)
     not_finite = jnp.sum(present & ~finite, dtype=jnp.float32)
     return ClippedSums(list(map(total, gradients)), loss, metrics, jnp.sum(used), not_finite)
@@ -136,16 +140,18 @@ def _squared_norms(x: jax.Array) -> jax.Array:
     return jnp.sum(x * x, range(1, x.ndim)) + math.prod(x.shape[1:]) * jnp.finfo(x.dtype).tiny
 
 
-def _check_row(traced: ClosedJaxpr, metrics: Metrics, row_axes: frozenset[str]) -> None:
+def _check_example_loss(
+    traced: ClosedJaxpr, metrics: Metrics, example_axes: frozenset[str]
+) -> None:
     """Refuses a loss that communicates with other rows, or uses a name of the step's metrics."""
     if taken := sorted({CLIPPED, NOT_FINITE} & set(metrics)):
         raise ValueError(f"loss_fn: a private step has its own metric {taken[0]!r}; rename yours.")
-    for equation in equations(traced):
+    for equation in walk_equations(traced):
         if equation.primitive is mark_p:
             raise ValueError("step: privacy does not work with quantize_fsdp; leave it out.")
-        if kind_of(equation) is not Kind.COLLECTIVE:
+        if get_op_kind(equation) is not OpKind.COLLECTIVE:
             continue
-        if crossed := sorted(row_axes & named_axes(equation)):
+        if crossed := sorted(example_axes & get_named_axes(equation)):
             raise ValueError(
                 f"step: privacy does not work with {equation.primitive.name} over "
                 f"{crossed[0]!r} in the loss, which makes a row's gradient depend on other rows; "
@@ -159,7 +165,7 @@ def _evaluate_factored(
     """Evaluates a jaxpr; returns its first results as factors, and the others as they are."""
     jaxpr = traced.jaxpr
     made_by = {id(out): equation for equation in jaxpr.eqns for out in equation.outvars}
-    wanted = [_operands(out, made_by) or (out,) for out in jaxpr.outvars[:num_gradients]]
+    wanted = [_find_outer_factors(out, made_by) or (out,) for out in jaxpr.outvars[:num_gradients]]
     outvars, structure = jax.tree.flatten((wanted, list(jaxpr.outvars[num_gradients:])))
     jaxpr = with_results(jaxpr, outvars)
     found = jax.core.eval_jaxpr(jaxpr, traced.consts, *jax.tree.leaves(args))
@@ -167,16 +173,16 @@ def _evaluate_factored(
     return [x if len(x) == 1 else (x[0].ravel(), x[1].ravel()) for x in gradients], others
 
 
-def _operands(matrix: Atom, made_by: dict[int, JaxprEqn]) -> tuple[Atom, ...]:
+def _find_outer_factors(matrix: Atom, producers: dict[int, JaxprEqn]) -> tuple[Atom, ...]:
     """The two variables of which ``matrix`` is the outer product, or ``()``."""
-    equation = made_by.get(id(matrix))
-    if equation is None or aval_of(matrix).ndim != 2:
+    equation = producers.get(id(matrix))
+    if equation is None or get_aval(matrix).ndim != 2:
         return ()
     if equation.primitive.name == "transpose" and tuple(equation.params["permutation"]) == (1, 0):
-        return _operands(equation.invars[0], made_by)[::-1]
+        return _find_outer_factors(equation.invars[0], producers)[::-1]
     if equation.primitive.name != "dot_general":
         return ()
     _, (batch_dims, _) = equation.params["dimension_numbers"]
     # Then nothing is summed, and each operand gives one dim of the result.
-    is_outer = not batch_dims and tuple(size_of(x) for x in equation.invars) == shape_of(matrix)
+    is_outer = not batch_dims and tuple(get_size(x) for x in equation.invars) == get_shape(matrix)
     return tuple(equation.invars) if is_outer else ()

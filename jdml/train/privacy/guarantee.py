@@ -10,7 +10,9 @@ from jdml.train.saving.record import Json
 FORMAT = "jdml.guarantee.1"
 """The format of the entry ``guarantee`` of a checkpoint, and the key in an export's metadata."""
 
-VOID = "these weights come from a private run that has gone on without its privacy=, so no ε holds"
+VOID_MESSAGE = (
+    "these weights come from a private run that has gone on without its privacy=, so no ε holds"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,7 +28,7 @@ class PrivacyGuarantee:
     last_step: int | None = None
 
     @classmethod
-    def of_record(cls, record: Json) -> "PrivacyGuarantee":
+    def from_record(cls, record: Json) -> "PrivacyGuarantee":
         """The guarantee of a checkpoint; raises ``ValueError`` for a later format."""
         if (entry := record.get("guarantee")) is None:
             # Up to 0.5, only the position of its sampler shows a private run.
@@ -36,7 +38,7 @@ class PrivacyGuarantee:
             raise ValueError(f"jdml {record['jdml']} has saved this private run; upgrade to it.")
         return cls(entry["is_private"], entry["last_step"])
 
-    def for_record(self, privacy: Privacy | None) -> Json:
+    def to_record(self, privacy: Privacy | None) -> Json:
         """The entries of the checkpoints that a step with this ``privacy`` saves."""
         if privacy is None and not self.is_private:
             return {}
@@ -46,7 +48,7 @@ class PrivacyGuarantee:
         """Whether the weights of this step have lost the guarantee."""
         return self.last_step is not None and step > self.last_step
 
-    def going_on(self, step: int, privacy: Privacy | None) -> "PrivacyGuarantee":
+    def continue_from(self, step: int, privacy: Privacy | None) -> "PrivacyGuarantee":
         """The guarantee of the run, if it goes on from this step with this ``privacy``."""
         if self.is_void(step):
             return self
@@ -57,13 +59,13 @@ class PrivacyGuarantee:
     def warn_if_void(self, caller: str, step: int) -> None:
         """Warns if the weights of this step have lost the guarantee."""
         if self.is_void(step):
-            warn_once_per_job(f"{caller}: {VOID}.")
+            warn_once_per_job(f"{caller}: {VOID_MESSAGE}.")
 
-    def warn_of_run(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
+    def warn_on_resume(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
         """Warns if a run that goes on from this step has lost the guarantee, or is about to."""
         if self.is_void(step):
             self.warn_if_void(caller, step)
-        elif self.going_on(step, privacy).last_step is not None:
+        elif self.continue_from(step, privacy).last_step is not None:
             warn_once_per_job(
                 f"{caller}: {folder} holds a private run, but this "
                 f"{'Trainer' if caller == 'fit' else 'step'} has no privacy=. Any further step on "
@@ -72,11 +74,11 @@ class PrivacyGuarantee:
             )
 
 
-def of_first_weights(are_void: bool) -> PrivacyGuarantee:
+def inherit_guarantee(are_void: bool) -> PrivacyGuarantee:
     """The guarantee of a new run from loaded weights, which only inherits a lost guarantee."""
     return PrivacyGuarantee(True, -1) if are_void else PrivacyGuarantee()
 
 
 def is_void(record: Json) -> bool:
     """Whether the weights of a checkpoint have lost their guarantee."""
-    return PrivacyGuarantee.of_record(record).is_void(record.get("step", 0))
+    return PrivacyGuarantee.from_record(record).is_void(record.get("step", 0))

@@ -16,20 +16,20 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.errors import Failure, is_of_varying_types
 from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
-from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.train.privacy.clipping import NOT_FINITE, clipped_sum_of
+from jdml.train.privacy.clipping import NOT_FINITE, make_clipped_sum
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.privacy.secret import SecretKeys, normal_noise
-from jdml.train.privacy.settings import Privacy, refuse
+from jdml.train.privacy.settings import Privacy, reject_unsupported
 from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
-from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
+from jdml.train.step.frozen import filter_like_trainable, filter_trainable, unwrap_lookahead
 from jdml.train.step.layout import StateLayout
-from jdml.train.step.loss.gradients import DifferentiatedLoss, Gradients, Metrics, SharedInputs
-from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.gradients import DifferentiatedLoss, GradientResult, Metrics, SharedInputs
+from jdml.train.step.loss.worker_weighting import average_worker_metrics
 from jdml.train.step.loss.workers import run_on_workers
-from jdml.train.step.offload import fetch, send_back
+from jdml.train.step.offload import fetch_from_host, send_to_host
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batch
 
@@ -43,11 +43,11 @@ class PrivateProgram(StepProgram):
         self.sums_workers = not privacy.per_worker and config.num_workers > 1
         self.keys = SecretKeys("noise", privacy.insecure_seed)
         sizes = config.mesh.shape
-        inner = {axis for axis in sizes if sizes[axis] > 1} - set(axes_of(config.workers))
+        inner = {axis for axis in sizes if sizes[axis] > 1} - set(entry_to_axes(config.workers))
         # XLA's partitioner can abort on rows that are sharded in a region with two automatic axes.
         shards_rows = bool(inner & set(config.batch_axes))
         may_abort = config.num_workers > 1 and len(inner) > 1 and shards_rows
-        refuse(
+        reject_unsupported(
             {
                 "in_backward": config.in_backward is not None,
                 "model_state": config.model_state is not None,
@@ -61,7 +61,7 @@ class PrivateProgram(StepProgram):
 
     def check_layout(self, layout: StateLayout) -> None:
         differ = self.sums_workers and any(jax.tree.leaves(layout.flags.params))
-        refuse(
+        reject_unsupported(
             {"dynamic_loss_scale": layout.scales_loss, "workers whose parameters differ": differ}
         )
 
@@ -87,8 +87,8 @@ class PrivateProgram(StepProgram):
         """Number of secret keys that a step takes: one for the loss, and one for each leaf."""
         return 1 + len(jax.tree.leaves(self.layout.flags.params))
 
-    def unweighed_metrics(self) -> dict[str, PyTree]:
-        return super().unweighed_metrics() | {NOT_FINITE: True}
+    def get_unweighted_metrics(self) -> dict[str, PyTree]:
+        return super().get_unweighted_metrics() | {NOT_FINITE: True}
 
     def step(
         self, state: TrainState, batch: PyTree, *extra_args: Any
@@ -99,17 +99,17 @@ class PrivateProgram(StepProgram):
         # The step's number separates the steps of one call.
         secret ^= state.step.astype(jnp.uint32)
         sums, losses, metrics, not_finite = self._clipped_sums(state, batch, frozen, secret[0])
-        gradients = self._noisy(sums, seen_by_loss(state.params), secret[1:])
-        params, opt_state = self._updated(state, gradients)
+        gradients = self._add_noise(sums, unwrap_lookahead(state.params), secret[1:])
+        params, opt_state = self._apply_update(state, gradients)
 
         if self.config.local_steps:  # the mean over the workers is taken later
             metrics |= {"loss": losses, NOT_FINITE: not_finite * self.config.num_workers}
             metrics = jax.tree.map(lambda x: self.constrain(x, P(self.config.workers)), metrics)
         else:
-            loss, metrics, _ = mean_of_workers(losses, metrics)
+            loss, metrics, _ = average_worker_metrics(losses, metrics)
             metrics |= {"loss": loss, NOT_FINITE: jnp.sum(not_finite)}
-        metrics = self.rates(opt_state) | metrics | self.chain_metrics(opt_state)
-        opt_state = send_back(opt_state, self.layout.opt_shardings)
+        metrics = self.learning_rate_metrics(opt_state) | metrics | self.chain_metrics(opt_state)
+        opt_state = send_to_host(opt_state, self.layout.opt_shardings)
         return state._replace(step=state.step + 1, params=params, opt_state=opt_state), metrics
 
     def _clipped_sums(
@@ -118,24 +118,24 @@ class PrivateProgram(StepProgram):
         sample: PoissonSample,
         frozen: tuple[jax.Array, ...],
         secret: jax.Array,
-    ) -> Gradients:
+    ) -> GradientResult:
         """The results of ``clipped_sum_of``, with a leading worker dim."""
         config, layout = self.config, self.layout
         # With public keys for dropout, a row that moves the others would change their gradients.
         key = jax.random.wrap_key_data(secret[:2], impl="threefry2x32")
         keys = jax.random.split(key, config.num_workers)
         loss = DifferentiatedLoss(config.loss_fn, layout.join, config.loss_takes_state)
-        clipped_sum = clipped_sum_of(
+        clipped_sum = make_clipped_sum(
             functools.partial(self.loss.call_loss, loss, mapped=config.batch_axes),
             self.privacy.clip_norm,
             tuple(axis for axis in config.batch_axes if config.mesh.shape[axis] > 1),
-            frozenset(axis for axis in config.dividing_axes if config.mesh.shape[axis] > 1),
+            frozenset(axis for axis in config.all_batch_axes if config.mesh.shape[axis] > 1),
         )
 
         def of_worker(
             params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
-        ) -> Gradients:
-            def of_weights(weights: PyTree, sample: PoissonSample) -> Gradients:
+        ) -> GradientResult:
+            def of_weights(weights: PyTree, sample: PoissonSample) -> GradientResult:
                 return clipped_sum(weights[0], (), sample, key, shared._replace(frozen=weights[1]))
 
             specs = jax.tree.leaves((layout.param_specs, layout.frozen_specs))
@@ -143,10 +143,16 @@ class PrivateProgram(StepProgram):
             call = self.loss.activations.call
             return call(of_weights, weights, sample, specs=specs, sample_dims=dims)
 
-        sample = self._in_micro_batches(sample)
+        sample = self._split_micro_batches(sample)
         # All workers run as many micro-batches, unless they may not communicate to agree on it.
         turns = None if config.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
-        arguments = state.params, (), sample, keys, SharedInputs(None, frozen, num_parts=turns)
+        arguments = (
+            state.params,
+            (),
+            sample,
+            keys,
+            SharedInputs(None, frozen, num_micro_batches=turns),
+        )
         try:
             flags = layout.weight_flags
             return run_on_workers(config, of_worker, arguments, flags, mapped=config.batch_axes)
@@ -154,14 +160,14 @@ class PrivateProgram(StepProgram):
             # JAX cannot infer the types in a shard_map under two sharded vmaps.
             may_be_vmap = config.num_workers > 1 and config.mapping != "shard_map"
             nested = may_be_vmap and bool(config.batch_axes)
-            refuse({"experts or a shard_map": nested and is_of_varying_types(error)})
+            reject_unsupported({"experts or a shard_map": nested and is_of_varying_types(error)})
             raise
 
-    def _noisy(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
+    def _add_noise(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
         """The estimate of the mean gradient from ``sums[workers, ...]``, or each worker's."""
         config, layout = self.config, self.layout
         privacy, (totals, treedef) = self.privacy, jax.tree.flatten(sums)
-        specs = jax.tree.leaves(like_trainable(seen_by_loss(layout.divided_specs), params))
+        specs = jax.tree.leaves(filter_like_trainable(unwrap_lookahead(layout.zero_specs), params))
         scale = 1 / privacy.expected_batch_size
         if self.sums_workers:
             totals = [jnp.sum(x, axis=0) for x in totals]
@@ -179,13 +185,13 @@ class PrivateProgram(StepProgram):
             self.constrain((x + deviation * noise) * scale, spec)
             for x, noise, spec in zip(totals, normal_noise(secret, shapes), specs, strict=True)
         ]
-        return optax.tree.cast_like(jax.tree.unflatten(treedef, noisy), trainable(params))
+        return optax.tree.cast_like(jax.tree.unflatten(treedef, noisy), filter_trainable(params))
 
-    def _updated(self, state: TrainState, gradients: PyTree) -> tuple[PyTree, PyTree]:
+    def _apply_update(self, state: TrainState, gradients: PyTree) -> tuple[PyTree, PyTree]:
         """The new parameters and state of the chain, which does not get the loss."""
         flags = (self.layout.flags.params, self.layout.flags.opt_state)
         update = functools.partial(self.chain.update, skip_ignored=True, averaged=self.sums_workers)
-        opt_state = fetch(state.opt_state, self.layout.opt_shardings)
+        opt_state = fetch_from_host(state.opt_state, self.layout.opt_shardings)
         key = jax.random.fold_in(state.key, state.step)
         try:
             with jax.named_scope(UPDATE_SCOPE):
@@ -197,10 +203,12 @@ class PrivateProgram(StepProgram):
                     updated=(1, 2),
                 )
         except TypeError as error:
-            refuse({"a chain that reads the loss": Failure.LACKS_LOSS_VALUE.matches(error)})
+            reject_unsupported(
+                {"a chain that reads the loss": Failure.LACKS_LOSS_VALUE.matches(error)}
+            )
             raise
 
-    def _in_micro_batches(self, sample: PoissonSample) -> PoissonSample:
+    def _split_micro_batches(self, sample: PoissonSample) -> PoissonSample:
         """``[size, ...]`` as ``[workers, micro-batches, rows, ...]``, padding last."""
         config = self.config
         if not isinstance(sample, PoissonSample):
@@ -220,7 +228,7 @@ class PrivateProgram(StepProgram):
             config.accumulate,
             config.batch_axes,
         )
-        inner = num_parts(within, config.mesh)
+        inner = count_shards(within, config.mesh)
         check_batch(sample, config.mesh, config.workers, parts, within)
         # On each device the present rows come first, so that whole micro-batches are padding.
         order = jnp.argsort(~sample.present.reshape(workers * inner, -1), axis=1)
@@ -229,7 +237,7 @@ class PrivateProgram(StepProgram):
             rest = x.shape[1:]
             x = x.reshape(*order.shape, *rest)
             if parts > 1:
-                x = self.constrain(x, P((*axes_of(config.workers), *within)))
+                x = self.constrain(x, P((*entry_to_axes(config.workers), *within)))
                 x = jax.vmap(lambda rows, order: rows[order])(x, order)
             x = x.reshape(workers, inner, parts, -1, *rest).swapaxes(1, 2)
             x = x.reshape(workers, parts, -1, *rest)

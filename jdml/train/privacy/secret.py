@@ -42,7 +42,7 @@ class SecretKeys:
         return np.frombuffer(keyed.digest(16 * num_keys), np.uint32).reshape(num_keys, 4)
 
 
-def normal_of_bits(words: jax.Array, dtype: jax.typing.DTypeLike) -> jax.Array:
+def normal_from_bits(words: jax.Array, dtype: jax.typing.DTypeLike) -> jax.Array:
     """Standard normal numbers from random uint32 ``[..., 4]``, by the inverse distribution.
 
     A sum beyond the largest noise proves that a row was used. ``jax.random.normal`` ends at 5.4,
@@ -70,7 +70,7 @@ def normal_noise(secret: jax.Array, shapes: Sequence[jax.ShapeDtypeStruct]) -> l
         def draw(bits: jax.Array, x: jax.ShapeDtypeStruct = shape) -> jax.Array:
             key = jax.random.wrap_key_data(bits, impl="threefry4x32")
             # A split keeps all four words of the generator's block, which random.bits makes one.
-            noise = normal_of_bits(jax.random.key_data(jax.random.split(key, x.shape)), x.dtype)
+            noise = normal_from_bits(jax.random.key_data(jax.random.split(key, x.shape)), x.dtype)
             return jax.lax.with_sharding_constraint(noise, x.sharding)
 
         # In a loop, because each copy of the generator takes half a second to compile.

@@ -58,7 +58,7 @@ class Privacy:
         check_number("Privacy", "expected_batch_size", self.expected_batch_size, above=0)
 
 
-_REFUSED = {
+_UNSUPPORTED = {
     "model_state": "which would learn from the rows without noise; use LayerNorm or GroupNorm in "
     "place of BatchNorm, and the key of loss_fn for dropout",
     "in_backward": "which exchanges gradients before they are clipped; put the mean into the chain",
@@ -78,8 +78,8 @@ _REFUSED = {
 }
 
 
-def refuse(given: dict[str, bool]) -> None:
+def reject_unsupported(features: dict[str, bool]) -> None:
     """Raises ``ValueError`` for the first of these features that is in use."""
-    for name, is_given in given.items():
+    for name, is_given in features.items():
         if is_given:
-            raise ValueError(f"step: privacy does not work with {name}, {_REFUSED[name]}.")
+            raise ValueError(f"step: privacy does not work with {name}, {_UNSUPPORTED[name]}.")

@@ -7,7 +7,7 @@ import math
 
 from jdml.train.privacy.accounting import PrivateSteps, epsilon_of
 
-_FAR_TOO_LARGE = 1000
+_MAX_EXACT_EPSILON = 1000
 """An ε above this is only bounded roughly."""
 
 
@@ -34,9 +34,9 @@ class DPConfig:
         rate, noise = steps.sampling_rate, self.noise_multiplier
         # ε is then far above any budget, and the accountant would need gigabytes. The Rényi
         # divergence of order 2 also gives a bound (Mironov, "Rényi Differential Privacy", 2017).
-        if number * (rate / noise) ** 2 > max(_FAR_TOO_LARGE, 10 * self.epsilon):
+        if number * (rate / noise) ** 2 > max(_MAX_EXACT_EPSILON, 10 * self.epsilon):
             return number * math.log1p(rate**2 * math.expm1(noise**-2)) - math.log(self.delta)
-        return _epsilon_of(steps, self.delta)
+        return _cached_epsilon(steps, self.delta)
 
     def most_steps(self, guess: int) -> int:
         """The largest number of steps within the budget."""
@@ -49,6 +49,6 @@ class DPConfig:
 
 
 @functools.lru_cache(maxsize=64)
-def _epsilon_of(steps: PrivateSteps, delta: float) -> float:
+def _cached_epsilon(steps: PrivateSteps, delta: float) -> float:
     """Cached, because a run asks for the same ε in its checks, at its start and in its report."""
     return epsilon_of([steps], delta)

@@ -33,7 +33,7 @@ def _aligned_copy(x: np.ndarray) -> np.ndarray:
     return copy
 
 
-def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
+def as_arrays(batch: Any, log: Callable[[str], object] = warn) -> PyTree:
     """The batch with arrays in place of PyTorch's tensors and of lists of values.
 
     A column of text is left out of a dict, and is None in a tuple; ``say`` is told of it.
@@ -44,11 +44,11 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
             return True
         if not path:
             raise ValueError("the batch is text; convert it to numbers, such as tokens.")
-        say(f"the batch's entry {path_str(path)!r} holds text, and is left out")
+        log(f"the batch's entry {path_str(path)!r} holds text, and is left out")
         return False
 
     def converted(path: Any, x: Any) -> Any:
-        if _is_ready(x):
+        if _needs_no_conversion(x):
             return x
         if not is_kept(path, x):
             return None
@@ -81,7 +81,7 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
     return below((), batch)
 
 
-def _is_ready(x: Any) -> bool:
+def _needs_no_conversion(x: Any) -> bool:
     """Whether this is an array that needs no check; NumPy's 64-bit integers may not fit."""
     if type(x) is np.ndarray:
         return x.dtype.kind in "bf" or (x.dtype.kind in "iu" and x.itemsize < 8)

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from jdml.train.monitor.metrics_log import MetricsLog
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import IfResharded, resumable
+from jdml.train.running.loaders import IfResharded, make_resumable
 from jdml.train.running.loop import TrainingLoop
 from jdml.train.running.positions import DataProgress
 from jdml.train.running.recovery import IfNotFinite
@@ -90,7 +90,7 @@ def fit(
     evaluation, a checkpoint or a stop. The bytes of their all-gather count in that step.
 
     Between CPU processes, short steps on a list's batches run in groups, which change no result
-    and no row (:mod:`jdml.train.running.groups`).
+    and no row (:mod:`jdml.train.running.call_groups`).
 
     The batches may have different shapes, such as bucketed lengths; each is compiled when it
     first comes. :func:`make_step` says what each of several processes passes as its batch.
@@ -154,14 +154,14 @@ def fit(
     )
     live, progress = LiveState(step, state), DataProgress()
     if hasattr(data, "__next__") and hasattr(data, "state"):
-        saving.refuse_moving_data("batches with state() are read from where they are")
+        saving.reject_data_seeking("batches with state() are read from where they are")
     else:
-        data, position = resumable(data), None
+        data, position = make_resumable(data), None
         if checkpointer is not None and live.number in checkpointer.steps():
             position = checkpointer.metadata(live.number)["data"] or None
-        progress, lines = resume_data(data, live, position, num_steps, saving, monitoring.say)
+        progress, lines = resume_data(data, live, position, num_steps, saving, monitoring.log)
         for line in lines:
-            monitoring.say(line)
+            monitoring.log(line)
     loop = TrainingLoop(
         live=live,
         data=data,
@@ -170,7 +170,7 @@ def fit(
         mesh=mesh,
         workers=workers,
         checkpointer=checkpointer,
-        log=MetricsLog(None) if log is None else log,
+        metrics_log=MetricsLog(None) if log is None else log,
         profile_folder=profile,
         saving=saving,
         evaluation=EvalSettings(evaluate, eval_every),

@@ -34,7 +34,7 @@ class FlatStep:
         self._structure = jax.tree.structure(compiled.args_info[0][0])
         results: Any = compiled.out_tree
         keeps_structure = results.children()[0] == self._structure
-        self._on_leaves = with_state_as_list(compiled) if keeps_structure else None
+        self._flat_call = with_state_as_list(compiled) if keeps_structure else None
 
     def __call__(
         self, state: AnyState | FlatState, *arguments: Any
@@ -42,7 +42,7 @@ class FlatStep:
         flat = state if isinstance(state, FlatState) else FlatState(*jax.tree.flatten(state))
         # A comparison of equal structures visits each variable, so identity is tried first.
         fits = flat.structure is self._structure or flat.structure == self._structure
-        if self._on_leaves is None or not fits:  # JAX names the part of a state that does not fit
+        if self._flat_call is None or not fits:  # JAX names the part of a state that does not fit
             return self._compiled(flat.tree(), *arguments)
-        leaves, metrics = self._on_leaves(flat.leaves, *arguments)
+        leaves, metrics = self._flat_call(flat.leaves, *arguments)
         return FlatState(leaves, self._structure), metrics

@@ -24,13 +24,13 @@ from jdml.train.step.diagnostics import GRAD_NORM, WORKER_GRAD_NORM
 from jdml.train.step.layers.stacked import AnyState
 from jdml.train.step.loss.gradients import Metrics
 
-MOST_BYTES = 100_000_000
+MAX_BYTES = 100_000_000
 """The limit for the batches together, though two are always kept; and that for a copied state."""
 
-MOST_STEPS = 1_000
+MAX_STEPS = 1_000
 """The limit for the number of batches, and the steps between two copies of the largest state."""
 
-LEAST_STEPS = 100
+MIN_COPY_INTERVAL = 100
 """The steps between two copies of a small state."""
 
 
@@ -41,7 +41,7 @@ class PastStep(NamedTuple):
     batch: PyTree
     metrics: Metrics
 
-    def has_failed_here(self) -> bool:
+    def has_failed_locally(self) -> bool:
         """Whether the loss or the norm is not finite, on the workers of this process."""
         shards = (x.data for array in self.metrics.values() for x in array.addressable_shards)
         return not all(np.isfinite(jax.device_get(x)).all() for x in shards)
@@ -49,7 +49,7 @@ class PastStep(NamedTuple):
     def has_failed(self) -> bool:
         """Whether all processes know that; after local steps they do not."""
         loss = self.metrics["loss"]
-        return (loss.is_fully_replicated or loss.is_fully_addressable) and self.has_failed_here()
+        return (loss.is_fully_replicated or loss.is_fully_addressable) and self.has_failed_locally()
 
 
 class StateCopy:
@@ -57,12 +57,14 @@ class StateCopy:
 
     def __init__(self, state: AnyState, number: int) -> None:
         self.number = number
-        self._leaves = jax.tree.map(lambda x: _copied(x) if is_key(x) else HostCopy(x), state)
+        self._leaves = jax.tree.map(
+            lambda x: _copy_on_device(x) if is_key(x) else HostCopy(x), state
+        )
 
-    def placed(self) -> AnyState:
+    def to_devices(self) -> AnyState:
         """The state in new arrays, which a step may delete."""
         return jax.tree.map(
-            lambda x: x.placed() if isinstance(x, HostCopy) else _copied(x), self._leaves
+            lambda x: x.to_array() if isinstance(x, HostCopy) else _copy_on_device(x), self._leaves
         )
 
 
@@ -93,15 +95,17 @@ class StepHistory:
         # A loop may go on for long after a NaN, and must not push out the steps that led to it.
         if not goes_on or (is_due and last is not None and not last.has_failed()):
             state = read_state()
-            self.begin(owner, state, number, copies=bytes_of(state) <= MOST_BYTES)
+            self.reset(owner, state, number, copy_state=tree_nbytes(state) <= MAX_BYTES)
 
-    def begin(self, owner: object, state: AnyState, number: int, copies: bool) -> None:
+    def reset(self, owner: object, state: AnyState, number: int, copy_state: bool) -> None:
         """Forgets all steps before this state."""
         self.steps.clear()
         self._owner, self._last, self._bytes, self.copy = weakref.ref(owner), None, 0, None
-        if copies:
+        if copy_state:
             self.copy = StateCopy(state, number)
-            self._next_copy = number + max(LEAST_STEPS, MOST_STEPS * bytes_of(state) // MOST_BYTES)
+            self._next_copy = number + max(
+                MIN_COPY_INTERVAL, MAX_STEPS * tree_nbytes(state) // MAX_BYTES
+            )
 
     def after_step(self, number: int, batch: PyTree, metrics: Metrics) -> None:
         """Notes the step on a global batch, without waiting for it while all is finite."""
@@ -109,11 +113,11 @@ class StepHistory:
         names = ("loss",) if "loss_scale" in metrics else ("loss", GRAD_NORM, WORKER_GRAD_NORM)
         checked = {x: metrics[x] for x in names if isinstance(metrics.get(x), jax.Array)}
         steps, new = self.steps, PastStep(number, batch, checked)
-        self._last, size = new, bytes_of(batch)
-        while len(steps) > 1 and (self._bytes + size > MOST_BYTES or len(steps) >= MOST_STEPS):
+        self._last, size = new, tree_nbytes(batch)
+        while len(steps) > 1 and (self._bytes + size > MAX_BYTES or len(steps) >= MAX_STEPS):
             if steps[-2].has_failed() and new.has_failed():
                 return
-            self._bytes -= bytes_of(steps.popleft().batch)
+            self._bytes -= tree_nbytes(steps.popleft().batch)
         if steps and steps[-1].number + 1 != number:  # failed steps were left out
             if new.has_failed():
                 return
@@ -123,11 +127,11 @@ class StepHistory:
         self._bytes += size
 
 
-def _copied(x: jax.Array) -> jax.Array:
+def _copy_on_device(x: jax.Array) -> jax.Array:
     with jax.set_mesh(None):  # the caller's mesh may have other axis types
         return jax.device_put(jnp.copy(x), x.sharding)
 
 
-def bytes_of(tree: PyTree) -> int:
+def tree_nbytes(tree: PyTree) -> int:
     """The size of the whole arrays, which is the same in all processes."""
     return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))

@@ -16,7 +16,7 @@ from jdml.train.running.flat_state import FlatState
 from jdml.train.running.history import StepHistory
 from jdml.train.state import TrainState
 from jdml.train.step.compiled import TrainStep
-from jdml.train.step.layers.stacked import AnyState, outside_stacks
+from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
 from jdml.train.step.loss.gradients import Metrics
 
 StepCall = Callable[[Any, PyTree], tuple[AnyState | FlatState, Metrics]]
@@ -40,7 +40,7 @@ class LiveState:
 
     def __init__(self, step: TrainStep, state: TrainState, position: Any = None) -> None:
         self.step = step
-        self._held: AnyState | FlatState = state
+        self._state: AnyState | FlatState = state
         self.number = int(state.step)
         self.position: Callable[[], Any] = lambda: position
         self.stop_signal = 0
@@ -50,24 +50,24 @@ class LiveState:
     @property
     def arrays(self) -> AnyState:
         """The state in the form in which it was last used; see ``TrainStep.stacked``."""
-        if isinstance(self._held, FlatState):
-            self._held = self._held.tree()
-        return self._held
+        if isinstance(self._state, FlatState):
+            self._state = self._state.tree()
+        return self._state
 
     @arrays.setter
     def arrays(self, state: AnyState) -> None:
-        self._held = state
+        self._state = state
 
     @property
     def _leaves(self) -> list[Any]:
-        held = self._held
+        held = self._state
         return held.leaves if isinstance(held, FlatState) else jax.tree.leaves(held)
 
     @property
-    def _counter(self) -> Any:
+    def _step_counter(self) -> Any:
         """The array that counts the steps; a hook may have given a host's number."""
-        held = self._held
-        return held.leaves[0] if isinstance(held, FlatState) else outside_stacks(held).step
+        held = self._state
+        return held.leaves[0] if isinstance(held, FlatState) else get_unstacked_part(held).step
 
     @property
     def is_deleted(self) -> bool:
@@ -77,22 +77,22 @@ class LiveState:
     @property
     def _is_donated(self) -> bool:
         """Like :attr:`is_deleted`, but looks at one array, for every step and every signal."""
-        return is_deleted(self._counter)
+        return is_deleted(self._step_counter)
 
     def is_ready(self) -> bool:
         """Whether the devices have finished the last call."""
-        step = self._counter
+        step = self._step_counter
         return not hasattr(step, "is_ready") or step.is_deleted() or step.is_ready()
 
     def read(self) -> TrainState:
         """The state with the model's own tree; the next step deletes these arrays."""
-        return self._converted(self.step.unstacked)
+        return self._convert(self.step.unstacked)
 
     def for_step(self) -> AnyState:
         """The state in the form in which the step runs best."""
-        return self._converted(self.step.stacked)
+        return self._convert(self.step.stacked)
 
-    def _converted(self, convert: Callable[[AnyState], AnyState]) -> Any:
+    def _convert(self, convert: Callable[[AnyState], AnyState]) -> Any:
         if self.step.stacking is not None:
             with deferring_signals():
                 self.arrays = convert(self.arrays)
@@ -102,7 +102,7 @@ class LiveState:
         self,
         call: StepCall,
         batch: PyTree,
-        move_data: Callable[[], None],
+        advance_data: Callable[[], None],
         *,
         waits: bool = True,
         may_copy: bool = True,
@@ -127,41 +127,41 @@ class LiveState:
         finds_nans = history is not None and jax.debug_nans.value
         with jax.debug_nans(False) if finds_nans else contextlib.nullcontext():
             if history is not None and finds_nans:
-                self._try_out(call, batch, history)
+                self._check_step_for_nans(call, batch, history)
                 history = None
             elif history is not None:
                 history.before_step(self, lambda: self.arrays, number, may_copy)
-            before = self._held if takes_flat else self.arrays
+            before = self._state if takes_flat else self.arrays
             # Compiling can take minutes, and may be interrupted: nothing is donated yet.
-            with deferring_signals(unless=lambda: self._held is before and not self._is_donated):
-                self._held, metrics = call(before, batch)
+            with deferring_signals(unless=lambda: self._state is before and not self._is_donated):
+                self._state, metrics = call(before, batch)
                 self.number += self.step.steps_per_call
-                move_data()
+                advance_data()
             if waits:
                 self.wait_on_cpus()
         if history is not None:
             history.after_step(number, batch, metrics)
         return metrics
 
-    def _try_out(self, call: StepCall, batch: PyTree, history: StepHistory) -> None:
+    def _check_step_for_nans(self, call: StepCall, batch: PyTree, history: StepHistory) -> None:
         """Takes the step and undoes it; raises ``FloatingPointError`` if it makes a NaN."""
-        history.begin(self, self.arrays, self.number, copies=True)
+        history.reset(self, self.arrays, self.number, copy_state=True)
         assert history.copy is not None
         try:
-            self._held, metrics = call(self.arrays, batch)
+            self._state, metrics = call(self.arrays, batch)
             jax.block_until_ready((self._leaves, metrics))
             history.after_step(self.number, batch, metrics)
             if any(
-                all_gather(history.steps[-1].has_failed_here(), "whether a step has made a NaN")
+                all_gather(history.steps[-1].has_failed_locally(), "whether a step has made a NaN")
             ):
-                state = self.step.unstacked(history.copy.placed())
+                state = self.step.unstacked(history.copy.to_devices())
                 if report := history.explain(self.step, state, batch):
                     error = FloatingPointError(f"in step {self.number + 1}, {report}")
                     error.exit_status = DIVERGED  # type: ignore[attr-defined]
                     raise error
         finally:
             with deferring_signals():
-                self.arrays = history.copy.placed()
+                self.arrays = history.copy.to_devices()
 
     def replace(self, state: TrainState, number: int) -> None:
         """Takes a state that a hook or a checkpoint has given."""

@@ -19,16 +19,16 @@ from jdml._typing import PyTree
 from jdml.runtime import fingerprint
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn
-from jdml.sharding.host_arrays import digest_of, is_global
+from jdml.sharding.host_arrays import compute_checksum, is_global
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.running.numbered_batches import NumberedBatches, check_batch_function
-from jdml.train.running.short_batches import ShortBatches
+from jdml.train.running.short_batches import ShortBatchPolicy
 from jdml.train.running.sources import (
     BatchFingerprint,
-    fingerprint_of,
+    find_set_epoch_targets,
+    fingerprint_batch,
+    get_epoch_length,
     is_list,
-    length_of,
-    parts_with_epochs,
 )
 from jdml.train.saving.pack import pack, unpack
 
@@ -37,17 +37,17 @@ FORMAT = "jdml.loader.2"
 
 IfResharded = Literal["refuse", "restart", "continue"]
 
-_CONTINUE = (
+_CONTINUE_HINT = (
     " All had the same position; if_resharded='continue' goes on from it, which is exact if each "
     "process takes every n-th row of one order, and the global batch keeps its size."
 )
-_CANNOT_CONTINUE = (
+_CANNOT_CONTINUE_HINT = (
     " if_resharded='continue' is not possible, because the processes had different positions, as "
     "when their shards differ in size and only some leave out a short batch."
 )
 
 
-def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
+def make_resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
     """The batches of :func:`jdml.train.run`, as an iterator with ``state`` and ``restore``.
 
     ``read`` converts each batch of a loader or of a function to arrays.
@@ -68,7 +68,7 @@ def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
     return ResumableLoader(batches, read or as_arrays)
 
 
-class _Peeked(NamedTuple):
+class _PeekedBatch(NamedTuple):
     """A batch that was read early, or None at an epoch's end; and the source's state before it."""
 
     batch: PyTree | None
@@ -96,21 +96,21 @@ class ResumableLoader:
 
     def __init__(self, source: Any, read: Callable[[Any], PyTree] = as_arrays) -> None:
         self.source, self.name, self._read = source, type(source).__name__, read
-        self.length = length_of(source)
+        self.length = get_epoch_length(source)
         self.first: BatchFingerprint | None = None
         self.start, self.is_private = "", False
         self._epoch = 0
         self._num_in_epoch = 0  # batches that the source has given, also those that were left out
         self._num_to_skip = 0  # those of them that a resumed source has yet to give again
         self._num_examples = 0  # in those batches
-        self._rows_to_skip = 0  # of the next batch, after a change of the batch size
-        self._peeked: _Peeked | None = None
+        self._examples_to_skip = 0  # of the next batch, after a change of the batch size
+        self._peeked: _PeekedBatch | None = None
         self._first_batch: PyTree = None
-        self._restored: Any = None
+        self._restored_state: Any = None
         self._iterator: Any = None
         self.notes: list[str] = []
-        self.global_rows: set[int] = set()
-        self.short_batches = ShortBatches(self.name, self.notes.append)
+        self.saved_batch_sizes: set[int] = set()
+        self.short_batches = ShortBatchPolicy(self.name, self.notes.append)
         # A loader with state_dict applies a loaded state in iter(), so that call has to wait.
         if hasattr(source, "state_dict") and hasattr(source, "load_state_dict"):
             self.kind = "state_dict"
@@ -122,7 +122,7 @@ class ResumableLoader:
                 self.kind = "get_state"
         is_stream = self.kind == "state_dict" and self.length is None
         if is_stream or (self.kind == "get_state" and self._iterator is source):
-            self.start = fingerprint.summary({"state": repr(self._position())})
+            self.start = fingerprint.summary({"state": repr(self._get_source_state())})
         self.short_batches.may_repeat = (
             self.length in (None, sys.maxsize) or self.kind == "get_state"
         )
@@ -149,19 +149,19 @@ class ResumableLoader:
         return self.short_batches.counts_epochs
 
     def __next__(self) -> PyTree:
-        batch = self._next_of_epoch()
+        batch = self._next_in_epoch()
         if batch is None and (self._counts_epochs or self.kind != "get_state"):
             batch = self._first_of_next_epoch()
         if batch is None:
             raise StopIteration
-        self._restored = None
+        self._restored_state = None
         self._first_batch = batch if (self._epoch, self._num_in_epoch) == (0, 1) else None
         return batch
 
     def _first_of_next_epoch(self) -> PyTree | None:
         ended = self._epoch, self._num_in_epoch, self._num_examples
         self.start_epoch(self._epoch + 1)
-        if (batch := self._next_of_epoch()) is None:
+        if (batch := self._next_in_epoch()) is None:
             self._epoch, self._num_in_epoch, self._num_examples = ended
         elif self._epoch == 1 and not self._counts_epochs:
             if self.epochs_read is None:  # otherwise the progress shows the epoch
@@ -178,42 +178,44 @@ class ResumableLoader:
         # A source may shuffle in each iter(), so an iterator that is still unused is kept.
         if (self._epoch, self._num_in_epoch) != (epoch, 0):
             if self._peeked is not None:  # iter() may continue where the source has stopped
-                self._go_to(self._peeked.position)
+                self._set_source_state(self._peeked.position)
             self._epoch, self._num_in_epoch, self._num_examples = epoch, 0, 0
-            self._restored = self._peeked = None
+            self._restored_state = self._peeked = None
             self._num_to_skip = 0
             self._begin_epoch()
 
     def _begin_epoch(self) -> None:
         source = self.source
         if self._epoch:
-            for part in parts_with_epochs(source):
+            for part in find_set_epoch_targets(source):
                 part.set_epoch(self._epoch)
         self._iterator = iter(source) if isinstance(source, Iterable) else source
-        if self._iterator is source and self._restored is not None:  # iter() may have rewound it
-            source.load_state_dict(copy.deepcopy(self._restored))
+        if (
+            self._iterator is source and self._restored_state is not None
+        ):  # iter() may have rewound it
+            source.load_state_dict(copy.deepcopy(self._restored_state))
 
-    def _next_of_epoch(self) -> PyTree | None:
+    def _next_in_epoch(self) -> PyTree | None:
         sizes = self.short_batches
-        while (batch := self._take()) is not None:
+        while (batch := self._read_next()) is not None:
             if self._num_in_epoch == 0 and not is_list(self.source):
                 self.first = self.fingerprint(batch)
-            shape = sizes.shape_of(batch)
+            shape = sizes.get_shape(batch)
             self._num_in_epoch += 1
-            self._num_examples += shape.rows
-            if used := self._rows_to_skip:
-                self._rows_to_skip = 0
-                return sizes.with_rows(batch, np.arange(used, shape.rows))
-            if sizes.needs_following(shape):
+            self._num_examples += shape.batch_size
+            if used := self._examples_to_skip:
+                self._examples_to_skip = 0
+                return sizes.take_examples(batch, np.arange(used, shape.batch_size))
+            if sizes.needs_lookahead(shape):
                 batch, following = copy_buffers(batch), self.peek()
-                sizes.note_following(
-                    shape, None if following is None else sizes.shape_of(following)
+                sizes.record_lookahead(
+                    shape, None if following is None else sizes.get_shape(following)
                 )
-            if (batch := sizes.for_step(batch, shape)) is not None:
+            if (batch := sizes.pad_or_drop(batch, shape)) is not None:
                 break
         return batch
 
-    def _take(self) -> PyTree | None:
+    def _read_next(self) -> PyTree | None:
         """The source's next batch as arrays, or None at the end of its epoch."""
         peeked, self._peeked = self._peeked, None
         if peeked is not None and not self._num_to_skip:
@@ -224,14 +226,14 @@ class ResumableLoader:
         while self._num_to_skip:
             has_ended = next(self._iterator, None) is None
             self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
-        self._restored = None
+        self._restored_state = None
         return self._read(next(self._iterator, None))
 
     def peek(self) -> PyTree | None:
         """The source's next batch, or None at the end of its epoch; the position stays."""
         if self._peeked is None:
-            position = self._position()
-            self._peeked = _Peeked(self._take(), position)
+            position = self._get_source_state()
+            self._peeked = _PeekedBatch(self._read_next(), position)
         return self._peeked.batch
 
     def skip_examples(self, saved: Mapping[str, Any]) -> int:
@@ -244,35 +246,40 @@ class ResumableLoader:
           How many of them are trained on again, because the step needs their whole batch.
         """
         sizes, count = self.short_batches, saved["examples"]
-        full = sizes.shape_of(self.peek())
-        sizes.forget(full)
+        full = sizes.get_shape(self.peek())
+        sizes.reset_sizes(full)
         if self.kind == "get_state" and count == saved["batches"] * saved["rows"]:
             # Grain counts batches in a MapDataset, and examples below an IterDataset's batch().
-            whole, before = min(count // full.rows, self.length or count), _source_state(saved)
-            for old, new in (count, whole * full.rows), (saved["batches"], whole):
+            whole, before = (
+                min(count // full.batch_size, self.length or count),
+                _unpack_source_state(saved),
+            )
+            for old, new in (count, whole * full.batch_size), (saved["batches"], whole):
                 if before == {"next_index": old} and saved["rows"] > 1:
-                    self._go_to({"next_index": new})
-                    self._num_in_epoch, self._num_examples = whole, whole * full.rows
+                    self._set_source_state({"next_index": new})
+                    self._num_in_epoch, self._num_examples = whole, whole * full.batch_size
         while (batch := self.peek()) is not None:
-            shape, used = sizes.shape_of(batch), count - self._num_examples
-            if used < shape.rows:
+            shape, used = sizes.get_shape(batch), count - self._num_examples
+            if used < shape.batch_size:
                 if used and not shape.is_graph and self._counts_epochs:
-                    self._rows_to_skip = used if sizes.takes(shape.rows - used) else 0
-                return used - self._rows_to_skip
-            self._take()
+                    self._examples_to_skip = (
+                        used if sizes.accepts_size(shape.batch_size - used) else 0
+                    )
+                return used - self._examples_to_skip
+            self._read_next()
             self._num_in_epoch += 1
-            self._num_examples += shape.rows
+            self._num_examples += shape.batch_size
         return 0
 
     def fingerprint(self, batch: Any) -> BatchFingerprint:
         """Identifies a batch of this source."""
         batch = self._read(batch)
-        found = fingerprint_of(batch, self.short_batches.dims_of(batch))
+        found = fingerprint_batch(batch, self.short_batches.get_batch_dims(batch))
         return found._replace(digest="") if self.is_private else found
 
     def bookmark(self) -> Callable[[], dict[str, Any]]:
         """Copies the present position; the result gathers :meth:`state` in all processes."""
-        position, source, number = self._position(), self.source, self._num_in_epoch
+        position, source, number = self._get_source_state(), self.source, self._num_in_epoch
         counts: dict[str, Any] = self.short_batches.state()
         counts |= {"epoch": self._epoch, "batches": number, "examples": self._num_examples}
         counts |= {"length": self.length, "start": self.start, "first": self.first}
@@ -283,7 +290,7 @@ class ResumableLoader:
 
         def gather() -> dict[str, Any]:
             seen = {name: self.fingerprint(batch) for name, batch in listed.items()}
-            return _stored(self.name, self.kind, position, counts | seen)
+            return _gather_positions(self.name, self.kind, position, counts | seen)
 
         return gather
 
@@ -291,11 +298,13 @@ class ResumableLoader:
         """The positions of all processes, as JSON; every process must call it."""
         return self.bookmark()()
 
-    def _position(self) -> Any:
+    def _get_source_state(self) -> Any:
         """The source's own state."""
         if self._peeked is not None:
             return self._peeked.position
-        position = self._restored  # until its next batch, an IterableDataset reports the old state
+        position = (
+            self._restored_state
+        )  # until its next batch, an IterableDataset reports the old state
         if position is None and self.kind == "get_state":
             position = self._iterator.get_state()
         elif position is None and self.kind == "state_dict":
@@ -304,8 +313,8 @@ class ResumableLoader:
             position = self._num_in_epoch
         return copy.deepcopy(position)
 
-    def _go_to(self, position: Any) -> None:
-        self._restored = position
+    def _set_source_state(self, position: Any) -> None:
+        self._restored_state = position
         if position is None:
             return
         self._peeked = None
@@ -353,7 +362,7 @@ class ResumableLoader:
         is_resharded = len(saved) != jax.process_count()
         epoch, count = min(places) if is_resharded else places[jax.process_index()]
         if self._first_batch is not None:  # an island has only looked at the first batch
-            self._peeked, self._first_batch = _Peeked(self._first_batch, None), None
+            self._peeked, self._first_batch = _PeekedBatch(self._first_batch, None), None
             self._num_in_epoch = self._num_examples = 0
         if not (epoch or self.has_position):
             return
@@ -368,7 +377,7 @@ class ResumableLoader:
             own = saved[places.index((epoch, count)) if is_resharded else jax.process_index()]
             self._load_counts(own)
             if is_resharded and not state.get("same_batches"):
-                self._note_other_shard(len(saved))
+                self._adjust_for_resharding(len(saved))
             self.notes.append(
                 f"the {self.name} goes on in epoch {epoch + 1}; it has no state_dict(), so its "
                 f"first {count} batches are read again and skipped"
@@ -376,7 +385,7 @@ class ResumableLoader:
 
     def _load(self, saved: Mapping[str, Any]) -> None:
         self._load_counts(saved)
-        self._go_to(_source_state(saved))
+        self._set_source_state(_unpack_source_state(saved))
 
     def _load_counts(self, saved: Mapping[str, Any]) -> None:
         self._epoch, self._num_in_epoch = saved["epoch"], saved.get("batches", 0)
@@ -384,7 +393,7 @@ class ResumableLoader:
         self.first = BatchFingerprint(*saved["first"]) if saved.get("first") else None
         self.start = saved.get("start", self.start)
 
-    def _note_other_shard(self, num_saved: int) -> None:
+    def _adjust_for_resharding(self, num_saved: int) -> None:
         """The position was that of one of ``num_saved`` shards, and not of this process's."""
         self.first, self._num_examples = None, self._num_examples * num_saved // jax.process_count()
 
@@ -393,7 +402,7 @@ class ResumableLoader:
     ) -> None:
         """Resumes from the positions that another number of processes has saved."""
         first = saved[0]
-        if was_same and self.is_same_in_all():
+        if was_same and self.is_same_in_all_processes():
             self._load(first)
             self.short_batches.restore(first)
             return
@@ -401,7 +410,7 @@ class ResumableLoader:
         is_common = all(place == places[0] for place in places)
         if if_resharded == "continue" and is_common:
             self._load(first)
-            self._note_other_shard(len(saved))
+            self._adjust_for_resharding(len(saved))
             self.notes.append(f"every process goes on from the saved position in the {self.name}")
             return
         epoch = min(x["epoch"] for x in saved)
@@ -417,27 +426,29 @@ class ResumableLoader:
                 f"the run saved a position in its {self.name} for each of {len(saved)} processes, "
                 f"and now has {jax.process_count()}, with other shards of the data. Resume with "
                 f"{len(saved)}, or pass if_resharded='restart', which repeats {repeated}."
-                + (_CONTINUE if is_common else _CANNOT_CONTINUE)
+                + (_CONTINUE_HINT if is_common else _CANNOT_CONTINUE_HINT)
             )
         self.start_epoch(epoch)
         self.notes.append(f"the {self.name} starts again, and repeats {repeated}")
 
-    def is_same_in_all(self) -> bool:
+    def is_same_in_all_processes(self) -> bool:
         """Whether all processes would read the same next batch; it does not move the position."""
         if jax.process_count() == 1:
             return True
         leaves = jax.tree.leaves(self.peek())
         # A global array does not show what each process has read for it.
-        mine = [jax.process_index() if is_global(x) else digest_of(x) for x in leaves]
+        mine = [jax.process_index() if is_global(x) else compute_checksum(x) for x in leaves]
         return all(other == mine for other in all_gather(mine, "the position of its data"))
 
 
-def _source_state(saved: Mapping[str, Any]) -> Any:
+def _unpack_source_state(saved: Mapping[str, Any]) -> Any:
     """The source's own state, from one process's part of a stored position."""
     return unpack(saved["position"], np.frombuffer(base64.b64decode(saved["arrays"]), np.uint8))
 
 
-def _stored(name: str, kind: str, position: Any, counts: dict[str, Any]) -> dict[str, Any]:
+def _gather_positions(
+    name: str, kind: str, position: Any, counts: dict[str, Any]
+) -> dict[str, Any]:
     """What a checkpoint stores of a loader; every process must call it."""
     try:
         outline, data = pack(position)

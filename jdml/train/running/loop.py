@@ -16,25 +16,26 @@ from jdml.runtime.garbage import collecting_only_new
 from jdml.runtime.messages import agree, all_gather, report_failure
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import set_status
-from jdml.sharding.explicit import retyped
+from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.platforms import platform
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
-from jdml.train.monitor.rows import Call, RowLogger
-from jdml.train.monitor.time_shares import TimeShares
-from jdml.train.monitor.trace import traced
+from jdml.train.monitor.step_logger import CallRecord, StepLogger
+from jdml.train.monitor.time_breakdown import TimeBreakdown
+from jdml.train.monitor.trace import profile_calls
 from jdml.train.running import save_clock
-from jdml.train.running.evaluator import Evaluator
-from jdml.train.running.feed import BatchFeed, FedBatch
-from jdml.train.running.groups import GroupSize, Totals
+from jdml.train.running.call_groups import GroupSizeTuner, TimingTotals
+from jdml.train.running.evaluator import RunEvaluator
+from jdml.train.running.feed import BatchFeed, PlacedBatch
 from jdml.train.running.live_state import LiveState
+from jdml.train.running.local_step_tracker import LocalStepTracker
 from jdml.train.running.positions import DataProgress
 from jdml.train.running.programs import CompiledSteps
 from jdml.train.running.recovery import NotFiniteError, Rollback, check_params
 from jdml.train.running.replay import ReplayLog
-from jdml.train.running.round_notes import RoundNotes
-from jdml.train.running.rounds import RoundEnds
-from jdml.train.running.schedule import Due, Schedule, check_length
+from jdml.train.running.round_messages import RoundMessages
+from jdml.train.running.rounds import RoundTracker
+from jdml.train.running.schedule import DueActions, RunSchedule, check_length
 from jdml.train.running.settings import (
     EvalSettings,
     HookResult,
@@ -42,7 +43,6 @@ from jdml.train.running.settings import (
     SaveSettings,
     StepHook,
 )
-from jdml.train.running.silent_steps import SilentSteps
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.step.make import TrainStep
@@ -62,7 +62,7 @@ class TrainingLoop:
     mesh: Mesh
     workers: str | tuple[str, ...]
     checkpointer: Checkpointer | None
-    log: MetricsLog
+    metrics_log: MetricsLog
     profile_folder: str | os.PathLike[str] | None
     saving: SaveSettings
     evaluation: EvalSettings
@@ -70,12 +70,12 @@ class TrainingLoop:
     between: StepHook | None
 
     def __post_init__(self) -> None:
-        live, say = self.live, self.monitoring.say
-        self._saved = live.number  # the step of the newest checkpoint
-        self._times = TimeShares(compiling=live.seconds_waited)
-        self._evaluator = Evaluator(self.evaluation, live, self.log, self._times, say)
-        self._rounds = RoundEnds(self.step, self.log)
-        self._schedule = Schedule(
+        live, say = self.live, self.monitoring.log
+        self._saved_step = live.number  # the step of the newest checkpoint
+        self._times = TimeBreakdown(compiling=live.seconds_waited)
+        self._evaluator = RunEvaluator(self.evaluation, live, self.metrics_log, self._times, say)
+        self._rounds = RoundTracker(self.step, self.metrics_log)
+        self._schedule = RunSchedule(
             step=self.step,
             num_steps=self.num_steps,
             has_checkpointer=self.checkpointer is not None,
@@ -84,8 +84,8 @@ class TrainingLoop:
             evaluation=self.evaluation,
             rounds=self._rounds,
         )
-        self._notes = RoundNotes(self._schedule, say)
-        self._silent: SilentSteps | None = None
+        self._round_messages = RoundMessages(self._schedule, say)
+        self._local_steps: LocalStepTracker | None = None
         self._replay: ReplayLog | None = None
 
     @property
@@ -95,12 +95,12 @@ class TrainingLoop:
 
     def run(self) -> bool:
         """Trains until the run is finished or stopped; returns whether it is finished."""
-        live, saved, name = self.live, self._saved, self.monitoring.name
+        live, saved, name = self.live, self._saved_step, self.monitoring.name
         live.stop_signal = 0
         self._agree_on_options()
-        self._evaluator.catch_up()
+        self._evaluator.run_pending()
         if saved >= self.num_steps or self._evaluator.stops_early():
-            skips = SkipCounter(name, self.step, self.log.rows)
+            skips = SkipCounter(name, self.step, self.metrics_log.rows)
             if fault := skips.nothing_trained(name, saved):
                 raise NotFiniteError(f"{fault}. {skips.advice} Begin again in a new folder.")
             return True
@@ -112,43 +112,43 @@ class TrainingLoop:
             self.checkpointer.claim()
             self.checkpointer.track(self.step)
         # The compiled step has Auto axes. Only the user's functions get the caller's axis types.
-        live.replace(retyped(live.read()), saved)
-        logged = self.log.rows[-1] if self.log.rows else None
-        self._hook(None, lambda: 0)
+        live.replace(convert_axis_types(live.read()), saved)
+        logged = self.metrics_log.rows[-1] if self.metrics_log.rows else None
+        self._call_hook(None, lambda: 0)
         if live.number < saved:  # the hook has set the step number back
-            self.log.back_to(live.number)
+            self.metrics_log.back_to(live.number)
         is_saved = self.checkpointer is not None
         self._feed = BatchFeed(
-            self.data, self.progress, live, self.monitoring.say, is_saved, self._times
+            self.data, self.progress, live, self.monitoring.log, is_saved, self._times
         )
         self._programs = CompiledSteps(live, self.mesh, self.workers, self.monitoring)
-        with self._feed.giving_position():
+        with self._feed.track_position():
             stop = self._take_steps(logged)
         set_status(f"the end of {name}")
         live.replace(self.step.for_caller(live.read()), live.number)
         if self.step.placer.is_active:
-            self._times.take_longest_wait()
-        if line := self._times.line(live.number - saved):
-            self.monitoring.say(line)
+            self._times.gather_longest_wait()
+        if line := self._times.format_summary(live.number - saved):
+            self.monitoring.log(line)
         finished = live.number == self.num_steps or self._evaluator.stops_early()
         if not finished:
             live.stop_signal = stop
             return False
-        self._notes.after_run(live.number)
+        self._round_messages.after_run(live.number)
         if stop:  # the run is complete, so the signal applies to the process
             signal.raise_signal(stop)
         return True
 
-    def _take_steps(self, logged: Row | None) -> int:
+    def _take_steps(self, last_record: Row | None) -> int:
         """Trains on after the row ``logged``; returns a signal that has come, or 0."""
         live, first, name = self.live, self.live.number, self.monitoring.name
-        size = GroupSize(self.step.steps_per_call)
+        size = GroupSizeTuner(self.step.steps_per_call)
         group = self._next_group(size)
         self._compile(group[0].arrays)  # a signal may still interrupt this
         self._rounds.start(self._programs.traffic)
-        self._prepare_silent_steps()
-        self._notes.before_run(first)
-        self._clock = save_clock.SaveClock()
+        self._prepare_local_steps()
+        self._round_messages.before_run(first)
+        self._save_clock = save_clock.SaveClock()
         with (
             # On accelerators, older garbage may hold memory that an evaluation needs.
             collecting_only_new() if platform(self.mesh) == "cpu" else contextlib.nullcontext(),
@@ -156,9 +156,13 @@ class TrainingLoop:
             ProgressDisplay(
                 self.monitoring.console, name, first, self.num_steps, self.evaluation.every
             ) as bar,
-            traced(live.advance, self.profile_folder, self.monitoring.profile) as self._advance,
+            profile_calls(
+                live.advance, self.profile_folder, self.monitoring.profile
+            ) as self._advance,
         ):
-            self._rows = RowLogger(self.step, self.log, bar, self.monitoring, logged)
+            self._step_logger = StepLogger(
+                self.step, self.metrics_log, bar, self.monitoring, last_record
+            )
             try:
                 while True:
                     before, num_steps = live.number, len(group) * self.step.steps_per_call
@@ -166,32 +170,34 @@ class TrainingLoop:
                     set_status(status, step=True, rare=before == first)
                     hook_stops = self._call_steps(group)
                     stop = self._stop_signal()
-                    due = self._due(before, num_steps, bool(stop), hook_stops)
+                    due = self._get_due_actions(before, num_steps, bool(stop), hook_stops)
                     try:
                         due = self._log_and_check(due)
                     except NotFiniteError as error:
-                        self._go_back(error, is_stopping=bool(stop))
-                        due = Due()
+                        self._roll_back(error, is_stopping=bool(stop))
+                        due = DueActions()
                     self._save_if_due(due)
                     if due.end:
                         return stop or self._stop_signal()  # also one during the last evaluation
-                    self._time_group(size, before)
+                    self._tune_group_size(size, before)
                     group = self._next_group(size)
             except (Exception, SystemExit) as error:
                 # After silent steps, another process may have unsaved ones even if this has none.
-                has_unsaved = live.number > max(self._saved, first) or self._silent is not None
+                has_unsaved = (
+                    live.number > max(self._saved_step, first) or self._local_steps is not None
+                )
                 if has_unsaved and not isinstance(error, NotFiniteError):
                     self._save_after_error(error)
                 raise
 
-    def _prepare_silent_steps(self) -> None:
+    def _prepare_local_steps(self) -> None:
         """Lets processes take local steps without comparing their batches first."""
         if not self.step.placer.is_active or self.step.placer.may_wait:
             return
-        with self._times.of("compiling"):
-            silent = SilentSteps(self.live, self._programs, self.monitoring.say)
-        self._silent = silent if silent.exist else None
-        if silent.exist and self.checkpointer is not None:
+        with self._times.measure("compiling"):
+            silent = LocalStepTracker(self.live, self._programs, self.monitoring.log)
+        self._local_steps = silent if silent.has_local_steps else None
+        if silent.has_local_steps and self.checkpointer is not None:
             self._replay = ReplayLog(self.live, self.checkpointer)
 
     def _agree_on_options(self) -> None:
@@ -212,74 +218,74 @@ class TrainingLoop:
             agree(self.monitoring.name, "options", options)
 
     @property
-    def _is_plain(self) -> bool:
+    def _can_delay_nan_check(self) -> bool:
         """Whether a NaN may be seen some calls later; a hook or a rollback would notice that."""
         return self.between is None and self.saving.if_not_finite == "stop"
 
     @functools.cached_property
     def _runs_ahead(self) -> bool:
         """Whether the devices compute one call while the host logs the call before it."""
-        return platform(self.mesh) != "cpu" or (self._is_plain and self.mesh.size == 1)
+        return platform(self.mesh) != "cpu" or (self._can_delay_nan_check and self.mesh.size == 1)
 
     @functools.cached_property
     def _runs_in_groups(self) -> bool:
         """Whether short steps do; every process's data must allow it."""
         if not self.step.placer.is_active or self._runs_ahead or self.step.privacy is not None:
             return False
-        return self._feed.may_read_ahead and all(all_gather(self._is_plain, "its hooks"))
+        return self._feed.may_read_ahead and all(all_gather(self._can_delay_nan_check, "its hooks"))
 
-    def _next_group(self, size: GroupSize) -> list[FedBatch]:
+    def _next_group(self, tuner: GroupSizeTuner) -> list[PlacedBatch]:
         number = self.live.number
-        calls = self._schedule.calls_in_group(number, size.calls) if self._runs_in_groups else 1
+        calls = self._schedule.calls_in_group(number, tuner.calls) if self._runs_in_groups else 1
         is_last = number + calls * self.step.steps_per_call >= self.num_steps
-        return self._feed.next(calls, is_last, self._silent)
+        return self._feed.next(calls, is_last, self._local_steps)
 
-    def _time_group(self, size: GroupSize, before: int) -> None:
+    def _tune_group_size(self, tuner: GroupSizeTuner, before: int) -> None:
         # After local steps, new rows show that the processes have just met, so nobody must wait.
-        if self._runs_in_groups and (row := self.log.rows[-1])["step"] > before:
+        if self._runs_in_groups and (row := self.metrics_log.rows[-1])["step"] > before:
             reading = self._times.seconds["waiting for batches"]
-            size.update(Totals(row["step"], row["seconds"], reading))
+            tuner.update(TimingTotals(row["step"], row["seconds"], reading))
 
     def _compile(self, batch: PyTree) -> None:
-        with self._times.of("compiling"):
-            self._programs.compile(self._for_step(), batch)
-        self._feed.note_size(batch)
+        with self._times.measure("compiling"):
+            self._programs.compile(self._prepare_state(), batch)
+        self._feed.record_batch_size(batch)
 
-    def _call_steps(self, group: Sequence[FedBatch]) -> bool:
+    def _call_steps(self, group: Sequence[PlacedBatch]) -> bool:
         """Takes the calls, and queues their rows; returns whether the hook stops the run."""
-        live, programs, rows = self.live, self._programs, self._rows
+        live, programs, rows = self.live, self._programs, self._step_logger
         # Calls of one device run in their order. Those of several CPU devices would compete.
         waits = len(group) == 1 or len(self.mesh.local_devices) > 1
         advance = functools.partial(self._advance, waits=waits, takes_flat=True)
         try:
             for i, (batch, epoch) in enumerate(group):
-                if not programs.choose(batch):
+                if not programs.select(batch):
                     live.wait_on_cpus()  # the checks of a new program have collectives
                     with rows.clock_paused():
                         self._compile(batch)
                 if self.step.stacking is not None:
-                    self._for_step()
+                    self._prepare_state()
                 # Within a group, the state may hold a NaN that no process has seen yet.
                 metrics = advance(programs.call, batch, self._feed.mark_used, may_copy=i == 0)
-                if self._silent is not None:
-                    self._silent.count_call(batch)
+                if self._local_steps is not None:
+                    self._local_steps.count_call(batch)
                 if self._replay is not None:
-                    self._replay.add(batch, self._feed.before_last_used)
+                    self._replay.add(batch, self._feed.position_before_last_call)
                 result = None
                 try:
-                    result = self._hook(metrics, self._stop_signal)
+                    result = self._call_hook(metrics, self._stop_signal)
                 finally:  # the call is logged also if the hook fails
-                    self._queue_row(metrics, result, epoch)
+                    self._queue_metrics(metrics, result, epoch)
         finally:
             if not waits:
                 live.wait_on_cpus()
         return result is not None and result.stop
 
-    def _for_step(self) -> Any:
+    def _prepare_state(self) -> Any:
         """Gives the state the form that the next call gets; a hook reads it after every call."""
         return self.live.for_step() if self.between is None else self.live.read()
 
-    def _hook(self, metrics: Any, stop_signal: Callable[[], int]) -> HookResult | None:
+    def _call_hook(self, metrics: Any, stop_signal: Callable[[], int]) -> HookResult | None:
         """Calls the hook, if there is one, and takes its state."""
         if self.between is None:
             return None
@@ -288,53 +294,59 @@ class TrainingLoop:
         result = self.between(shown, self.live.number, metrics, stop_signal)
         if result is None:  # it has only read
             return None
-        self.live.replace(state if result.state is state else retyped(result.state), result.step)
-        if result.state is not shown and self._silent is not None:
-            self._silent.renew()
+        self.live.replace(
+            state if result.state is state else convert_axis_types(result.state), result.step
+        )
+        if result.state is not shown and self._local_steps is not None:
+            self._local_steps.update_forecast()
             if self._replay is not None:
-                self._replay.end_before_last()
+                self._replay.close_before_last_call()
         return result
 
-    def _queue_row(self, metrics: Any, result: HookResult | None, epoch: float | None) -> None:
+    def _queue_metrics(self, metrics: Any, result: HookResult | None, epoch: float | None) -> None:
         """Notes the last call, with what the hook has added to it."""
         row, sent = ({}, 0) if result is None else (result.row, result.bytes_sent)
         # A caller with ``of_step`` may count the epochs itself.
         if epoch is not None and self.monitoring.of_step is None and "epoch" not in metrics:
             row = {"epoch": round(epoch, 6), **row}
         number, programs = self.live.number, self._programs
-        self._rows.add(Call(number, metrics, row, sent, programs.traffic, programs.num_samples))
+        self._step_logger.add(
+            CallRecord(number, metrics, row, sent, programs.traffic, programs.num_samples)
+        )
         self._rounds.add(number, metrics)
 
-    def _due(self, before: int, num_steps: int, has_signal: bool, hook_stops: bool) -> Due:
+    def _get_due_actions(
+        self, before: int, num_steps: int, has_signal: bool, hook_stops: bool
+    ) -> DueActions:
         """What is due after a group of ``num_steps`` steps, which has followed step ``before``."""
         number = self.live.number
         due = self._schedule.due(before, number, has_signal, hook_stops)
         if any(due):
-            self.step.placer.confirm()
+            self.step.placer.check_used_batches()
         if any(due) and self.between is not None and self.step.placer.is_active:
             decided = {"step": number, "stop": due.end}
             agree(self.monitoring.name, "results of between", decided, ValueError)
-        self._notes.on_due(due, number)
+        self._round_messages.on_due(due, number)
 
         def may_meet() -> bool:
             waits = self._schedule.waits_for_round(self.saving)
-            if waits and self._rounds.last_up_to(number) <= before:
+            if waits and self._rounds.last_end_up_to(number) <= before:
                 return False
-            self.step.placer.confirm()
+            self.step.placer.check_used_batches()
             return True
 
-        if self.saving.by_clock and self._clock.is_due_after(num_steps, may_meet):
+        if self.saving.by_clock and self._save_clock.is_due_after(num_steps, may_meet):
             due = due._replace(checkpoint=True)
-            if self._clock.num_due == 1:
-                self.monitoring.say(save_clock.LINE)
+            if self._save_clock.num_due == 1:
+                self.monitoring.log(save_clock.FIRST_SAVE_MESSAGE)
         return due
 
-    def _log_and_check(self, due: Due) -> Due:
+    def _log_and_check(self, due: DueActions) -> DueActions:
         """Logs a group and its evaluation; raises ``NotFiniteError`` if the run cannot go on."""
-        rows, evaluate = self._rows, self._evaluator.evaluate if due.evaluation else None
+        rows, evaluate = self._step_logger, self._evaluator.evaluate if due.evaluation else None
         rows.finish(any(due), evaluate, ahead=int(self._runs_ahead and not any(due)))
         if due.evaluation_on_resume:
-            self._evaluator.put_off()
+            self._evaluator.defer()
         if due.evaluation and self.evaluation.needs_checkpoint():
             due = due._replace(checkpoint=True)
         name, number = self.monitoring.name, self.live.number
@@ -348,29 +360,31 @@ class TrainingLoop:
             check_params(name, number, self.live.read())
         return due
 
-    def _go_back(self, error: NotFiniteError, is_stopping: bool) -> None:
+    def _roll_back(self, error: NotFiniteError, is_stopping: bool) -> None:
         """Returns to the newest checkpoint, or raises the error with advice."""
-        self._rollback.go_back(error, self.live, is_stopping, self._rows.skips.advice)
-        self._saved = self.live.number
-        self._hook(None, self._stop_signal)
-        self._rows.back_to(self.live.number)
+        self._rollback.roll_back_or_raise(
+            error, self.live, is_stopping, self._step_logger.skips.advice
+        )
+        self._saved_step = self.live.number
+        self._call_hook(None, self._stop_signal)
+        self._step_logger.rewind_to(self.live.number)
         self._rounds.start(self._programs.traffic)
-        if self._silent is not None:
-            self._silent.renew()
+        if self._local_steps is not None:
+            self._local_steps.update_forecast()
         if self._replay is not None:
             self._replay.restart(is_saved=self.between is None)
 
-    def _save_if_due(self, due: Due) -> None:
+    def _save_if_due(self, due: DueActions) -> None:
         if any(due):
-            self._feed.show_notes_of_all()
+            self._feed.log_all_loader_messages()
         # The hook may have set the step number back behind the newest checkpoint.
-        if due.checkpoint and self.live.number > self._saved:
-            self._saved = self.live.number
+        if due.checkpoint and self.live.number > self._saved_step:
+            self._saved_step = self.live.number
             if self._replay is not None:  # frees its copy before the checkpoint makes another
                 self._replay.restart(is_saved=True)
-            with self._clock.saving(), self._times.of("saving"):
+            with self._save_clock.saving(), self._times.measure("saving"):
                 self._save(wait=due.end)
-            self._rows.restart_clock()
+            self._step_logger.restart_clock()
         elif self.checkpointer is not None:
             self.checkpointer.check()  # a save in the background may have failed
             if self._replay is not None and not self.step.placer.comparison.unchecked:
@@ -379,7 +393,7 @@ class TrainingLoop:
     def _save(self, wait: bool) -> None:
         assert self.checkpointer is not None
         live = self.live
-        self.log.flush()  # a resumed run needs all rows up to its checkpoint
+        self.metrics_log.flush()  # a resumed run needs all rows up to its checkpoint
         if self.checkpointer.last_record.get("step") != live.number:  # a hook may have saved it
             self.checkpointer.save(live.number, live.read(), data=live.position())
         if self.saving.on_save is not None:
@@ -389,7 +403,7 @@ class TrainingLoop:
 
     def _save_after_error(self, cause: BaseException) -> None:
         """Saves the finished steps if it can; the caller's error stays the one that is raised."""
-        live, say, silent = self.live, self.monitoring.say, self._silent
+        live, say, silent = self.live, self.monitoring.log, self._local_steps
         where = "an error" if silent else f"an error after step {live.number}"
         if self.checkpointer is None:
             if silent and report_failure(cause, where):
@@ -403,12 +417,12 @@ class TrainingLoop:
         try:
             if silent and self._replay:
                 if position := self._replay.return_to_common_step(silent, say):
-                    self._feed.back_to(position)
-                self._rows.back_to(live.number)
-            if live.number <= self._saved:
+                    self._feed.rewind_to(position)
+                self._step_logger.rewind_to(live.number)
+            if live.number <= self._saved_step:
                 return
-            self._rows.finish(now=True)
-            self._feed.show_notes_of_all()
+            self._step_logger.finish(flush=True)
+            self._feed.log_all_loader_messages()
             check_params(self.monitoring.name, live.number, live.read())
             self._save(wait=True)
         except Exception as error:

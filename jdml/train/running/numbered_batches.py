@@ -29,7 +29,7 @@ class NumberedBatches:
 
     def __init__(self, batch_at: Callable[[int], PyTree]) -> None:
         self._batch_at, self._step = batch_at, 0
-        self.global_rows: set[int] = set()
+        self.saved_batch_sizes: set[int] = set()
 
     def __next__(self) -> PyTree:
         self._step += 1

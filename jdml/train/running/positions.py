@@ -8,8 +8,10 @@ from jdml.runtime.messages import all_gather
 from jdml.train.running.loaders import IfResharded, ResumableLoader
 from jdml.train.running.numbered_batches import NumberedBatches
 
-_OF_PROCESSES = "jdml.processes.1"  # the entry of an iterator's state with those of all processes
-_PROGRESS = "jdml.progress.1"
+_PER_PROCESS_KEY = (
+    "jdml.processes.1"  # the entry of an iterator's state with those of all processes
+)
+_PROGRESS_KEY = "jdml.progress.1"
 
 
 class DataProgress(NamedTuple):
@@ -36,33 +38,33 @@ def with_progress(position: Any, progress: DataProgress) -> Any:
     if progress == DataProgress():
         return position
     if isinstance(position, dict):
-        return position | {_PROGRESS: progress._asdict()}
-    return {_PROGRESS: progress._asdict() | {"position": position}}
+        return position | {_PROGRESS_KEY: progress._asdict()}
+    return {_PROGRESS_KEY: progress._asdict() | {"position": position}}
 
 
 def split_progress(stored: Any) -> tuple[Any, DataProgress]:
     """The inverse of :func:`with_progress`."""
-    if not (isinstance(stored, dict) and _PROGRESS in stored):
+    if not (isinstance(stored, dict) and _PROGRESS_KEY in stored):
         return stored, DataProgress()
     position = dict(stored)
-    fields = dict(position.pop(_PROGRESS))
+    fields = dict(position.pop(_PROGRESS_KEY))
     return fields.pop("position", position), DataProgress(**fields)
 
 
-def position_of_all(own: Any) -> Any:
+def gather_iterator_states(local_state: Any) -> Any:
     """An iterator's ``state()`` for a checkpoint, with those of all processes if they differ."""
-    states = all_gather(own, "the position of its data")
-    if isinstance(own, dict) and any(state != states[0] for state in states):
-        return {**states[0], _OF_PROCESSES: states}
-    return own
+    states = all_gather(local_state, "the position of its data")
+    if isinstance(local_state, dict) and any(state != states[0] for state in states):
+        return {**states[0], _PER_PROCESS_KEY: states}
+    return local_state
 
 
-def position_after(position: Any, num_steps: int) -> Any:
+def advance_position(position: Any, num_steps: int) -> Any:
     """A run's position after ``num_steps`` calls of ``Trainer.step`` on the user's own batches.
 
     The position of a function of the step's number advances. That of a loader stays.
     """
-    others = {"global_rows", _PROGRESS}
+    others = {"global_rows", _PROGRESS_KEY}
     is_numbered = isinstance(position, dict) and position.keys() - others == {"step"}
     return position | {"step": position["step"] + num_steps} if is_numbered else position
 
@@ -74,12 +76,12 @@ def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> Non
       ValueError: the position is that of other data, or of other shards of it.
     """
     if isinstance(data, ResumableLoader | NumberedBatches):
-        data.global_rows = set(position.get("global_rows", ()))
+        data.saved_batch_sizes = set(position.get("global_rows", ()))
     if isinstance(data, ResumableLoader):
         data.restore(position, if_resharded)
-    elif not (isinstance(position, dict) and _OF_PROCESSES in position):
+    elif not (isinstance(position, dict) and _PER_PROCESS_KEY in position):
         data.restore(position)
-    elif len(states := position[_OF_PROCESSES]) == jax.process_count():
+    elif len(states := position[_PER_PROCESS_KEY]) == jax.process_count():
         data.restore(states[jax.process_index()])
     elif if_resharded == "continue":
         data.restore(states[0])

@@ -17,17 +17,17 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import full_gathers
-from jdml.sharding.explicit import call_on_auto_axes, retyped
-from jdml.sharding.host_arrays import dtype_of, type_of
+from jdml.sharding.explicit import call_on_auto_axes, convert_axis_types
+from jdml.sharding.host_arrays import format_array_type, get_canonical_dtype
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState
-from jdml.train.monitor.progress import waiting
-from jdml.train.monitor.rows import StepTraffic
+from jdml.train.monitor.progress import log_if_slow
+from jdml.train.monitor.step_logger import StepTraffic
 from jdml.train.running.flat_state import FlatState, FlatStep
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.settings import MonitorSettings
 from jdml.train.state import TrainState
-from jdml.train.step.layers.stacked import AnyState, outside_stacks
+from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
 
 COMPILE_SECONDS = 3600.0
 """How long processes wait for the others to finish compiling."""
@@ -38,7 +38,7 @@ MANY_SHAPES = 16
 MAX_REPORTED_GATHERS = 3
 """XLA reshards some arrays by gathering them whole; this many of the largest are reported."""
 
-_compiled = itertools.count()  # counts equally in every process
+_compilation_counter = itertools.count()  # counts equally in every process
 
 
 class CompiledSteps:
@@ -66,10 +66,10 @@ class CompiledSteps:
         self._monitoring = monitoring
         self._by_shapes: dict[Any, tuple[FlatStep, StepTraffic, int, int]] = {}
 
-    def choose(self, batch: PyTree) -> bool:
+    def select(self, batch: PyTree) -> bool:
         """Selects the program for this batch; returns False if it has yet to be compiled."""
-        if (known := self._by_shapes.get(_shapes_of(batch))) is not None:
-            self._chosen, self.traffic, self.num_samples, self.index = known
+        if (known := self._by_shapes.get(_get_batch_signature(batch))) is not None:
+            self._selected, self.traffic, self.num_samples, self.index = known
         return known is not None
 
     def compile(self, state: TrainState, batch: PyTree) -> None:
@@ -80,28 +80,32 @@ class CompiledSteps:
         """
         compiled, traffic = self._compile(state, batch)
         samples, index = self._count_samples(batch), len(self._by_shapes)
-        self._by_shapes[_shapes_of(batch)] = FlatStep(compiled), traffic, samples, index
-        self.choose(batch)
+        self._by_shapes[_get_batch_signature(batch)] = FlatStep(compiled), traffic, samples, index
+        self.select(batch)
 
     def call(self, state: AnyState | FlatState, batch: PyTree) -> tuple[AnyState | FlatState, Any]:
         """Calls the chosen program."""
         # After a fault in the data, processes may have taken different numbers of local steps.
         if self._step.placer.is_active and self._step.placer.may_wait:
             order.count_step("a step")
-        call = functools.partial(self._chosen, state, retyped(batch), *self._step.extra_args)
+        call = functools.partial(
+            self._selected, state, convert_axis_types(batch), *self._step.extra_args
+        )
         return call_on_auto_axes(call, self._step.mesh)
 
     def _count_samples(self, batch: PyTree) -> int:
         if self._step.privacy is not None:
             return 0
-        pairs = zip(jax.tree.leaves(batch), self._step.placer.dims_of(batch), strict=True)
+        pairs = zip(jax.tree.leaves(batch), self._step.placer.get_sample_dims(batch), strict=True)
         sizes = {np.shape(x)[dim] for x, dim in pairs if dim is not None}
         return sizes.pop() if len(sizes) == 1 else 0  # a graph's nodes and edges differ
 
     @collecting_rarely()
     def _compile(self, state: TrainState, batch: PyTree) -> tuple[jax.stages.Compiled, StepTraffic]:
-        step, name, say = self._step, self._monitoring.name, self._monitoring.say
-        shapes = ", ".join(f"{path}: {type_of(x)}" for path, x in leaves_with_paths(batch))
+        step, name, say = self._step, self._monitoring.name, self._monitoring.log
+        shapes = ", ".join(
+            f"{path}: {format_array_type(x)}" for path, x in leaves_with_paths(batch)
+        )
         if len(self._by_shapes) == MANY_SHAPES:
             warn_once_per_job(
                 f"{name}: the step was compiled for {MANY_SHAPES} shapes of batches, and this one "
@@ -110,7 +114,7 @@ class CompiledSteps:
             )
         started, self._seconds_waited = time.perf_counter() - self._seconds_waited, 0.0
         set_status(f"compiling {name}", rare=True)
-        with waiting(say, "compiling the step"):
+        with log_if_slow(say, "compiling the step"):
             lower = functools.cache(lambda: step.lower(state, batch))
             jitted = step.jitted_for(batch)
             jitted.check_hosts(name, lower)
@@ -118,35 +122,35 @@ class CompiledSteps:
         jitted.check_traffic(lambda: compiled)
         # On CPU, the job fails if a process reaches the first collective 30 s after the others.
         if step.placer.is_active:
-            barrier(f"compiled/{next(_compiled)}", timeout=COMPILE_SECONDS)
+            barrier(f"compiled/{next(_compilation_counter)}", timeout=COMPILE_SECONDS)
         counted = self._monitoring.counted_axes
         traffic = StepTraffic(compiled, self._mesh, self._workers, step.steps_per_call, counted)
         waited = f"waited {time.perf_counter() - started:.1f} s for the compiler"
         if not self._by_shapes:
-            self._describe(waited, state, compiled, traffic)
+            self._log_program_summary(waited, state, compiled, traffic)
         elif len(self._by_shapes) < MANY_SHAPES:
             say(f"{waited}, for batches of another shape ({shapes})")
         return compiled, traffic
 
-    def _describe(
+    def _log_program_summary(
         self, waited: str, state: TrainState, compiled: jax.stages.Compiled, traffic: StepTraffic
     ) -> None:
-        say = self._monitoring.say
-        at_most = "" if traffic.always == traffic.at_most else "at most "
+        say = self._monitoring.log
+        at_most = "" if traffic.unconditional_bytes == traffic.max_bytes else "at most "
         axes = [x for x in (self._workers, *self._monitoring.counted_axes) if x]
-        sends = f"; each device sends {at_most}{format_bytes(traffic.at_most)} per step over "
-        say(waited + (sends + " and ".join(map(repr, axes)) if traffic.at_most else ""))
+        sends = f"; each device sends {at_most}{format_bytes(traffic.max_bytes)} per step over "
+        say(waited + (sends + " and ".join(map(repr, axes)) if traffic.max_bytes else ""))
         if self._step.local_steps and not traffic.is_local:
             say(
                 "the steps are not local: the method, the weighing by counts or a collective in "
                 "the loss makes the workers wait for each other in every step"
             )
-        if isinstance(outside_stacks(state).opt_state, DynamicLossScaleState):
+        if isinstance(get_unstacked_part(state).opt_state, DynamicLossScaleState):
             say("the loss is scaled for float16; the workers agree on the scale in every step")
         for move in full_gathers(compiled)[:MAX_REPORTED_GATHERS]:
             say(str(move))
 
 
-def _shapes_of(batch: PyTree) -> Any:
+def _get_batch_signature(batch: PyTree) -> Any:
     leaves, treedef = jax.tree.flatten(batch)
-    return treedef, tuple((np.shape(x), dtype_of(x)) for x in leaves)
+    return treedef, tuple((np.shape(x), get_canonical_dtype(x)) for x in leaves)

@@ -20,7 +20,7 @@ from jdml.train.running.live_state import LiveState
 from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.saving import residuals
 from jdml.train.saving.checkpointer import Checkpointer
-from jdml.train.saving.inputs import FirstStep
+from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.state import TrainState
 from jdml.train.step.make import TrainStep
 from jdml.train.step.offload import HOST
@@ -42,13 +42,13 @@ class NotFiniteError(ArithmeticError):
 
 def check_params(name: str, number: int, state: TrainState) -> None:
     """Raises ``NotFiniteError`` if the state of the run ``name`` must not be saved."""
-    if paths := unsavable(state):
+    if paths := find_non_finite_paths(state):
         named = abridged([repr(path) for path in paths], 3)
         what = "some parameters are not finite" if _is_param(paths[0]) else "the state holds a NaN"
         raise NotFiniteError(f"{name}: after step {number}, {what} ({named})")
 
 
-def unsavable(state: PyTree) -> list[str]:
+def find_non_finite_paths(state: PyTree) -> list[str]:
     """The paths of the ``params`` that are not finite, and of the other leaves that hold a NaN.
 
     Outside the parameters an infinity may be meant, as the start of a running minimum is. Every
@@ -57,24 +57,24 @@ def unsavable(state: PyTree) -> list[str]:
     floats = {p: x for p, x in leaves_with_paths(state) if jnp.issubdtype(x.dtype, jnp.inexact)}
     # A program for thousands of leaves compiles for seconds, which a preempted job may not have.
     if jax.default_backend() == "cpu" and jax.process_count() == 1:
-        return [path for path, x in floats.items() if _is_unsavable_here(path, x)]
+        return [path for path, x in floats.items() if _is_invalid_locally(path, x)]
     offloaded = {path: x for path, x in floats.items() if x.sharding.memory_kind == HOST}
     with jax.set_mesh(None):  # the caller's mesh may have other axis types
-        is_bad = jax.device_get(_are_unsavable(drop_paths(floats, offloaded)))
+        is_bad = jax.device_get(_flag_invalid_arrays(drop_paths(floats, offloaded)))
     if offloaded:  # these are read on the host, because the devices may have no room for them
-        own = [path for path, x in offloaded.items() if _is_unsavable_here(path, x)]
+        own = [path for path, x in offloaded.items() if _is_invalid_locally(path, x)]
         is_bad |= {path: True for paths in all_gather(own) for path in paths}
     return [path for path in floats if is_bad.get(path)]
 
 
-def _is_unsavable_here(path: str, x: jax.Array) -> bool:
+def _is_invalid_locally(path: str, x: jax.Array) -> bool:
     """Reads this process's shards on the host, each without its replicas."""
     shards = (np.asarray(s.data) for s in x.addressable_shards if s.replica_id == 0)
     return any((~np.isfinite(s) if _is_param(path) else np.isnan(s)).any() for s in shards)
 
 
 @jax.jit
-def _are_unsavable(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
+def _flag_invalid_arrays(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
     return {
         p: jnp.any(~jnp.isfinite(x) if _is_param(p) else jnp.isnan(x)) for p, x in arrays.items()
     }
@@ -91,9 +91,9 @@ class Rollback:
         if policy == "back" and checkpointer is None:
             raise ValueError('fit: if_not_finite="back" needs a checkpointer to go back to.')
         self._policy, self._checkpointer, self._console = policy, checkpointer, console
-        self._times: dict[int, int] = {}
+        self._num_rollbacks: dict[int, int] = {}
 
-    def go_back(
+    def roll_back_or_raise(
         self, error: NotFiniteError, live: LiveState, is_stopping: bool, advice: str = ""
     ) -> None:
         """Replaces the state with the newest checkpoint's; the position in the data stays.
@@ -105,7 +105,7 @@ class Rollback:
         """
         latest, hint = None, advice or _HINT
         if live.history is not None:
-            hint = _FIND_NAN + hint
+            hint = _FIND_NAN_HINT + hint
         if self._checkpointer is not None:
             self._checkpointer.wait()
             latest = self._checkpointer.latest_step()
@@ -116,8 +116,8 @@ class Rollback:
                 f"{error}; the run was stopped. The newest checkpoint, of step {latest}, was saved "
                 f"before. {hint}"
             ) from None
-        self._times[latest] = self._times.get(latest, 0) + 1
-        if self._times[latest] > MAX_ROLLBACKS:
+        self._num_rollbacks[latest] = self._num_rollbacks.get(latest, 0) + 1
+        if self._num_rollbacks[latest] > MAX_ROLLBACKS:
             raise NotFiniteError(
                 f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {hint}"
             ) from None
@@ -140,7 +140,7 @@ def reload(checkpointer: Checkpointer, live: LiveState, number: int | None = Non
     live.replace(state, int(state.step))
 
 
-_FIND_NAN = "trainer.find_nan() names the line that is to blame. "
+_FIND_NAN_HINT = "trainer.find_nan() names the line that is to blame. "
 _HINT = (
     "Lower the learning rate, clip the gradients or check the data; or skip such steps "
     "(skip_not_finite=True in Trainer or make_step), or continue with other batches "
@@ -150,7 +150,7 @@ _HINT = (
 
 def with_advice(error: NotFiniteError, advice: str, dtype: str = "--dtype") -> NotFiniteError:
     """The error for a command: with its advice, and with the name of its option for the dtype."""
-    text = str(error).replace(_FIND_NAN, "").replace(_HINT, advice)
+    text = str(error).replace(_FIND_NAN_HINT, "").replace(_HINT, advice)
     return NotFiniteError(text.replace(FLOAT16_ADVICE, f"{FLOAT16_ADVICE} The option is {dtype}."))
 
 
@@ -167,6 +167,6 @@ def resume(
       The state, the position in the data, and notes on what the script has changed.
     """
     notes: list[str] = []
-    abstract = abstract._replace(step=FirstStep(abstract.step, step))
+    abstract = abstract._replace(step=AbstractStepCounter(abstract.step, step))
     state, position, _ = checkpointer.restore(abstract, number, residual, say=notes.append)
     return state, position, notes

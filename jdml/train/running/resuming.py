@@ -8,14 +8,14 @@ import jax
 
 from jdml.runtime.messages import all_gather, raising_in_all
 from jdml.runtime.wording import counted
-from jdml.sharding.fit import num_parts
-from jdml.train.monitor.progress import waiting
+from jdml.sharding.divisibility import count_shards
+from jdml.train.monitor.progress import log_if_slow
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import FORMAT, ResumableLoader
 from jdml.train.running.numbered_batches import NumberedBatches
 from jdml.train.running.positions import DataProgress, restore_position, split_progress
 from jdml.train.running.settings import SaveSettings
-from jdml.train.running.source_changes import SourceChange, find_change
+from jdml.train.running.source_changes import SourceChange, find_source_change
 from jdml.train.step.compiled import TrainStep
 
 
@@ -32,12 +32,12 @@ def resume_data(
     stored: Any,
     num_steps: int,
     saving: SaveSettings,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> tuple[DataProgress, list[str]]:
     """Moves the data to the batch of the run's next step; every process must call it.
 
     Args:
-      data: An unused result of :func:`jdml.train.running.loaders.resumable`.
+      data: An unused result of :func:`jdml.train.running.loaders.make_resumable`.
       live: The run's state.
       stored: The position in its checkpoint; None for a new run.
       num_steps: The run's length, if all its epochs had the present number of steps.
@@ -54,7 +54,7 @@ def resume_data(
     position, before = split_progress(stored)
     epochs, lines = saving.epochs, list[str]()
     if isinstance(data, ResumableLoader):
-        _prepare(data, live.step, position)
+        _configure_loader(data, live.step, position)
     given = epochs.steps_per_epoch if epochs and epochs.is_given else None
     lengths = _epoch_lengths(data, position, before.steps_per_epoch, given)
     # The run's age, counted in the steps of its present epochs.
@@ -70,7 +70,7 @@ def resume_data(
     restarted_for = num_steps if saving.restart_data else None
     has_steps = (age if counts_epochs else live.number) < num_steps
 
-    with waiting(say, "looking for the position in the data"):
+    with log_if_slow(log, "looking for the position in the data"):
         if position is None:
             pass  # a new run starts at the first batch
         elif restarted_for not in (None, before.restarted_for):
@@ -78,14 +78,16 @@ def resume_data(
                 lines.append("restart_data=True: the data starts at its first batch")
         elif not isinstance(data, ResumableLoader | NumberedBatches):
             restore_position(data, position, saving.if_resharded)  # it checks its own state
-        elif has_steps and (saved := _comparable_part(data, position)) is not None:
+        elif has_steps and (saved := _get_comparable_position(data, position)) is not None:
             moved = _resume_loader(data, position, saved, saving, lines)
             age += moved * lengths.now if lengths is not None and given is None else 0
         elif has_steps:
             restore_position(data, position, saving.if_resharded)
         if has_steps and saving.skip_batches not in (0, before.skipped):
             left = num_steps - round(age) if counts_epochs else sys.maxsize
-            raising_in_all(lambda: _skip(data, saving.skip_batches, left), "skipping batches")
+            raising_in_all(
+                lambda: _skip_batches(data, saving.skip_batches, left), "skipping batches"
+            )
             age += saving.skip_batches
             lines.append(f"skipped {counted(saving.skip_batches, 'batch', 'batches')}")
 
@@ -101,17 +103,17 @@ def resume_data(
     return progress, lines
 
 
-def _prepare(loader: ResumableLoader, step: TrainStep, position: Any) -> None:
+def _configure_loader(loader: ResumableLoader, step: TrainStep, position: Any) -> None:
     """Tells a loader what it must know of the step before it reads a batch."""
     placer, sizes = step.placer, loader.short_batches
     loader.is_private, sizes.sample_dims = step.privacy is not None, step.sample_dims
     # Only the first batch shows whether the processes pass their own rows.
     was_same = isinstance(position, dict) and position.get("same_batches", False)
     is_local = placer.is_active and placer.host_batch != "global" and not was_same
-    sizes.shard_over(num_parts(placer.axes, placer.mesh), is_local)
+    sizes.shard_over(count_shards(placer.axes, placer.mesh), is_local)
 
 
-def _describes_source(position: Any) -> bool:
+def _has_source_info(position: Any) -> bool:
     return isinstance(position, dict) and position.get("format") == FORMAT
 
 
@@ -121,7 +123,7 @@ def _epoch_lengths(
     """None unless both lengths are the user's ``steps_per_epoch``, or both those of the source."""
     if given_before or given_now:
         return _EpochLengths(given_before, given_now) if given_before and given_now else None
-    if not (isinstance(data, ResumableLoader) and _describes_source(position)):
+    if not (isinstance(data, ResumableLoader) and _has_source_info(position)):
         return None
     before = [x["length"] for x in position["processes"]]
     now = all_gather(data.length, "the length of its data")
@@ -129,16 +131,16 @@ def _epoch_lengths(
     return _EpochLengths(max(before), max(now)) if are_finite else None
 
 
-def _comparable_part(data: Any, position: Any) -> Mapping[str, Any] | None:
+def _get_comparable_position(data: Any, position: Any) -> Mapping[str, Any] | None:
     """This process's part of a position, if it should describe this very source."""
-    if not (isinstance(data, ResumableLoader) and _describes_source(position)):
+    if not (isinstance(data, ResumableLoader) and _has_source_info(position)):
         return None
     saved = position["processes"]
     if position["kind"] != data.kind or not data.has_position:
         return None
     if len(saved) == jax.process_count():
         return saved[jax.process_index()]
-    return saved[0] if position.get("same_batches") and data.is_same_in_all() else None
+    return saved[0] if position.get("same_batches") and data.is_same_in_all_processes() else None
 
 
 def _resume_loader(
@@ -146,7 +148,7 @@ def _resume_loader(
     position: Mapping[str, Any],
     saved: Mapping[str, Any],
     saving: SaveSettings,
-    lines: list[str],
+    messages: list[str],
 ) -> float:
     """Continues or restarts a loader, and adds a line unless it is seen to be unchanged.
 
@@ -154,14 +156,14 @@ def _resume_loader(
       The epochs by which the same place lies further on in the present source, as when the source
       has grown, or the place is now inside a batch.
     """
-    own = raising_in_all(lambda: find_change(loader, saved), "reading the first batch")
+    own = raising_in_all(lambda: find_source_change(loader, saved), "reading the first batch")
     changes = [SourceChange(*x) for x in all_gather(own, "the changes of its data")]
     worst = max(changes, key=lambda x: (x.is_other_data, x.is_rebatched, bool(x.differences)))
     name = f"the {loader.name}" + f" of process {changes.index(worst)}" * (len(changes) > 1)
     finding = f"{name} has changed ({worst.differences})"
     if worst.is_other_data and saving.restart_data is not False:
         loader.start_epoch(saved["epoch"])
-        lines.append(
+        messages.append(
             f"{finding}, so the data starts at its first batch; restart_data=False keeps the saved "
             "position instead"
         )
@@ -177,15 +179,15 @@ def _resume_loader(
             place = f"after {counted(saved['batches'], 'batch', 'batches')}"
             loader.short_batches.forget()
         if saved["size_varies"]:  # a new size is no news
-            loader.global_rows = set()
+            loader.saved_batch_sizes = set()
     if own.first is not None:
         loader.first, loader.short_batches.may_be_resized = own.first, False
     is_known = all(x.is_known_data for x in changes)
     advice = "" if is_known else ". If it is a new dataset, pass restart_data=True"
     if worst.differences:
-        lines.append(f"{finding}, and continues {place}{advice}")
+        messages.append(f"{finding}, and continues {place}{advice}")
     elif not is_known:
-        lines.append(f"the {loader.name} resumes from the state that it had {place}{advice}")
+        messages.append(f"the {loader.name} resumes from the state that it had {place}{advice}")
 
     moved = 0.0
     if loader.epochs_read is not None and saved["length"]:
@@ -194,7 +196,7 @@ def _resume_loader(
     return max(all_gather([loader.length or 0, moved], "the position of its data"))[1]
 
 
-def _skip(data: Any, count: int, num_left: int) -> None:
+def _skip_batches(data: Any, count: int, num_left: int) -> None:
     if count >= num_left:
         raise ValueError(
             f"fit: skip_batches is {count}, but the run's epochs end after "

@@ -16,14 +16,14 @@ from jdml._typing import PyTree
 from jdml.runtime import storage
 from jdml.runtime.messages import agree, run_on_rank0
 from jdml.runtime.wording import counted
-from jdml.sharding.host_weights import same_on_all_hosts
+from jdml.sharding.host_weights import sync_across_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
 from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running import recovery
-from jdml.train.running.best import BestModelKeeper, model_of
+from jdml.train.running.best_model import BestModelKeeper, get_model
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import resumable
+from jdml.train.running.loaders import make_resumable
 from jdml.train.running.loop import TrainingLoop
 from jdml.train.running.resuming import resume_data
 from jdml.train.running.schedule import check_length
@@ -147,15 +147,17 @@ def run(
       OSError: another run uses the folder, or a save failed.
       NotFiniteError: see :func:`fit`.
     """
-    return run_with(made, params, batches, folder, num_steps, **group_options("run", options))
+    return run_with_settings(
+        made, params, batches, folder, num_steps, **group_options("run", options)
+    )
 
 
-Begin = Callable[[Checkpointer, jax.Array | int], tuple[LiveState, list[str]]]
+StartFn = Callable[[Checkpointer, jax.Array | int], tuple[LiveState, list[str]]]
 """Gets the run's locked checkpointer and its key; returns the first state, and lines to print."""
 
 
-def run_with(
-    made: Step,
+def run_with_settings(
+    step_fns: Step,
     params: PyTree,
     batches: Any,
     folder: str | os.PathLike[str],
@@ -168,35 +170,39 @@ def run_with(
     model_state: PyTree = (),
     between: StepHook | None = None,
     donate: bool = False,
-    begin: Begin | None = None,
+    begin: StartFn | None = None,
 ) -> RunResult:
     """:func:`run`, with its settings in groups.
 
     A caller that owns the training state gives it by ``begin``; ``params`` may then be shapes.
     """
-    _, step = made
+    _, step = step_fns
     place = storage.as_path(folder)
-    data = resumable(batches)
+    data = make_resumable(batches)
     _check_processes(step, saving, evaluation)
     _check_saving(step, saving)
     start = {"params": params, "key": key, "model_state": model_state}
-    start = same_on_all_hosts("run", start, step.mesh)  # also on a resume, for the frozen ones
-    check_resume(_open(place / "checkpoints", saving, read_only=True), saving.resume)
+    start = sync_across_hosts("run", start, step.mesh)  # also on a resume, for the frozen ones
+    check_resume(_open_checkpointer(place / "checkpoints", saving, read_only=True), saving.resume)
     read_metrics(place / "metrics.jsonl")  # refuses a file with other contents
     if evaluation.best is not None:
-        _open(place / "best", saving, read_only=True)  # refuses the model of another run
+        _open_checkpointer(
+            place / "best", saving, read_only=True
+        )  # refuses the model of another run
     with contextlib.ExitStack() as stack:
         checkpointer = stack.enter_context(
-            _open(place / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every)
+            _open_checkpointer(
+                place / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every
+            )
         )
         checkpointer.claim()
         if begin is None:
-            live, notes = _begin(made, checkpointer, saving, donate, **start)
+            live, notes = _restore_or_init(step_fns, checkpointer, saving, donate, **start)
         else:
             live, notes = begin(checkpointer, start["key"])
         first, is_resumed = live.number, checkpointer.latest_step() is not None
         position = (live.position() or {}) if is_resumed else None
-        progress, on_data = resume_data(data, live, position, num_steps, saving, monitoring.say)
+        progress, on_data = resume_data(data, live, position, num_steps, saving, monitoring.log)
         if (epochs := saving.epochs) is not None:
             epochs.offset = progress.epoch_offset
             num_steps = max(epochs.last_step(num_steps), first if epochs.offset else 0)
@@ -214,9 +220,9 @@ def run_with(
                     "data, give another folder"
                 )
             for line in (f"resumed at step {first} of {num_steps}", *notes):
-                monitoring.say(line)
+                monitoring.log(line)
         for line in on_data:
-            monitoring.say(line)
+            monitoring.log(line)
         check_length(first, num_steps, step.steps_per_call)
         if saving.on_start is not None:
             saving.on_start()
@@ -228,10 +234,12 @@ def run_with(
         )
         best = None
         if evaluation.best is not None:
-            saved = stack.enter_context(_open(place / "best", saving))
+            saved = stack.enter_context(_open_checkpointer(place / "best", saving))
             saved.about_model = checkpointer.about_model
-            best = BestModelKeeper(saved, evaluation.best, evaluation.best_mode, monitoring.say)
-            again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
+            best = BestModelKeeper(saved, evaluation.best, evaluation.best_mode, monitoring.log)
+            again = evaluation.recheck and functools.partial(
+                _evaluate_model, evaluation.recheck, step
+            )
             best.resume(live, log.rows, again, is_finished=first >= num_steps)
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
         last_model: dict[int, PyTree] = {}
@@ -243,32 +251,34 @@ def run_with(
             mesh=step.mesh,
             workers=step.workers,
             checkpointer=checkpointer,
-            log=log,
+            metrics_log=log,
             profile_folder=place / "profile" if monitoring.profile else None,
             saving=saving,
-            evaluation=_for_train_state(evaluation, live, best, num_steps, last_model),
+            evaluation=_wrap_evaluation(evaluation, live, best, num_steps, last_model),
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
             between=between,
         ).run()
-        model, number = last_model.pop(live.number, None) or model_of(live), live.number
+        model, number = last_model.pop(live.number, None) or get_model(live), live.number
         has_time = not live.stop_signal
         del live  # the best model can take the memory of the optimizer's state
         if has_time and best is not None:
-            if number < num_steps and 0 < evaluation.patience <= best.num_misses(log.rows):
-                misses = counted(best.num_misses(log.rows), "evaluation")
-                monitoring.say(
+            if number < num_steps and 0 < evaluation.patience <= best.count_evals_since_best(
+                log.rows
+            ):
+                misses = counted(best.count_evals_since_best(log.rows), "evaluation")
+                monitoring.log(
                     f"stopped early at step {number}, after {misses} without a better "
                     f"{evaluation.best}; raise patience= to continue"
                 )
-            model, number = best.chosen(number, model)
-            monitoring.say(best.summary(number, log.rows))
+            model, number = best.select_model(number, model)
+            monitoring.log(best.summary(number, log.rows))
     return RunResult(
         step.with_frozen(model["params"]), model["model_state"], log.rows, finished, number
     )
 
 
-def _begin(
-    made: Step,
+def _restore_or_init(
+    step_fns: Step,
     checkpointer: Checkpointer,
     saving: SaveSettings,
     donate: bool,
@@ -277,28 +287,30 @@ def _begin(
     model_state: PyTree,
 ) -> tuple[LiveState, list[str]]:
     """The state of the newest checkpoint, or else a new one."""
-    init_state, step = made
+    init_state, step = step_fns
     abstract = init_state.abstract(params, key, model_state)
     if is_new := checkpointer.latest_step() is None:
         checkpointer.check_room(abstract)
         state = jax.block_until_ready(init_state(params, key, model_state))
     checkpointer.track(step, params, key, model_state)
     if donate:
-        delete_trained(params, abstract.params)
+        delete_trainable_arrays(params, abstract.params)
     position, notes, saved = None, list[str](), PrivacyGuarantee()
     if not is_new:
         state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
         intact = set(checkpointer.steps()) - checkpointer.damaged
-        saved = PrivacyGuarantee.of_record(checkpointer.metadata(max(intact)))
+        saved = PrivacyGuarantee.from_record(checkpointer.metadata(max(intact)))
     live = LiveState(step, state, position)
-    saved.warn_of_run("run", checkpointer.folder.parent, live.number, step.privacy)
-    checkpointer.about_model = saved.going_on(live.number, step.privacy).for_record(step.privacy)
+    saved.warn_on_resume("run", checkpointer.folder.parent, live.number, step.privacy)
+    checkpointer.about_model = saved.continue_from(live.number, step.privacy).to_record(
+        step.privacy
+    )
     return live, notes
 
 
 def _check_saving(step: TrainStep, saving: SaveSettings) -> None:
     if step.privacy is not None:
-        saving.refuse_moving_data("a private run draws each batch at random, and counts them")
+        saving.reject_data_seeking("a private run draws each batch at random, and counts them")
     if (saving.keep_every or 0) % step.steps_per_call:
         raise ValueError(
             f"run: keep_every is {saving.keep_every}; expected a multiple of "
@@ -320,7 +332,9 @@ def _check_processes(step: TrainStep, saving: SaveSettings, evaluation: EvalSett
     agree("run", "options", options | {"best": evaluation.best, "best_mode": evaluation.best_mode})
 
 
-def _open(folder: Path, saving: SaveSettings, keep: int = 1, **options: Any) -> Checkpointer:
+def _open_checkpointer(
+    folder: Path, saving: SaveSettings, keep: int = 1, **options: Any
+) -> Checkpointer:
     return Checkpointer(
         folder,
         saving.config,
@@ -331,7 +345,7 @@ def _open(folder: Path, saving: SaveSettings, keep: int = 1, **options: Any) -> 
     )
 
 
-def _for_train_state(
+def _wrap_evaluation(
     evaluation: EvalSettings,
     live: LiveState,
     best: BestModelKeeper | None,
@@ -346,30 +360,32 @@ def _for_train_state(
         return evaluation
 
     def measure(_: TrainState) -> dict[str, float]:
-        model = model_of(live)
+        model = get_model(live)
         if live.number == num_steps:
             last_model[num_steps] = model
-        metrics = _measure(function, live.step, model)
+        metrics = _evaluate_model(function, live.step, model)
         if best is not None:
-            best.offer(live, model, metrics)
+            best.save_if_best(live, model, metrics)
         return metrics
 
     def stop_when(rows: Sequence[Row]) -> bool:
-        if best is not None and 0 < evaluation.patience <= best.num_misses(rows):
+        if best is not None and 0 < evaluation.patience <= best.count_evals_since_best(rows):
             return True
         # The rows have each process's own clock, so the first decides for all.
         given = evaluation.stop_when
         return given is not None and run_on_rank0(lambda: bool(rows and given(rows)))
 
     def needs_checkpoint() -> bool:
-        return best is not None and evaluation.saves_with_best and best.is_of(live.number)
+        return best is not None and evaluation.saves_with_best and best.is_best_step(live.number)
 
     return dataclasses.replace(
         evaluation, function=measure, stop_when=stop_when, needs_checkpoint=needs_checkpoint
     )
 
 
-def _measure(function: Callable[..., Any], step: TrainStep, model: PyTree) -> dict[str, float]:
+def _evaluate_model(
+    function: Callable[..., Any], step: TrainStep, model: PyTree
+) -> dict[str, float]:
     arguments = [step.with_frozen(model["params"])]
     # Of a model without statistics the state is empty, and evaluate may take it or not.
     if jax.tree.leaves(model["model_state"]) or not can_take(inspect.unwrap(function), 1):
@@ -377,7 +393,7 @@ def _measure(function: Callable[..., Any], step: TrainStep, model: PyTree) -> di
     return function(*arguments)
 
 
-def delete_trained(params: PyTree, trained: PyTree) -> None:
+def delete_trainable_arrays(params: PyTree, trained: PyTree) -> None:
     """Frees those arrays of ``params`` whose paths ``trained`` has."""
     paths = {path for path, _ in leaves_with_paths(trained)}
     for path, leaf in leaves_with_paths(params):
@@ -385,9 +401,9 @@ def delete_trained(params: PyTree, trained: PyTree) -> None:
             leaf.delete()
 
 
-def check_resume(saved: Checkpointer, resume: Resume) -> None:
+def check_resume(checkpointer: Checkpointer, resume: Resume) -> None:
     """Raises ``ValueError`` if a run's checkpoints do not match ``resume``."""
-    latest, where = saved.latest_step(), saved.folder.parent
+    latest, where = checkpointer.latest_step(), checkpointer.folder.parent
     if resume not in ("auto", "never", "must"):
         raise ValueError(f"resume must be auto, never or must, got {resume!r}.")
     if latest is not None and resume == "never":

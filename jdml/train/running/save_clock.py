@@ -7,16 +7,18 @@ from time import monotonic
 
 from jdml.runtime.messages import all_gather
 
-FIRST_SECONDS, USUAL_SECONDS = 60.0, 600.0
+FIRST_SECONDS, MAX_SECONDS = 60.0, 600.0
 """The first and the longest interval between checkpoints; it doubles after each checkpoint."""
 
-MOST_SHARE = 0.02
+MAX_OVERHEAD = 0.02
 """Checkpoints become still rarer if they would stop training for more than this share."""
 
-_FEWEST_STEPS, _MOST_STEPS = 10, 100
+_MIN_CHECK_STEPS, _MAX_CHECK_STEPS = 10, 100
 """Bounds on the steps between two readings of the clock, each of which is an all-gather."""
 
-LINE = "saving a checkpoint every 1 to 10 minutes; pass save_every= for a number of steps"
+FIRST_SAVE_MESSAGE = (
+    "saving a checkpoint every 1 to 10 minutes; pass save_every= for a number of steps"
+)
 """Printed at the first such checkpoint, so a short run does not show it."""
 
 
@@ -29,25 +31,27 @@ class SaveClock:
         self._start(self._interval)
 
     def _start(self, seconds: float) -> None:
-        self._began, self._seconds = monotonic(), seconds
-        self._steps, self._next_look = 0, _FEWEST_STEPS
+        self._start_time, self._seconds = monotonic(), seconds
+        self._steps, self._next_check = 0, _MIN_CHECK_STEPS
 
-    def is_due_after(self, num_steps: int, may_meet: Callable[[], bool] = lambda: True) -> bool:
+    def is_due_after(self, num_steps: int, may_sync: Callable[[], bool] = lambda: True) -> bool:
         """Counts ``num_steps`` more steps, and returns whether a checkpoint is due.
 
         The processes wait for each other to read the clock, so they do it only if ``may_meet()``.
         """
         self._steps += num_steps
-        if self._steps < self._next_look or not may_meet():
+        if self._steps < self._next_check or not may_sync():
             return False
-        passed = all_gather((monotonic() - self._began) / self._seconds, "a look at the clock")[0]
+        passed = all_gather(
+            (monotonic() - self._start_time) / self._seconds, "a look at the clock"
+        )[0]
         if passed >= 1:
             self.num_due += 1
-            self._interval = min(2 * self._interval, USUAL_SECONDS)
+            self._interval = min(2 * self._interval, MAX_SECONDS)
             self._start(self._interval)
             return True
-        left = min(self._steps * (1 / passed - 1) if passed else math.inf, _MOST_STEPS)
-        self._next_look = self._steps + _FEWEST_STEPS * max(round(left / _FEWEST_STEPS), 1)
+        left = min(self._steps * (1 / passed - 1) if passed else math.inf, _MAX_CHECK_STEPS)
+        self._next_check = self._steps + _MIN_CHECK_STEPS * max(round(left / _MIN_CHECK_STEPS), 1)
         return False
 
     @contextlib.contextmanager
@@ -55,4 +59,4 @@ class SaveClock:
         """Times a save and restarts the interval, also if the clock has not asked for the save."""
         began = monotonic()
         yield
-        self._start(max(self._interval, (monotonic() - began) / MOST_SHARE))
+        self._start(max(self._interval, (monotonic() - began) / MAX_OVERHEAD))

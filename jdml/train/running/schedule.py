@@ -3,12 +3,12 @@
 import dataclasses
 from typing import NamedTuple
 
-from jdml.train.running.rounds import RoundEnds, last_exchange
+from jdml.train.running.rounds import RoundTracker, last_exchange_step
 from jdml.train.running.settings import EvalSettings, SaveSettings
 from jdml.train.step.make import TrainStep
 
 
-class Due(NamedTuple):
+class DueActions(NamedTuple):
     """What the loop must do after a call of the step."""
 
     end: bool = False
@@ -18,7 +18,7 @@ class Due(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Schedule:
+class RunSchedule:
     """What follows from the steps' numbers and their rounds, and is the same in all processes."""
 
     step: TrainStep
@@ -26,17 +26,17 @@ class Schedule:
     has_checkpointer: bool
     saving: SaveSettings
     evaluation: EvalSettings
-    rounds: RoundEnds
+    rounds: RoundTracker
     keep_every: int = 0
 
-    def due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> Due:
+    def due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> DueActions:
         """What is due after the steps from ``before`` to ``number``."""
         finished, keeps_best = number == self.num_steps, self.evaluation.best is not None
         end = finished or has_signal or hook_stops
-        last_round = self.rounds.last_up_to(before)
+        last_round = self.rounds.last_end_up_to(before)
 
         def is_due(settings: SaveSettings | EvalSettings) -> bool:
-            offset = _offset_of(settings)
+            offset = _get_offset(settings)
             if not self.waits_for_round(settings):
                 return _crosses_multiple(before + offset, number + offset, settings.every)
             has_passed = _crosses_multiple(last_round + offset, number + offset, settings.every)
@@ -47,36 +47,36 @@ class Schedule:
         can_evaluate = self.evaluation.function is not None
         # After a signal time may be short, so the resumed run takes an evaluation that is due.
         evaluates = finished or (keeps_best and not has_signal if end else is_regular)
-        return Due(
+        return DueActions(
             end,
             checkpoint=saves and self.has_checkpointer,
             evaluation=evaluates and can_evaluate,
             evaluation_on_resume=has_signal and is_regular and can_evaluate and not evaluates,
         )
 
-    def calls_in_group(self, number: int, most: int) -> int:
+    def calls_in_group(self, number: int, max_calls: int) -> int:
         """How many calls may follow step ``number`` at once; nothing is due before the last one."""
         per_call = self.step.steps_per_call
         due = [self._next_due(number, x) for x in (self.saving, self.evaluation) if x.every > 0]
         if self.keep_every:
             due.append(number + self.keep_every - number % self.keep_every)
-        end = min(number + most * per_call, self.num_steps, *due)
+        end = min(number + max_calls * per_call, self.num_steps, *due)
         # The processes gather the metrics of local steps after a group. They wait for each other
         # in a round anyway, so a group that has one ends with one.
-        end = self.rounds.last_expected(number, end)
+        end = self.rounds.last_expected_end(number, end)
         return max(-(-(end - number) // per_call), 1)
 
     def waits_for_round(self, settings: SaveSettings | EvalSettings) -> bool:
         """Whether these wait for the end of a round; not in a run that is shorter than one."""
         method = self.rounds.method
-        has_round = method is not None and last_exchange(method, self.num_steps) != 0
-        return settings.in_round == "wait" and self.rounds.are_known and has_round
+        has_round = method is not None and last_exchange_step(method, self.num_steps) != 0
+        return settings.in_round == "wait" and self.rounds.ends_are_known and has_round
 
     def _next_due(self, number: int, settings: SaveSettings | EvalSettings) -> int:
         """The first step after ``number`` at which these may be due."""
-        since = self.rounds.last_up_to(number) if self.waits_for_round(settings) else number
-        multiple = since + settings.every - (since + _offset_of(settings)) % settings.every
-        return multiple if multiple > number else self.rounds.next_after(number)
+        since = self.rounds.last_end_up_to(number) if self.waits_for_round(settings) else number
+        multiple = since + settings.every - (since + _get_offset(settings)) % settings.every
+        return multiple if multiple > number else self.rounds.next_possible_end(number)
 
 
 def check_length(first: int, num_steps: int, per_call: int) -> None:
@@ -90,7 +90,7 @@ def check_length(first: int, num_steps: int, per_call: int) -> None:
         )
 
 
-def _offset_of(settings: SaveSettings | EvalSettings) -> int:
+def _get_offset(settings: SaveSettings | EvalSettings) -> int:
     return settings.offset if isinstance(settings, EvalSettings) else 0
 
 

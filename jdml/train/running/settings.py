@@ -57,7 +57,7 @@ must call it equally often.
 
 Resume = Literal["auto", "never", "must"]
 BestMode = Literal["min", "max"]
-InRound = Literal["take", "say", "wait"]
+MidRoundPolicy = Literal["take", "say", "wait"]
 """In a method's round a run takes what is due, also says its cost, or waits for the end."""
 
 
@@ -107,7 +107,7 @@ class SaveSettings:
 
     every: int = 100
     by_clock: bool = False
-    in_round: InRound = "take"
+    in_round: MidRoundPolicy = "take"
     keep: int = 2
     keep_every: int | None = None
     restart_data: bool | None = None
@@ -131,7 +131,7 @@ class SaveSettings:
         if self.keep_every is not None:
             check_int("fit", "keep_every", self.keep_every, 0, hint="it counts steps")
 
-    def refuse_moving_data(self, reason: str) -> None:
+    def reject_data_seeking(self, reason: str) -> None:
         """Raises ``ValueError`` if the user has asked to restart the data, or to skip batches."""
         for name in ("restart_data", "skip_batches"):
             if getattr(self, name):
@@ -160,7 +160,7 @@ class EvalSettings:
     stop_when: Callable[[Sequence[Row]], bool] | None = None
     saves_with_best: bool = False
     needs_checkpoint: Callable[[], bool] = lambda: False
-    in_round: InRound = "take"
+    in_round: MidRoundPolicy = "take"
     offset: int = 0
 
     def __post_init__(self) -> None:
@@ -186,9 +186,9 @@ class MonitorSettings:
     counted_axes: Sequence[str] = ()
     of_step: Callable[[int], Mapping[str, float]] | None = None
 
-    def say(self, line: str) -> None:
+    def log(self, message: str) -> None:
         """Prints a line after the run's name."""
-        self.console.print(f"{self.name}: {line}", markup=False, soft_wrap=True)
+        self.console.print(f"{self.name}: {message}", markup=False, soft_wrap=True)
 
 
 class RunKeywords(TypedDict, total=False):

@@ -44,7 +44,7 @@ class SkipCounter:
     def __init__(self, name: str, step: TrainStep, earlier: Iterable[_Row] = ()) -> None:
         self._name, self._skips_not_finite = name, step.program.config.skip_not_finite
         self._last: _Row = {}
-        self._in_a_row = 0
+        self._consecutive_skips = 0
         self._overflows: list[int] = []  # the recent steps whose loss has overflowed
         self._has_warned = False
         for row in earlier:
@@ -54,20 +54,20 @@ class SkipCounter:
     def advice(self) -> str:
         """Advice on the last step's failure; empty if neither float16 nor a skip caused it."""
         if "branch.finite" in self._last and (
-            self._in_a_row or not math.isfinite(self._last["loss"])
+            self._consecutive_skips or not math.isfinite(self._last["loss"])
         ):
             return f"{FLOAT16_ADVICE} If that fails too, check the data and the learning rate."
-        return _SKIP_ADVICE if self._in_a_row else ""
+        return _SKIP_ADVICE if self._consecutive_skips else ""
 
     def add(self, row: _Row) -> str | None:
         """Notes a step; returns why the run cannot go on after it, or None."""
         self._count(row)
         step, loss = row["step"], row["loss"]
         fault = f"{self._name}: the loss of step {step} is {loss}"
-        if not self._in_a_row:
+        if not self._consecutive_skips:
             return None if math.isfinite(loss) else fault
-        if self._in_a_row >= MAX_SKIPPED:
-            return f"{self._name}: up to step {step}, {self._in_a_row} steps in a row {self._why()}"
+        if self._consecutive_skips >= MAX_SKIPPED:
+            return f"{self._name}: up to step {step}, {self._consecutive_skips} steps in a row {self._describe_skips()}"
         if self._has_overflowed(row):
             if len(self._overflows) >= MAX_OVERFLOWS:
                 earlier = " and ".join(map(str, self._overflows[-MAX_OVERFLOWS:-1]))
@@ -75,17 +75,17 @@ class SkipCounter:
             if not self._has_warned:
                 self._has_warned = True
                 warn_once_per_job(f"{fault}, so the step is skipped. {self.advice}")
-        elif self._in_a_row == _MANY_SKIPPED and "branch.finite" in row:
+        elif self._consecutive_skips == _MANY_SKIPPED and "branch.finite" in row:
             warn_once_per_job(
-                f"{self._name}: {_MANY_SKIPPED} steps in a row {self._why()}. {self.advice}"
+                f"{self._name}: {_MANY_SKIPPED} steps in a row {self._describe_skips()}. {self.advice}"
             )
         return None
 
     def nothing_trained(self, caller: str, number: int) -> str | None:
         """An error message if all ``number`` steps of the run were skipped; otherwise None."""
-        if not 0 < number <= self._in_a_row:
+        if not 0 < number <= self._consecutive_skips:
             return None
-        fault = f"{caller}: nothing was trained: all {number} steps {self._why()}"
+        fault = f"{caller}: nothing was trained: all {number} steps {self._describe_skips()}"
         may_settle = math.isfinite(self._last["loss"]) and self._last.get("loss_scale", 0) > 1
         return f"{fault} (a longer run may find a scale that fits)" if may_settle else fault
 
@@ -93,12 +93,12 @@ class SkipCounter:
         self._last = row
         is_skipped = self._skips_not_finite and row.get("skipped") == 1  # or it is a user's metric
         is_skipped |= row.get("branch.finite") == 0
-        self._in_a_row = self._in_a_row + 1 if is_skipped else 0
+        self._consecutive_skips = self._consecutive_skips + 1 if is_skipped else 0
         if self._has_overflowed(row):
             recent = [x for x in self._overflows if x > row["step"] - MAX_SKIPPED]
             self._overflows = [*recent, row["step"]]
 
-    def _why(self) -> str:
+    def _describe_skips(self) -> str:
         if not math.isfinite(self._last["loss"]):
             return "were skipped, because the loss is not finite"
         scale = self._last.get("loss_scale")

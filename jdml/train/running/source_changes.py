@@ -32,11 +32,13 @@ class SourceChange(NamedTuple):
     first: BatchFingerprint | None = None
 
 
-def find_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChange:
+def find_source_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChange:
     """Compares an unused loader with its part of a saved position; it goes to the saved epoch."""
     has_other_length = loader.length != saved["length"]
-    found = [f"{_batches(loader.length)}, not {_batches(saved['length'])}"] * has_other_length
-    if not _may_look_at(loader, saved):
+    found = [
+        f"{_format_length(loader.length)}, not {_format_length(saved['length'])}"
+    ] * has_other_length
+    if not _can_peek(loader, saved):
         return SourceChange("".join(found))
     loader.start_epoch(saved["epoch"])
     if (batch := loader.peek()) is None:
@@ -49,16 +51,16 @@ def find_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChan
     is_same = _has_same_example(before, now)
     # Shuffling changes the sizes and the number of batches whose size varies.
     may_be_shuffled = bool(saved["size_varies"]) and not (is_listed or is_same)
-    is_rebatched = now.rows != before.rows and not may_be_shuffled
+    is_rebatched = now.batch_size != before.batch_size and not may_be_shuffled
     is_past_end = not is_rebatched and saved["batches"] > (loader.length or sys.maxsize)
     if is_same and is_listed and "last" in saved and not (is_rebatched or is_past_end):
         last = loader.fingerprint(loader.source[saved["batches"] - 1])
         is_same = last == BatchFingerprint(*saved["last"])
     has_other_size = has_other_length and not may_be_shuffled
     if is_rebatched:
-        found = [f"batches of {now.rows} rows, not {before.rows}"]
-        has_other_size = not saved["size_varies"] and _differ_in_examples(
-            (saved["length"], before.rows), (loader.length, now.rows)
+        found = [f"batches of {now.batch_size} rows, not {before.batch_size}"]
+        has_other_size = not saved["size_varies"] and _dataset_sizes_differ(
+            (saved["length"], before.batch_size), (loader.length, now.batch_size)
         )
         found += ["another number of examples"] * has_other_size
     if is_same is False:
@@ -70,7 +72,7 @@ def find_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChan
     return SourceChange("; ".join(found), is_other_data, is_rebatched, is_known_data, now)
 
 
-def _may_look_at(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:
+def _can_peek(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:
     """Whether the source's next batch is the first of an epoch, and reading it does no harm."""
     # Another iter() may reshuffle a loader whose state is only an index.
     if loader.kind == "state_dict" and loader.length is not None:
@@ -81,11 +83,11 @@ def _may_look_at(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:
 def _has_same_example(before: BatchFingerprint, now: BatchFingerprint) -> bool | None:
     """None if the batches cannot tell, as when each is padded to its longest row."""
     if before.shapes != now.shapes:
-        return False if before.rows == now.rows else None
+        return False if before.batch_size == now.batch_size else None
     return before.digest == now.digest if before.digest and now.digest else None
 
 
-def _differ_in_examples(*sources: tuple[int | None, int]) -> bool:
+def _dataset_sizes_differ(*sources: tuple[int | None, int]) -> bool:
     """Whether no dataset gives both these numbers of batches, at these batch sizes."""
     sized = [(count, rows) for count, rows in sources if count and count != sys.maxsize]
     if len(sized) < len(sources):
@@ -95,7 +97,7 @@ def _differ_in_examples(*sources: tuple[int | None, int]) -> bool:
     return any((count + 1) * rows <= least for count, rows in sized)
 
 
-def _batches(length: int | None) -> str:
+def _format_length(length: int | None) -> str:
     if length is None or length == sys.maxsize:
         return "an unknown length" if length is None else "endless batches"
     return counted(length, "batch", "batches")

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.sharding.host_arrays import digest_of, is_global, is_key
+from jdml.sharding.host_arrays import compute_checksum, is_global, is_key
 
 
 class BatchFingerprint(NamedTuple):
@@ -20,22 +20,22 @@ class BatchFingerprint(NamedTuple):
       digest: A checksum of the first example; empty if only other processes may hold it.
     """
 
-    rows: int
+    batch_size: int
     shapes: str
     digest: str
 
 
-def fingerprint_of(batch: PyTree, dims: Sequence[int | None]) -> BatchFingerprint:
+def fingerprint_batch(batch: PyTree, dims: Sequence[int | None]) -> BatchFingerprint:
     """The fingerprint of a batch whose leaves have these batch dimensions."""
     pairs = zip(jax.tree.leaves(batch), dims, strict=True)
     arrays = [(x, dim) for x, dim in pairs if dim is not None and x.shape[dim]]
     shapes = [x.shape[:dim] + x.shape[dim + 1 :] for x, dim in arrays]
     on_host = ((np.asarray(x), dim) for x, dim in arrays if not (is_global(x) or is_key(x)))
-    digest = "".join(digest_of(x.take(0, dim)) for x, dim in on_host)
+    digest = "".join(compute_checksum(x.take(0, dim)) for x, dim in on_host)
     return BatchFingerprint(next((x.shape[dim] for x, dim in arrays), 0), str(shapes), digest)
 
 
-def parts_with_epochs(source: Any) -> Iterable[Any]:
+def find_set_epoch_targets(source: Any) -> Iterable[Any]:
     """The loader and those of its parts that shuffle by the epoch, each once."""
     parts = [source]
     for _ in range(2):  # PyTorch's batch_sampler has a sampler of its own
@@ -49,7 +49,7 @@ def is_list(source: Any) -> bool:
     return type(source) in (list, tuple)
 
 
-def ignores_training(source: Any) -> bool:
+def is_safe_to_prefetch(source: Any) -> bool:
     """Whether a source's batches cannot depend on the steps taken so far.
 
     Grain and loaders with worker processes prefetch by themselves. Any other code, such as a
@@ -60,7 +60,7 @@ def ignores_training(source: Any) -> bool:
     return is_in_memory or is_grain or bool(getattr(source, "num_workers", 0))
 
 
-def length_of(batches: Any) -> int | None:
+def get_epoch_length(batches: Any) -> int | None:
     """The number of batches in an epoch, if the source says it; ``sys.maxsize`` if endless."""
     try:
         length = len(batches) if isinstance(batches, Sized) else None

@@ -17,12 +17,12 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.divisions import Source, is_below
+from jdml.train.saving.worker_layouts import LeafSource, is_below
 
 ROOT = "opt_state"
 
 
-class ChainPart(NamedTuple):
+class ChainEntry(NamedTuple):
     """The state of one transformation, without the states of those that it wraps.
 
     Attributes:
@@ -50,29 +50,32 @@ def is_schedule(node: Any) -> bool:
     return isinstance(node, optax.ScaleByScheduleState) or name == "WrappedScheduleState"
 
 
-def schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
+def find_schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
     """The paths of the leaves with which the chain's schedules count the run's steps."""
     return [
-        path for part in parts_of(opt_state, params) if part.counts_steps for path in part.leaves
+        path
+        for part in list_entries(opt_state, params)
+        if part.counts_steps
+        for path in part.leaves
     ]
 
 
-def in_chain(path: str) -> bool:
+def in_opt_state(path: str) -> bool:
     """Whether a path of the training state lies in the optimizer's state."""
     return path.split("/")[0] == ROOT
 
 
-def parts_of(opt_state: PyTree, params: PyTree) -> list[ChainPart]:
+def list_entries(opt_state: PyTree, params: PyTree) -> list[ChainEntry]:
     """The states of a chain's transformations in its order, each wrapper after its contents."""
-    return list(_parts(ROOT, opt_state, _container_types(params)))
+    return list(_iter_entries(ROOT, opt_state, _container_types(params)))
 
 
-def match(
-    parts: Collection[ChainPart],
+def match_entries(
+    entries: Collection[ChainEntry],
     saved: Collection[str],
-    source: Callable[[str, str], Source | None],
+    find_source: Callable[[str, str], LeafSource | None],
     methods: Collection[str] = (),
-) -> dict[str, Source]:
+) -> dict[str, LeafSource]:
     """The source of each leaf of those parts whose state the checkpoint has.
 
     Args:
@@ -81,11 +84,11 @@ def match(
       source: Says how a leaf is filled by a saved one, or that it cannot be.
       methods: The paths of the saved methods. A wrapper is found even if some of theirs is left.
     """
-    sources: dict[str, Source] = {}
-    left, new = list(saved), [part for part in parts if part.fields]
+    sources: dict[str, LeafSource] = {}
+    left, new = list(saved), [part for part in entries if part.fields]
 
-    def filled(part: ChainPart, path: str) -> dict[str, Source]:
-        found = {part.path + x: source(part.path + x, path + x) for x in part.fields}
+    def filled(part: ChainEntry, path: str) -> dict[str, LeafSource]:
+        found = {part.path + x: find_source(part.path + x, path + x) for x in part.fields}
         # An inner and an outer optimizer may have the same fields, but in other units.
         fits = all(found.values()) and _is_outer(path) == _is_outer(part.path)
         return {leaf: x for leaf, x in found.items() if x and fits}
@@ -94,8 +97,12 @@ def match(
     # the same fields, such as the momenta of two groups of parameters.
     for only_moved in (True, False):
         for part in list(new):
-            found = [path for path in _holding(part.fields, left, methods) if filled(part, path)]
-            moved = [path for path in found if names_of(path) == names_of(part.path)]
+            found = [
+                path
+                for path in _find_paths_with_fields(part.fields, left, methods)
+                if filled(part, path)
+            ]
+            moved = [path for path in found if strip_indices(path) == strip_indices(part.path)]
             if candidates := moved if moved or only_moved else found:
                 new.remove(part)
                 sources |= filled(part, candidates[0])
@@ -104,12 +111,12 @@ def match(
     return sources
 
 
-def _parts(
-    path: str, node: PyTree, of_params: set[type], counts_steps: bool = True
-) -> Iterator[ChainPart]:
+def _iter_entries(
+    path: str, node: PyTree, param_types: set[type], counts_steps: bool = True
+) -> Iterator[ChainEntry]:
     def is_inner_state(x: Any) -> bool:
         # Moments have the containers of the parameters, which may be NamedTuples too.
-        return x is not node and _is_named_tuple(x) and type(x) not in of_params
+        return x is not node and _is_named_tuple(x) and type(x) not in param_types
 
     counts_steps &= not isinstance(node, optax.MultiStepsState)
     fields = set()
@@ -117,15 +124,19 @@ def _parts(
         field = "" if key == "<root>" else f"/{key}"
         if is_inner_state(child):
             # An outer optimizer counts rounds.
-            yield from _parts(path + field, child, of_params, counts_steps and not _is_outer(key))
+            yield from _iter_entries(
+                path + field, child, param_types, counts_steps and not _is_outer(key)
+            )
         else:
             fields.add(field)
-    yield ChainPart(
+    yield ChainEntry(
         path, type(node).__name__, frozenset(fields), counts_steps and is_schedule(node)
     )
 
 
-def _holding(fields: frozenset[str], saved: list[str], methods: Collection[str]) -> list[str]:
+def _find_paths_with_fields(
+    fields: frozenset[str], saved: list[str], methods: Collection[str]
+) -> list[str]:
     """The saved paths that have exactly these fields below them, in the chain's order."""
 
     def below(top: str) -> set[str]:
@@ -139,7 +150,7 @@ def _holding(fields: frozenset[str], saved: list[str], methods: Collection[str])
     return [path for path in found if fields == below(path)]
 
 
-def names_of(path: str) -> list[str]:
+def strip_indices(path: str) -> list[str]:
     """A path without its positions in chains."""
     return [name for name in path.split("/") if not name.isdecimal()]
 

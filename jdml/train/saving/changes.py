@@ -12,15 +12,15 @@ from jdml.aggregate.description import Resume
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.train.saving import change_lines
-from jdml.train.saving.conversion import CheckpointMismatch, Conversion
-from jdml.train.saving.described import node_at
+from jdml.train.saving import change_messages
+from jdml.train.saving.conversion import CheckpointMismatch, RestorePlan
 from jdml.train.saving.inputs import ScriptInputs
+from jdml.train.saving.method_records import get_subtree
 from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.saving.state_match import StateMatch
-from jdml.train.step.offload import fetched
+from jdml.train.step.offload import fetch_eagerly
 
 Arrays = dict[str, jax.Array]
 
@@ -44,16 +44,20 @@ class ScriptChanges:
     """
 
     def __init__(
-        self, about: Json, wanted: Mapping[str, Any], inputs: ScriptInputs, policy: ResidualPolicy
+        self,
+        metadata: Json,
+        wanted: Mapping[str, Any],
+        inputs: ScriptInputs,
+        policy: ResidualPolicy,
     ) -> None:
-        if refusal := inputs.check_trained(about):
+        if refusal := inputs.describe_trainable_mismatch(metadata):
             raise CheckpointMismatch(refusal)
-        self._record, self._wanted, self._inputs = about, wanted, inputs
-        self._match = match = StateMatch(about, wanted, inputs.step, policy)
+        self._metadata, self._wanted, self._inputs = metadata, wanted, inputs
+        self._match = match = StateMatch(metadata, wanted, inputs.step, policy)
         made = drop_paths(wanted, match.initial)
-        counter = match.moments.counter if match.moments else {}
-        self.conversion = Conversion(
-            about["leaves"],
+        counter = match.moments.extra_sources if match.moments else {}
+        self.conversion = RestorePlan(
+            metadata["leaves"],
             made | dict.fromkeys(counter, wanted["step"]),
             match.sources | counter,
             match.residuals,
@@ -62,34 +66,38 @@ class ScriptChanges:
         )
         self._saved_workers = match.saved_workers or inputs.num_workers
 
-    def apply(self, arrays: Arrays, name: str, say: Callable[[str], None]) -> Arrays:
+    def apply(self, arrays: Arrays, name: str, log: Callable[[str], None]) -> Arrays:
         """Completes the converted arrays to the whole state, and reports each change.
 
         A change that may harm the run is a warning; the others go to ``say``.
         """
-        about, inputs, match = self._record, self._inputs, self._match
-        arrays = arrays | self._placed(self._initial_leaves(arrays))
+        about, inputs, match = self._metadata, self._inputs, self._match
+        arrays = arrays | self._place(self._initial_leaves(arrays))
         if moved := match.moments:
-            read_here = fetched({path: arrays[path] for path in moved.sources | moved.counter})
-            arrays |= self._placed(moved.variance(read_here))
+            read_here = fetch_eagerly(
+                {path: arrays[path] for path in moved.sources | moved.extra_sources}
+            )
+            arrays |= self._place(moved.rescale_second_moment(read_here))
         lines = [
-            *change_lines.of_workers(self.conversion, self._saved_workers, inputs.num_workers),
-            *change_lines.of_conversion(self.conversion),
-            *change_lines.of_methods(match),
+            *change_messages.describe_worker_changes(
+                self.conversion, self._saved_workers, inputs.num_workers
+            ),
+            *change_messages.describe_conversions(self.conversion),
+            *change_messages.describe_method_changes(match),
         ]
         for pair in match.pairs:
-            arrays |= self._converted_by(pair, arrays, lines.append)
+            arrays |= self._run_method_converter(pair, arrays, lines.append)
         # A method that converts its state decides on its own scalars, such as ADMM's penalty.
-        converted = {x.given.path for x in match.pairs if x.placed.description.convert}
+        converted = {x.current.path for x in match.pairs if x.placed.description.convert}
         read = {
             p: x.path for p, x in match.sources.items() if p.rpartition("/")[0] not in converted
         }
-        taken, of_settings = inputs.new_settings(about, arrays, read)
+        taken, of_settings = inputs.compare_settings(about, arrays, read)
         # Copied, because the state is donated to the step.
-        arrays |= self._placed({path: jnp.copy(inputs.settings[path]) for path in taken})
+        arrays |= self._place({path: jnp.copy(inputs.settings[path]) for path in taken})
         lines += of_settings
-        new = change_lines.of_new_parts(match, about["step"])
-        if unused := change_lines.unused_by_optimizers(match):
+        new = change_messages.describe_new_entries(match, about["step"])
+        if unused := change_messages.find_unused_optimizer_leaves(match):
             warn_once_per_job(
                 f"The {name} belongs to another optimizer: {quoted(unused)} of its state cannot be "
                 f"used; {', '.join([*new, _RESTORED])}."
@@ -98,43 +106,47 @@ class ScriptChanges:
             lines.append(
                 f"the checkpoint belongs to another optimizer: {', '.join([*new, _RESTORED])}"
             )
-        if frozen := inputs.other_frozen(about):
+        if frozen := inputs.describe_changed_frozen(about):
             warn_once_per_job(
                 f"The {name} was trained with other values of the frozen weights {frozen}. The run "
                 "goes on with the given ones; if that is not intended, pass the former weights."
             )
-        for line in (*lines, *inputs.overruled(about)):
-            say(line)
+        for line in (*lines, *inputs.describe_overridden_inputs(about)):
+            log(line)
         return arrays
 
-    def _state(self, arrays: Arrays) -> Any:
+    def _unflatten(self, arrays: Arrays) -> Any:
         structure = jax.tree.structure(self._inputs.step.abstract_state)
         return jax.tree.unflatten(structure, map(arrays.get, self._wanted))
 
-    def _placed(self, arrays: Arrays) -> Arrays:
+    def _place(self, arrays: Arrays) -> Arrays:
         return {path: jax.device_put(x, self._wanted[path].sharding) for path, x in arrays.items()}
 
     def _initial_leaves(self, arrays: Arrays) -> Arrays:
         """The leaves that the checkpoint cannot fill; a new schedule starts at the run's step."""
-        new = self._inputs.step.initial_leaves(self._match.initial, self._state(arrays).params)
-        for path in (x for part in self._match.new_parts if part.counts_steps for x in part.leaves):
+        new = self._inputs.step.initial_leaves(self._match.initial, self._unflatten(arrays).params)
+        for path in (
+            x for part in self._match.new_entries if part.counts_steps for x in part.leaves
+        ):
             new[path] = jnp.broadcast_to(jnp.copy(arrays["step"]), new[path].shape)
         return new
 
-    def _converted_by(self, pair: MethodPair, arrays: Arrays, say: Callable[[str], None]) -> Arrays:
+    def _run_method_converter(
+        self, pair: MethodPair, arrays: Arrays, log: Callable[[str], None]
+    ) -> Arrays:
         """The leaves that a method's own ``convert`` changes."""
         (description, top), match = pair.placed, self._match
-        has_moments = match.moments is not None and match.moments.path == pair.given.path
+        has_moments = match.moments is not None and match.moments.path == pair.current.path
         if description.convert is None or top is None or not (pair.saved or has_moments):
             return {}
-        state = self._state(arrays)
+        state = self._unflatten(arrays)
         resume = Resume(
             self._saved_workers,
             self._inputs.num_workers,
             pair.saved.settings if pair.saved else {},
-            fields_below(pair.given.path, match.initial),
+            fields_below(pair.current.path, match.initial),
             state.params,
-            say,
+            log,
             fields_below(pair.saved and pair.saved.path, match.unused),
             frozenset(pair.changed_settings),
         )
@@ -145,7 +157,7 @@ class ScriptChanges:
         def convert(before: PyTree, params: PyTree) -> Arrays:
             assert description.convert is not None
             if has_changed:  # an offloaded state stays on the host unless there is work to do
-                before = fetched(before)
+                before = fetch_eagerly(before)
             after = description.convert(before, resume._replace(params=params))
             _check_converted(description.name, before, after)
             pairs = zip(leaves_with_paths(before), jax.tree.leaves(after), strict=True)
@@ -154,9 +166,9 @@ class ScriptChanges:
 
         mesh = self._inputs.step.mesh
         changed = call_on_auto_axes(
-            convert, mesh, node_at(top, state.opt_state), state.params, explicit=True
+            convert, mesh, get_subtree(top, state.opt_state), state.params, explicit=True
         )
-        return self._placed({f"{top}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
+        return self._place({f"{top}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
 
 
 def _check_converted(name: str, before: PyTree, after: PyTree) -> None:

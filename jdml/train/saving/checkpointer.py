@@ -32,13 +32,13 @@ from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
-from jdml.train.saving import claim as claims
-from jdml.train.saving import described, leaves, orbax, reading, record, residuals
+from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
+from jdml.train.saving import leaves, method_records, orbax, reading, record, residuals
 from jdml.train.saving.digest import digests_to_save
-from jdml.train.saving.inputs import PreparedStep, ScriptInputs, step_of
+from jdml.train.saving.inputs import PreparedStep, ScriptInputs, get_train_step
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
-from jdml.train.saving.target import Target, with_shardings, with_shared_variables
+from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
 
 _log = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ class Checkpointer:
             raise ValueError(f'best_mode must be "min" or "max", got {best_mode!r}.')
         self.folder = folders.absolute(folder)
         self.read_only = read_only
-        self._config = record.plain(config)
+        self._config = record.config_to_json(config)
         own_defaults = None if isinstance(config, Mapping) else config
         self._defaults_of = own_defaults if defaults_of is None else defaults_of
         self._may_change = may_change
@@ -156,9 +156,9 @@ class Checkpointer:
         self.restored_with: dict[int, ResidualPolicy] = {}
         self.about_model: dict[str, Any] = {}
         self._wait_for_folder()
-        folders.refuse_foreign(self.folder)
+        folders.check_only_checkpoints(self.folder)
         if newest := reading.newest_record(self.folder):
-            self._refuse_other_config(newest["step"], newest)
+            self._check_config(newest["step"], newest)
         self.keep_every: int = newest.get("keep_every", 0) if keep_every is None else keep_every
         if not read_only:
             folders.probe(self.folder)
@@ -183,9 +183,9 @@ class Checkpointer:
         """
         lock, what = self.folder / folders.LOCK, f"the run in {self.folder}"
         if self._claimed:
-            claims.check(lock, what)
+            claims.check_still_held(lock, what)
             return
-        run_on_rank0(lambda: claims.claim(lock, what))
+        run_on_rank0(lambda: claims.acquire(lock, what))
         self._claimed = True
         folders.check_shared(self.folder)
 
@@ -270,7 +270,10 @@ class Checkpointer:
         self._wait_for_folder()
         arrays = leaves.by_path(state)
         leaves.check_savable(arrays)
-        data, values = _checked_json(data), {str(k): float(x) for k, x in (metrics or {}).items()}
+        data, values = (
+            _round_trip_json(data),
+            {str(k): float(x) for k, x in (metrics or {}).items()},
+        )
         if self._best_metric is not None and self._best_metric not in values:
             raise ValueError(
                 f"save() needs metrics with {self._best_metric!r}, which selects the best "
@@ -302,7 +305,7 @@ class Checkpointer:
             "format": record.FORMAT,
             "step": step,
             "config": self._config,
-            "leaves": leaves.kinds(arrays),
+            "leaves": leaves.get_leaf_infos(arrays),
             "digests": digests,
             "residuals": sorted(residuals.residual_paths(state)),
             "data": data,
@@ -315,7 +318,7 @@ class Checkpointer:
             about["keep_every"] = self.keep_every
         if self._inputs is not None:
             about["inputs"] = self._inputs.as_json()
-            about["methods"] = described.as_json(self._inputs)
+            about["methods"] = method_records.as_json(self._inputs)
         about |= self.about_model
         self._saving, self.has_failed = step, False
         try:
@@ -325,7 +328,7 @@ class Checkpointer:
                 )
             self._manager.start_saving(step, arrays, about)
         except Exception as error:
-            raise self._failed(error) from None
+            raise self._handle_save_failure(error) from None
         self.last_record = about
         _still_saving.add(self)
         if wait:
@@ -354,7 +357,7 @@ class Checkpointer:
         try:
             self._manager.wait_until_finished()
         except Exception as error:
-            raise self._failed(error) from None
+            raise self._handle_save_failure(error) from None
         self._saving = None
 
     def close(self) -> None:
@@ -446,7 +449,7 @@ class Checkpointer:
             raise ValueError(
                 "restore: `only` can be used only if the state is None; leave out one of the two."
             )
-        target = Target(abstract_state, mesh, specs)
+        target = RestoreTarget(abstract_state, mesh, specs)
         if missing_ok:
             target.check_has_values()
         if step is None:
@@ -464,14 +467,21 @@ class Checkpointer:
                 lack = f"no checkpoint of step {step}; there are {steps}"
             raise FileNotFoundError(errno.ENOENT, lack, str(self.folder))
         inputs = None
-        if (train_step := step_of(abstract_state)) is not None:
+        if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
             inputs = self._inputs
-        request = abstract_state, residual, only, frozenset(per_worker), inputs, say or _say
+        request = (
+            abstract_state,
+            residual,
+            only,
+            frozenset(per_worker),
+            inputs,
+            say or _warn_of_change,
+        )
         reasons = []
         for candidate in reversed(steps) if step is None else [step]:
             try:
-                about = self._checked_record(candidate)
+                about = self._read_and_check_record(candidate)
                 state = reading.read_step(self.folder, candidate, about, *request)
                 self.restored_with[candidate] = residual
                 return Restored(with_shared_variables(state, shapes), about["data"], candidate)
@@ -482,7 +492,7 @@ class Checkpointer:
                     _warn(f"Checkpoint of step {candidate} in {self.folder} skipped: {reason}.")
         raise OSError(
             errno.EIO,
-            f"no checkpoint could be restored:{record.listed(reasons)}\nRestore another copy of "
+            f"no checkpoint could be restored:{record.format_list(reasons)}\nRestore another copy of "
             "the folder, or start a new run in another folder",
             str(self.folder),
         )
@@ -506,25 +516,25 @@ class Checkpointer:
                 other.wait()
         self.wait()
 
-    def _checked_record(self, step: int) -> record.Json:
+    def _read_and_check_record(self, step: int) -> record.Json:
         try:
             about = self.metadata(step)
         except (OSError, ValueError) as error:
             raise reading.DamagedCheckpoint(error) from None
-        self._refuse_other_config(step, about)
+        self._check_config(step, about)
         return about
 
-    def _refuse_other_config(self, step: int, about: record.Json) -> None:
+    def _check_config(self, step: int, metadata: record.Json) -> None:
         if self._config is None:
             return
-        saved = about["config"]
+        saved = metadata["config"]
         if saved is not None:
-            saved = record.completed(saved, self._config, self._defaults_of)
+            saved = record.fill_defaults(saved, self._config, self._defaults_of)
         differences = record.config_differences(saved, self._config, self._may_change)
         if differences:
             raise ValueError(
                 f"the checkpoint of step {step} in {self.folder} has another "
-                f"configuration:{record.listed(differences)}\nResume with the saved values, or "
+                f"configuration:{record.format_list(differences)}\nResume with the saved values, or "
                 "start a new run in another folder. Nothing was written."
             )
 
@@ -549,7 +559,7 @@ class Checkpointer:
         if self._manager is not None:
             self._manager.reload()
 
-    def _failed(self, error: Exception) -> OSError:
+    def _handle_save_failure(self, error: Exception) -> OSError:
         """Discards Orbax's manager, which is unreliable after an error, and its partial files."""
         step, self._saving, self.last_record = self._saving, None, {}
         self.has_failed = True
@@ -558,10 +568,12 @@ class Checkpointer:
             if manager is not None:
                 manager.close_after_failure()
         except Exception as second:
-            _log.debug("closing after a failed save: %s", folders.brief(second))
+            _log.debug("closing after a failed save: %s", folders.format_error(second))
         if jax.process_index() == 0 and step is not None:
             folders.remove_unfinished(self.folder, step)
-        return folders.os_error(error, f"the checkpoint of step {step} was not saved", self.folder)
+        return folders.make_os_error(
+            error, f"the checkpoint of step {step} was not saved", self.folder
+        )
 
 
 _still_saving: set[Checkpointer] = set()
@@ -584,11 +596,11 @@ def _warn(message: str) -> None:
     warn(message, CheckpointWarning)
 
 
-def _say(line: str) -> None:
-    warn_once_per_job(f"restore: {line}.")
+def _warn_of_change(message: str) -> None:
+    warn_once_per_job(f"restore: {message}.")
 
 
-def _checked_json(data: Any) -> Any:
+def _round_trip_json(data: Any) -> Any:
     try:
         return json.loads(json.dumps(data))
     except (TypeError, ValueError) as error:

@@ -23,7 +23,7 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding.host_arrays import is_key
 
 Words = npt.NDArray[np.uint64]
-Starts = tuple[int, ...]
+ShardOffset = tuple[int, ...]
 
 
 def digest_arrays(arrays: Sequence[jax.Array]) -> list[int]:
@@ -34,7 +34,7 @@ def digest_arrays(arrays: Sequence[jax.Array]) -> list[int]:
     data.
     """
     parts = [sum(own.values()) for own in _digest_shards(arrays, all_replicas=False)]
-    return _totals(all_gather(parts))
+    return _sum_over_processes(all_gather(parts))
 
 
 def digests_by_path(arrays: Mapping[str, jax.Array]) -> dict[str, int]:
@@ -50,7 +50,7 @@ def digests_to_save(arrays: Mapping[str, jax.Array]) -> tuple[dict[str, int], li
     """
     values, own = list(arrays.values()), []
     for x, digests in zip(values, _digest_shards(values, all_replicas=True), strict=True):
-        first = sum(digests[_starts(s)] for s in x.addressable_shards if s.replica_id == 0)
+        first = sum(digests[_get_offset(s)] for s in x.addressable_shards if s.replica_id == 0)
         own.append((first, hash(tuple(sorted(digests))), sum(digests.values())))
     totals, unequal = {}, []
     for path, of_processes in zip(arrays, zip(*all_gather(own), strict=True), strict=True):
@@ -68,7 +68,7 @@ def digest_inputs(arrays: Mapping[str, Any], ordered: bool = True) -> dict[str, 
     process 0's counts. Without ``ordered`` all ``w(i)`` are 1, so that the digest stays the same if
     the elements are rearranged, or padded with zeros.
     """
-    digest = digest_shard if ordered else _sum_of_shard
+    digest = digest_shard if ordered else _unordered_digest
 
     def own_part(x: Any) -> int:
         is_global = isinstance(x, jax.Array) and not x.is_fully_addressable
@@ -77,38 +77,40 @@ def digest_inputs(arrays: Mapping[str, Any], ordered: bool = True) -> dict[str, 
         if not isinstance(x, jax.Array):
             return digest(np.asarray(x), ())
         # JAX keeps the host's copy as long as the array object, so new objects share the buffers.
-        x = _data(x)
+        x = _unwrap_keys(x)
         buffers = [shard.data for shard in x.addressable_shards]
         x = jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
         return sum(_digest_shards([x], all_replicas=False, digest=digest)[0].values())
 
     if not arrays:
         return {}
-    return dict(zip(arrays, _totals(all_gather([*map(own_part, arrays.values())])), strict=True))
+    return dict(
+        zip(arrays, _sum_over_processes(all_gather([*map(own_part, arrays.values())])), strict=True)
+    )
 
 
-def _totals(of_processes: Sequence[Sequence[int]]) -> list[int]:
-    return [sum(of_array) % 2**64 for of_array in zip(*of_processes, strict=True)]
+def _sum_over_processes(per_process: Sequence[Sequence[int]]) -> list[int]:
+    return [sum(of_array) % 2**64 for of_array in zip(*per_process, strict=True)]
 
 
 def _digest_shards(
     arrays: Sequence[jax.Array], all_replicas: bool, digest: Callable[..., int] | None = None
-) -> list[dict[Starts, int]]:
+) -> list[dict[ShardOffset, int]]:
     """For each array, the sums of this process's shards by their position.
 
     These are the shards of replica 0, or one copy of every shard that the process holds.
     """
-    chosen: list[dict[Starts, jax.Array]] = [{} for _ in arrays]
+    chosen: list[dict[ShardOffset, jax.Array]] = [{} for _ in arrays]
     for own, array in zip(chosen, arrays, strict=True):
         for shard in sorted(array.addressable_shards, key=lambda x: x.replica_id):
-            if (all_replicas or shard.replica_id == 0) and _starts(shard) not in own:
-                own[_starts(shard)] = data = _data(shard.data)
+            if (all_replicas or shard.replica_id == 0) and _get_offset(shard) not in own:
+                own[_get_offset(shard)] = data = _unwrap_keys(shard.data)
                 data.copy_to_host_async()  # transfers overlap with the sums below
     digest = digest or digest_shard
     return [{at: digest(np.asarray(x), at) for at, x in own.items()} for own in chosen]
 
 
-def _starts(shard: jax.Shard) -> Starts:
+def _get_offset(shard: jax.Shard) -> ShardOffset:
     return tuple(x.start or 0 for x in shard.index)
 
 
@@ -120,7 +122,7 @@ def digest_shard(values: npt.NDArray[Any], starts: Sequence[int]) -> int:
       starts: Index of the shard's first element in each dim of the global array; trailing dims may
         be left out.
     """
-    words = _words(values)
+    words = _as_words(values)
     if not words.size:
         return 0
     starts = (*starts, *[0] * (words.ndim - len(starts)))
@@ -137,8 +139,8 @@ def digest_shard(values: npt.NDArray[Any], starts: Sequence[int]) -> int:
     return int(np.einsum("r,r->", sums, rows))
 
 
-def _sum_of_shard(values: npt.NDArray[Any], _: Sequence[int]) -> int:
-    return int(_words(values).sum(dtype=np.uint64))
+def _unordered_digest(values: npt.NDArray[Any], _: Sequence[int]) -> int:
+    return int(_as_words(values).sum(dtype=np.uint64))
 
 
 def _weights(dim: int, start: int, size: int) -> Words:
@@ -150,7 +152,7 @@ def _weights(dim: int, start: int, size: int) -> Words:
     return (z ^ (z >> np.uint64(31))) | np.uint64(1)
 
 
-def _words(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
+def _as_words(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """The bits as unsigned integers; an element wider than 64 bits becomes a trailing dim."""
     shape, width = values.shape, values.dtype.itemsize
     flat = np.ascontiguousarray(values).reshape(-1)
@@ -162,5 +164,5 @@ def _words(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
     return words & np.uint8(2**bits - 1) if bits < 8 else words
 
 
-def _data(array: jax.Array) -> jax.Array:
+def _unwrap_keys(array: jax.Array) -> jax.Array:
     return jax.random.key_data(array) if is_key(array) else array

@@ -23,13 +23,13 @@ from jdml.runtime.messages import all_gather
 from jdml.train.saving.record import FORMAT, RECORD_FILE
 
 _MARKER = "jdml-checkpoints.json"
-_MARKED = f'{{"format": "{FORMAT}"}}\n'
+_MARKER_TEXT = f'{{"format": "{FORMAT}"}}\n'
 LOCK = ".in-use"
 _UNFINISHED = ".orbax-checkpoint-tmp"
 _COMMITTED = "commit_success.txt"
-_OF_A_STEP = {"state", "record", "metrics", "_CHECKPOINT_METADATA", _COMMITTED}
+_STEP_ENTRIES = {"state", "record", "metrics", "_CHECKPOINT_METADATA", _COMMITTED}
 
-SECONDS = 20.0
+VISIBILITY_TIMEOUT = 20.0
 """Time limit for a new file to appear on other machines of a network file system."""
 
 HINTS = {
@@ -59,7 +59,7 @@ def absolute(folder: str | os.PathLike[str]) -> Path:
     return path
 
 
-def refuse_foreign(folder: Path) -> None:
+def check_only_checkpoints(folder: Path) -> None:
     """Raises ``ValueError`` if the folder contains anything but checkpoints of this library."""
     storage.refresh(folder)
     if folder.exists() and not folder.is_dir():
@@ -88,7 +88,7 @@ def probe(folder: Path) -> None:
     if storage.scheme_of(folder):
         storage.check_writable(folder)
         if index == 0 and not (folder / _MARKER).is_file():
-            (folder / _MARKER).write_text(_MARKED)
+            (folder / _MARKER).write_text(_MARKER_TEXT)
         return
     file = folder / f".probe-{index}"
     try:
@@ -96,14 +96,14 @@ def probe(folder: Path) -> None:
         storage.replace_text(file, "\0" * 65536)
         file.unlink()
         if index == 0 and not (folder / _MARKER).is_file():
-            storage.replace_text(folder / _MARKER, _MARKED)
+            storage.replace_text(folder / _MARKER, _MARKER_TEXT)
     except OSError as error:
-        raise os_error(error, "cannot write checkpoints", folder) from error
+        raise make_os_error(error, "cannot write checkpoints", folder) from error
 
 
 def complete_steps(folder: Path) -> list[int]:
     """Steps with a complete checkpoint, that is, one with a record; ascending."""
-    finished = [step for step in _numbered(folder) if _is_finished(folder, step)]
+    finished = [step for step in _list_step_numbers(folder) if _is_finished(folder, step)]
     return [step for step in finished if record_path(folder, step).is_file()]
 
 
@@ -116,7 +116,7 @@ def broken_steps(folder: Path) -> list[int]:
     a step's name and other files is listed too, because saving that step would remove it.
     """
     newest = max(complete_steps(folder), default=-1)
-    later = [step for step in _numbered(folder) if step > newest]
+    later = [step for step in _list_step_numbers(folder) if step > newest]
     return [step for step in later if _is_finished(folder, step) or foreign_files(folder, step)]
 
 
@@ -127,10 +127,10 @@ def foreign_files(folder: Path, step: int) -> list[str]:
         return [inside.name]
     names = [entry.name for entry in inside.iterdir()] if inside.is_dir() else []
     shown = [name for name in names if not name.startswith(".")]
-    return sorted(name for name in shown if name.partition(_UNFINISHED)[0] not in _OF_A_STEP)
+    return sorted(name for name in shown if name.partition(_UNFINISHED)[0] not in _STEP_ENTRIES)
 
 
-def _numbered(folder: Path) -> list[int]:
+def _list_step_numbers(folder: Path) -> list[int]:
     storage.refresh(folder)
     if not folder.is_dir():
         return []
@@ -172,7 +172,7 @@ def remove_interrupted(folder: Path) -> None:
 
     In a bucket Orbax would take every folder that is no finished step for an interrupted save.
     """
-    for step in _numbered(folder):
+    for step in _list_step_numbers(folder):
         if not _is_finished(folder, step) and not foreign_files(folder, step):
             storage.remove(folder / str(step))
     storage.refresh(folder)
@@ -191,7 +191,7 @@ def check_shared(folder: Path) -> None:
     file = folder / all_gather(f".seen-{secrets.token_hex(8)}")[0]
     if jax.process_index() == 0:
         file.touch()
-    deadline = time.monotonic() + SECONDS
+    deadline = time.monotonic() + VISIBILITY_TIMEOUT
     while not (seen := file.exists()) and time.monotonic() < deadline:
         time.sleep(0.2)
     ranks = [str(rank) for rank, sees in enumerate(all_gather(seen)) if not sees]
@@ -205,12 +205,12 @@ def check_shared(folder: Path) -> None:
         )
 
 
-def os_error(error: Exception, what: str, path: Path) -> OSError:
+def make_os_error(error: Exception, what: str, path: Path) -> OSError:
     """An ``OSError`` saying that ``what`` failed on ``path``, with the original error number."""
     cause = root_cause(error)
     number = _error_number(cause)
     if number is None:
-        return OSError(errno.EIO, f"{what}: {brief(cause)}", str(path))
+        return OSError(errno.EIO, f"{what}: {format_error(cause)}", str(path))
     hint = f"; {HINTS[number]}" if number in HINTS else ""
     return OSError(number, f"{what}: {os.strerror(number)}{hint}", str(path))
 
@@ -226,7 +226,7 @@ def root_cause(error: BaseException) -> BaseException:
     return next((e for e in chain if _error_number(e) is not None), chain[-1])
 
 
-def brief(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """The error's type and message on one line of limited length."""
     text = " ".join(str(error).split())
     return f"{type(error).__name__}: {text[:400]}{'…' if len(text) > 400 else ''}"

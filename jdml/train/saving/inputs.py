@@ -25,7 +25,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
-from jdml.sharding.fit import num_parts
+from jdml.sharding.divisibility import count_shards
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.record import Json
@@ -62,7 +62,7 @@ class PreparedStep(Protocol):
     def initial_leaves(self, paths: Collection[str], params: PyTree = None) -> dict[str, Any]: ...
 
 
-class FirstStep(jax.ShapeDtypeStruct):
+class AbstractStepCounter(jax.ShapeDtypeStruct):
     """The abstract step number of a training state, with the step that trains this state.
 
     The step is stored in a leaf because ``jax.tree`` functions preserve leaves.
@@ -75,10 +75,10 @@ class FirstStep(jax.ShapeDtypeStruct):
         object.__setattr__(self, "train_step", train_step)
 
 
-def step_of(abstract_state: PyTree) -> PreparedStep | None:
+def get_train_step(abstract_state: PyTree) -> PreparedStep | None:
     """The step of a whole state from ``init_state.abstract``; None for any other tree."""
     first = getattr(abstract_state, "step", None)
-    return first.train_step if isinstance(first, FirstStep) else None
+    return first.train_step if isinstance(first, AbstractStepCounter) else None
 
 
 class ScriptInputs:
@@ -118,7 +118,7 @@ class ScriptInputs:
     @property
     def num_workers(self) -> int:
         """The number of the step's workers; 1 if it has none."""
-        return num_parts(self.step.workers, self.step.mesh)
+        return count_shards(self.step.workers, self.step.mesh)
 
     def covers(self, step: PreparedStep) -> bool:
         """Whether these are the inputs of this step; ``init_state`` replaces its frozen weights."""
@@ -126,7 +126,7 @@ class ScriptInputs:
 
     def as_json(self) -> Json:
         """The entry ``inputs`` of a record."""
-        settings = {path: _numbers(x) for path, x in self.settings.items()}
+        settings = {path: _to_floats(x) for path, x in self.settings.items()}
         rules = self.step.rules_version
         return {
             **({} if rules is None else {"rules": rules}),
@@ -138,26 +138,26 @@ class ScriptInputs:
             "results": result_trees(self.step.methods),
         }
 
-    def check_trained(self, about: Json) -> str | None:
+    def describe_trainable_mismatch(self, metadata: Json) -> str | None:
         """Why the checkpoint cannot be restored, if other weights were frozen when it was saved."""
         trained = dict(leaves_with_paths(self.step.abstract_state))
-        thawed = [path for path in _recorded(about, "frozen") if path in trained]
-        stopped = [path for path in self._frozen if path in about["leaves"]]
+        thawed = [path for path in _get_recorded_input(metadata, "frozen") if path in trained]
+        stopped = [path for path in self._frozen if path in metadata["leaves"]]
         changes = [f"{quoted(thawed)} frozen, now trained"] if thawed else []
         changes += [f"{quoted(stopped)} trained, now frozen"] if stopped else []
         if not changes:
-            return _lacks_adapters(about["leaves"], trained)
+            return _describe_missing_adapters(metadata["leaves"], trained)
         return (
             f"was saved with {', and '.join(changes)}. Resume with the same frozen weights, or "
             "start a new run in another folder from this run's parameters."
         )
 
-    def other_frozen(self, about: Json) -> str | None:
+    def describe_changed_frozen(self, metadata: Json) -> str | None:
         """Names the frozen weights that differ from those of the checkpoint, if there are any."""
-        before = _recorded(about, "frozen")
+        before = _get_recorded_input(metadata, "frozen")
         if not self._frozen or not before:
             return None
-        for path, (shape, total) in _recorded(about, "frozen_sums").items():
+        for path, (shape, total) in _get_recorded_input(metadata, "frozen_sums").items():
             new_shape, new_total = self._frozen_sums.get(path, (shape, None))
             if new_shape != shape and new_total == total:  # the same weight on other stages
                 before[path] = self._frozen[path]
@@ -166,9 +166,9 @@ class ScriptInputs:
         changed = [path for path in paths if before.get(path) != self._frozen.get(path)]
         return quoted(changed) if changed else None
 
-    def overruled(self, about: Json) -> list[str]:
+    def describe_overridden_inputs(self, metadata: Json) -> list[str]:
         """A message for each input that the script has changed, and the checkpoint replaces."""
-        lines, before = [], _recorded(about, "initial")
+        lines, before = [], _get_recorded_input(metadata, "initial")
         for tree, what in (("params", "weights"), ("model_state", "model state")):
             changed = [
                 path
@@ -180,12 +180,12 @@ class ScriptInputs:
                     f"the checkpoint overrules the initial {what}, changed since the last start in "
                     f"{quoted(changed)}"
                 )
-        if self._key not in (None, about["digests"].get("key")):
+        if self._key not in (None, metadata["digests"].get("key")):
             lines.append("the checkpoint's random key overrules the given one, which differs")
         return lines
 
-    def new_settings(
-        self, about: Json, restored: Mapping[str, jax.Array], sources: Mapping[str, str]
+    def compare_settings(
+        self, metadata: Json, restored: Mapping[str, jax.Array], sources: Mapping[str, str]
     ) -> tuple[list[str], list[str]]:
         """The hyperparameters that take the script's value, and a message for each change.
 
@@ -199,33 +199,37 @@ class ScriptInputs:
         """
         taken, lines = [], []
         for path in sorted(self.settings.keys() & sources.keys()):
-            given, saved = _numbers(self.settings[path]), _numbers(restored[path])
-            before = _recorded(about, "settings").get(sources[path])
+            given, saved = _to_floats(self.settings[path]), _to_floats(restored[path])
+            before = _get_recorded_input(metadata, "settings").get(sources[path])
             is_hyperparameter = _HYPERPARAMETER in path
-            if _equal(given, saved) or (_equal(given, before) if before else not is_hyperparameter):
+            if _are_close(given, saved) or (
+                _are_close(given, before) if before else not is_hyperparameter
+            ):
                 continue
             if before and is_hyperparameter:
                 taken.append(path)
-                lines.append(f"{path!r} changes from {_shown(saved)} to {_shown(given)}")
+                lines.append(
+                    f"{path!r} changes from {_format_floats(saved)} to {_format_floats(given)}"
+                )
             else:
                 lines.append(
-                    f"the checkpoint's {_shown(saved)} overrules the initial value {_shown(given)} "
+                    f"the checkpoint's {_format_floats(saved)} overrules the initial value {_format_floats(given)} "
                     f"of {path!r}"
                 )
         return taken, lines
 
 
-def saved_per_worker(about: Json) -> frozenset[str]:
+def get_per_worker_paths(metadata: Json) -> frozenset[str]:
     """The paths of a checkpoint's leaves that may have a worker dim."""
-    if (recorded := about.get("inputs", {}).get("per_worker")) is not None:
+    if (recorded := metadata.get("inputs", {}).get("per_worker")) is not None:
         return frozenset(recorded)
     # Records up to 0.4 lack the list. Methods whose workers have own models count their `steps`.
-    paths = about["leaves"]
+    paths = metadata["leaves"]
     has_own_models = any(x.startswith("opt_state/") and x.endswith("/steps") for x in paths)
     return frozenset(x for x in paths if has_own_models or x.startswith("model_state/"))
 
 
-def _lacks_adapters(saved: Json, trained: Json) -> str | None:
+def _describe_missing_adapters(saved: Json, trained: Json) -> str | None:
     """Why a checkpoint that has only some of the model's adapters cannot be restored."""
     before, now = (
         {path for path in paths if path.startswith("params/") and "/lora/" in path}
@@ -259,19 +263,19 @@ def _setting_paths(opt_state: PyTree) -> list[str]:
     return list(filter(is_setting, state))
 
 
-def _recorded(about: Json, name: str) -> Json:
-    return dict(about.get("inputs", {}).get(name, {}))
+def _get_recorded_input(metadata: Json, name: str) -> Json:
+    return dict(metadata.get("inputs", {}).get(name, {}))
 
 
-def _numbers(x: jax.Array) -> list[float]:
+def _to_floats(x: jax.Array) -> list[float]:
     """The elements of a small array; of one with a worker dim, those of one worker."""
     return np.asarray(x.addressable_data(0)).astype(float).ravel().tolist()
 
 
-def _equal(a: list[float], b: list[float]) -> bool:
+def _are_close(a: list[float], b: list[float]) -> bool:
     # Other devices may round an initial value differently.
     return len(a) == len(b) and np.allclose(a, b, rtol=1e-6, atol=0, equal_nan=True)
 
 
-def _shown(numbers: list[float]) -> str:
+def _format_floats(numbers: list[float]) -> str:
     return abridged([f"{x:.6g}" for x in numbers], 4)

@@ -20,11 +20,11 @@ from pathlib import Path
 from jdml.runtime.liveness import has_ended, pid_namespace
 from jdml.runtime.storage import file_system
 
-RENEWED_EVERY = 10.0
-WATCHED_FOR = 30.0
+RENEW_SECONDS = 10.0
+WATCH_SECONDS = 30.0
 
 _log = logging.getLogger(__name__)
-_ended: set[tuple[str, str]] = set()  # silent owners, whose other leases need no second wait
+_dead_owners: set[tuple[str, str]] = set()  # silent owners, whose other leases need no second wait
 
 
 class BucketLease:
@@ -39,10 +39,10 @@ class BucketLease:
         self._id = uuid.uuid4().hex
         self._owner = ""
         self._count = 0
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._renew, name="jdml lease", daemon=True)
 
-    def take(self, owner: str) -> str | None:
+    def acquire(self, owner: str) -> str | None:
         """Acquires the lease and returns None, or returns its present owner.
 
         Args:
@@ -53,7 +53,7 @@ class BucketLease:
         if found:
             if not self._is_abandoned(found):
                 return found.splitlines()[0]
-            self._remove_if_it_has(found)
+            self._remove_if_contains(found)
         if winner := self._create():
             return winner
         self._thread.start()
@@ -63,17 +63,17 @@ class BucketLease:
     @property
     def lost(self) -> bool:
         """Whether another process has taken the lease over, because this one was suspended."""
-        return self._over.is_set()
+        return self._stopped.is_set()
 
     def close(self) -> None:
         """Removes the lease."""
         atexit.unregister(self.close)
-        if self._over.is_set():
+        if self._stopped.is_set():
             return
-        self._over.set()
+        self._stopped.set()
         self._thread.join(5.0)
         with contextlib.suppress(Exception):
-            self._remove_if_it_has(self._id)
+            self._remove_if_contains(self._id)
 
     def _create(self, attempts: int = 3) -> str | None:
         """Creates the object and returns None, or returns the owner who has just created it."""
@@ -91,33 +91,33 @@ class BucketLease:
             return self._create(attempts - 1)
         return None
 
-    def _remove_if_it_has(self, text: str) -> None:
+    def _remove_if_contains(self, text: str) -> None:
         """Removes the object, unless another process has replaced it in the meantime."""
         if text in self._read():
             with contextlib.suppress(FileNotFoundError):
                 self._files.rm_file(self._name)
 
-    def _is_abandoned(self, found: str) -> bool:
-        owner, _, process, *_ = [*found.splitlines(), "", ""]
+    def _is_abandoned(self, contents: str) -> bool:
+        owner, _, process, *_ = [*contents.splitlines(), "", ""]
         pid, _, namespace = process.partition(" ")
-        if (owner, process) in _ended or (pid.isdecimal() and has_ended(int(pid), namespace)):
+        if (owner, process) in _dead_owners or (pid.isdecimal() and has_ended(int(pid), namespace)):
             return True
-        _log.warning("waiting %g s to see whether %s still runs", WATCHED_FOR, owner)
-        until = time.monotonic() + WATCHED_FOR
+        _log.warning("waiting %g s to see whether %s still runs", WATCH_SECONDS, owner)
+        until = time.monotonic() + WATCH_SECONDS
         while time.monotonic() < until:
-            time.sleep(min(2.0, WATCHED_FOR))
+            time.sleep(min(2.0, WATCH_SECONDS))
             now = self._read()
-            if now != found:
+            if now != contents:
                 return not now
-        _ended.add((owner, process))
+        _dead_owners.add((owner, process))
         return True
 
     def _renew(self) -> None:
-        while not self._over.wait(RENEWED_EVERY):
+        while not self._stopped.wait(RENEW_SECONDS):
             with contextlib.suppress(Exception):  # a network error may be temporary
                 # Another id means a takeover; an object that is missing is written again.
                 if self._id not in (self._read() or self._id):
-                    self._over.set()
+                    self._stopped.set()
                 else:
                     self._write("overwrite")
 

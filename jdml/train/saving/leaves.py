@@ -30,25 +30,25 @@ def by_path(tree: PyTree) -> dict[str, Any]:
     return named
 
 
-def kinds(named: Mapping[str, Any]) -> dict[str, Any]:
+def get_leaf_infos(named: Mapping[str, Any]) -> dict[str, Any]:
     """Shapes and dtypes as in the record: ``{path: {"shape": [...], "dtype": "float32"}}``."""
     return {p: {"shape": list(x.shape), "dtype": str(x.dtype)} for p, x in named.items()}
 
 
-def as_recorded(kinds: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+def to_abstract(leaf_infos: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
     """Abstract leaves on this process's first device, from the result of :func:`kinds`."""
     sharding = jax.sharding.make_single_device_sharding(jax.local_devices()[0])
     return {
-        path: jax.ShapeDtypeStruct(kind["shape"], _dtype(kind["dtype"]), sharding=sharding)
-        for path, kind in kinds.items()
+        path: jax.ShapeDtypeStruct(kind["shape"], _parse_dtype(kind["dtype"]), sharding=sharding)
+        for path, kind in leaf_infos.items()
     }
 
 
-_KEYS = {"key<fry>": "threefry2x32", "key<rbg>": "rbg", "key<urbg>": "unsafe_rbg"}
+_KEY_IMPLS = {"key<fry>": "threefry2x32", "key<rbg>": "rbg", "key<urbg>": "unsafe_rbg"}
 
 
-def _dtype(name: str) -> Any:
-    return jax.random.key(0, impl=_KEYS[name]).dtype if name in _KEYS else jnp.dtype(name)
+def _parse_dtype(name: str) -> Any:
+    return jax.random.key(0, impl=_KEY_IMPLS[name]).dtype if name in _KEY_IMPLS else jnp.dtype(name)
 
 
 def check_savable(named: Mapping[str, Any]) -> None:
@@ -100,12 +100,12 @@ def check_shardings(named: Mapping[str, Any]) -> None:
         other = next(iter(named))
         if sharding.device_set != (first := named[other].sharding).device_set:
             raise ValueError(
-                f"leaf {path!r} would be restored to {_devices(sharding)} but {other!r} to "
-                f"{_devices(first)}, which a jitted step does not accept; use shardings over one "
+                f"leaf {path!r} would be restored to {_format_devices(sharding)} but {other!r} to "
+                f"{_format_devices(first)}, which a jitted step does not accept; use shardings over one "
                 "mesh for all leaves."
             )
 
 
-def _devices(sharding: jax.sharding.Sharding) -> str:
+def _format_devices(sharding: jax.sharding.Sharding) -> str:
     names = sorted(str(device) for device in sharding.device_set)
     return names[0] if len(names) == 1 else f"{len(names)} devices, {names[0]} .. {names[-1]}"

@@ -11,18 +11,18 @@ from typing import NamedTuple
 import jax
 
 from jdml.aggregate.one_bit_adam import rescaled_variance
-from jdml.train.saving.chain import ChainPart
-from jdml.train.saving.described import SavedMethod
-from jdml.train.saving.divisions import Source, StateDivisions, is_below
+from jdml.train.saving.chain import ChainEntry
+from jdml.train.saving.method_records import SavedMethod
 from jdml.train.saving.methods import fields_below
+from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
 
-_METHODS = ("one_bit_adam", "zero_one_adam")
+_ADAM_METHODS = ("one_bit_adam", "zero_one_adam")
 
-UPDATES = "updates of the variance"
+VARIANCE_COUNT_KEY = "updates of the variance"
 """The path under which a saved count is read that has no place in the state."""
 
 
-class MovedMoments(NamedTuple):
+class MomentTransfer(NamedTuple):
     """Moments that have changed their owner.
 
     Attributes:
@@ -32,33 +32,37 @@ class MovedMoments(NamedTuple):
     """
 
     path: str
-    sources: dict[str, Source]
+    sources: dict[str, LeafSource]
     former: SavedMethod | None
 
     @property
-    def counter(self) -> dict[str, Source]:
+    def extra_sources(self) -> dict[str, LeafSource]:
         """What must be read beside the state."""
         if self.former is None or self.former.name != "zero_one_adam":
             return {}
-        return {UPDATES: Source(f"{self.former.path}/num_variances")}
+        return {VARIANCE_COUNT_KEY: LeafSource(f"{self.former.path}/num_variances")}
 
-    def variance(self, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+    def rescale_second_moment(self, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         """The leaves of the second moment that need another scale."""
         if self.former is None or (settings := self.former.settings) is None:
             return {}
         steps = int(arrays[next(iter(self.sources))].max())
-        updates = int(arrays[UPDATES]) if self.counter else min(steps, settings["warmup_steps"])
+        updates = (
+            int(arrays[VARIANCE_COUNT_KEY])
+            if self.extra_sources
+            else min(steps, settings["warmup_steps"])
+        )
         nu = {x: arrays[x] for x in self.sources if is_below(x, [f"{self.path}/nu"])}
         return dict(rescaled_variance(nu, (settings["b2"], updates), (settings["b2"], steps)))
 
 
-def find_moments(
-    parts: Collection[ChainPart],
+def find_moment_transfer(
+    entries: Collection[ChainEntry],
     new: Collection[SavedMethod],
     replaced: Collection[SavedMethod],
     unused: Collection[str],
-    divisions: StateDivisions,
-) -> MovedMoments | None:
+    matcher: LeafMatcher,
+) -> MomentTransfer | None:
     """Gives the moments of an Adam that is gone to one that is new, if there are such.
 
     Args:
@@ -67,10 +71,10 @@ def find_moments(
       unused: The saved leaves that nothing has taken.
       divisions: Compares two leaves.
     """
-    own = {x.path for x in new if x.name in _METHODS}
-    takers = [x for x in parts if x.path in own or x.name == "ScaleByAdamState"]
+    own = {x.path for x in new if x.name in _ADAM_METHODS}
+    takers = [x for x in entries if x.path in own or x.name == "ScaleByAdamState"]
     givers: dict[str, SavedMethod | None] = {
-        x.path: x for x in replaced if x.path and x.name in _METHODS
+        x.path: x for x in replaced if x.path and x.name in _ADAM_METHODS
     }
     tops = (path.removesuffix("/count") for path in unused if path.endswith("/count"))
     givers |= {x: None for x in tops if fields_below(x, unused) == {"count", "mu", "nu"}}
@@ -80,7 +84,9 @@ def find_moments(
         paths |= {
             part.path + x: top + x for x in sorted(part.fields) if is_below(x, ["/mu", "/nu"])
         }
-        sources = {path: x for path, saved in paths.items() if (x := divisions.source(path, saved))}
+        sources = {
+            path: x for path, saved in paths.items() if (x := matcher.find_source(path, saved))
+        }
         if sources.keys() == paths.keys():
-            return MovedMoments(part.path, sources, former)
+            return MomentTransfer(part.path, sources, former)
     return None

@@ -28,7 +28,7 @@ from jdml.runtime.full_disk import is_full
 from jdml.runtime.messages import FAILED_WAITS, LONGEST_WAIT
 from jdml.runtime.storage import file_system, refresh, scheme_of
 from jdml.runtime.watchdog import STEP_LIMITS, end_process, limit_from_environment
-from jdml.train.saving.folder import foreign_files, os_error
+from jdml.train.saving.folder import foreign_files, make_os_error
 from jdml.train.saving.record import RECORD_FILE, Json, seal
 
 _log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ _ABANDONED = (
 )
 _SLOW_SAVE = "Waiting for previous save"
 _LOGGERS = ("absl", "asyncio")
-_managers = itertools.count()  # all processes open their managers in the same order
+_manager_counter = itertools.count()  # all processes open their managers in the same order
 
 
 class _LiteralPath(gpath.PosixGPath):
@@ -53,7 +53,7 @@ class _LiteralPath(gpath.PosixGPath):
         return map(type(self), Path(self).glob(pattern))
 
 
-def _for_orbax(path: Path) -> epath.Path:
+def _to_orbax_path(path: Path) -> epath.Path:
     if scheme_of(path) == "s3":
         _enable_s3()
     return epath.Path(path) if scheme_of(path) else _LiteralPath(path)
@@ -88,7 +88,7 @@ class OrbaxManager(ocp.CheckpointManager):
         _hide_abandoned_requests()
         for name in _LOGGERS:
             logging.getLogger(name).addFilter(self._log_filter)
-        super().__init__(_for_orbax(folder), **arguments)
+        super().__init__(_to_orbax_path(folder), **arguments)
 
     def start_saving(self, step: int, arrays: Mapping[str, jax.Array], record: Json) -> None:
         """Copies the arrays to the host, and starts to write them and the sealed record."""
@@ -122,7 +122,9 @@ class OrbaxManager(ocp.CheckpointManager):
     def _end_if_still_saving(self, error: Exception) -> None:
         """Ends the process, because after a failed save it waits at another barrier than others."""
         if self.is_saving_in_progress():
-            end_process(str(os_error(error, "a checkpoint was not saved", Path(self._folder_name))))
+            end_process(
+                str(make_os_error(error, "a checkpoint was not saved", Path(self._folder_name)))
+            )
 
     def reached_preemption(self, step: int) -> bool:
         return False
@@ -139,22 +141,25 @@ class OrbaxManager(ocp.CheckpointManager):
         super().close()
 
 
-class _SparingOtherFiles:
+class _KeepUserFilesPolicy:
     """A preservation policy that also keeps the steps whose folders hold files of the user."""
 
     def __init__(self, policy: Any, folder: Path) -> None:
         self._policy, self._folder = policy, folder
-        self._named: set[int] = set()
+        self._reported: set[int] = set()
 
     def should_preserve(self, checkpoints: Sequence[Any], *, context: Any) -> Sequence[bool]:
         refresh(self._folder)
         kept = self._policy.should_preserve(checkpoints, context=context)
-        return [keep or self._spared(one.step) for one, keep in zip(checkpoints, kept, strict=True)]
+        return [
+            keep or self._has_user_files(one.step)
+            for one, keep in zip(checkpoints, kept, strict=True)
+        ]
 
-    def _spared(self, step: int) -> bool:
+    def _has_user_files(self, step: int) -> bool:
         others = foreign_files(self._folder, step)
-        if others and step not in self._named and jax.process_index() == 0:
-            self._named.add(step)
+        if others and step not in self._reported and jax.process_index() == 0:
+            self._reported.add(step)
             _log.warning("%s is kept, because it holds %s", self._folder / str(step), others[0])
         return bool(others)
 
@@ -189,13 +194,15 @@ def open_manager(
     registry.add("state", ocp.args.PyTreeSave, _state_handler())
     registry.add("record", ocp.args.JsonSave, ocp.JsonCheckpointHandler(filename=RECORD_FILE))
     # Managers that save at the same time need barriers of their own.
-    barriers = ocp.options.MultiprocessingOptions(barrier_sync_key_prefix=f"m{next(_managers)}")
+    barriers = ocp.options.MultiprocessingOptions(
+        barrier_sync_key_prefix=f"m{next(_manager_counter)}"
+    )
     return OrbaxManager(
         folder,
         options=ocp.CheckpointManagerOptions(
             create=False,
             cleanup_tmp_directories=not scheme_of(folder),  # see folder.remove_interrupted
-            preservation_policy=_SparingOtherFiles(preservation, folder),
+            preservation_policy=_KeepUserFilesPolicy(preservation, folder),
             best_fn=score if metric else None,
             save_root_metadata=False,
             atomicity_options=atomicity,
@@ -262,14 +269,17 @@ def read_arrays(path: Path, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
         partial_restore=True,
     )
     with ocp.Checkpointer(_state_handler()) as reader:
-        arrays = reader.restore(_for_orbax(path), args=arguments)
-    return {name: arrays[name] if name in abstract else _empty(x) for name, x in wanted.items()}
+        arrays = reader.restore(_to_orbax_path(path), args=arguments)
+    return {
+        name: arrays[name] if name in abstract else _make_empty_array(x)
+        for name, x in wanted.items()
+    }
 
 
-def one_row_each(path: Path) -> dict[str, tuple[str, ...]]:
+def find_per_worker_candidates(path: Path) -> dict[str, tuple[str, ...]]:
     """The saved arrays whose shards had one row in dim 0, with the axes that sharded it."""
     found = {}
-    for name, array in ocp.PyTreeCheckpointHandler().metadata(_for_orbax(path)).tree.items():
+    for name, array in ocp.PyTreeCheckpointHandler().metadata(_to_orbax_path(path)).tree.items():
         spec = getattr(array.sharding, "partition_spec", ())
         if not spec or not spec[0]:
             continue
@@ -296,7 +306,7 @@ def first_mismatch(arrays: Mapping[str, jax.Array], wanted: Mapping[str, Any]) -
     return None
 
 
-def _empty(x: Any) -> jax.Array:
+def _make_empty_array(x: Any) -> jax.Array:
     return jax.make_array_from_callback(x.shape, x.sharding, np.zeros(x.shape, x.dtype).__getitem__)
 
 
@@ -317,24 +327,24 @@ def _enable_s3() -> None:
         found = _S3.match(os.fspath(directory))
         if found is None:
             return build(directory, *args, **options)
-        return _on_s3(build("/" + os.fspath(directory)[found.end() :], *args, **options))
+        return _to_s3_spec(build("/" + os.fspath(directory)[found.end() :], *args, **options))
 
     tensorstore_utils.build_kvstore_tspec = build_with_s3
 
 
-def _on_s3(spec: Any) -> Any:
+def _to_s3_spec(spec: Any) -> Any:
     """The description of a TensorStore key-value store, with disk drivers replaced by S3."""
     if not isinstance(spec, dict):
         return spec
     if spec.get("driver") != "file":
-        return {key: _on_s3(value) for key, value in spec.items()}
+        return {key: _to_s3_spec(value) for key, value in spec.items()}
     bucket, _, path = spec["path"].lstrip("/").partition("/")
     found: dict[str, Any] = {"driver": "s3", "bucket": bucket, "path": path}
     endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
     if endpoint:  # from the same variables as Amazon's clients
         found["endpoint"] = endpoint
     configured = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION")
-    if region := _region_of(bucket) or configured:
+    if region := _get_bucket_region(bucket) or configured:
         found["aws_region"] = region
     if "AWS_ACCESS_KEY_ID" in os.environ:  # otherwise it searches files first, with long logs
         found["aws_credentials"] = {"type": "environment"}
@@ -342,7 +352,7 @@ def _on_s3(spec: Any) -> Any:
 
 
 @functools.cache
-def _region_of(bucket: str) -> str | None:
+def _get_bucket_region(bucket: str) -> str | None:
     """The bucket's region according to the service, or ``None`` if it does not say.
 
     Amazon's clients follow a redirection from the configured region to this one; TensorStore does

@@ -47,7 +47,7 @@ def unpack(outline: Any, data: np.ndarray) -> Any:
         x.flags.writeable = False
         return x
 
-    return _value(array_at, outline)
+    return _unpack_value(array_at, outline)
 
 
 class _Packer:
@@ -101,10 +101,10 @@ class _Packer:
         return outline
 
 
-def _value(array_at: Callable[..., np.ndarray], outline: Any) -> Any:
+def _unpack_value(array_at: Callable[..., np.ndarray], outline: Any) -> Any:
     if not isinstance(outline, list):
         return outline
-    (kind, *rest), inner = outline, functools.partial(_value, array_at)
+    (kind, *rest), inner = outline, functools.partial(_unpack_value, array_at)
     if kind == "float":
         return float.fromhex(rest[0])
     if kind == "dict":

@@ -45,13 +45,13 @@ def newest_record(folder: Path) -> record.Json:
 def read_step(
     folder: Path,
     step: int,
-    about: record.Json,
+    metadata: record.Json,
     abstract_state: PyTree,
     policy: residuals.ResidualPolicy,
     only: str | Sequence[str] | None,
     per_worker: frozenset[str],
     inputs: ScriptInputs | None,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> PyTree:
     """The state of a step whose record is ``about``; see ``Checkpointer.restore`` for the rest.
 
@@ -63,64 +63,68 @@ def read_step(
     """
     name = f"checkpoint of step {step} in {folder}"
     if only is not None:
-        about = about | {"leaves": matching(about["leaves"], only)}
+        metadata = metadata | {"leaves": filter_leaves(metadata["leaves"], only)}
     is_flat = abstract_state is None
-    wanted = leaves.as_recorded(about["leaves"]) if is_flat else leaves.by_path(abstract_state)
+    wanted = leaves.to_abstract(metadata["leaves"]) if is_flat else leaves.by_path(abstract_state)
     try:
-        changes = None if inputs is None else ScriptChanges(about, wanted, inputs, policy)
+        changes = None if inputs is None else ScriptChanges(metadata, wanted, inputs, policy)
         if changes is None:
-            plan = _of_tree(about, abstract_state, wanted, policy, per_worker, name)
+            plan = _plan_plain_tree(metadata, abstract_state, wanted, policy, per_worker, name)
         else:
             plan = changes.conversion
     except conversion.CheckpointMismatch as reason:
         raise ValueError(f"the {name} {reason}") from None
     path = folders.arrays_path(folder, step)
-    arrays = plan.arrays(read_verified(path, plan.asked(), about["digests"]))
+    arrays = plan.convert(read_verified(path, plan.leaves_to_read(), metadata["digests"]))
     if is_flat:
         return arrays
     if changes is not None:
-        arrays = changes.apply(arrays, name, say)
+        arrays = changes.apply(arrays, name, log)
     return jax.tree.unflatten(jax.tree.structure(abstract_state), [arrays[x] for x in wanted])
 
 
-def _of_tree(
-    about: record.Json,
+def _plan_plain_tree(
+    metadata: record.Json,
     tree: PyTree,
     wanted: Mapping[str, Any],
     policy: residuals.ResidualPolicy,
     per_worker: frozenset[str],
     name: str,
-) -> conversion.Conversion:
+) -> conversion.RestorePlan:
     """The conversion for a tree that does not know its step."""
-    saved = about["leaves"]
+    saved = metadata["leaves"]
     # The first release had no velocity in elastic averaging, and later ones have guessed one.
-    if dropped := _of_velocity(tree, saved, in_tree=False):
+    if dropped := _find_velocity_paths(tree, saved, in_tree=False):
         saved = drop_paths(saved, dropped)
         warn_once_per_job(
             f"The {name} has a velocity of elastic averaging, which is left out; pass "
             "elastic_average(..., momentum=) to keep it."
         )
-    read = drop_paths(wanted, _of_velocity(tree, wanted.keys() - saved.keys(), in_tree=True))
-    if unsaved := _of_chosen_penalty(tree, wanted.keys() - saved.keys()):
+    read = drop_paths(
+        wanted, _find_velocity_paths(tree, wanted.keys() - saved.keys(), in_tree=True)
+    )
+    if unsaved := _find_penalty_paths(tree, wanted.keys() - saved.keys()):
         read = drop_paths(read, unsaved)  # zeros turn the rule off
         warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
     # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
     # Any other request is for the whole checkpoint, and must have all of its leaves.
-    if set(map(_top, read)) < set(map(_top, saved)):
+    if set(map(_top_level_key, read)) < set(map(_top_level_key, saved)):
         saved = {path: x for path, x in saved.items() if path in read}
     of_residuals = residuals.residual_paths(tree)
-    plan = conversion.of_any_tree(about | {"leaves": saved}, read, of_residuals, policy, per_worker)
+    plan = conversion.plan_tree_restore(
+        metadata | {"leaves": saved}, read, of_residuals, policy, per_worker
+    )
     return dataclasses.replace(plan, wanted=wanted)
 
 
 def read_verified(
-    path: Path, asked: dict[str, Any], digests: dict[str, int]
+    path: Path, requested: dict[str, Any], digests: dict[str, int]
 ) -> dict[str, jax.Array]:
     """Arrays of a step; raises ``DamagedCheckpoint`` in all processes unless the digests agree."""
     handled = sys.exception()
     try:
-        arrays = orbax.read_arrays(path, asked)
-        reason = orbax.first_mismatch(arrays, asked)
+        arrays = orbax.read_arrays(path, requested)
+        reason = orbax.first_mismatch(arrays, requested)
     except (MemoryError, jax.errors.JaxRuntimeError):
         raise  # a problem of the machine, not a damaged checkpoint
     except Exception as error:
@@ -130,7 +134,7 @@ def read_verified(
         # Orbax wraps Ctrl-C like any other error. One that the caller is handling has passed.
         if isinstance(cause, KeyboardInterrupt | SystemExit) and cause is not handled:
             raise cause from None
-        reason = f"its arrays cannot be read ({folders.brief(cause)})"
+        reason = f"its arrays cannot be read ({folders.format_error(cause)})"
     # The digests take a collective, so either all processes compute them or none.
     if any(all_gather(reason)):
         raise DamagedCheckpoint(reason or "its arrays cannot be read by another process")
@@ -142,7 +146,7 @@ def read_verified(
     return arrays
 
 
-def matching(named: Mapping[str, Any], patterns: str | Iterable[str]) -> dict[str, Any]:
+def filter_leaves(named: Mapping[str, Any], patterns: str | Iterable[str]) -> dict[str, Any]:
     """The leaves whose path matches one of the patterns, such as ``"params/*"``.
 
     Raises:
@@ -158,11 +162,11 @@ def matching(named: Mapping[str, Any], patterns: str | Iterable[str]) -> dict[st
     return found
 
 
-def _top(path: str) -> str:
+def _top_level_key(path: str) -> str:
     return path.split("/")[0]
 
 
-def _of_velocity(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozenset[str]:
+def _find_velocity_paths(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozenset[str]:
     """Paths in velocities of elastic averaging that the tree has (``in_tree``) or lacks."""
     fields = tuple(
         f"{path}/velocity/".removeprefix("<root>/")
@@ -172,7 +176,7 @@ def _of_velocity(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozen
     return frozenset(path for path in paths if f"{path}/".startswith(fields))
 
 
-def _of_chosen_penalty(tree: PyTree, paths: Iterable[str]) -> frozenset[str]:
+def _find_penalty_paths(tree: PyTree, paths: Iterable[str]) -> frozenset[str]:
     """Paths in the state by which ADMM chooses its penalty; up to jdml 0.5 there was none."""
     nodes = leaves_with_paths(tree, lambda x: isinstance(x, ChosenPenaltyState))
     fields = tuple(f"{path}/" for path, node in nodes if isinstance(node, ChosenPenaltyState))

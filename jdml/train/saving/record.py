@@ -18,7 +18,7 @@ RECORD_FILE = "record.json"
 
 Json = dict[str, Any]
 
-_MAX_NAMED = 8
+_MAX_LISTED = 8
 
 
 def seal(record: Json) -> Json:
@@ -45,7 +45,7 @@ def unseal(text: bytes) -> Json:
     return dict(record)
 
 
-def plain(config: Any) -> Json | None:
+def config_to_json(config: Any) -> Json | None:
     """Converts a configuration to plain JSON values, equal to those that are read back.
 
     Args:
@@ -72,12 +72,12 @@ def _as_json(values: Mapping[str, Any]) -> Json:
     return dict(json.loads(json.dumps(dict(values), default=other)))
 
 
-def as_lines(config: Any) -> list[str]:
+def format_config(config: Any) -> list[str]:
     """``"model.num_layers: 4"`` for every value."""
     return [f"{key}: {value!r}" for key, value in _flatten(config or {}).items()]
 
 
-def completed(saved: Json, given: Json, dataclass: Any) -> Json:
+def fill_defaults(saved: Json, given: Json, dataclass: Any) -> Json:
     """The saved configuration, with defaults for fields that were added after it was saved.
 
     If the ``metadata`` of a field has an entry ``formerly``, that was the field's default in
@@ -94,7 +94,9 @@ def completed(saved: Json, given: Json, dataclass: Any) -> Json:
         full = _as_json({name: dataclass[name] for name in given if name in dataclass})
         for name, value in saved.items():
             is_nested = isinstance(value, dict) and isinstance(given.get(name), dict)
-            full[name] = completed(value, given[name], dataclass.get(name)) if is_nested else value
+            full[name] = (
+                fill_defaults(value, given[name], dataclass.get(name)) if is_nested else value
+            )
         return full
     if not dataclasses.is_dataclass(dataclass):
         return saved
@@ -106,7 +108,7 @@ def completed(saved: Json, given: Json, dataclass: Any) -> Json:
                 full[name] = given[name]
             continue
         if name in saved and isinstance(saved[name], dict) and isinstance(given.get(name), dict):
-            full[name] = completed(saved[name], given[name], getattr(dataclass, name))
+            full[name] = fill_defaults(saved[name], given[name], getattr(dataclass, name))
         elif name in given and name not in saved:
             if field.default_factory is not dataclasses.MISSING:
                 full |= _as_json({name: field.default_factory()})
@@ -146,9 +148,9 @@ def leaf_differences(saved: Json, given: Json) -> list[str]:
     ]
 
 
-def listed(differences: list[str]) -> str:
+def format_list(differences: list[str]) -> str:
     """The differences, one per line; of many, only the first ones and the number of others."""
-    return "\n  " + abridged(differences, _MAX_NAMED, "\n  ")
+    return "\n  " + abridged(differences, _MAX_LISTED, "\n  ")
 
 
 def _digest(record: Json) -> str:

@@ -21,7 +21,7 @@ from jdml.sharding.place import init, init_shapes
 
 
 @dataclasses.dataclass(frozen=True)
-class Target:
+class RestoreTarget:
     """The arguments of ``Checkpointer.restore`` that say which arrays to read, and to where."""
 
     given: PyTree | Callable[[], PyTree]

@@ -17,16 +17,16 @@ WORKERS = "data"
 """The axis whose positions are workers, if the optimizer asks for workers."""
 
 
-def sample_axes(mesh: Mesh) -> tuple[str, ...]:
+def get_batch_axes(mesh: Mesh) -> tuple[str, ...]:
     """The axes that divide the batch."""
     usual = tuple(axis for axis in (WORKERS, "fsdp") if axis in mesh.shape)
     return (*usual, "expert") if mesh.shape.get("expert", 1) > 1 else usual
 
 
-def axes_of_step(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:
+def get_step_axes(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:
     """``workers`` and ``batch_axes``; without workers, ``data`` is one more axis of the batch."""
     workers = WORKERS if has_workers else None
-    return workers, tuple(axis for axis in sample_axes(mesh) if axis != workers)
+    return workers, tuple(axis for axis in get_batch_axes(mesh) if axis != workers)
 
 
 def assemble_step(
@@ -38,7 +38,7 @@ def assemble_step(
     **options: Any,
 ) -> Step:
     """``make_step`` with these options, and with the axes of :func:`axes_of_step`."""
-    workers, batch_axes = axes_of_step(mesh, has_workers)
+    workers, batch_axes = get_step_axes(mesh, has_workers)
     return make_step(loss_fn, optimizer, mesh, workers, batch_axes=batch_axes, **options)
 
 
@@ -56,7 +56,7 @@ def lower_for_shapes(
         leaves, structure = jax.tree.flatten(batch)
         placed = [
             x.update(sharding=step.placer.sharding(x.shape, dim))
-            for x, dim in zip(leaves, step.placer.dims_of(batch), strict=True)
+            for x, dim in zip(leaves, step.placer.get_sample_dims(batch), strict=True)
         ]
         batch = jax.tree.unflatten(structure, placed)
     return step.lower(step.stacked(state), batch)

@@ -14,35 +14,35 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod
-from jdml.partition.batches.cut import CutReport
+from jdml.partition.accumulation.split import CutReport
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.watchdog import set_status
-from jdml.sharding.explicit import for_caller, has_explicit_axes, on_auto_axes
-from jdml.sharding.host_arrays import put, spans_all_processes
+from jdml.sharding.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
+from jdml.sharding.host_arrays import put_local_shards, spans_all_processes
 from jdml.sharding.host_batches import BatchPlacer, HostBatch
-from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, same_on_all_hosts
+from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, sync_across_hosts
 from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.privacy.settings import Privacy
-from jdml.train.saving.inputs import FirstStep
+from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.state import TrainState
 from jdml.train.step.compiler_options import CompilerOptions
-from jdml.train.step.consensus import consensus, mean_over_dim_0
+from jdml.train.step.consensus import average_workers, mean_over_dim_0
 from jdml.train.step.jitted import JittedStep
 from jdml.train.step.layers.stacked import (
     AnyState,
     StackedState,
-    Stacking,
-    outside_stacks,
+    StateStacker,
+    get_unstacked_part,
 )
-from jdml.train.step.local_metrics import mean_over_workers, own_part
+from jdml.train.step.local_metrics import fetch_local_shards, mean_over_workers
 from jdml.train.step.loss.gradients import Metrics
-from jdml.train.step.program import ReportingProgram, StepProgram
-from jdml.train.step.results import result_paths, with_results
+from jdml.train.step.method_results import find_result_paths, with_results
+from jdml.train.step.program import GradientReportingProgram, StepProgram
 
 _State = TypeVar("_State", bound=AnyState)
 
@@ -67,23 +67,25 @@ class Init:
           model_state: State that the model updates without gradients, without a worker dim.
         """
         step = self._step
-        start = {"params": params, "key": _typed_key(key), "model_state": model_state}
-        start = same_on_all_hosts("init_state", start, step.mesh)
+        start = {"params": params, "key": _to_typed_key(key), "model_state": model_state}
+        start = sync_across_hosts("init_state", start, step.mesh)
         shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**start))
         make = jax.jit(self._program.initial_state, out_shardings=shardings)
         trained = self._program.trained(start["params"])
-        return step.for_caller(step._initialized(make, trained, start["key"], start["model_state"]))
+        return step.for_caller(
+            step._run_initializer(make, trained, start["key"], start["model_state"])
+        )
 
     def abstract(
         self, params: PyTree, key: jax.Array | int = 0, model_state: PyTree = ()
     ) -> TrainState:
         """The state's ``ShapeDtypeStruct``s with shardings; also prepares ``step`` for them."""
         step = self._step
-        abstract = step.for_caller(step._prepare(params, _typed_key(key), model_state))
-        return abstract._replace(step=FirstStep(abstract.step, step))
+        abstract = step.for_caller(step._prepare(params, _to_typed_key(key), model_state))
+        return abstract._replace(step=AbstractStepCounter(abstract.step, step))
 
 
-def _typed_key(key: jax.Array | int) -> jax.Array:
+def _to_typed_key(key: jax.Array | int) -> jax.Array:
     if isinstance(key, int):
         return jax.random.key(key)
     return key if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.wrap_key_data(key)
@@ -113,9 +115,9 @@ class TrainStep:
         self.placer = BatchPlacer(
             "step",
             config.mesh,
-            config.dividing_axes,
+            config.all_batch_axes,
             host_batch,
-            self._dims_of,
+            self._get_sample_dims,
             may_wait=not config.local_steps,
         )
         self.steps_per_call = steps_per_call
@@ -127,7 +129,7 @@ class TrainStep:
         self._config = config
         self._choose_jitted: Callable[[PyTree], JittedStep] | None = None
         self._got_explicit = False
-        self._checks = _FirstChecks()
+        self._checks = _OneTimeChecks()
 
     def fork(self, choose_jitted: Callable[[PyTree], JittedStep] | None = None) -> "Step":
         """The same compiled step for another state; its ``init_state`` leaves this one alone.
@@ -149,7 +151,7 @@ class TrainStep:
         return self.jitted.compiler_options
 
     @property
-    def stacking(self) -> Stacking | None:
+    def stacking(self) -> StateStacker | None:
         """What :meth:`stacked` does, if anything."""
         return self.jitted.stacking
 
@@ -186,7 +188,7 @@ class TrainStep:
         """The global batch of a call, from what each process passes; all must call it."""
         return self.placer(batch)
 
-    def _dims_of(self, batch: PyTree) -> list[int | None]:
+    def _get_sample_dims(self, batch: PyTree) -> list[int | None]:
         if self.steps_per_call == 1:
             return resolve_sample_dims("step", batch, self.sample_dims)
         one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x)[1:], np.float32), batch)
@@ -206,7 +208,7 @@ class TrainStep:
     @property
     def cut(self) -> CutReport | None:
         """What the last trace with ``whole_batch`` has made of ``accumulate``, if anything."""
-        return self._program.loss.cut
+        return self._program.loss.split_report
 
     @property
     def per_worker(self) -> TrainState:
@@ -225,7 +227,7 @@ class TrainStep:
         """For each parameter whose trained value a method keeps, the path of that value."""
         if not any(x.description.result for x in self.methods):
             return {}
-        return result_paths(self.methods, dict(leaves_with_paths(self.per_worker)))
+        return find_result_paths(self.methods, dict(leaves_with_paths(self.per_worker)))
 
     @property
     def program(self) -> StepProgram:
@@ -260,7 +262,9 @@ class TrainStep:
             )
             if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
                 check_same_on_hosts("init_state", frozen, self.mesh)
-                self.frozen = jax.tree.map(put, frozen, where)  # copies only what must move
+                self.frozen = jax.tree.map(
+                    put_local_shards, frozen, where
+                )  # copies only what must move
         return layout.abstract
 
     def initial_leaves(self, paths: Collection[str], params: PyTree = None) -> dict[str, jax.Array]:
@@ -283,9 +287,11 @@ class TrainStep:
             return {path: x for path, x in leaves_with_paths(state) if path in paths}
 
         shardings = {path: x.sharding for path, x in leaves_with_paths(abstract) if path in paths}
-        return self._initialized(jax.jit(make, out_shardings=shardings), params) if paths else {}
+        return (
+            self._run_initializer(jax.jit(make, out_shardings=shardings), params) if paths else {}
+        )
 
-    def _initialized(self, make: Any, *args: Any) -> Any:
+    def _run_initializer(self, make: Any, *args: Any) -> Any:
         """Runs a jitted initializer. Only that shows a rate or a seed that the state keeps."""
         if spans_all_processes(self.mesh):
             check_same_program("the optimizer's init", self._on_auto_axes(make.lower, *args))
@@ -318,7 +324,7 @@ class TrainStep:
     def on_global_batch(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
         """A call for a result of :meth:`place`."""
         self._check_prepared("step")
-        usual = outside_stacks(state)
+        usual = get_unstacked_part(state)
         self._program.check_call(usual)
         if any(map(is_deleted, jax.tree.leaves(usual.params))):
             path = next(path for path, x in leaves_with_paths(usual.params) if is_deleted(x))
@@ -347,7 +353,7 @@ class TrainStep:
 
     def for_caller(self, results: PyTree) -> PyTree:
         """Results of the compiled program with the kind of mesh axes that a call returns."""
-        return for_caller(results, self._config.given_mesh, self._is_explicit)
+        return restore_axis_types(results, self._config.given_mesh, self._is_explicit)
 
     def _call(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
         jitted, more, checks = self.jitted_for(batch), self.extra_args, self._checks
@@ -375,7 +381,7 @@ class TrainStep:
         Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
         self._check_prepared("step.lower")
-        batch = self.placer.abstract(batch)
+        batch = self.placer.to_global_shapes(batch)
         with collecting_rarely(), self._auto_axes(state, batch) as (state, batch):
             jitted = self.jitted_for(batch)
             more = self._program.extra_shapes(self.frozen or self.frozen_shapes)
@@ -422,8 +428,8 @@ class TrainStep:
             params, flags = with_results(self.results, self.abstract_state, self.per_worker, state)
             per_worker = self.per_worker._replace(params=flags)
             if any(jax.tree.leaves((flags, per_worker.model_state))):  # a mean over the workers
-                self.placer.confirm()
-            return consensus(self._config.region, per_worker, state._replace(params=params))
+                self.placer.check_used_batches()
+            return average_workers(self._config.region, per_worker, state._replace(params=params))
 
         return self.for_caller(self._on_auto_axes(trained, state))
 
@@ -435,16 +441,18 @@ class TrainStep:
         """
         if not calls:
             return []
-        self.placer.confirm()
+        self.placer.check_used_batches()
         if self.steps_per_call == 1 and not self.local_steps:
             # device_get starts all transfers at once, which only costs time on CPUs.
             on_host = list(calls) if platform(self.mesh) == "cpu" else jax.device_get(list(calls))
             return jax.tree.map(lambda x: np.array(x)[()], on_host)
         join = np.stack if self.steps_per_call == 1 else np.concatenate
-        held = jax.tree.map(own_part, calls) if self.local_steps else jax.device_get(calls)
+        held = (
+            jax.tree.map(fetch_local_shards, calls) if self.local_steps else jax.device_get(calls)
+        )
         steps = jax.tree.map(lambda *xs: join(xs), *held)
         if self.local_steps:
-            unweighed = self._program.unweighed_metrics()
+            unweighed = self._program.get_unweighted_metrics()
             steps, sent = mean_over_workers(steps, unweighed, self.mesh, self.workers)
             self.metrics_bytes += sent
             if self._config.skip_not_finite:  # on any worker
@@ -468,15 +476,15 @@ class Step(NamedTuple):
 
 
 @dataclasses.dataclass
-class _FirstChecks:
+class _OneTimeChecks:
     """Which of the checks that run only once have run; the forks of a step share this."""
 
     has_seen_trace: bool = False
     has_seen_call: bool = False
 
 
-def with_gradients(step: TrainStep) -> tuple[Init, TrainStep]:
+def make_gradient_reporting_step(step: TrainStep) -> tuple[Init, TrainStep]:
     """A step without privacy and ``in_backward`` again, as a ``ReportingProgram``."""
-    program = ReportingProgram(step._config)
+    program = GradientReportingProgram(step._config)
     reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting

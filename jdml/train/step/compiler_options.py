@@ -36,7 +36,7 @@ class CompilerOptions:
     def dropped(self) -> dict[str, str]:
         """A line for each option that the compiler rejects; it is also shown as a warning."""
         lines, left = {}, dict(self._given)
-        while left and (found := _first_rejected(left, self._mesh)):
+        while left and (found := _find_rejected_option(left, self._mesh)):
             name, reason = found
             lines[name] = (
                 f"the compiler rejects {name}={left.pop(name)!r}, so it is dropped: {reason}"
@@ -73,7 +73,7 @@ def check_compiler_options(caller: str, given: Any) -> None:
         refuse(caller, "compiler_options", given, expected)
 
 
-def _first_rejected(options: dict[str, Any], mesh: Mesh) -> tuple[str, str] | None:
+def _find_rejected_option(options: dict[str, Any], mesh: Mesh) -> tuple[str, str] | None:
     """The name of an option that the compiler rejects, and its reason."""
     device = first_device(mesh)
     if not isinstance(device, jax.Device):  # an abstract device has no compiler
@@ -96,5 +96,5 @@ def _identity(x: jax.Array) -> jax.Array:
 
 
 @functools.cache  # a Trainer may try many steps
-def _warn_once(line: str) -> None:
-    warn_once_per_job(f"compiler_options: {line}")
+def _warn_once(message: str) -> None:
+    warn_once_per_job(f"compiler_options: {message}")

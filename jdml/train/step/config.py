@@ -12,19 +12,19 @@ from jax.sharding import Mesh
 from jdml._checks import check_choice, check_int
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Pipeline
-from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.sharding import Rules
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import with_auto_axes
-from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.platforms import platform
 from jdml.train.privacy.settings import Privacy
 from jdml.train.state import WorkerRegion
-from jdml.train.step.frozen import Frozen
-from jdml.train.step.offload import Memory, check_memory
-from jdml.train.step.validate import Axis, check_axes, refuse_local_steps
+from jdml.train.step.frozen import FrozenSelector
+from jdml.train.step.offload import OptimizerMemory, check_memory
+from jdml.train.step.validate import WorkerAxis, check_axes, reject_local_steps
 
-Zero = Literal[0, 1, 2, 3]
-Mapping = Literal["vmap", "shard_map"]
+ZeroStage = Literal[0, 1, 2, 3]
+WorkerMapping = Literal["vmap", "shard_map"]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -49,16 +49,16 @@ class StepConfig:
     loss_fn: Callable[..., tuple[jax.Array, Any]]
     tx: optax.GradientTransformation
     given_mesh: Mesh
-    workers: Axis
+    workers: WorkerAxis
     specs: PyTree | None
     rules: Rules | None
     batch_axes: tuple[str, ...]
-    zero: Zero
-    optimizer_memory: Memory
+    zero: ZeroStage
+    optimizer_memory: OptimizerMemory
     accumulate: int
     model_state: Literal["mean", "local"] | None
-    given_mapping: Mapping | None
-    frozen: Frozen | None
+    given_mapping: WorkerMapping | None
+    frozen: FrozenSelector | None
     skip_not_finite: bool
     in_backward: optax.GradientTransformation | None
     local_steps: bool
@@ -70,7 +70,7 @@ class StepConfig:
     separate_models: bool = False
     whole_batch: bool = False
     diagnostics: bool = False
-    term_axes: tuple[str, ...] = ()
+    partial_axes: tuple[str, ...] = ()
     must_be_exact: bool = False
     warns_of_uneven_batch: bool = True
     passes_empty_state: bool = False
@@ -93,9 +93,9 @@ class StepConfig:
                 "because its region over the stages cannot be mapped. Leave mapping out."
             )
         if self.local_steps and self.model_state == "mean":
-            refuse_local_steps("model_state='mean', which is averaged in every step; use 'local'")
+            reject_local_steps("model_state='mean', which is averaged in every step; use 'local'")
         if self.local_steps and self.in_backward is not None:
-            refuse_local_steps("in_backward, which exchanges gradients in every step; leave it out")
+            reject_local_steps("in_backward, which exchanges gradients in every step; leave it out")
         if self.sample_dims != 0 and (
             isinstance(self.loss_fn, Pipeline) or self.privacy is not None
         ):
@@ -105,9 +105,9 @@ class StepConfig:
                 "the loss close over what they share."
             )
         if not self.workers:
-            self._refuse_options_of_workers()
+            self._reject_worker_options()
 
-    def _refuse_options_of_workers(self) -> None:
+    def _reject_worker_options(self) -> None:
         given = {
             "mapping": self.given_mapping is not None,
             "in_backward": self.in_backward is not None,
@@ -122,11 +122,11 @@ class StepConfig:
             )
 
     @functools.cached_property
-    def of_loss(self) -> "StepConfig":
+    def loss_config(self) -> "StepConfig":
         """The configuration as the loss sees it: with ``term_axes`` it has no workers."""
-        if not (self.term_axes and self.workers):
+        if not (self.partial_axes and self.workers):
             return self
-        return dataclasses.replace(self, workers=(), batch_axes=self.dividing_axes)
+        return dataclasses.replace(self, workers=(), batch_axes=self.all_batch_axes)
 
     @property
     def mesh(self) -> Mesh:
@@ -141,7 +141,7 @@ class StepConfig:
     @property
     def num_workers(self) -> int:
         """The number of workers; one program on the global batch counts as one."""
-        return num_parts(self.workers, self.mesh)
+        return count_shards(self.workers, self.mesh)
 
     @property
     def allows_one_message(self) -> bool:
@@ -149,13 +149,13 @@ class StepConfig:
         return self.rules_version is not None and self.rules_version >= 3
 
     @property
-    def carries_metrics(self) -> bool:
+    def piggybacks_metrics(self) -> bool:
         """Whether the metrics of a shared loss travel in the chain's exchange.
 
         Accelerators send them in the background. There, a message that waited for the norm of all
         gradients could not overlap the backward pass.
         """
-        return num_parts(self.term_axes, self.mesh) > 1 and platform(self.mesh) == "cpu"
+        return count_shards(self.partial_axes, self.mesh) > 1 and platform(self.mesh) == "cpu"
 
     @property
     def loss_takes_state(self) -> bool:
@@ -168,9 +168,9 @@ class StepConfig:
         return self.whole_batch and not self.loss_per_part and self.privacy is None
 
     @property
-    def dividing_axes(self) -> tuple[str, ...]:
+    def all_batch_axes(self) -> tuple[str, ...]:
         """All axes that shard the batch."""
-        return (*axes_of(self.workers), *self.batch_axes)
+        return (*entry_to_axes(self.workers), *self.batch_axes)
 
     @property
     def is_pipeline(self) -> bool:
@@ -178,7 +178,7 @@ class StepConfig:
         return isinstance(self.loss_fn, StagedLoss)
 
     @property
-    def mapping(self) -> Mapping | None:
+    def mapping(self) -> WorkerMapping | None:
         """How the gradients are mapped over the workers; None leaves it to ``run_on_workers``."""
         if asked := self.given_mapping or getattr(self.loss_fn, "mapping", None):
             return asked

@@ -13,15 +13,15 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import call_on_auto_axes
-from jdml.sharding.fit import axes_of, num_parts
-from jdml.sharding.programs.counted import call_counted
+from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.train.state import TrainState, WorkerRegion
 from jdml.train.step.loss.step_number import with_step_number
-from jdml.train.step.validate import Axis
+from jdml.train.step.validate import WorkerAxis
 
 
-def consensus(region: WorkerRegion, per_worker: TrainState, state: TrainState) -> PyTree:
+def average_workers(region: WorkerRegion, per_worker: TrainState, state: TrainState) -> PyTree:
     """``(params, model_state)``, with the mean over dim 0 of every leaf that has a worker dim."""
     (mesh, workers), flags = region, jax.tree.leaves((per_worker.params, per_worker.model_state))
     leaves, treedef = jax.tree.flatten((state.params, state.model_state))
@@ -29,9 +29,11 @@ def consensus(region: WorkerRegion, per_worker: TrainState, state: TrainState) -
     traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
     found: dict[int, jax.Array] = {}
     if stacked and not traced and spans_processes(mesh, workers):
-        found = call_on_auto_axes(functools.partial(equal_leaves, mesh, workers), mesh, stacked)
+        found = call_on_auto_axes(
+            functools.partial(find_equal_leaves, mesh, workers), mesh, stacked
+        )
     if rest := {i: x for i, x in stacked.items() if i not in found}:
-        found |= call_counted(_means, mesh, rest)
+        found |= call_and_count_bytes(_average_leaves, mesh, rest)
     means = [found.get(i, x) for i, x in enumerate(leaves)]
     params, model_state = jax.tree.unflatten(treedef, means)
     return params, with_step_number(model_state, state.step)
@@ -44,7 +46,9 @@ def mean_over_dim_0(x: jax.Array) -> jax.Array:
     return x[0]
 
 
-def equal_leaves(mesh: Mesh, workers: Axis, stacked: dict[int, jax.Array]) -> dict[int, jax.Array]:
+def find_equal_leaves(
+    mesh: Mesh, workers: WorkerAxis, stacked: dict[int, jax.Array]
+) -> dict[int, jax.Array]:
     """Those float arrays that are equal on all workers, without their worker dim.
 
     A worker sends 8 bytes for each array.
@@ -52,31 +56,31 @@ def equal_leaves(mesh: Mesh, workers: Axis, stacked: dict[int, jax.Array]) -> di
     floats = {i: x for i, x in stacked.items() if jnp.issubdtype(x.dtype, jnp.floating)}
     if not floats:
         return {}
-    sums = np.asarray(call_counted(_checksums, mesh, list(floats.values()), mesh))
+    sums = np.asarray(call_and_count_bytes(_compute_checksums, mesh, list(floats.values()), mesh))
     equal = (sums == sums[:1]).all(axis=(0, 2))
     chosen = {i: x for (i, x), same in zip(floats.items(), equal, strict=True) if same}
-    return _own_copies(chosen, mesh, workers) if chosen else {}
+    return _take_local_copies(chosen, mesh, workers) if chosen else {}
 
 
 @jax.jit
-def _means(tree: PyTree) -> PyTree:
+def _average_leaves(tree: PyTree) -> PyTree:
     return jax.tree.map(mean_over_dim_0, tree)
 
 
 @functools.partial(jax.jit, static_argnums=(1, 2))
-def _own_copies(tree: PyTree, mesh: Mesh, workers: Axis) -> PyTree:
+def _take_local_copies(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> PyTree:
     return jax.shard_map(
         lambda tree: jax.tree.map(lambda x: x[0], tree),
         mesh=mesh,
         in_specs=PartitionSpec(workers),
         out_specs=PartitionSpec(),
-        axis_names=set(axes_of(workers)),
+        axis_names=set(entry_to_axes(workers)),
         check_vma=False,
     )(tree)
 
 
 @functools.partial(jax.jit, static_argnums=1)
-def _checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
+def _compute_checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
     """uint32 ``[workers, arrays, 2]``: sums of hashes of each element's bits and position."""
 
     def of(x: jax.Array) -> jax.Array:
@@ -93,8 +97,10 @@ def _checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
     return jax.lax.with_sharding_constraint(sums, NamedSharding(mesh, PartitionSpec()))
 
 
-def spans_processes(mesh: Mesh, workers: Axis) -> bool:
+def spans_processes(mesh: Mesh, workers: WorkerAxis) -> bool:
     """Whether some process holds no device of some worker."""
-    dims = [mesh.axis_names.index(axis) for axis in axes_of(workers)]
-    grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(num_parts(workers, mesh), -1)
+    dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
+    grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(
+        count_shards(workers, mesh), -1
+    )
     return len({frozenset(device.process_index for device in row) for row in grid}) > 1

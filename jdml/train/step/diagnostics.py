@@ -21,7 +21,7 @@ def is_diagnostic(name: str) -> bool:
     return name.split("/")[0] in (GRAD_NORM, WORKER_GRAD_NORM, LEARNING_RATE)
 
 
-def norm_of(gradients: PyTree) -> jax.Array:
+def global_norm(gradients: PyTree) -> jax.Array:
     """The norm of all leaves together, in float32 at least."""
     wide = [x.astype(jnp.float32) if x.itemsize < 4 else x for x in jax.tree.leaves(gradients)]
     # The operations of Optax's clipping, so that the compiler can share them.
@@ -29,14 +29,14 @@ def norm_of(gradients: PyTree) -> jax.Array:
         return optax.tree.norm(wide)
 
 
-def norms_of_workers(gradients: PyTree, num_workers: int) -> jax.Array:
+def compute_worker_norms(gradients: PyTree, num_workers: int) -> jax.Array:
     """``[workers]``, from leaves ``[workers, ...]``."""
     if num_workers == 1:
-        return norm_of(jax.tree.map(lambda x: jax.lax.squeeze(x, (0,)), gradients))[None]
-    return jax.vmap(norm_of)(gradients)
+        return global_norm(jax.tree.map(lambda x: jax.lax.squeeze(x, (0,)), gradients))[None]
+    return jax.vmap(global_norm)(gradients)
 
 
-def learning_rates(opt_state: PyTree) -> Metrics:
+def get_learning_rates(opt_state: PyTree) -> Metrics:
     """The rates that ``optax.inject_hyperparams`` has used last.
 
     Several go by their labels in ``optax.partition``, or else by their order in the chain.

@@ -21,9 +21,9 @@ import optax
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.patterns import nearest, warn_of_unmatched
+from jdml.sharding.unmatched_patterns import suggest_nearest_names, warn_of_unmatched
 
-Frozen = str | Callable[[str], bool]
+FrozenSelector = str | Callable[[str], bool]
 """A regular expression that is searched for in a parameter's path (``"layers/mlp/up/kernel"``), or
 a function of the path."""
 
@@ -68,7 +68,7 @@ class FrozenSplit:
         return jax.tree.unflatten(self.structure, [next(parts[f]) for f in self.is_frozen])
 
 
-def divide(params: PyTree, frozen: Frozen, caller: str = "make_step") -> FrozenSplit:
+def split_frozen(params: PyTree, frozen: FrozenSelector, caller: str = "make_step") -> FrozenSplit:
     """Determines from the parameters' paths which of them are frozen.
 
     Raises:
@@ -88,31 +88,31 @@ def divide(params: PyTree, frozen: Frozen, caller: str = "make_step") -> FrozenS
         which = "every parameter is" if all(is_frozen) else "no parameter is"
         hint = f"the paths are {abridged(paths, 4)}"
         if isinstance(pattern, str) and not any(re.search(pattern, path) for path in paths):
-            hint = f"{nearest(pattern, paths)}; a whole path is {paths[0]!r}"
+            hint = f"{suggest_nearest_names(pattern, paths)}; a whole path is {paths[0]!r}"
         raise ValueError(f"{caller}: with frozen={frozen!r} {which} frozen; {hint}")
     if isinstance(pattern, str):
         warn_of_unmatched(f"{caller}(frozen=...)", [pattern], paths)
     return FrozenSplit(jax.tree.structure(params), is_frozen)
 
 
-def seen_by_loss(params: PyTree) -> PyTree:
+def unwrap_lookahead(params: PyTree) -> PyTree:
     """The parameters, or the fast ones of a lookahead pair; also for trees of specs or flags."""
     return params.fast if isinstance(params, optax.LookaheadParams) else params
 
 
-def trainable(params: PyTree) -> PyTree:
+def filter_trainable(params: PyTree) -> PyTree:
     """The tree with ``None`` in place of every leaf that is not floating-point."""
-    return like_trainable(params, params)
+    return filter_like_trainable(params, params)
 
 
-def like_trainable(tree: PyTree, params: PyTree) -> PyTree:
+def filter_like_trainable(tree: PyTree, params: PyTree) -> PyTree:
     """Like :func:`trainable`, for a tree with one leaf (a spec, a flag) per parameter."""
     if all(_is_float(x) for x in jax.tree.leaves(params)):
         return tree
     return jax.tree.map(lambda x, leaf: leaf if _is_float(x) else None, params, tree)
 
 
-def with_constants(trained: PyTree, params: PyTree) -> PyTree:
+def merge_trainable(trained: PyTree, params: PyTree) -> PyTree:
     """``params`` with its floating-point leaves replaced by those of ``trained``."""
     new = iter(jax.tree.leaves(trained))
     return jax.tree.map(lambda x: next(new) if _is_float(x) else x, params)

@@ -7,8 +7,8 @@ from typing import Any
 import jax
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline.staged import StagedLoss
-from jdml.partition.pipeline.within import check_compiled
+from jdml.partition.pipeline.intra_stage_sharding import check_compiled
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.gathered import warn_of_unused_codec
 from jdml.sharding.host_arrays import spans_all_processes
@@ -18,14 +18,14 @@ from jdml.train.loss_scale import check_float16
 from jdml.train.state import TrainState
 from jdml.train.step import unused_axes
 from jdml.train.step.compiler_options import CompilerOptions
-from jdml.train.step.layers.stacked import AnyState, StackedState, Stacking, stacking_of
+from jdml.train.step.layers.stacked import AnyState, StackedState, StateStacker, make_stacker
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.loss.objective import warn_of_separate_models
 from jdml.train.step.offload import constrain_on_device
 from jdml.train.step.overlap.barriers import wants_barriers, with_barriers
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batches
-from jdml.train.step.worker_traffic import say_if_loss_sends_much
+from jdml.train.step.worker_traffic import log_heavy_loss_traffic
 
 
 class JittedStep:
@@ -41,13 +41,13 @@ class JittedStep:
     ) -> None:
         self.program, self.steps_per_call = program, steps_per_call
         self.compiler_options = CompilerOptions(compiler_options, program.mesh)
-        self.stacking: Stacking | None = None
+        self.stacking: StateStacker | None = None
         self._functions: dict[tuple[bool, int], Any] = {}
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> None:
         """Builds the program for a state of these arrays, unless it is for such a state."""
         if self.program.prepare(params, key, model_state):
-            self.stacking = stacking_of(self.program)
+            self.stacking = make_stacker(self.program)
             self._functions.clear()
 
     def function(self, state: AnyState) -> Any:
@@ -56,23 +56,27 @@ class JittedStep:
         # The other processes may yet drop more options.
         if (key := (is_stacked, len(options.dropped))) not in self._functions:
             stacking = self.stacking if is_stacked else None
-            self._functions[key] = _jit(self.program, self.steps_per_call, options.passed, stacking)
+            self._functions[key] = _jit_step(
+                self.program, self.steps_per_call, options.passed, stacking
+            )
         return self._functions[key]
 
-    def check_trace(self, state: AnyState, batch: PyTree, more: tuple[Any, ...]) -> None:
+    def check_trace(self, state: AnyState, batch: PyTree, extra_args: tuple[Any, ...]) -> None:
         """Warns of what the step was given and does not use.
 
         These are a mesh axis, a codec of FSDP, a loss scale, and workers that exchange nothing.
         """
         config, layout = self.program.config, self.program.layout
         # The step lays out the batch itself, so the sharding in which it comes uses no axis.
-        left = unused_axes.not_sharding(config.mesh, config.dividing_axes, (state, more))
+        left = unused_axes.find_non_sharding_axes(
+            config.mesh, config.all_batch_axes, (state, extra_args)
+        )
         codec = None if config.rules is None else config.rules.fsdp_codec
         differ = any(jax.tree.leaves(layout.flags.params))
         may_be_separate = differ and config.num_workers > 1 and not config.separate_models
         if left or layout.scales_loss or codec is not None or may_be_separate:
             # JAX reuses this trace for the next call.
-            jaxpr = self.function(state).trace(state, batch, *more).jaxpr
+            jaxpr = self.function(state).trace(state, batch, *extra_args).jaxpr
             if may_be_separate:
                 warn_of_separate_models(config, jaxpr)
             if layout.scales_loss:
@@ -105,16 +109,16 @@ class JittedStep:
             check_compiled(compile, mesh, pipeline.axis)
         elif "stage" in mesh.shape and platform(mesh) == "cpu":
             check_compiled(compile, mesh, "stage")  # the loss may call a pipeline
-        if program.config.term_axes and program.config.num_workers > 1:
-            say_if_loss_sends_much(compile(), program.config)
+        if program.config.partial_axes and program.config.num_workers > 1:
+            log_heavy_loss_traffic(compile(), program.config)
         program.loss.activations.check(compile, self.steps_per_call, program.passes_per_step)
 
 
-def _jit(
+def _jit_step(
     program: StepProgram,
     steps_per_call: int,
     options: dict[str, Any] | None,
-    stacking: Stacking | None = None,
+    stacking: StateStacker | None = None,
 ) -> Any:
     """The jitted function of ``steps_per_call`` steps, which donates the state."""
     # JAX keeps traces by the function, and the program may get another layout.

@@ -11,19 +11,19 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.sharding import optimizer_specs
-from jdml.sharding.constrain import without
-from jdml.sharding.explicit import spec_of
-from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.constrain import remove_spec_axes
+from jdml.sharding.divisibility import entry_to_axes, fit_spec
+from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.optimizer import zero_specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState, stack_shapes
 from jdml.train.step import validate
-from jdml.train.step.chain import TracedChain, WireSpecs, metrics_of, trace_chain
+from jdml.train.step.chain import TracedChain, WireSpecs, get_chain_metrics, trace_chain
 from jdml.train.step.config import StepConfig
-from jdml.train.step.frozen import FrozenSplit, divide, seen_by_loss
-from jdml.train.step.loss.fp8_scales import scales_of
-from jdml.train.step.offload import HOST, offloaded
+from jdml.train.step.frozen import FrozenSplit, split_frozen, unwrap_lookahead
+from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.train.step.offload import HOST, with_host_memory
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -45,7 +45,7 @@ class StateLayout:
     flags: TrainState
     traced: TracedChain
     param_specs: PyTree
-    divided_specs: PyTree
+    zero_specs: PyTree
     model_state_specs: PyTree
     frozen_split: FrozenSplit | None
     frozen_specs: tuple[PartitionSpec, ...]
@@ -68,7 +68,7 @@ class StateLayout:
     @functools.cached_property
     def metric_flags(self) -> dict[str, PyTree]:
         """The flags of the metrics in the chain's state."""
-        return metrics_of(self.flags.opt_state)
+        return get_chain_metrics(self.flags.opt_state)
 
     @property
     def signature(self) -> Any:
@@ -88,16 +88,16 @@ def find_layout(
     config: StepConfig, params: PyTree, key: jax.Array, model_state: PyTree
 ) -> StateLayout:
     """The layout for these arrays or shapes."""
-    split = None if config.frozen is None else divide(params, config.frozen)
+    split = None if config.frozen is None else split_frozen(params, config.frozen)
     trained = params if split is None else split.trained(params)
     validate.check_params(trained)
     validate.check_model_state(config.model_state, model_state)
-    if config.is_pipeline and (scales := scales_of(model_state)):
+    if config.is_pipeline and (scales := get_fp8_scales(model_state)):
         raise ValueError(
             f"step: a pipeline cannot update the scales of fp8 layers ({min(scales)}). Give the "
             "devices of 'stage' to 'fsdp', or use bfloat16."
         )
-    given = jax.tree.map(spec_of, params) if config.specs is None else config.specs
+    given = jax.tree.map(get_array_spec, params) if config.specs is None else config.specs
     specs = validate.check_specs(params, given, config.mesh, config.workers)
     param_specs = specs if split is None else split.trained(specs)
     divided_specs = param_specs
@@ -108,11 +108,11 @@ def find_layout(
 
     # JAX takes NumPy's float64 for float32, unless it is told otherwise.
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, jnp.result_type(x)), trained)
-    with validate.explained(config.workers, trained):
-        traced = trace_chain(config, shapes, _wire_specs(divided_specs))
+    with validate.explain_chain_errors(config.workers, trained):
+        traced = trace_chain(config, shapes, _get_wire_specs(divided_specs))
     _check_chain(config, traced)
 
-    model_state_specs = _model_state_specs(config, model_state, trained, param_specs)
+    model_state_specs = _get_model_state_specs(config, model_state, trained, param_specs)
     local = jax.tree.map(lambda _: config.model_state == "local", model_state)
     flags = TrainState(False, traced.params_flags, traced.opt_flags, local, False)
     on_worker = TrainState(
@@ -126,21 +126,21 @@ def find_layout(
         key=PartitionSpec(),
     )
     return StateLayout(
-        abstract=_placed(config, on_worker, state_specs, flags),
+        abstract=_make_abstract_state(config, on_worker, state_specs, flags),
         flags=flags,
         traced=traced,
         param_specs=param_specs,
-        divided_specs=divided_specs,
+        zero_specs=divided_specs,
         model_state_specs=model_state_specs,
         frozen_split=split,
         frozen_specs=() if split is None else split.frozen(specs),
     )
 
 
-def _wire_specs(specs: PyTree) -> WireSpecs:
+def _get_wire_specs(specs: PyTree) -> WireSpecs:
     found = tuple(leaves_with_paths(specs))
     if isinstance(specs, optax.LookaheadParams):  # only the fast parameters have gradients
-        found += tuple(leaves_with_paths(seen_by_loss(specs)))
+        found += tuple(leaves_with_paths(unwrap_lookahead(specs)))
     return found
 
 
@@ -150,7 +150,7 @@ def _check_chain(config: StepConfig, traced: TracedChain) -> None:
     check_outermost(traced.opt_state)
     scales_loss = isinstance(traced.opt_state, DynamicLossScaleState)
     if scales_loss and config.local_steps:
-        validate.refuse_local_steps(
+        validate.reject_local_steps(
             "dynamic_loss_scale, whose scale the workers agree on in every step; use bfloat16"
         )
     if scales_loss and config.is_pipeline:
@@ -160,24 +160,24 @@ def _check_chain(config: StepConfig, traced: TracedChain) -> None:
         )
 
 
-def _model_state_specs(
+def _get_model_state_specs(
     config: StepConfig, model_state: PyTree, params: PyTree, param_specs: PyTree
 ) -> PyTree:
     """A sharded leaf keeps its spec; another that mirrors a parameter gets that one's."""
     mirrored = optimizer_specs(model_state, params, param_specs)
     # Each worker has the whole state, which may also come from another mesh.
-    usable = set(config.mesh.axis_names) - set(axes_of(config.workers))
+    usable = set(config.mesh.axis_names) - set(entry_to_axes(config.workers))
 
     def spec(x: Any, of_parameter: PartitionSpec) -> PartitionSpec:
-        named = {axis for entry in spec_of(x) for axis in axes_of(entry)}
-        given = without(spec_of(x), frozenset(named - usable))
-        given = fit("model_state", x.shape, given, config.mesh, "replicate")
+        named = {axis for entry in get_array_spec(x) for axis in entry_to_axes(entry)}
+        given = remove_spec_axes(get_array_spec(x), frozenset(named - usable))
+        given = fit_spec("model_state", x.shape, given, config.mesh, "replicate")
         return given if any(given) else of_parameter
 
     return jax.tree.map(spec, model_state, mirrored)
 
 
-def _placed(
+def _make_abstract_state(
     config: StepConfig, on_worker: TrainState, specs: TrainState, flags: TrainState
 ) -> TrainState:
     """The shapes of one worker's state with worker dims, shardings and kinds of memory."""
@@ -190,6 +190,6 @@ def _placed(
     leaves = list(map(placed, leaves, jax.tree.leaves(specs), jax.tree.leaves(flags)))
     state = jax.tree.unflatten(treedef, leaves)
     if config.optimizer_memory == HOST:
-        opt_state = jax.tree.map(offloaded, state.opt_state, on_worker.opt_state)
+        opt_state = jax.tree.map(with_host_memory, state.opt_state, on_worker.opt_state)
         state = state._replace(opt_state=opt_state)
     return state

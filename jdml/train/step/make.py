@@ -25,12 +25,12 @@ from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
 from jdml.train.step.compiled import Step as Step
 from jdml.train.step.compiled import TrainStep as TrainStep
-from jdml.train.step.config import Mapping, StepConfig, Zero
-from jdml.train.step.frozen import Frozen
+from jdml.train.step.config import StepConfig, WorkerMapping, ZeroStage
+from jdml.train.step.frozen import FrozenSelector
 from jdml.train.step.layers.in_backward import InBackwardProgram
-from jdml.train.step.offload import Memory
+from jdml.train.step.offload import OptimizerMemory
 from jdml.train.step.program import StepProgram
-from jdml.train.step.validate import as_axes
+from jdml.train.step.validate import normalize_axes
 
 
 def make_step(
@@ -42,12 +42,12 @@ def make_step(
     *,
     rules: Rules | None = None,
     batch_axes: Sequence[str] = (),
-    zero: Zero = 0,
-    optimizer_memory: Memory = "device",
+    zero: ZeroStage = 0,
+    optimizer_memory: OptimizerMemory = "device",
     accumulate: int = 1,
     model_state: Literal["mean", "local"] | None = None,
-    mapping: Mapping | None = None,
-    frozen: Frozen | None = None,
+    mapping: WorkerMapping | None = None,
+    frozen: FrozenSelector | None = None,
     steps_per_call: int = 1,
     skip_not_finite: bool = False,
     compiler_options: dict[str, Any] | None = None,
@@ -211,7 +211,7 @@ def make_step(
     """
     mesh = as_mesh("make_step", mesh)
     check_int("make_step", "steps_per_call", steps_per_call)
-    workers, batch_axes = as_axes(workers, batch_axes)
+    workers, batch_axes = normalize_axes(workers, batch_axes)
     config = StepConfig(
         loss_fn=loss_fn,
         tx=tx,
@@ -238,22 +238,22 @@ def make_step(
         diagnostics=diagnostics,
         separate_models=separate_models or getattr(loss_fn, "separate_models", False),
     )
-    return step_of(config, steps_per_call, compiler_options, host_batch)
+    return make_step_from_config(config, steps_per_call, compiler_options, host_batch)
 
 
-def step_of(
+def make_step_from_config(
     config: StepConfig,
     steps_per_call: int,
     compiler_options: dict[str, Any] | None,
     host_batch: HostBatch,
 ) -> Step:
     """:func:`make_step` for a configuration."""
-    program = _program_of(config)
+    program = _make_program(config)
     step = TrainStep(program, steps_per_call, compiler_options, host_batch)
     return Step(Init(program, step), step)
 
 
-def _program_of(config: StepConfig) -> StepProgram:
+def _make_program(config: StepConfig) -> StepProgram:
     if config.privacy is not None:  # it refuses in_backward
         return PrivateProgram(config, config.privacy)
     return StepProgram(config) if config.in_backward is None else InBackwardProgram(config)

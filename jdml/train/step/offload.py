@@ -19,7 +19,7 @@ from jdml._checks import check_choice
 from jdml._typing import PyTree
 from jdml.sharding.platforms import memory_kinds
 
-Memory = Literal["device", "pinned_host"]
+OptimizerMemory = Literal["device", "pinned_host"]
 """The memory that holds the optimizer's state between steps."""
 
 HOST = "pinned_host"
@@ -27,7 +27,7 @@ HOST = "pinned_host"
 
 def check_memory(memory: str, mesh: Mesh) -> None:
     """Checks that this kind of memory exists and that the devices can access it."""
-    check_choice("make_step", "optimizer_memory", memory, get_args(Memory))
+    check_choice("make_step", "optimizer_memory", memory, get_args(OptimizerMemory))
     kinds = {kind for device in mesh.devices.flat for kind in memory_kinds(device)}
     if memory == HOST and HOST not in kinds:
         raise ValueError(
@@ -37,42 +37,46 @@ def check_memory(memory: str, mesh: Mesh) -> None:
         )
 
 
-def offloaded(x: jax.ShapeDtypeStruct, on_worker: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+def with_host_memory(
+    x: jax.ShapeDtypeStruct, on_worker: jax.ShapeDtypeStruct
+) -> jax.ShapeDtypeStruct:
     """An abstract leaf in the host's memory, unless it is a scalar without its worker dim."""
     return x.update(sharding=x.sharding.with_memory_kind(HOST)) if on_worker.ndim else x
 
 
-def fetch(tree: PyTree, shardings: PyTree) -> PyTree:
+def fetch_from_host(tree: PyTree, shardings: PyTree) -> PyTree:
     """Copies leaves from the host's memory to the devices; for use inside ``jit``."""
     return jax.tree.map(
-        lambda x, s: jax.device_put(x, jax.memory.Space.Device) if _on_host(s) else x,
+        lambda x, s: jax.device_put(x, jax.memory.Space.Device) if _is_on_host(s) else x,
         tree,
         shardings,
     )
 
 
-def fetched(tree: PyTree) -> PyTree:
+def fetch_eagerly(tree: PyTree) -> PyTree:
     """:func:`fetch` outside of ``jit``; leaves that lie on the devices are not copied."""
 
     def copied(x: jax.Array) -> jax.Array:
         # On CPUs, ``device_put`` of jax 0.12 refuses an array that a program has offloaded.
-        copy = functools.partial(fetch, shardings=x.sharding)
+        copy = functools.partial(fetch_from_host, shardings=x.sharding)
         return jax.jit(copy, out_shardings=x.sharding.with_memory_kind("device"))(x)
 
-    return jax.tree.map(lambda x: copied(x) if _on_host(x.sharding) else x, tree)
+    return jax.tree.map(lambda x: copied(x) if _is_on_host(x.sharding) else x, tree)
 
 
-def send_back(tree: PyTree, shardings: PyTree) -> PyTree:
+def send_to_host(tree: PyTree, shardings: PyTree) -> PyTree:
     """Copies leaves back to the host's memory, the inverse of :func:`fetch`."""
-    return jax.tree.map(lambda x, s: jax.device_put(x, s) if _on_host(s) else x, tree, shardings)
+    return jax.tree.map(lambda x, s: jax.device_put(x, s) if _is_on_host(s) else x, tree, shardings)
 
 
 def constrain_on_device(tree: PyTree, shardings: PyTree) -> PyTree:
     """Constrains the shardings of leaves on the devices; :func:`send_back` sets those of others."""
     return jax.tree.map(
-        lambda x, s: x if _on_host(s) else jax.lax.with_sharding_constraint(x, s), tree, shardings
+        lambda x, s: x if _is_on_host(s) else jax.lax.with_sharding_constraint(x, s),
+        tree,
+        shardings,
     )
 
 
-def _on_host(sharding: NamedSharding) -> bool:
+def _is_on_host(sharding: NamedSharding) -> bool:
     return sharding.memory_kind == HOST

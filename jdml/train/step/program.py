@@ -15,31 +15,31 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
-from jdml.sharding.counts import split_count, times, with_count
-from jdml.sharding.fit import num_parts
-from jdml.sharding.samples import common_rows
+from jdml.sharding.counts import multiply_by_weight, split_count, with_count
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.samples import batch_size_gcd
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite
 from jdml.train.state import TrainState, strip_weak_type
-from jdml.train.step.chain import Chain, metrics_of
+from jdml.train.step.chain import WorkerChain, get_chain_metrics
 from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.diagnostics import (
     GRAD_NORM,
     WORKER_GRAD_NORM,
-    learning_rates,
-    norms_of_workers,
+    compute_worker_norms,
+    get_learning_rates,
 )
-from jdml.train.step.frozen import like_trainable, seen_by_loss
+from jdml.train.step.frozen import filter_like_trainable, unwrap_lookahead
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
 from jdml.train.step.loss.gradients import Metrics, SharedInputs
-from jdml.train.step.loss.metric_terms import split_terms, update_carrying
-from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.param_writes import apply_writes
+from jdml.train.step.loss.partial_metrics import split_partial_metrics, update_and_average_metrics
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
-from jdml.train.step.loss.workers import rules_of_worker, run_on_workers
-from jdml.train.step.loss.writes import apply_writes
-from jdml.train.step.offload import fetch, send_back
+from jdml.train.step.loss.worker_weighting import average_worker_metrics
+from jdml.train.step.loss.workers import run_on_workers, use_worker_rules
+from jdml.train.step.offload import fetch_from_host, send_to_host
 
 
 class StepProgram:
@@ -49,7 +49,7 @@ class StepProgram:
         self.config = config
         self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
-        self._is_first = config.warns_of_uneven_batch
+        self._warns_of_uneven_batch = config.warns_of_uneven_batch
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
         """Finds the layout of a state of these arrays; returns whether it is a new one."""
@@ -58,7 +58,7 @@ class StepProgram:
         self.check_layout(layout)
         if old is not None and old.signature == layout.signature:
             return False
-        self._loss = WorkerLoss(self.config.of_loss, layout)
+        self._loss = WorkerLoss(self.config.loss_config, layout)
         return True
 
     @property
@@ -79,7 +79,7 @@ class StepProgram:
         return self.loss.layout
 
     @property
-    def chain(self) -> Chain:
+    def chain(self) -> WorkerChain:
         """What runs the Optax chain."""
         return self.layout.traced.chain
 
@@ -118,7 +118,7 @@ class StepProgram:
         """How often a step runs the function whose activations are constrained."""
         return self.config.accumulate
 
-    def unweighed_metrics(self) -> dict[str, PyTree]:
+    def get_unweighted_metrics(self) -> dict[str, PyTree]:
         """The metrics that are not the loss function's, with True for those of each worker."""
         skipped = {"skipped": True} if self.config.skip_not_finite else {}
         return {**self.layout.metric_flags, **skipped}
@@ -129,7 +129,7 @@ class StepProgram:
         """The state before the first step, from the trained parameters."""
 
         def on_worker(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree, PyTree]:
-            return params, self.chain.initial(params), model_state
+            return params, self.chain.init_state(params), model_state
 
         # Copied, because an input that is returned would be deleted when the state is donated.
         params, model_state = jax.tree.map(jnp.copy, (params, model_state))
@@ -150,7 +150,7 @@ class StepProgram:
 
         def on_worker() -> DynamicLossScaleState:
             params = optax.tree.zeros_like(self.layout.traced.shapes)
-            return self.chain.initial(params)._replace(inner=())
+            return self.chain.init_state(params)._replace(inner=())
 
         shardings = self.layout.opt_shardings._replace(inner=())
         make = functools.partial(self.config.region.run, on_worker, (), (), flags)
@@ -161,24 +161,31 @@ class StepProgram:
     ) -> tuple[TrainState, Metrics]:
         """One step; it takes :meth:`extra_args` after the batch."""
         config, layout = self.config, self.layout
-        if (count := self._micro_batches_for(batch)) != config.accumulate:
+        if (count := self._choose_num_micro_batches(batch)) != config.accumulate:
             other = type(self)(dataclasses.replace(config, accumulate=count))
-            other._loss = WorkerLoss(other.config.of_loss, layout)
+            other._loss = WorkerLoss(other.config.loss_config, layout)
             return other.step(state, batch, *extra_args)
         flags = layout.flags
-        worker_keys, update_key = step_keys(state, config.of_loss.num_workers)
+        worker_keys, update_key = make_step_keys(state, config.loss_config.num_workers)
         frozen = extra_args[0] if extra_args else ()
         shared = SharedInputs(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
-        arguments = self._worker_arguments(config.of_loss, state, batch, worker_keys, shared)
-        gradients, losses, metrics, model_state = run_on_workers(
-            config.of_loss, self.loss.gradients(config.loss_fn), arguments, layout.weight_flags
+        arguments = self._make_worker_arguments(
+            config.loss_config, state, batch, worker_keys, shared
         )
-        metrics, carried = split_terms(metrics)
-        if config.term_axes:  # the dim of the terms becomes that of the workers
+        gradients, losses, metrics, model_state = run_on_workers(
+            config.loss_config,
+            self.loss.make_gradient_fn(config.loss_fn),
+            arguments,
+            layout.weight_flags,
+        )
+        metrics, carried = split_partial_metrics(metrics)
+        if config.partial_axes:  # the dim of the terms becomes that of the workers
             gradients, carried = jax.tree.map(lambda x: x[0], (gradients, carried))
         if config.shares_keys:
-            first_key = step_keys(state, 1)[0][0]  # worker_keys[0] would have to be sent
-            model_state = self.loss.with_first_keys(model_state, state.model_state, first_key)
+            first_key = make_step_keys(state, 1)[0][0]  # worker_keys[0] would have to be sent
+            model_state = self.loss.with_first_worker_keys(
+                model_state, state.model_state, first_key
+            )
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
             written = jax.tree.map(_finite_or, written, state.params)
@@ -188,8 +195,8 @@ class StepProgram:
             self._gradient_specs(state),
         )
         if self._logs_norm and GRAD_NORM not in metrics:
-            metrics, carried = self._with_norm(metrics, carried, gradients, shared.scale)
-        if config.term_axes:  # the mean over the workers is then the sum of the terms
+            metrics, carried = self._add_gradient_norm(metrics, carried, gradients, shared.scale)
+        if config.partial_axes:  # the mean over the workers is then the sum of the terms
             gradients, carried = jax.tree.map(
                 lambda x: x * config.num_workers, (gradients, carried)
             )
@@ -205,7 +212,7 @@ class StepProgram:
             counts = jnp.where(finite, 1.0 if counts is None else counts, 0.0)
             metrics = jax.vmap(with_count)(metrics, counts)
         # With local steps the compiler removes these means, unless the chain reads the loss.
-        loss, metrics, shares = mean_of_workers(losses, metrics)
+        loss, metrics, shares = average_worker_metrics(losses, metrics)
         if config.local_steps:
             metrics = jax.tree.map(
                 lambda x: self.constrain(x, PartitionSpec(config.workers)), own_metrics
@@ -213,19 +220,19 @@ class StepProgram:
             shares = split_count(own_metrics)[1]
         # Workers that take the same steps weigh their gradients by what each has counted.
         if shares is not None and layout.traced.lockstep.axes:
-            gradients, shares = layout.traced.lockstep.weighed(
-                gradients, shares, counts=config.local_steps
+            gradients, shares = layout.traced.lockstep.weight_gradients(
+                gradients, shares, are_counts=config.local_steps
             )
         else:
             shares = None
         shares_flag = None if shares is None else True
         gradients_flags = jax.tree.map(lambda _: True, gradients)
-        old = state._replace(opt_state=fetch(state.opt_state, layout.opt_shardings))
+        old = state._replace(opt_state=fetch_from_host(state.opt_state, layout.opt_shardings))
         update = functools.partial(self.chain.update, skip_ignored=True)
         own, shared_by_all = dict.fromkeys(carried, True), dict.fromkeys(carried, False)
         with jax.named_scope(UPDATE_SCOPE):
             params, opt_state, means = config.region.run(
-                functools.partial(update_carrying, update, config.workers),
+                functools.partial(update_and_average_metrics, update, config.workers),
                 (gradients, written, old.opt_state, loss, update_key, shares, carried),
                 (gradients_flags, flags.params, flags.opt_state, False, False, shares_flag, own),
                 (flags.params, flags.opt_state, shared_by_all),
@@ -244,61 +251,61 @@ class StepProgram:
         It has the step's keys and micro-batches, but no loss scale, no privacy, and no regions for
         workers or for the stages of ``pipeline_layers``. A loss of the whole batch is one worker.
         """
-        config, loss_fn = self.config.of_loss, self.config.loss_fn
+        config, loss_fn = self.config.loss_config, self.config.loss_fn
         config = dataclasses.replace(
             config,
             loss_fn=getattr(loss_fn, "loss_fn", loss_fn) if config.is_pipeline else loss_fn,
-            accumulate=self._micro_batches_for(batch),
+            accumulate=self._choose_num_micro_batches(batch),
             given_mapping="vmap" if config.workers else None,
-            term_axes=(),
+            partial_axes=(),
             in_backward=None,
             privacy=None,
         )
-        of_worker = WorkerLoss(config, self.layout).gradients(config.loss_fn)
-        (keys, _), shared = step_keys(state, config.num_workers), SharedInputs(None, frozen)
-        arguments = self._worker_arguments(config, state, batch, keys, shared)
+        of_worker = WorkerLoss(config, self.layout).make_gradient_fn(config.loss_fn)
+        (keys, _), shared = make_step_keys(state, config.num_workers), SharedInputs(None, frozen)
+        arguments = self._make_worker_arguments(config, state, batch, keys, shared)
         gradients, losses, metrics, model_state = run_on_workers(
             config, of_worker, arguments, self.layout.weight_flags
         )
         # As in the step, the 0/0 of a worker that has counted nothing is dropped.
         if (counts := split_count(metrics)[1]) is not None:
-            losses = times(losses, counts)
+            losses = multiply_by_weight(losses, counts)
             if (lockstep := self.layout.traced.lockstep).axes:
-                gradients, _ = lockstep.weighed(gradients, counts, counts=True)
+                gradients, _ = lockstep.weight_gradients(gradients, counts, are_counts=True)
         return losses, gradients, model_state
 
-    def _with_norm(
-        self, metrics: Metrics, carried: Metrics, gradients: PyTree, scale: jax.Array | None
+    def _add_gradient_norm(
+        self, metrics: Metrics, partial_metrics: Metrics, gradients: PyTree, scale: jax.Array | None
     ) -> tuple[Metrics, Metrics]:
         """Adds each worker's norm to its metrics, or to the terms that the exchange carries.
 
         With ``term_axes``, the gradients are still terms: to scale them first would copy them.
         """
         config = self.config
-        norms = norms_of_workers(gradients, config.num_workers)
+        norms = compute_worker_norms(gradients, config.num_workers)
         norms = norms if scale is None else norms / scale.astype(norms.dtype)
-        are_averaged = num_parts(self.layout.traced.lockstep.axes, self.mesh) > 1
+        are_averaged = count_shards(self.layout.traced.lockstep.axes, self.mesh) > 1
         name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
-        if config.carries_metrics and norms.dtype == jnp.float32 and name not in metrics:
-            return metrics, carried | {name: norms}
-        if config.term_axes:  # the other metrics are those of one loss
+        if config.piggybacks_metrics and norms.dtype == jnp.float32 and name not in metrics:
+            return metrics, partial_metrics | {name: norms}
+        if config.partial_axes:  # the other metrics are those of one loss
             norms = jnp.sum(norms, keepdims=True)
-        return {name: norms} | metrics, carried
+        return {name: norms} | metrics, partial_metrics
 
-    def _micro_batches_for(self, batch: PyTree) -> int:
+    def _choose_num_micro_batches(self, batch: PyTree) -> int:
         """Where their number changes no result, the next one that divides this batch."""
         config = self.config
         if (asked := self.count_for(batch)) != config.accumulate:
             return asked
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
-        samples = common_rows(batch, config.sample_dims)
-        rows, rest = divmod(samples, num_parts(config.dividing_axes, config.mesh))
+        samples = batch_size_gcd(batch, config.sample_dims)
+        rows, rest = divmod(samples, count_shards(config.all_batch_axes, config.mesh))
         if rest or not rows:  # split_batch says what is wrong
             return config.accumulate
         return next((n for n in range(config.accumulate, rows) if rows % n == 0), rows)
 
-    def _worker_arguments(
+    def _make_worker_arguments(
         self,
         config: StepConfig,
         state: TrainState,
@@ -307,11 +314,14 @@ class StepProgram:
         shared: SharedInputs,
     ) -> tuple[PyTree, ...]:
         """The arguments of ``run_on_workers``, with the micro-batches of this configuration."""
-        parts, self._is_first = split_batch(config, batch, self._is_first), False
-        with rules_of_worker(config):
-            return state.params, self._first_model_state(state), parts, keys, shared
+        parts, self._warns_of_uneven_batch = (
+            split_batch(config, batch, self._warns_of_uneven_batch),
+            False,
+        )
+        with use_worker_rules(config):
+            return state.params, self._prepare_model_state(state), parts, keys, shared
 
-    def _first_model_state(self, state: TrainState) -> PyTree:
+    def _prepare_model_state(self, state: TrainState) -> PyTree:
         """The model's state as the loss gets it."""
         model_state = with_step_number(state.model_state, state.step)
         if (update := self.config.before_step) is None:
@@ -326,8 +336,8 @@ class StepProgram:
         return jax.vmap(update, (dims, 0))(state.params, model_state)
 
     def _gradient_specs(self, state: TrainState) -> PyTree:
-        specs = self.layout.divided_specs if self.config.zero >= 2 else self.layout.param_specs
-        return like_trainable(seen_by_loss(specs), seen_by_loss(state.params))
+        specs = self.layout.zero_specs if self.config.zero >= 2 else self.layout.param_specs
+        return filter_like_trainable(unwrap_lookahead(specs), unwrap_lookahead(state.params))
 
     def _finish_step(
         self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
@@ -355,13 +365,13 @@ class StepProgram:
                 (old.params, old.opt_state, old.model_state),
             )
             metrics["skipped"] = 1.0 - taken.astype(jnp.float32)
-        opt_state = send_back(opt_state, layout.opt_shardings)
+        opt_state = send_to_host(opt_state, layout.opt_shardings)
         number = old.step + 1
         model_state = with_step_number(strip_weak_type(model_state), number)
         state = TrainState(number, params, opt_state, model_state, old.key)
-        return state, self.rates(opt_state) | {"loss": loss, **metrics}
+        return state, self.learning_rate_metrics(opt_state) | {"loss": loss, **metrics}
 
-    def rates(self, opt_state: PyTree) -> Metrics:
+    def learning_rate_metrics(self, opt_state: PyTree) -> Metrics:
         """The learning rates in the form of the loss's metrics, if the step reports them."""
         config = self.config
         if not config.diagnostics:
@@ -373,14 +383,14 @@ class StepProgram:
             rate = rate if own else jnp.broadcast_to(rate, (config.num_workers, *rate.shape))
             return self.constrain(rate, PartitionSpec(config.workers))
 
-        flags = learning_rates(self.layout.flags.opt_state)
-        return jax.tree.map(as_metric, learning_rates(opt_state), flags)
+        flags = get_learning_rates(self.layout.flags.opt_state)
+        return jax.tree.map(as_metric, get_learning_rates(opt_state), flags)
 
     def chain_metrics(self, opt_state: PyTree) -> Metrics:
         """The metrics in the chain's state; means over the workers, unless the steps are local."""
         return jax.tree.map(
             lambda x, own: jnp.mean(x, axis=0) if own and not self.config.local_steps else x,
-            metrics_of(opt_state),
+            get_chain_metrics(opt_state),
             self.layout.metric_flags,
         )
 
@@ -388,7 +398,7 @@ class StepProgram:
         return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))
 
 
-class ReportingProgram(StepProgram):
+class GradientReportingProgram(StepProgram):
     """The same step, which also returns the workers' mean gradients, as the metric ``KEY``."""
 
     KEY = "jdml.gradients"
@@ -400,7 +410,7 @@ class ReportingProgram(StepProgram):
         return state, metrics | {self.KEY: jax.tree.map(mean_over_dim_0, gradients)}
 
 
-def step_keys(state: TrainState, num_workers: int) -> tuple[jax.Array, jax.Array]:
+def make_step_keys(state: TrainState, num_workers: int) -> tuple[jax.Array, jax.Array]:
     """A random key for each worker's loss, and one for the chain."""
     workers_key, update_key = jax.random.split(jax.random.fold_in(state.key, state.step))
     numbers = jnp.arange(num_workers)

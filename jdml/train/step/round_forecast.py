@@ -28,10 +28,10 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.sharding.explicit import call_on_auto_axes
-from jdml.sharding.host_arrays import is_key, put
+from jdml.sharding.host_arrays import is_key, put_local_shards
 from jdml.train.state import TrainState
-from jdml.train.step.frozen import seen_by_loss, trainable
-from jdml.train.step.program import StepProgram, step_keys
+from jdml.train.step.frozen import filter_trainable, unwrap_lookahead
+from jdml.train.step.program import StepProgram, make_step_keys
 
 HORIZON = 1024
 """The number of calls of the step that one forecast covers."""
@@ -61,7 +61,7 @@ class RoundForecast:
         """Returns a state whose next calls take the branches that these counters lead to."""
         leaves, structure = jax.tree.flatten(state)
         for index, value in zip(self.counter_indices, counters, strict=True):
-            leaves[index] = put(value, leaves[index].sharding)
+            leaves[index] = put_local_shards(value, leaves[index].sharding)
         return jax.tree.unflatten(structure, leaves)
 
 
@@ -75,7 +75,7 @@ def make_forecast(
     state = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), layout.abstract)
     gradients = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct((program.config.num_workers, *x.shape), x.dtype),
-        trainable(seen_by_loss(layout.traced.shapes)),
+        filter_trainable(unwrap_lookahead(layout.traced.shapes)),
     )
     loss = jax.ShapeDtypeStruct((), jnp.result_type(float))
     scan = functools.partial(_takes_branch, program, branches, steps_per_call)
@@ -112,7 +112,7 @@ def _takes_branch(
     def update(state: TrainState, _: Any) -> tuple[TrainState, jax.Array]:
         params, opt_state = program.config.region.run(
             program.chain.update,
-            (gradients, state.params, state.opt_state, loss, step_keys(state, 1)[1]),
+            (gradients, state.params, state.opt_state, loss, make_step_keys(state, 1)[1]),
             (per_worker, flags.params, flags.opt_state, False, False),
             (flags.params, flags.opt_state),
         )

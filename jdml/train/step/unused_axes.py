@@ -18,23 +18,23 @@ from jax.sharding import Mesh
 
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
-from jdml.sharding.auto.unused_axes import about_unused, not_named
-from jdml.sharding.auto.unused_axes import not_sharding as not_sharding
-from jdml.tracing.walk import equations, scope_of
+from jdml.sharding.auto.unused_axes import explain_unused_axis, find_unreferenced_axes
+from jdml.sharding.auto.unused_axes import find_non_sharding_axes as find_non_sharding_axes
+from jdml.tracing.walk import get_name_stack, walk_equations
 
 
 def loss_equations(jaxpr: ClosedJaxpr) -> Iterator[JaxprEqn]:
     """All equations of a traced step, at any depth, except those of the chain's update."""
-    return equations(jaxpr, skip=lambda equation: UPDATE_SCOPE in scope_of(equation))
+    return walk_equations(jaxpr, skip=lambda equation: UPDATE_SCOPE in get_name_stack(equation))
 
 
 def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: ClosedJaxpr) -> None:
     """Warns of each of these axes that no constraint, spec or collective of the loss names."""
-    for axis in not_named(axes, loss_equations(jaxpr)):
+    for axis in find_unreferenced_axes(axes, loss_equations(jaxpr)):
         if caller == "Trainer":  # which has no batch_axes
             about = "Its devices do the same work; give them to 'data' or 'fsdp', or pass specs=."
         else:
-            about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
+            about = explain_unused_axis(mesh, axis, f"batch_axes=({axis!r},)")
         warn_once_per_job(
             f"{caller}: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
             f"no samples, no parameter, no constraint in the loss. {about}"

@@ -16,18 +16,20 @@ from jdml._internals.errors import Failure, is_of_unbound_axis, place_of_branch,
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.fit import axes_of, fit, num_parts
+from jdml.sharding.divisibility import count_shards, entry_to_axes, fit_spec
 from jdml.sharding.paths import broadcast_specs, holds_modules, leaves_with_paths
-from jdml.train.step.frozen import trainable
+from jdml.train.step.frozen import filter_trainable
 
-Axis = str | tuple[str, ...]
+WorkerAxis = str | tuple[str, ...]
 """The worker axis, or the axes whose positions in row-major order are the workers.
 
 ``()`` stands for one program on the global batch.
 """
 
 
-def as_axes(workers: Axis | None, batch_axes: Sequence[str]) -> tuple[Axis, tuple[str, ...]]:
+def normalize_axes(
+    workers: WorkerAxis | None, batch_axes: Sequence[str]
+) -> tuple[WorkerAxis, tuple[str, ...]]:
     """These arguments in one form: a single worker axis is a string, and none is ``()``."""
     if isinstance(batch_axes, str):
         raise ValueError(
@@ -45,18 +47,18 @@ def as_axes(workers: Axis | None, batch_axes: Sequence[str]) -> tuple[Axis, tupl
     return workers, tuple(batch_axes)
 
 
-def check_axes(mesh: Mesh, workers: Axis, batch_axes: Sequence[str], zero: int) -> None:
+def check_axes(mesh: Mesh, workers: WorkerAxis, batch_axes: Sequence[str], zero: int) -> None:
     """Checks the arguments of ``make_step`` that name mesh axes, or shard over them."""
-    for axis in (*axes_of(workers), *batch_axes):
+    for axis in (*entry_to_axes(workers), *batch_axes):
         if axis not in mesh.axis_names:
             raise ValueError(
                 f"make_step: the mesh has axes {mesh.axis_names}, not {axis!r}. Name one of them, "
                 f"or build the mesh with it: make_mesh({{{axis!r}: ..., ...}}). A size of 1 is "
                 "fine."
             )
-    if len(set(axes_of(workers))) < len(axes_of(workers)):
+    if len(set(entry_to_axes(workers))) < len(entry_to_axes(workers)):
         raise ValueError(f"make_step: workers={workers!r} names an axis twice.")
-    for axis in axes_of(workers):
+    for axis in entry_to_axes(workers):
         if axis in batch_axes:
             raise ValueError(
                 f"make_step: batch_axes={tuple(batch_axes)} contains the worker axis {axis!r}, "
@@ -72,7 +74,7 @@ def check_axes(mesh: Mesh, workers: Axis, batch_axes: Sequence[str], zero: int) 
         )
 
 
-def refuse_local_steps(option: str) -> NoReturn:
+def reject_local_steps(option: str) -> NoReturn:
     """Refuses an option with which the workers communicate in every step."""
     raise ValueError(
         f"step: local_steps=True does not work with {option}, or leave out local_steps."
@@ -83,7 +85,7 @@ def check_exchange_state(state: Any, params: PyTree) -> None:
     """Checks that the state of ``in_backward`` is that of ``mean_gradients`` with a codec."""
     if isinstance(state, MeanGradientsState):
         kept = jax.tree.structure(state.residual)
-        if kept in (jax.tree.structure(()), jax.tree.structure(trainable(params))):
+        if kept in (jax.tree.structure(()), jax.tree.structure(filter_trainable(params))):
             return
     raise ValueError(
         "make_step: in_backward supports only mean_gradients(...) with a codec, with or without "
@@ -138,7 +140,7 @@ def check_params(params: PyTree) -> None:
 
 
 @contextlib.contextmanager
-def explained(workers: Axis, params: PyTree) -> Iterator[None]:
+def explain_chain_errors(workers: WorkerAxis, params: PyTree) -> Iterator[None]:
     """Adds explanations to errors that are caused by a wrong combination of transformations."""
     try:
         yield
@@ -205,7 +207,7 @@ def explained(workers: Axis, params: PyTree) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def unbound_axes_explained(workers: Axis) -> Iterator[None]:
+def explain_axis_errors(workers: WorkerAxis) -> Iterator[None]:
     """Explains errors of a loss that names an unknown axis, or constrains over the workers."""
     try:
         yield
@@ -233,7 +235,7 @@ def unbound_axes_explained(workers: Axis) -> Iterator[None]:
         ) from error
 
 
-def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: Axis) -> PyTree:
+def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: WorkerAxis) -> PyTree:
     """The specs in the structure of ``params``, after checking that none uses a worker axis.
 
     The specs may have any form that :func:`jdml.sharding.shard` takes.
@@ -250,13 +252,13 @@ def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: Axis) -> PyT
     for (path, x), spec in zip(leaves_with_paths(params), found, strict=True):
         where = f"step: params leaf {path!r}"
         for dim, entry in enumerate(spec):
-            if shared := [axis for axis in axes_of(entry) if axis in axes_of(workers)]:
+            if shared := [axis for axis in entry_to_axes(entry) if axis in entry_to_axes(workers)]:
                 raise ValueError(
                     f"{where}, dim {dim}, is sharded over the worker axis {shared[0]!r}. Each "
                     "worker holds the whole model there: shard over another axis "
                     "(make_mesh({'data': ..., 'fsdp': ...}))."
                 )
-        fit(where, x.shape, spec, mesh)
+        fit_spec(where, x.shape, spec, mesh)
     return jax.tree.unflatten(jax.tree.structure(params), found)
 
 
@@ -308,7 +310,7 @@ def check_batches(batches: PyTree, steps_per_call: int) -> None:
 def check_batch(
     batch: PyTree,
     mesh: Mesh,
-    workers: Axis,
+    workers: WorkerAxis,
     accumulate: int,
     batch_axes: tuple[str, ...],
     sample_dims: Sequence[int | None] | None = None,
@@ -317,7 +319,7 @@ def check_batch(
 
     ``sample_dims`` has their dim for each leaf, or None for a shared leaf; by default it is dim 0.
     """
-    num_workers, inner = num_parts(workers, mesh), num_parts(batch_axes, mesh)
+    num_workers, inner = count_shards(workers, mesh), count_shards(batch_axes, mesh)
     divisor = num_workers * accumulate * inner
     factors = [f"{num_workers} workers on axis {workers!r}"] if workers else []
     if accumulate > 1:

@@ -17,8 +17,8 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
 from jdml.tracing.interpret import bind, interpret
-from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
-from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, source_line
+from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of
+from jdml.tracing.walk import get_bodies, get_scan_counts, open_jaxpr, source_line
 
 _BITS = 15
 _NO_SITE = (1 << _BITS) - 1
@@ -45,25 +45,25 @@ class TaggedArray(NamedTuple):
     tags: jax.Array | None
 
 
-class NanOrigins:
+class NanTracker:
     """Evaluates jaxprs on tagged arrays, and knows what the tags mean."""
 
     def __init__(self) -> None:
-        self._numbers: dict[NanSite, int] = {}
+        self._site_ids: dict[NanSite, int] = {}
 
     def sites(self, tag: int) -> tuple[NanSite | None, NanSite | None]:
         """Where the NaN was made, and where the infinity."""
-        known = {number: site for site, number in self._numbers.items()}
+        known = {number: site for site, number in self._site_ids.items()}
         return known.get(tag >> _BITS), known.get(tag & _NO_SITE)
 
-    def tagged(self, x: Any, site: NanSite, inherited: Any = FINITE) -> TaggedArray:
+    def tag_array(self, x: Any, site: NanSite, inherited: Any = FINITE) -> TaggedArray:
         """A result of the site; it has made whatever the ``inherited`` tags do not explain."""
         if not _is_float(x):
             return TaggedArray(x, None)
         site = site._replace(is_float16=jax.typeof(x).dtype == jnp.float16)
-        own = self._numbers.setdefault(site, len(self._numbers))
+        own = self._site_ids.setdefault(site, len(self._site_ids))
         assert own < _NO_SITE
-        return TaggedArray(x, _tags_of(x, inherited, np.int32(own)))
+        return TaggedArray(x, _compute_tags(x, inherited, np.int32(own)))
 
     def run(
         self,
@@ -75,7 +75,7 @@ class NanOrigins:
 
         def with_tags(values: Sequence[TaggedArray], line: str) -> list[TaggedArray]:
             site = NanSite("a constant", line)
-            return [self.tagged(x.value, site) if x.tags is None else x for x in values]
+            return [self.tag_array(x.value, site) if x.tags is None else x for x in values]
 
         outer = call.line if call else ""
         # JAX traces its own functions once, so their bodies have the line of their first call.
@@ -96,33 +96,33 @@ class NanOrigins:
     def _apply(
         self, equation: JaxprEqn, operands: list[TaggedArray], site: NanSite
     ) -> Sequence[TaggedArray]:
-        kind, run = kind_of(equation), functools.partial(self.run, call=site)
-        if kind is Kind.CALL:  # the program has been differentiated, so a call is just its body
+        kind, run = get_op_kind(equation), functools.partial(self.run, call=site)
+        if kind is OpKind.CALL:  # the program has been differentiated, so a call is just its body
             if is_checkpoint(equation):  # or the compiler would keep what is to be recomputed
                 operands = jax.lax.optimization_barrier(operands)
-            return run(bodies(equation)[0].jaxpr, operands)
-        if kind is Kind.COND:
+            return run(get_bodies(equation)[0].jaxpr, operands)
+        if kind is OpKind.COND:
             branches = [functools.partial(run, x) for x in equation.params["branches"]]
             return jax.lax.switch(operands[0].value, branches, operands[1:])
-        if kind in (Kind.SCAN, Kind.WHILE):
-            return (_scan if kind is Kind.SCAN else _while)(equation, operands, run)
+        if kind in (OpKind.SCAN, OpKind.WHILE):
+            return (_scan if kind is OpKind.SCAN else _while)(equation, operands, run)
         results = bind(equation, [x.value for x in operands])
-        if _only_moves(equation) and all(map(_is_float, results)):
+        if _only_moves_data(equation) and all(map(_is_float, results)):
             tags = [x.value if x.tags is None else x.tags for x in operands]
             return list(map(TaggedArray, results, bind(equation, tags)))
-        inherited = _inherited(equation, operands, results)
-        return [self.tagged(x, site, tags) for x, tags in zip(results, inherited, strict=True)]
+        inherited = _propagate_tags(equation, operands, results)
+        return [self.tag_array(x, site, tags) for x, tags in zip(results, inherited, strict=True)]
 
 
 @jax.jit
-def _tags_of(x: jax.Array, inherited: jax.Array, site: jax.Array) -> jax.Array:
+def _compute_tags(x: jax.Array, inherited: jax.Array, site: jax.Array) -> jax.Array:
     infinity = inherited & _NO_SITE
     of_nan = jnp.where(inherited < _NO_NAN, inherited, site << _BITS | infinity)
     of_infinity = _NO_NAN | jnp.where(infinity == _NO_SITE, site, infinity)
     return jnp.where(jnp.isfinite(x), FINITE, jnp.where(jnp.isnan(x), of_nan, of_infinity))
 
 
-def least(tags: jax.Array | None, axes: Sequence[int] | None = None) -> Any:
+def min_tag(tags: jax.Array | None, axes: Sequence[int] | None = None) -> Any:
     """The tag of the earliest NaN along these dims, or else of the earliest infinity."""
     return FINITE if tags is None else jnp.min(tags, axes, initial=FINITE)
 
@@ -131,7 +131,7 @@ _Run = Callable[[ClosedJaxpr, Sequence[TaggedArray]], list[TaggedArray]]
 
 
 def _scan(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:
-    (first, count), params = scan_counts(equation), equation.params
+    (first, count), params = get_scan_counts(equation), equation.params
 
     def body(
         carry: list[TaggedArray], rows: list[TaggedArray]
@@ -163,44 +163,46 @@ def _while(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[T
     return jax.lax.while_loop(lambda carry: goes_on(carry).any(), body, operands[last:])
 
 
-def _only_moves(equation: JaxprEqn) -> bool:
-    if kind_of(equation) is Kind.REARRANGE:
+def _only_moves_data(equation: JaxprEqn) -> bool:
+    if get_op_kind(equation) is OpKind.REARRANGE:
         return name_of(equation) != "bitcast_convert_type"
     return name_of(equation) in ("select_n", "sharding_constraint")
 
 
-def _inherited(equation: JaxprEqn, operands: list[TaggedArray], results: list[Any]) -> list[Any]:
+def _propagate_tags(
+    equation: JaxprEqn, operands: list[TaggedArray], results: list[Any]
+) -> list[Any]:
     """For each element of each result, the least tag of the elements that it is made of."""
-    kind, name, params = kind_of(equation), name_of(equation), equation.params
+    kind, name, params = get_op_kind(equation), name_of(equation), equation.params
     floats = [x.tags for x in operands if x.tags is not None]
     if not floats or not any(map(_is_float, results)):
         return [FINITE] * len(results)
     tags = [x.value if x.tags is None else x.tags for x in operands]
-    if kind is Kind.GATHER:  # which makes a NaN for an index that is out of bounds
+    if kind is OpKind.GATHER:  # which makes a NaN for an index that is out of bounds
         return bind(equation, tags, params | {"fill_value": int(FINITE)})
-    if kind is Kind.ANNOTATION:
+    if kind is OpKind.ANNOTATION:
         return tags[: len(results)]
-    if kind is Kind.ELEMENTWISE:
+    if kind is OpKind.ELEMENTWISE:
         return [functools.reduce(jnp.minimum, floats)] * len(results)
     if name == "reduce_max":  # in a softmax, an overflow and not the mask's -inf
         x, result = operands[0].value, jnp.expand_dims(results[0], params["axes"])
-        return [least(jnp.where(x < result, FINITE, tags[0]), params["axes"])]
-    if kind is Kind.REDUCTION and "axes" in params:
-        return [least(tags[0], params["axes"])]
+        return [min_tag(jnp.where(x < result, FINITE, tags[0]), params["axes"])]
+    if kind is OpKind.REDUCTION and "axes" in params:
+        return [min_tag(tags[0], params["axes"])]
     if name == "dot_general" and len(floats) == 2:
-        return [_of_matmul(tags, *params["dimension_numbers"])]
+        return [_propagate_matmul_tags(tags, *params["dimension_numbers"])]
     # Of other operations, such as convolutions and kernels, any element may reach any result.
-    return [functools.reduce(jnp.minimum, map(least, floats))] * len(results)
+    return [functools.reduce(jnp.minimum, map(min_tag, floats))] * len(results)
 
 
-def _of_matmul(
+def _propagate_matmul_tags(
     tags: list[jax.Array], contracted: Sequence[Sequence[int]], batch: Sequence[Sequence[int]]
 ) -> jax.Array:
     """The result's dims are those of the batch, the left operand's others, and the right one's."""
 
     def reduced(x: jax.Array, summed: Sequence[int], shared: Sequence[int]) -> jax.Array:
         free = [dim for dim in range(x.ndim) if dim not in (*summed, *shared)]
-        return least(x.transpose((*summed, *shared, *free)), tuple(range(len(summed))))
+        return min_tag(x.transpose((*summed, *shared, *free)), tuple(range(len(summed))))
 
     left, right = map(reduced, tags, contracted, batch)
     right = jax.lax.expand_dims(right, range(len(batch[0]), left.ndim))

@@ -14,7 +14,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.step.program import StepProgram
-from jdml.trainer.debug.nan_origins import FINITE, NanOrigins, NanSite, least
+from jdml.trainer.debug.nan_origins import FINITE, NanSite, NanTracker, min_tag
 
 _HINTS = {
     "gather": "An index is out of bounds, such as a label or a token.",
@@ -49,8 +49,8 @@ class NanSearch:
     """``search(state, batch)`` reports on a step, and changes nothing. All processes call it."""
 
     def __init__(self, step: TrainStep) -> None:
-        self._step, self._origins = step, NanOrigins()
-        self._jitted = jax.jit(self._tags, static_argnums=0)
+        self._step, self._tracker = step, NanTracker()
+        self._jitted = jax.jit(self._compute_tags, static_argnums=0)
 
     def __call__(self, state: TrainState, batch: PyTree) -> NanReport:
         step, state = self._step, state._replace(opt_state=())
@@ -76,15 +76,15 @@ class NanSearch:
                 "norm at 0, and jnp.where hides a NaN only from the loss. Make the input safe.",
             )
         for path, tag in new_state.items():
-            if self._origins.sites(int(tag))[0]:  # here an infinity may be meant
+            if self._tracker.sites(int(tag))[0]:  # here an infinity may be meant
                 return self._report(f"the model's new state {path!r} holds a NaN", int(tag))
         return NanReport("the loss and all gradients are finite", is_found=False)
 
-    def _tags(
+    def _compute_tags(
         self, program: StepProgram, state: TrainState, batch: PyTree, frozen: tuple[jax.Array, ...]
     ) -> PyTree:
         """The least tag of the loss, and by their paths of the gradients and the new state."""
-        origins = self._origins
+        origins = self._tracker
         inputs = {
             "the batch": batch,
             "the weight": program.layout.join(state.params, frozen),
@@ -99,20 +99,20 @@ class NanSearch:
         trace = jax.make_jaxpr(program.plain_gradients, return_shape=True)
         jaxpr, shapes = trace(*arguments)
         tagged = [
-            origins.tagged(x, NanSite(names.get(id(x), ""), is_input=True))
+            origins.tag_array(x, NanSite(names.get(id(x), ""), is_input=True))
             for x in jax.tree.leaves(arguments)
         ]
-        tags = [least(x.tags) for x in origins.run(jaxpr, tagged)]
+        tags = [min_tag(x.tags) for x in origins.run(jaxpr, tagged)]
         loss, *others = jax.tree.unflatten(jax.tree.structure(shapes), tags)
         return loss, *(dict(leaves_with_paths(x)) for x in others)
 
     def _report(self, symptom: str, tag: int, hint: str = "") -> NanReport:
-        nan, infinity = self._origins.sites(tag)
+        nan, infinity = self._tracker.sites(tag)
         lines = [f"{symptom}."]
         if infinity is not None:
-            lines += _described(infinity, "an infinity")
+            lines += _describe_site(infinity, "an infinity")
         if nan is not None:
-            lines += _described(nan, "a NaN of it" if infinity else "a NaN")
+            lines += _describe_site(nan, "a NaN of it" if infinity else "a NaN")
         first = infinity or nan
         assert first is not None
         # The sums of a matmul may overflow in both directions, and leave a NaN at once.
@@ -123,7 +123,7 @@ class NanSearch:
         return NanReport("\n  ".join(lines), line=first.line)
 
 
-def _described(site: NanSite, what: str) -> list[str]:
+def _describe_site(site: NanSite, what: str) -> list[str]:
     if site.is_input:
         return [f"{site.name} holds {what} already"]
     if not site.line:

@@ -15,13 +15,13 @@ from jdml.runtime.messages import all_gather
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.history import PastStep, StateCopy, StepHistory
-from jdml.train.running.recovery import unsavable
+from jdml.train.running.recovery import find_non_finite_paths
 from jdml.train.step.compiled import Step
 from jdml.trainer.debug.nan_search import NanReport as NanReport
 from jdml.trainer.debug.nan_search import NanSearch
 from jdml.trainer.state.held import HeldTrainState
-from jdml.trainer.state.owner import TrainerState
-from jdml.trainer.task.batches import rows_of
+from jdml.trainer.state.trainer_state import TrainerState
+from jdml.trainer.task.batches import unwrap_batch
 
 _WITH_DEBUG_NANS = (
     "The weights of the failed step are gone. Go on from a checkpoint inside `with "
@@ -31,63 +31,72 @@ _WITH_DEBUG_NANS = (
 
 def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
     """Searches a batch, or else the last steps, and prints the report."""
-    state.refuse_during_fit("find_nan")
+    state.check_not_fitting("find_nan")
     history = state.history if state.history is not None and state.history.steps else None
     if batch is None and history is None:
         reason = "no step has been taken" if state.history else "privacy= and donate= keep no batch"
         raise ValueError(f"find_nan: {reason}; pass a batch, as in trainer.find_nan(batch).")
-    made = state.step_fns(state.planner, is_own=True)
+    made = state.step_fns(state.planner, reuse_current=True)
     step = made.step
     with jax.debug_nans(False):
         if batch is not None:
-            batch = step.place(as_arrays(rows_of(batch), state.say))
-        present = _present(state, made)
+            batch = step.place(as_arrays(unwrap_batch(batch), state.log))
+        present = _get_current_state(state, made)
         # A given batch is searched with the present weights, unless a NaN has destroyed them.
-        if history is None or (batch is not None and not unsavable(present)):
-            report = _at(
-                f"with the weights of step {state.held.number}", NanSearch(step)(present, batch)
+        if history is None or (batch is not None and not find_non_finite_paths(present)):
+            report = _with_context(
+                f"with the weights of step {state.held.step_number}",
+                NanSearch(step)(present, batch),
             )
         else:
             del present
-            report = _in_history(state, made, history, batch)
-    state.say(str(report))
+            report = _search_history(state, made, history, batch)
+    state.log(str(report))
     return report
 
 
-def _present(state: TrainerState, made: Step) -> TrainState:
+def _get_current_state(state: TrainerState, step_fns: Step) -> TrainState:
     if isinstance(state.held, HeldTrainState):
-        state.held.check()
+        state.held.check_not_lost()
         return state.held.live().read()
     params, model_state = state.weights()
-    return made.init(params, state.key, model_state)
+    return step_fns.init(params, state.key, model_state)
 
 
-def _in_history(state: TrainerState, made: Step, history: StepHistory, batch: PyTree) -> NanReport:
-    step, number = made.step, state.held.number
-    suspects, oldest = _suspects(history.steps), history.steps[0].number
-    start, is_intact = history.copy, not unsavable(_present(state, made))
+def _search_history(
+    state: TrainerState, step_fns: Step, history: StepHistory, batch: PyTree
+) -> NanReport:
+    step, number = step_fns.step, state.held.step_number
+    suspects, oldest = _find_suspect_steps(history.steps), history.steps[0].number
+    start, is_intact = history.copy, not find_non_finite_paths(_get_current_state(state, step_fns))
     if is_intact and (start is None or start.number < oldest):
-        start = StateCopy(_present(state, made), number)  # after fit, that of the newest checkpoint
+        start = StateCopy(
+            _get_current_state(state, step_fns), number
+        )  # after fit, that of the newest checkpoint
     search = NanSearch(step)
     if start is None:
-        report = search(_present(state, made), suspects[-1].batch if batch is None else batch)
-        return _at(f"with the weights of step {number}", report, _WITH_DEBUG_NANS)
-    state.held.leave_devices()  # they may have no room for two states
+        report = search(
+            _get_current_state(state, step_fns), suspects[-1].batch if batch is None else batch
+        )
+        return _with_context(f"with the weights of step {number}", report, _WITH_DEBUG_NANS)
+    state.held.offload()  # they may have no room for two states
     if oldest <= start.number <= suspects[:2][-1].number:
         steps = [x for x in history.steps if start.number <= x.number <= suspects[-1].number]
         return _replay(step, start, steps, suspects[0].number, batch)
-    weights = step.unstacked(start.placed())
+    weights = step.unstacked(start.to_devices())
     for past in suspects:
         if report := search(weights, past.batch if batch is None else batch):
             break
     where = f"with the weights of step {start.number}"
     where += f" and the batch of step {past.number + 1}" * (batch is None)
-    return _at(where, report, "" if report or start.number > past.number else _WITH_DEBUG_NANS)
+    return _with_context(
+        where, report, "" if report or start.number > past.number else _WITH_DEBUG_NANS
+    )
 
 
-def _suspects(steps: Sequence[PastStep]) -> list[PastStep]:
+def _find_suspect_steps(steps: Sequence[PastStep]) -> list[PastStep]:
     """The last series of failed steps, after the step before it, whose update may be to blame."""
-    of_processes = all_gather([x.has_failed_here() for x in steps], "the steps that have failed")
+    of_processes = all_gather([x.has_failed_locally() for x in steps], "the steps that have failed")
     failed = [i for i, each in enumerate(zip(*of_processes, strict=True)) if any(each)]
     if not failed:
         return [steps[-1]]
@@ -99,24 +108,24 @@ def _replay(
     step: TrainStep, start: StateCopy, steps: Sequence[PastStep], first: int, batch: PyTree
 ) -> NanReport:
     """Takes the steps again; from number ``first`` on it searches their batches, or ``batch``."""
-    state, search = step.unstacked(start.placed()), NanSearch(step)
+    state, search = step.unstacked(start.to_devices()), NanSearch(step)
     for past in steps:
         where, is_suspect = f"in step {past.number + 1}", past.number >= first
         if is_suspect and (report := search(state, past.batch)):
             if batch is None:
-                return _at(where, report)
-            return _at(f"with the weights of step {past.number}", search(state, batch))
+                return _with_context(where, report)
+            return _with_context(f"with the weights of step {past.number}", search(state, batch))
         state = step.unstacked(jax.block_until_ready(step(step.stacked(state), past.batch)[0]))
-        if is_suspect and (paths := unsavable(state)):
+        if is_suspect and (paths := find_non_finite_paths(state)):
             names = abridged([repr(path) for path in paths], 3)
             return NanReport(
                 f"{where}, the loss and the gradients are finite, but the optimizer's update of "
                 f"{names} is not. Check its learning rate and its epsilon."
             )
     # A hook or an island may have changed the state between the steps.
-    has_failed = any(all_gather(steps[-1].has_failed_here()))
-    return _at(f"{where}, taken again", report, _WITH_DEBUG_NANS * has_failed)
+    has_failed = any(all_gather(steps[-1].has_failed_locally()))
+    return _with_context(f"{where}, taken again", report, _WITH_DEBUG_NANS * has_failed)
 
 
-def _at(where: str, report: NanReport, advice: str = "") -> NanReport:
+def _with_context(where: str, report: NanReport, advice: str = "") -> NanReport:
     return dataclasses.replace(report, text=f"{where}, {report}" + f"\n  {advice}" * bool(advice))

@@ -25,11 +25,11 @@ from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.consensus import mean_over_dim_0
-from jdml.train.step.loss.fp8_scales import scales_of
-from jdml.train.step.loss.gradients import mixed_with
+from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.train.step.loss.gradients import mix_into_keys
 from jdml.trainer.debug.verification import StepOutcome
-from jdml.trainer.task.forms import ModelForm
 from jdml.trainer.task.loss_call import LossExtras, LossResults
+from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.task.optimizer import OptimizerCall
 
 
@@ -60,7 +60,7 @@ class ReferenceInputs(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class PlainStep:
+class ReferenceStep:
     """The reference.
 
     Attributes:
@@ -72,49 +72,55 @@ class PlainStep:
       sample_dims: The dim of the samples in each leaf of the batch.
     """
 
-    form: ModelForm
+    structure: ModelStructure
     loss_fn: Callable[[Any, PyTree, jax.Array, LossExtras], LossResults]
     trained: PyTree
     optimizer: OptimizerCall | None
-    num_parts: int | None
+    num_workers: int | None
     sample_dims: PyTree
 
     def __call__(self, start: ReferenceInputs) -> StepOutcome:
         opt_state = self._opt_state(start)
         if isinstance(opt_state, DynamicLossScaleState):
             opt_state = opt_state._replace(loss_scale=start.scale)
-        if self.num_parts is None:
+        if self.num_workers is None:
             outcome = self._differentiate(start, start.batch, start.keys[0])
         else:
-            outcome = self._on_workers(start, self.num_parts)
+            outcome = self._average_over_workers(start, self.num_workers)
         metrics = dict(leaves_with_paths(split_count(outcome.metrics)[0]))
-        return outcome._replace(metrics=metrics, weights=self._updated(start, outcome, opt_state))
+        return outcome._replace(
+            metrics=metrics, weights=self._apply_optimizer(start, outcome, opt_state)
+        )
 
     def _differentiate(self, start: ReferenceInputs, batch: PyTree, key: jax.Array) -> StepOutcome:
         """The outcome before the update; ``weights`` has what the loss has left of them."""
         params, state = start.params, start.state
-        trained = _picked(params, self.trained)
+        trained = _select_leaves(params, self.trained)
 
         def objective(model: Any) -> tuple[jax.Array, Any]:
             loss, metrics, returned = self.loss_fn(model, batch, key, start.extras)
             arrays = dict(leaves_with_paths(as_pytree(model if returned is None else returned)))
-            new = (dict(leaves_with_paths(_replaced(x, arrays))) for x in (state, params))
+            new = (dict(leaves_with_paths(_replace_leaves(x, arrays))) for x in (state, params))
             outcome = StepOutcome(loss, metrics, {}, *new)
             return start.scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
 
-        if holds_modules(model := self.form.merge(params, state)):
+        if holds_modules(model := self.structure.merge(params, state)):
             wanted = nnx.DiffState(0, lambda keys, _: "/".join(map(str, keys)) in trained)
             gradients, outcome = nnx.grad(objective, argnums=wanted, has_aux=True)(model)
             return outcome._replace(gradients=dict(leaves_with_paths(gradients)))
 
         def of_arrays(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:
-            return objective(self.form.merge(_replaced(params, trained), _replaced(state, scales)))
+            return objective(
+                self.structure.merge(
+                    _replace_leaves(params, trained), _replace_leaves(state, scales)
+                )
+            )
 
         differentiate = jax.grad(of_arrays, (0, 1), has_aux=True)
-        (gradients, scales), outcome = differentiate(trained, scales_of(state))
+        (gradients, scales), outcome = differentiate(trained, get_fp8_scales(state))
         return outcome._replace(gradients=gradients, state=outcome.state | scales)
 
-    def _on_workers(self, start: ReferenceInputs, count: int) -> StepOutcome:
+    def _average_over_workers(self, start: ReferenceInputs, count: int) -> StepOutcome:
         """The mean over equal parts of the batch, each with the random numbers of its worker."""
         leaves, structure = jax.tree.flatten(start.batch)
         dims = resolve_sample_dims("verify", start.batch, self.sample_dims)
@@ -124,7 +130,7 @@ class PlainStep:
         ]
 
         def on_worker(part: list[jax.Array], key: jax.Array) -> StepOutcome:
-            own = start._replace(state=mixed_with(key, start.state)) if count > 1 else start
+            own = start._replace(state=mix_into_keys(key, start.state)) if count > 1 else start
             outcome = self._differentiate(own, jax.tree.unflatten(structure, part), key)
             counted = split_count(outcome.metrics)[1]
             counted = jnp.float32(1 if counted is None else counted)
@@ -138,50 +144,59 @@ class PlainStep:
     def _opt_state(self, start: ReferenceInputs) -> PyTree:
         if self.optimizer is None:
             return None
-        new = self.optimizer.tx.init(self._seen(_picked(start.params, self.trained)))
+        new = self.optimizer.tx.init(
+            self._optimizer_view(_select_leaves(start.params, self.trained))
+        )
         leaves, structure = jax.tree.flatten(new)
         # If the step's masks are other ones, its state does not fit, and its updates will differ.
         if list(map(jnp.shape, leaves)) != list(map(jnp.shape, start.opt_state or ())):
             return new
         return jax.tree.unflatten(structure, start.opt_state or ())
 
-    def _updated(
+    def _apply_optimizer(
         self, start: ReferenceInputs, outcome: StepOutcome, opt_state: PyTree
     ) -> dict[str, jax.Array]:
         if (optimizer := self.optimizer) is None:
             return {}
-        params, gradients = self._seen(outcome.weights), self._seen(start.gradients)
-        keywords = optimizer.keywords(_on_one_device(start.update_key), outcome.loss)
+        params, gradients = (
+            self._optimizer_view(outcome.weights),
+            self._optimizer_view(start.gradients),
+        )
+        keywords = optimizer.keywords(_single_device_wire(start.update_key), outcome.loss)
         updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
         new = jax.tree.leaves(optax.apply_updates(params, updates))
-        return outcome.weights | dict(zip(_picked(start.params, self.trained), new, strict=True))
+        return outcome.weights | dict(
+            zip(_select_leaves(start.params, self.trained), new, strict=True)
+        )
 
-    def _seen(self, arrays: dict[str, jax.Array]) -> PyTree:
+    def _optimizer_view(self, arrays: dict[str, jax.Array]) -> PyTree:
         assert self.optimizer is not None
-        return self.optimizer.seen(_replaced(self.trained, arrays))
+        return self.optimizer.optimizer_view(_replace_leaves(self.trained, arrays))
 
 
-class MeanInChain(NamedTuple):
+class MeanGradientsCall(NamedTuple):
     """A ``mean_gradients``, and whether the gradients reach it as they are."""
 
     codec: Compression
     is_first: bool
 
 
-def means_in(optimizer: OptimizerCall, trained: PyTree) -> list[MeanInChain] | None:
+def find_mean_gradients(
+    optimizer: OptimizerCall, trained: PyTree
+) -> list[MeanGradientsCall] | None:
     """The means of a chain that exchanges only by ``mean_gradients``; None for any other."""
-    means: list[MeanInChain] = []
+    means: list[MeanGradientsCall] = []
 
     def update(params: PyTree) -> PyTree:
         def note(codec: Compression, gradients: PyTree) -> None:
             given, found = (set(map(id, jax.tree.leaves(x))) for x in (params, gradients))
-            means.append(MeanInChain(codec, is_first=found <= given))
+            means.append(MeanGradientsCall(codec, is_first=found <= given))
 
-        keywords = optimizer.keywords(_on_one_device(jax.random.key(0), note), jnp.zeros(()))
+        keywords = optimizer.keywords(_single_device_wire(jax.random.key(0), note), jnp.zeros(()))
         return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)
 
     try:
-        jax.eval_shape(update, optimizer.seen(trained))
+        jax.eval_shape(update, optimizer.optimizer_view(trained))
     except Exception as error:  # a method may wrap JAX's error in one of its own
         if not is_of_unbound_axis(error):
             raise
@@ -189,15 +204,15 @@ def means_in(optimizer: OptimizerCall, trained: PyTree) -> list[MeanInChain] | N
     return means
 
 
-def _on_one_device(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
+def _single_device_wire(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
     return Wire(key, has_workers=False, skip_mean=note)
 
 
-def _picked(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:
+def _select_leaves(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:
     """Those leaves of the tree that ``like`` has too, by their paths."""
     arrays = dict(leaves_with_paths(tree))
     return {path: arrays[path] for path, _ in leaves_with_paths(like)}
 
 
-def _replaced(tree: PyTree, arrays: dict[str, Any]) -> PyTree:
+def _replace_leaves(tree: PyTree, arrays: dict[str, Any]) -> PyTree:
     return jax.tree.map_with_path(lambda path, x: arrays.get(path_str(path), x), tree)

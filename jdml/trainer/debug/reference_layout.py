@@ -16,24 +16,24 @@ from jdml.rewrite import remat_options
 from jdml.rewrite.calls import with_rewritten_jaxpr
 from jdml.runtime.messages import all_gather
 from jdml.sharding import infer_specs, optimizer_specs
+from jdml.sharding.divisibility import fit_spec
 from jdml.sharding.explicit import (
-    call_as_written,
-    retyped,
+    call_with_explicit_fallback,
+    convert_axis_types,
     with_auto_axes,
     with_explicit_axes,
 )
-from jdml.sharding.fit import fit
-from jdml.sharding.host_arrays import put
+from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_copy import HostCopy
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
-from jdml.tracing.primitives import Kind, kind_of, name_of
-from jdml.tracing.walk import equations, rewritten
+from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.offload import HOST
-from jdml.trainer.build.step import BuiltStep
-from jdml.trainer.choose.costs import TaskCosts
-from jdml.trainer.choose.mesh import describe, layout_of, mesh_of
+from jdml.trainer.compilation.step import BuiltStep
+from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.mesh import build_mesh, describe_mesh, mesh_to_layout
 from jdml.trainer.task.task import Task
 
 
@@ -47,7 +47,7 @@ class ReferenceLayout(NamedTuple):
 
     def fits(self, task: Task, free: float, num_copies: int) -> bool:
         """Whether another task fits here too; the arguments are those of :func:`find_layout`."""
-        layout = plan.Layout() if self.specs is None else layout_of(self.mesh)
+        layout = plan.Layout() if self.specs is None else mesh_to_layout(self.mesh)
         return _fits(task, list(self.mesh.devices.flat), layout, free, num_copies)
 
     def place(self, tree: PyTree) -> PyTree:
@@ -63,42 +63,44 @@ class ReferenceLayout(NamedTuple):
         axes = None if self.specs is None else (WORKERS, "fsdp")
         dims = resolve_sample_dims("verify", batch, self.task.sample_dims)
         placed = [
-            self._put(x, fit("verify", x.shape, sample_spec(dim, axes), self.mesh, "replicate"))
+            self._put(
+                x, fit_spec("verify", x.shape, sample_spec(dim, axes), self.mesh, "replicate")
+            )
             for x, dim in zip(leaves, dims, strict=True)
         ]
         return jax.tree.unflatten(structure, placed)
 
     def _put(self, x: Any, spec: PartitionSpec) -> jax.Array:
         if isinstance(x, jax.Array) and x.sharding.memory_kind == HOST:
-            x = HostCopy(x).placed("device")
-        return put(x, NamedSharding(self.mesh, spec))
+            x = HostCopy(x).to_array("device")
+        return put_local_shards(x, NamedSharding(self.mesh, spec))
 
-    def compiled(
+    def compile(
         self, function: Callable[[PyTree], PyTree], arrays: PyTree
     ) -> tuple[Callable[[PyTree], PyTree], int]:
         """The function, compiled for such arrays, and the bytes that it needs on a device."""
-        if any(map(_is_constraint, equations(self.task.jaxpr))):
+        if any(map(_is_constraint, walk_equations(self.task.jaxpr))):
             function = with_rewritten_jaxpr(function, _without_constraints)
         jitted = jax.jit(function, compiler_options=remat_options(self.mesh))
-        size = self._as_written(lambda x: peak_bytes(jitted.lower(x).compile()), arrays)
-        return functools.partial(self._as_written, jitted), max(all_gather(size))
+        size = self._call_on_mesh(lambda x: peak_bytes(jitted.lower(x).compile()), arrays)
+        return functools.partial(self._call_on_mesh, jitted), max(all_gather(size))
 
-    def _as_written(self, function: Callable[[PyTree], Any], arrays: PyTree) -> Any:
+    def _call_on_mesh(self, function: Callable[[PyTree], Any], arrays: PyTree) -> Any:
         """Calls the function on the kind of mesh axes that the user's loss needs."""
 
         def on_explicit_axes() -> Any:
             with jax.set_mesh(explicit := with_explicit_axes(self.mesh)):
-                results = function(retyped(arrays, explicit))
-            return retyped(results)
+                results = function(convert_axis_types(arrays, explicit))
+            return convert_axis_types(results)
 
         with jax.set_mesh(self.mesh):
             return jax.block_until_ready(
-                call_as_written(lambda: function(arrays), on_explicit_axes)
+                call_with_explicit_fallback(lambda: function(arrays), on_explicit_axes)
             )
 
 
-def find_layout(
-    chosen: BuiltStep, task: Task, free: float, num_copies: int
+def find_reference_layout(
+    planned: BuiltStep, task: Task, free: float, num_copies: int
 ) -> ReferenceLayout | None:
     """One device, or else the plainest other layout, on which the task fits.
 
@@ -108,34 +110,38 @@ def find_layout(
       free: The bytes that it may take of each device.
       num_copies: How many further copies of the parameters the comparison needs.
     """
-    mesh, devices = with_auto_axes(chosen.mesh), list(chosen.mesh.devices.flat)
+    mesh, devices = with_auto_axes(planned.mesh), list(planned.mesh.devices.flat)
     if _fits(task, devices, plan.Layout(), free, num_copies):
         # Every process must take part, and a model's own shard_map names its mesh. All devices then
         # repeat the work.
-        has_regions = any(kind_of(x) is Kind.REGION for x in equations(chosen.task.jaxpr))
+        has_regions = any(
+            get_op_kind(x) is OpKind.SHARD_MAP for x in walk_equations(planned.task.jaxpr)
+        )
         if jax.process_count() == 1 and not has_regions:
             mesh = Mesh(mesh.devices[(slice(1),) * mesh.devices.ndim], mesh.axis_names)
-        return ReferenceLayout("one device", chosen.task, mesh)
-    case = _case(task, devices)
+        return ReferenceLayout("one device", planned.task, mesh)
+    case = _make_loss_case(task, devices)
     possible = (x for x in case.layouts() if not case.refusal(x))
     if not (fitting := [x for x in possible if _fits(task, devices, x, free, num_copies)]):
         return None
     # On another layout than the step's, a fault of the compiler does not repeat itself.
-    layout = min(fitting, key=lambda x: (x == layout_of(mesh), x.model, x.data))
-    mesh = mesh_of(layout.sizes, devices)
-    specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.keywords_of_loss)
-    name = f"{describe(mesh)}, because with this batch the model fits no single device"
-    return ReferenceLayout(name, chosen.task, mesh, specs)
+    layout = min(fitting, key=lambda x: (x == mesh_to_layout(mesh), x.model, x.data))
+    mesh = build_mesh(layout.sizes, devices)
+    specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.loss_keywords)
+    name = f"{describe_mesh(mesh)}, because with this batch the model fits no single device"
+    return ReferenceLayout(name, planned.task, mesh, specs)
 
 
-def _case(task: Task, devices: list[Any]) -> plan.LossCase:
+def _make_loss_case(task: Task, devices: list[Any]) -> plan.LossCase:
     """The whole batch at once; without recomputation, the size of a device does not matter."""
     case = TaskCosts(task, devices, "none").model.case(plan.Layout(), 1e15)
     return dataclasses.replace(case, accumulate=1, more_axes=())
 
 
 def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copies: int) -> bool:
-    memory = _case(task, devices[: math.prod(layout.sizes.values())]).predict(layout).memory
+    memory = (
+        _make_loss_case(task, devices[: math.prod(layout.sizes.values())]).predict(layout).memory
+    )
     return memory.total + copies * memory.parameters <= free
 
 
@@ -151,4 +157,4 @@ def _without_constraints(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:
             equation = equation.replace(primitive=jax.lax.copy_p, params={})
         return [equation]
 
-    return rewritten(jaxpr, replace)
+    return rewrite_jaxpr(jaxpr, replace)

@@ -12,14 +12,14 @@ from jdml._checks import abridged
 from jdml.runtime.printable import for_print
 from jdml.sharding.host_arrays import is_key
 
-_SMALLEST_SHARE = 0.01
+_MIN_GRADIENT_SCALE = 0.01
 """A gradient counts as at least this share of a typical one. Some are 0 but for rounding, as that
 of a bias before a normalization is."""
 
-ABOUT_ZERO = 1e-6
+ABSOLUTE_TOLERANCE = 1e-6
 """A loss, a metric or a statistic may be off by so much, as the mean of centered data is."""
 
-_COARSE = 0.1
+_COARSE_TOLERANCE = 0.1
 """A tolerance above this is mentioned, because it may hide a fault."""
 
 _LARGEST_ERROR = 1 / 3
@@ -40,7 +40,7 @@ class StepOutcome(NamedTuple):
     state: dict[str, Any]
     weights: dict[str, Any]
 
-    def others(self) -> dict[str, Any]:
+    def non_gradients(self) -> dict[str, Any]:
         """All but the gradients, by their names in a sentence."""
         kinds = {"the metric": self.metrics, "the state": self.state, "the update of": self.weights}
         named = {f"{kind} {path}": x for kind, tree in kinds.items() for path, x in tree.items()}
@@ -48,7 +48,7 @@ class StepOutcome(NamedTuple):
 
     def by_name(self) -> dict[str, Any]:
         """The gradients by their paths, and the others by their names."""
-        return self.gradients | self.others()
+        return self.gradients | self.non_gradients()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -107,7 +107,9 @@ class Verification:
         return sorted(wrong, key=lambda name: -errors[name])
 
     def _differs(self) -> bool:
-        margin = ABOUT_ZERO + self.tolerances.get(LOSS, self.tolerance) * abs(self.reference_loss)
+        margin = ABSOLUTE_TOLERANCE + self.tolerances.get(LOSS, self.tolerance) * abs(
+            self.reference_loss
+        )
         is_close = abs(self.loss - self.reference_loss) <= margin
         # The measured error of a finite loss decides, as it allows for a loss that is about zero.
         is_measured = LOSS in self.other_errors and math.isfinite(self.loss)
@@ -118,14 +120,14 @@ class Verification:
 
     def __str__(self) -> str:
         if self._differs():
-            parts = self._on_differences()
+            parts = self._describe_differences()
         else:
-            parts = self._on_undecided() if self.undecided else self._on_equal()
+            parts = self._describe_undecided() if self.undecided else self._describe_equal()
         return for_print("; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)]))
 
-    def _on_undecided(self) -> list[str]:
+    def _describe_undecided(self) -> list[str]:
         errors = self.errors | self.other_errors
-        named = abridged([_by(name, errors[name]) for name in self.undecided], 4)
+        named = abridged([_format_error(name, errors[name]) for name in self.undecided], 4)
         return [
             f"cannot tell whether the step equals {self.reference}: the loss is {self.loss:.6g} "
             f"against {self.reference_loss:.6g}",
@@ -133,7 +135,7 @@ class Verification:
             f"to decide, {self.remedy}",
         ]
 
-    def _on_equal(self) -> list[str]:
+    def _describe_equal(self) -> list[str]:
         parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
         kinds = {"metric": "the metrics", "state": "the new state", "update": "the updated weights"}
         present = {name.split()[1] for name in self.other_errors}
@@ -152,23 +154,25 @@ class Verification:
             )
         if self.num_zeros > len(self.errors) / 4:  # as behind a head that starts at zero
             parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
-        if self.tolerance > _COARSE:
+        if self.tolerance > _COARSE_TOLERANCE:
             parts.append(
                 f"but up to {self.tolerance:.0%} of a gradient counts as rounding, so verify the "
                 "model with a higher precision too"
             )
         return parts
 
-    def _on_differences(self) -> list[str]:
+    def _describe_differences(self) -> list[str]:
         line = f"the step differs from {self.reference}: the loss is {self.loss:.6g}"
         line += f" against {self.reference_loss:.6g}"
-        if named := [_by(path, self.errors[path]) for path in self.differing]:
+        if named := [_format_error(path, self.errors[path]) for path in self.differing]:
             line += f", and {len(named)} of {len(self.errors)} gradients differ: "
-        others = [_by(x, self.other_errors[x]) for x in self.others_differing if x != LOSS]
+        others = [
+            _format_error(x, self.other_errors[x]) for x in self.others_differing if x != LOSS
+        ]
         return [line + abridged(named, 8), *([f"different: {abridged(others, 8)}"] * bool(others))]
 
 
-def hidden_by_rounding(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:
+def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:
     """The entries whose measured tolerance covers an error that proves nothing, the worst first."""
 
     def is_hidden(name: str) -> bool:
@@ -179,7 +183,7 @@ def hidden_by_rounding(errors: dict[str, float], tolerances: dict[str, float]) -
     return tuple(sorted(filter(is_hidden, errors), key=lambda name: -errors[name]))
 
 
-def _by(name: str, error: float) -> str:
+def _format_error(name: str, error: float) -> str:
     if math.isnan(error):
         return f"{name} (not finite)"
     return name if math.isinf(error) else f"{name} by {error:.2%}"
@@ -192,18 +196,20 @@ def relative_errors(found: StepOutcome, expected: StepOutcome, before: StepOutco
     typical = _mean_square(*gradients.values())
 
     def of_gradient(x: jax.Array, y: jax.Array) -> jax.Array:
-        size = jnp.maximum(_square(y), _SMALLEST_SHARE**2 * typical * float(y.size))
-        return jnp.sqrt(_square(_wide(x) - _wide(y)) / jnp.where(size == 0, 1, size))
+        size = jnp.maximum(_squared_norm(y), _MIN_GRADIENT_SCALE**2 * typical * float(y.size))
+        return jnp.sqrt(_squared_norm(_upcast(x) - _upcast(y)) / jnp.where(size == 0, 1, size))
 
     def each(name: str, slack: float) -> dict[str, jax.Array]:
         xs, ys, olds = (getattr(outcome, name) for outcome in (found, expected, before))
-        return {path: _error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()}
+        return {
+            path: _relative_error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()
+        }
 
     return StepOutcome(
-        _error(found.loss, expected.loss, None, ABOUT_ZERO),
-        each("metrics", ABOUT_ZERO),
+        _relative_error(found.loss, expected.loss, None, ABSOLUTE_TOLERANCE),
+        each("metrics", ABSOLUTE_TOLERANCE),
         {path: of_gradient(found.gradients[path], y) for path, y in gradients.items()},
-        each("state", ABOUT_ZERO),
+        each("state", ABSOLUTE_TOLERANCE),
         each("weights", 0.0),
     )
 
@@ -216,13 +222,15 @@ class ArrayDistance(NamedTuple):
 
 
 @jax.jit
-def distances(found: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
+def compute_distances(found: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
     """For all floats but the weights, by name; gradients are in units of a typical gradient."""
     typical, xs = _mean_square(*expected.gradients.values()), found.by_name()
 
     def distance(name: str, y: jax.Array) -> ArrayDistance:
         unit = typical if name in expected.gradients else 1
-        return ArrayDistance(*(jnp.sqrt(_mean_square(z) / unit) for z in (y, _wide(xs[name]) - y)))
+        return ArrayDistance(
+            *(jnp.sqrt(_mean_square(z) / unit) for z in (y, _upcast(xs[name]) - y))
+        )
 
     return {
         name: distance(name, y)
@@ -231,31 +239,33 @@ def distances(found: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDista
     }
 
 
-def _error(x: jax.Array | None, y: jax.Array, old: jax.Array | None, slack: float) -> jax.Array:
+def _relative_error(
+    x: jax.Array | None, y: jax.Array, old: jax.Array | None, slack: float
+) -> jax.Array:
     if x is None or x.shape != y.shape:
         return jnp.float32(jnp.inf)
     if is_key(y):
         return jnp.where(jnp.all(jax.random.key_data(x) == jax.random.key_data(y)), 0.0, jnp.inf)
     # A small change of a large value is known only up to that value's last bit.
     last_bit = float(jnp.finfo(y.dtype).eps) if jnp.issubdtype(y.dtype, jnp.inexact) else 0.0
-    x, y = _wide(x), _wide(y)
+    x, y = _upcast(x), _upcast(y)
     excess = jnp.maximum(jnp.abs(x - y) - slack - last_bit * jnp.abs(y), 0)
-    error = _square(jnp.where((x == y) | (jnp.isnan(x) & jnp.isnan(y)), 0, excess))
-    change = y if old is None else y - _finite(_wide(old))
-    return jnp.where(error == 0, 0, jnp.sqrt(error / _square(_finite(change))))
+    error = _squared_norm(jnp.where((x == y) | (jnp.isnan(x) & jnp.isnan(y)), 0, excess))
+    change = y if old is None else y - _zero_non_finite(_upcast(old))
+    return jnp.where(error == 0, 0, jnp.sqrt(error / _squared_norm(_zero_non_finite(change))))
 
 
-def _finite(x: jax.Array) -> jax.Array:
+def _zero_non_finite(x: jax.Array) -> jax.Array:
     return jnp.where(jnp.isfinite(x), x, 0)
 
 
-def _wide(x: jax.Array) -> jax.Array:
+def _upcast(x: jax.Array) -> jax.Array:
     return x if jnp.iscomplexobj(x) else x.astype(jnp.result_type(float))
 
 
-def _square(x: jax.Array) -> jax.Array:
-    return jnp.sum(jnp.square(jnp.abs(_wide(x))))
+def _squared_norm(x: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.square(jnp.abs(_upcast(x))))
 
 
 def _mean_square(*arrays: jax.Array) -> jax.Array:
-    return jnp.asarray(sum(map(_square, arrays))) / float(sum(x.size for x in arrays))
+    return jnp.asarray(sum(map(_squared_norm, arrays))) / float(sum(x.size for x in arrays))

@@ -21,57 +21,62 @@ from jdml.plan.step_plan import Decision
 from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import describe
-from jdml.sharding.explicit import retyped
-from jdml.sharding.fit import num_parts
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.host_arrays import is_key, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.primitives import name_of, named_axes
-from jdml.tracing.walk import equations
+from jdml.tracing.primitives import get_named_axes, name_of
+from jdml.tracing.walk import walk_equations
 from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
-from jdml.train.step.assembly import WORKERS, sample_axes
-from jdml.train.step.compiled import with_gradients
+from jdml.train.step.assembly import WORKERS, get_batch_axes
+from jdml.train.step.compiled import make_gradient_reporting_step
 from jdml.train.step.consensus import mean_over_dim_0
-from jdml.train.step.program import ReportingProgram, step_keys
-from jdml.trainer.build.step import BuiltStep, build_step
-from jdml.trainer.choose.codec import exact_request
-from jdml.trainer.debug.reference import MeanInChain, PlainStep, ReferenceInputs, means_in
-from jdml.trainer.debug.reference_layout import ReferenceLayout, find_layout
+from jdml.train.step.program import GradientReportingProgram, make_step_keys
+from jdml.trainer.compilation.step import BuiltStep, build_step
+from jdml.trainer.debug.reference import (
+    MeanGradientsCall,
+    ReferenceInputs,
+    ReferenceStep,
+    find_mean_gradients,
+)
+from jdml.trainer.debug.reference_layout import ReferenceLayout, find_reference_layout
 from jdml.trainer.debug.rounding import (
-    Tolerances,
-    last_bit_of,
-    least_tolerance,
-    less_rounding,
-    shaken,
-    weights_of_angles,
+    RoundingTolerances,
+    find_angle_weights,
+    find_coarsest_epsilon,
+    min_tolerance,
+    perturb,
+    suggest_higher_precision,
 )
 from jdml.trainer.debug.verification import (
     ArrayDistance,
     StepOutcome,
     Verification,
-    distances,
-    hidden_by_rounding,
+    compute_distances,
+    find_undecided,
     relative_errors,
 )
-from jdml.trainer.state.held import HeldTrainState, copy_of
-from jdml.trainer.state.owner import TrainerState
+from jdml.trainer.planning.codec import exact_request
+from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
+from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.loss_call import LossExtras
 from jdml.trainer.task.task import Task
 
 Rewrite = Callable[[Any], Any]
 
-_MOST_PROBES = 12
+_MAX_PROBES = 12
 """How often the reference runs again before a difference counts. An accuracy or a ReLU near zero
 changes only in some of these runs."""
 
 
-class _Scope(NamedTuple):
+class _ComparisonScope(NamedTuple):
     """How much can be compared, and where; a codec of the workers makes the update inexact."""
 
     layout: ReferenceLayout
-    reference: PlainStep
+    reference: ReferenceStep
     not_compared: list[str]
     batch: PyTree
     has_exact_update: bool
@@ -79,11 +84,11 @@ class _Scope(NamedTuple):
 
 def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
     """Runs the next step and the reference, and changes no state."""
-    chosen = state.chosen
+    chosen = state.planned_step
     batch = chosen.step.place(batch) if jax.process_count() > 1 else batch
     memory = state.task.options.budget(list(chosen.mesh.devices.flat)).limit
     held = describe(chosen.abstract).bytes_per_device
-    for scope in _scopes(state, batch, memory, held):
+    for scope in _iter_scopes(state, batch, memory, held):
         if (result := _compare(state, scope, tolerance, memory - held)) is not None:
             return result
     raise ValueError(
@@ -94,7 +99,7 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
 
 
 def _compare(
-    state: TrainerState, scope: _Scope, tolerance: float | None, free: float
+    state: TrainerState, scope: _ComparisonScope, tolerance: float | None, free: float
 ) -> Verification | None:
     """The result; None if the compiled reference needs more than the ``free`` bytes."""
     layout, reference, not_compared, batch, has_exact_update = scope
@@ -106,39 +111,39 @@ def _compare(
     start, found = run(exact)
     coded = None if exact is chosen else run(chosen)[1]
     with jax.set_mesh(None):
-        compiled, size = layout.compiled(reference, start)
+        compiled, size = layout.compile(reference, start)
         if size > free:
             return None
-        comparison = _Comparison(compiled, start, found)
-        of_updates = {} if has_exact_update else comparison.set_updates_aside()
+        comparison = _ReferenceComparison(compiled, start, found)
+        of_updates = {} if has_exact_update else comparison.pop_update_errors()
         errors = comparison.errors(found)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
         task, kind = state.task, platform(chosen.mesh)
-        last_bit = last_bit_of(task.jaxpr, kind)
-        measured = Tolerances(errors.by_name(), tolerance or least_tolerance(last_bit))
+        last_bit = find_coarsest_epsilon(task.jaxpr, kind)
+        measured = RoundingTolerances(errors.by_name(), tolerance or min_tolerance(last_bit))
         undecided: tuple[str, ...] = ()
         if tolerance is None and measured.are_exceeded:
-            undecided = comparison.widen(measured, last_bit, weights_of_angles(task))
-        parts = reference.num_parts or 1
+            undecided = comparison.widen_tolerances(measured, last_bit, find_angle_weights(task))
+        parts = reference.num_workers or 1
         return Verification(
             f"{parts} workers of one device each" if parts > 1 else layout.name,
             float(found.loss),
             float(comparison.expected.loss),
             errors={path: measured.errors[path] for path in errors.gradients},
             tolerance=max(measured.limits[path] for path in errors.gradients),
-            other_errors={name: measured.errors[name] for name in errors.others()},
+            other_errors={name: measured.errors[name] for name in errors.non_gradients()},
             tolerances=measured.limits,
             not_compared=tuple(not_compared),
             codec_errors={} if coded is None else comparison.errors(coded).gradients,
             update_errors={path: x for path, x in of_updates.items() if path in errors.gradients},
             num_zeros=int(_count_zeros(comparison.expected.gradients)),
             undecided=undecided,
-            remedy=less_rounding(task, kind),
+            remedy=suggest_higher_precision(task, kind),
         )
 
 
-class _Comparison:
+class _ReferenceComparison:
     """Runs the reference, and measures errors against its outcome, ``expected``."""
 
     def __init__(
@@ -147,8 +152,10 @@ class _Comparison:
         start: ReferenceInputs,
         found: StepOutcome,
     ) -> None:
-        self._reference, self._start, self._found = reference, start, found
-        self._before = StepOutcome(None, {}, {}, _by_path(start.state), _by_path(start.params))
+        self._reference, self._start, self._actual = reference, start, found
+        self._before = StepOutcome(
+            None, {}, {}, _leaves_by_path(start.state), _leaves_by_path(start.params)
+        )
         expected = reference(start)
         self.expected = expected._replace(state={x: expected.state[x] for x in found.state})
 
@@ -156,53 +163,59 @@ class _Comparison:
         """The relative errors, as Python's numbers."""
         return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
 
-    def set_updates_aside(self) -> dict[str, float]:
+    def pop_update_errors(self) -> dict[str, float]:
         """The errors of the step's updated weights, which all later comparisons leave out."""
-        errors = self.errors(self._found).weights
+        errors = self.errors(self._actual).weights
         self.expected = self.expected._replace(weights={})
         return errors
 
-    def widen(
-        self, tolerances: Tolerances, last_bit: float, unrounded: set[str]
+    def widen_tolerances(
+        self, tolerances: RoundingTolerances, last_bit: float, unrounded: set[str]
     ) -> tuple[str, ...]:
         """Measures the rounding until it explains the step's errors; returns what it hides."""
-        start, of_step = self._start, self._distances(self._found)
-        for seed in range(1, _MOST_PROBES + 1):
-            params = shaken(start.params, last_bit, seed, unrounded)
-            gradients = shaken(start.gradients, last_bit, seed)
+        start, of_step = self._start, self._distances(self._actual)
+        for seed in range(1, _MAX_PROBES + 1):
+            params = perturb(start.params, last_bit, seed, unrounded)
+            gradients = perturb(start.gradients, last_bit, seed)
             other = self._reference(start._replace(params=params, gradients=gradients))
-            weights = _moved_back(other.weights, _by_path(params), self._before.weights)
+            weights = _rebase_updates(other.weights, _leaves_by_path(params), self._before.weights)
             changes = self.errors(other._replace(weights=weights)).by_name()
             tolerances.widen(changes, self._distances(other), of_step)
-            hidden = hidden_by_rounding(tolerances.errors, tolerances.limits)
+            hidden = find_undecided(tolerances.errors, tolerances.limits)
             # A further run may yet show that a hidden array is zero but for rounding.
             if not tolerances.are_exceeded and not hidden:
                 break
         return hidden
 
     def _distances(self, found: StepOutcome) -> dict[str, ArrayDistance]:
-        return jax.tree.map(float, to_host(distances(found, self.expected)))
+        return jax.tree.map(float, to_host(compute_distances(found, self.expected)))
 
 
 @jax.jit
-def _moved_back(new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]) -> dict[str, Any]:
+def _rebase_updates(
+    new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]
+) -> dict[str, Any]:
     """The weights ``old``, with the updates that have led from ``start`` to ``new``."""
     floats = {path: x for path, x in new.items() if jnp.issubdtype(x.dtype, jnp.floating)}
     return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
 
 
-def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> Iterator[_Scope]:
+def _iter_scopes(
+    state: TrainerState, batch: PyTree, memory: float, held: float
+) -> Iterator[_ComparisonScope]:
     """The comparisons that seem to fit beside the ``held`` state, the most complete one first."""
-    chosen, loss = state.chosen, state.task.model_loss
+    chosen, loss = state.planned_step, state.task.model_loss
     whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
-    means = _means_of_workers(whole)
+    means = _find_worker_means(whole)
     has_codec = any(x.codec is not None for x in means or ())
-    for task, rewrite, notes in _concessions(whole, chosen):
-        stateless = task.replace(optimizer=optax.identity(), has_workers=False, own_losses=None)
+    for task, rewrite, notes in _iter_smaller_references(whole, chosen):
+        stateless = task.replace(
+            optimizer=optax.identity(), has_workers=False, per_worker_reason=None
+        )
         # The copies are the gradients of the step and of a further run, and that run's weights.
-        if layout := find_layout(chosen, stateless, memory - held, num_copies=3):
-            optimizer, parts = None, _num_parts(chosen)
+        if layout := find_reference_layout(chosen, stateless, memory - held, num_copies=3):
+            optimizer, parts = None, _num_reference_workers(chosen)
             if (parts or 1) > 1:
                 notes.append("loss and state of the whole batch, as workers draw their own numbers")
             if task.options.privacy is not None:
@@ -216,73 +229,81 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
                     "mean_gradients; clipping and Adam belong after it"
                 )
             elif layout.fits(task, memory - 2 * held, num_copies=7):
-                optimizer = task.masks.plain
+                optimizer = task.masks.reference
             else:
                 notes.append("the updated weights, for lack of memory")
-            form, trained = loss.form, task.optimized
-            step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
-            rows = jax.tree.map(_beginning, batch, task.batch)
-            yield _Scope(layout, step, notes, rows, has_exact_update=not has_codec)
+            form, trained = loss.structure, task.optimized
+            step = ReferenceStep(
+                form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims
+            )
+            rows = jax.tree.map(_truncate, batch, task.batch)
+            yield _ComparisonScope(layout, step, notes, rows, has_exact_update=not has_codec)
 
 
-def _means_of_workers(task: Task) -> list[MeanInChain] | None:
+def _find_worker_means(task: Task) -> list[MeanGradientsCall] | None:
     """The means between the step's update and one device's; None if there is more between them."""
     if not task.has_workers:
         return []
-    return None if task.loss_per_worker else means_in(task.masks.plain, task.optimized)
+    return (
+        None if task.loss_per_worker else find_mean_gradients(task.masks.reference, task.optimized)
+    )
 
 
-def _concessions(task: Task, chosen: BuiltStep) -> Iterator[tuple[Task, Rewrite, list[str]]]:
+def _iter_smaller_references(
+    task: Task, planned: BuiltStep
+) -> Iterator[tuple[Task, Rewrite, list[str]]]:
     """Ever smaller references: each with the rewrite of its loss, and what it leaves out."""
     yield task, lambda function: function, []
-    rows, notes = task.num_rows, []
-    unit = num_parts(sample_axes(chosen.mesh), chosen.mesh)
-    if (pipeline := chosen.plan.stages.value) is not None:
+    rows, notes = task.batch_size, []
+    unit = count_shards(get_batch_axes(planned.mesh), planned.mesh)
+    if (pipeline := planned.plan.stages.value) is not None:
         unit *= pipeline.micro_batches * task.accumulate
     elif task.options.loss_per_part or not task.whole_batch:
         unit *= task.accumulate
-    while (half := task.num_rows // (2 * unit) * unit) > 0:
-        fewer = task.replace(batch=_with_rows(task, half))
+    while (half := task.batch_size // (2 * unit) * unit) > 0:
+        fewer = task.replace(batch=_resize_batch(task, half))
         try:
             _ = fewer.jaxpr
         except (TypeError, ValueError, AssertionError):  # the loss is written for more rows
             break
         task = fewer
-        notes = [f"all but the first {task.num_rows} of {rows} rows, for lack of memory"]
+        notes = [f"all but the first {task.batch_size} of {rows} rows, for lack of memory"]
         yield task, lambda function: function, [*notes]
 
     def rewrite(function: Any) -> Any:
-        fused = fuse_attention(function, device=first_device(chosen.mesh))
-        return remat_blocks(in_pieces(fused, 64) if chosen.plan.pieces.value > 1 else fused)
+        fused = fuse_attention(function, device=first_device(planned.mesh))
+        return remat_blocks(in_pieces(fused, 64) if planned.plan.pieces.value > 1 else fused)
 
     notes.append("the rewrites that save memory, without which the reference does not fit")
     yield dataclasses.replace(task, loss=rewrite(task.loss)), rewrite, notes
 
 
-def _with_rows(task: Task, rows: int) -> PyTree:
+def _resize_batch(task: Task, batch_size: int) -> PyTree:
     """The shapes of the task's batch, if it had so many rows."""
     leaves, structure = jax.tree.flatten(task.batch)
     dims = resolve_sample_dims("verify", task.batch, task.sample_dims)
 
     def shortened(x: jax.ShapeDtypeStruct, dim: int | None) -> jax.ShapeDtypeStruct:
-        shape = [n // task.num_rows * rows if i == dim else n for i, n in enumerate(x.shape)]
+        shape = [
+            n // task.batch_size * batch_size if i == dim else n for i, n in enumerate(x.shape)
+        ]
         return jax.ShapeDtypeStruct(shape, x.dtype)
 
     return jax.tree.unflatten(structure, map(shortened, leaves, dims))
 
 
-def _beginning(x: Any, like: jax.ShapeDtypeStruct) -> Any:
+def _truncate(x: Any, like: jax.ShapeDtypeStruct) -> Any:
     return x if x.shape == like.shape else x[tuple(map(slice, like.shape))]
 
 
-def _num_parts(chosen: BuiltStep) -> int | None:
+def _num_reference_workers(planned: BuiltStep) -> int | None:
     """Only workers repeat the random numbers of workers; for collectives, a single one will do."""
-    if not chosen.task.loss_per_worker:
+    if not planned.task.loss_per_worker:
         return None
-    found = list(equations(chosen.task.jaxpr))
+    found = list(walk_equations(planned.task.jaxpr))
     if any(name_of(equation) == "random_bits" for equation in found):
-        return chosen.mesh.shape[WORKERS]
-    return 1 if any(WORKERS in named_axes(equation) for equation in found) else None
+        return planned.mesh.shape[WORKERS]
+    return 1 if any(WORKERS in get_named_axes(equation) for equation in found) else None
 
 
 def _without_update(task: Task) -> Task:
@@ -299,52 +320,56 @@ def _without_update(task: Task) -> Task:
         skip_not_finite=False,
         local_steps=False,
     )
-    return task.replace(optimizer=optimizer, options=options, has_chosen_local_steps=False)
+    return task.replace(optimizer=optimizer, options=options, has_auto_local_steps=False)
 
 
-def _without_codecs(chosen: BuiltStep) -> BuiltStep:
-    plan = chosen.plan
+def _without_codecs(planned: BuiltStep) -> BuiltStep:
+    plan = planned.plan
     request, pipeline = plan.fsdp_exchange.value, plan.stages.value
     if request is not None and not request.is_optional:
         plan = dataclasses.replace(plan, fsdp_exchange=Decision(exact_request(), "jdml"))
     elif pipeline is not None and (pipeline.codec or pipeline.ends_codec):
         pipeline = dataclasses.replace(pipeline, codec=None, ends_codec=None)
         plan = dataclasses.replace(plan, stages=Decision(pipeline, plan.stages.chosen_by))
-    return chosen if plan is chosen.plan else build_step(chosen.task, plan)
+    return planned if plan is planned.plan else build_step(planned.task, plan)
 
 
 def _run_step(
-    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, chosen: BuiltStep
+    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, planned: BuiltStep
 ) -> tuple[ReferenceInputs, StepOutcome]:
     """One step on a copy of the state; its start and its outcome lie on the reference's devices."""
     loss, (params, model_state) = state.task.model_loss, state.weights()
-    init_state, step = with_gradients(chosen.step)
+    init_state, step = make_gradient_reporting_step(planned.step)
     live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
     opt_state = live.opt_state if live is not None and updates else None
 
     def copied() -> TrainState:
         if opt_state is not None:
             init_state.abstract(params, state.key, model_state)
-            return jax.tree.map(copy_of, live)
+            return jax.tree.map(copy_with_sharding, live)
         new = init_state(params, state.key, model_state)
-        return new if live is None else new._replace(step=copy_of(live.step), key=copy_of(live.key))
+        return (
+            new
+            if live is None
+            else new._replace(step=copy_with_sharding(live.step), key=copy_with_sharding(live.key))
+        )
 
     new, metrics, scale = _take_step(step, copied, batch)
-    num_workers = chosen.mesh.shape[WORKERS] if chosen.task.loss_per_worker else 1
+    num_workers = planned.mesh.shape[WORKERS] if planned.task.loss_per_worker else 1
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
 
     def placed(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
-            return layout.place(retyped(tree))
+            return layout.place(convert_axis_types(tree))
 
-    gradients = _by_path(placed(metrics.pop(ReportingProgram.KEY)))
-    of_model = _by_path(placed(loss.state_of_model(new_state))) if loss.stores_state else {}
+    gradients = _leaves_by_path(placed(metrics.pop(GradientReportingProgram.KEY)))
+    of_model = _leaves_by_path(placed(loss.unwrap_state(new_state))) if loss.stores_state else {}
     if num_workers > 1:  # each of them has keys of its own
         of_model = {path: x for path, x in of_model.items() if not is_key(x)}
-    weights = _by_path(placed(step.with_frozen(new_params))) if updates else {}
-    metrics = _by_path(placed(metrics))
-    average = loss.final(params, model_state) if loss.call.takes_average else None
+    weights = _leaves_by_path(placed(step.with_frozen(new_params))) if updates else {}
+    metrics = _leaves_by_path(placed(metrics))
+    average = loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
     if opt_state is not None:  # the reference is one worker
         leaves, flags = map(jax.tree.leaves, (placed(opt_state), step.per_worker.opt_state))
         with jax.set_mesh(None):
@@ -353,25 +378,25 @@ def _run_step(
             ]
     start = ReferenceInputs(
         placed(params),
-        placed(loss.state_of_model(model_state, keys[0])),
+        placed(loss.unwrap_state(model_state, keys[0])),
         opt_state,
         layout.place_batch(batch),
         placed(keys),
         placed(update_key),
         placed(np.float32(scale)),
         gradients if updates else {},
-        placed(LossExtras(loss.step_in(model_state), average)),
+        placed(LossExtras(loss.get_step(model_state), average)),
     )
     return start, StepOutcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
 
 
 def _take_step(
-    step: TrainStep, copied: Callable[[], TrainState], batch: PyTree
+    step: TrainStep, copy_state: Callable[[], TrainState], batch: PyTree
 ) -> tuple[TrainState, dict[str, Any], float]:
     """The results of a step and its loss scale, which falls as in training if it is too large."""
     lowered = None
     while True:
-        state, scale = copied(), 1.0
+        state, scale = copy_state(), 1.0
         if has_scale := isinstance(state.opt_state, DynamicLossScaleState):
             if lowered is not None:
                 state = state._replace(opt_state=state.opt_state._replace(loss_scale=lowered))
@@ -385,10 +410,10 @@ def _take_step(
 
 
 _all_finite = jax.jit(all_finite)
-_step_keys = jax.jit(step_keys, static_argnums=1)
+_step_keys = jax.jit(make_step_keys, static_argnums=1)
 
 
-def _by_path(tree: PyTree) -> dict[str, jax.Array]:
+def _leaves_by_path(tree: PyTree) -> dict[str, jax.Array]:
     return dict(leaves_with_paths(tree))
 
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from jdml._checks import check_int, check_number
 from jdml.runtime.messages import all_gather
 from jdml.train.running.settings import EpochCounter
-from jdml.train.running.sources import length_of
+from jdml.train.running.sources import get_epoch_length
 
 
 class RunLength(NamedTuple):
@@ -28,8 +28,8 @@ class RunLength(NamedTuple):
         return self.epochs.last_step(self.num_steps) if self.epochs else self.num_steps
 
 
-def run_length(
-    batches: Any, num_steps: Any, epochs: Any, steps_per_epoch: Any, say: Callable[[str], None]
+def compute_run_length(
+    batches: Any, num_steps: Any, epochs: Any, steps_per_epoch: Any, log: Callable[[str], None]
 ) -> RunLength:
     """The length for these arguments of ``fit``; every process must call this function.
 
@@ -47,14 +47,17 @@ def run_length(
             return RunLength(num_steps)
         return RunLength(num_steps, EpochCounter(steps_per_epoch, is_given=True, ends_run=False))
     check_number("fit", "epochs", epochs, above=0)
-    per_epoch = steps_per_epoch or _num_batches(batches, say)
+    per_epoch = steps_per_epoch or _num_batches(batches, log)
     counter = EpochCounter(per_epoch, is_given=steps_per_epoch is not None, ends_run=True)
     # Rounding first keeps 1.1 × 100 from becoming 111.
     return RunLength(max(math.ceil(round(epochs * per_epoch, 6)), 1), counter)
 
 
-def _num_batches(batches: Any, say: Callable[[str], None]) -> int:
-    lengths, name = all_gather(length_of(batches), "the length of its data"), type(batches).__name__
+def _num_batches(batches: Any, log: Callable[[str], None]) -> int:
+    lengths, name = (
+        all_gather(get_epoch_length(batches), "the length of its data"),
+        type(batches).__name__,
+    )
     if None in lengths or sys.maxsize in lengths:  # the latter is Grain's for an endless dataset
         raise ValueError(
             f"fit: epochs= needs the number of batches, but the {name} has no finite len(). Give "
@@ -63,7 +66,7 @@ def _num_batches(batches: Any, say: Callable[[str], None]) -> int:
     if 0 in lengths:
         raise ValueError(f"fit: the {name} of batches is empty; pass at least one batch.")
     if min(lengths) < max(lengths):
-        say(
+        log(
             f"the processes have {min(lengths)} to {max(lengths)} batches; an epoch has "
             f"{max(lengths)} steps, and those with fewer begin their data again earlier"
         )

@@ -12,11 +12,11 @@ from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_global, to_host
 from jdml.trainer.inference.evaluator import ValidationSet
 from jdml.trainer.state.overflow import warn_of_overflow
-from jdml.trainer.state.owner import TrainerState
+from jdml.trainer.state.trainer_state import TrainerState
 
 
 @dataclasses.dataclass
-class Evaluations:
+class EvaluationCallback:
     """The argument ``evaluate`` of a Trainer's run.
 
     Attributes:
@@ -38,11 +38,11 @@ class Evaluations:
         if self.checks_loss and self.validation is not None:
             self.checks_loss = False
             self.state.task.model_loss.warn_if_changed("the validation")
-        metrics = self._validated(params, model_state)
+        metrics = self._validate(params, model_state)
         if self.on_evaluation is None:
             return metrics
-        with self.state.showing((params, model_state)):
-            own = _for_log(self.on_evaluation(), self.prefix)
+        with self.state.override_weights((params, model_state)):
+            own = _to_log_entries(self.on_evaluation(), self.prefix)
         if both := sorted(own.keys() & metrics.keys()):
             raise ValueError(
                 f"fit: on_evaluation and validation= both give {both[0]}; return it under another "
@@ -50,7 +50,7 @@ class Evaluations:
             )
         return metrics | own
 
-    def recheck_of(self, best: str) -> Callable[..., dict[str, Any]] | None:
+    def get_recheck_fn(self, best: str) -> Callable[..., dict[str, Any]] | None:
         """What measures ``best`` again for a stored model, if the validation alone gives it.
 
         The user's function is never called for that, because it may have effects.
@@ -64,7 +64,7 @@ class Evaluations:
             known = ["loss"] if is_loss else self.validation.inference.metric_names()
             names = [self.prefix + name for name in known]
         if best in names:
-            return self._validated
+            return self._validate
         if self.on_evaluation is None:
             raise ValueError(f"fit: best={best!r}, but the validation gives {', '.join(names)}.")
         if not best.startswith(self.prefix):
@@ -74,7 +74,7 @@ class Evaluations:
             )
         return None
 
-    def _validated(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
+    def _validate(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
         if self.validation is None:
             return {}
         metrics, loss = self.validation((params, model_state), self.prefix), f"{self.prefix}loss"
@@ -82,7 +82,7 @@ class Evaluations:
         return metrics
 
 
-def _for_log(results: Any, prefix: str) -> dict[str, Any]:
+def _to_log_entries(results: Any, prefix: str) -> dict[str, Any]:
     """The results of ``on_evaluation`` as JSON; a nested one is called ``outer/inner``."""
     if isinstance(results, os.PathLike):  # the function ends with an export
         return {}

@@ -8,13 +8,13 @@ from typing import Any
 from jdml.runtime.warn import warn_once_per_job
 from jdml.train import PoissonSampler, Privacy
 from jdml.train.privacy.budget import PrivacyBudget, read_ledger
-from jdml.train.privacy.guarantee import VOID, PrivacyGuarantee
+from jdml.train.privacy.guarantee import VOID_MESSAGE, PrivacyGuarantee
 from jdml.train.privacy.terms import DPConfig
 from jdml.train.saving.reading import newest_record
-from jdml.trainer.state.lineage import checkpoints_of
+from jdml.trainer.state.lineage import checkpoint_folder
 
 
-def budget_of_run(
+def make_run_budget(
     privacy: Privacy | None, folder: Path, num_steps: int, is_enforced: bool
 ) -> PrivacyBudget | None:
     """What the run in the folder may still spend; without enforcement, warns of a run too long.
@@ -32,7 +32,7 @@ def budget_of_run(
             )
         return None
     ledger = read_ledger(folder)
-    if not is_enforced and ledger.terms is None:  # a run that has a ledger keeps it
+    if not is_enforced and ledger.config is None:  # a run that has a ledger keeps it
         if (spent := terms.epsilon_after(num_steps)) > terms.epsilon:
             warn_once_per_job(
                 f"fit: {num_steps} steps spend ε = {spent:.3g}, but the noise was chosen for ε = "
@@ -40,18 +40,18 @@ def budget_of_run(
                 "with enforce_budget=True."
             )
         return None
-    if ledger.terms is not None:
-        _check_same(ledger.terms, terms, folder)
+    if ledger.config is not None:
+        _check_same_config(ledger.config, terms, folder)
     budget = PrivacyBudget(folder, terms, ledger, num_steps)
     # A run may have begun without a ledger. An island's step can exceed its sampler's count.
-    if ledger.terms is None and (record := newest_record(checkpoints_of(folder))):
+    if ledger.config is None and (record := newest_record(checkpoint_folder(folder))):
         budget.spent = min(record["step"], (record["data"] or {}).get("step", record["step"]))
     return budget
 
 
 def check_not_private(caller: str, folder: Path) -> None:
     """Raises ``ValueError`` if the run in the folder counts its ε; all processes call it."""
-    if read_ledger(folder).terms is not None:
+    if read_ledger(folder).config is not None:
         raise ValueError(
             f"{caller}: {folder} holds a private run, whose guarantee any step without its noise "
             "would void. Give the Trainer the privacy= with which it began, or use another folder."
@@ -72,10 +72,10 @@ def check_guarantee(
     """
     if guarantee.is_void(step) and budget is not None:
         raise ValueError(
-            f"fit: {VOID}, and no budget can be enforced in {folder}. Begin in a new folder from "
+            f"fit: {VOID_MESSAGE}, and no budget can be enforced in {folder}. Begin in a new folder from "
             "weights that had only private steps, or go on without enforce_budget=True."
         )
-    guarantee.warn_of_run("fit", folder, step, privacy)
+    guarantee.warn_on_resume("fit", folder, step, privacy)
 
 
 def check_sampler(batches: Any, privacy: Privacy | None, budget: PrivacyBudget | None) -> None:
@@ -87,7 +87,7 @@ def check_sampler(batches: Any, privacy: Privacy | None, budget: PrivacyBudget |
         )
     if budget is None:
         return
-    rate = budget.terms.batch / budget.terms.num_documents
+    rate = budget.config.batch / budget.config.num_documents
     if (found := batches.state().get("sampling_rate")) != rate:
         came = "no PoissonSampler" if found is None else f"samples at the rate {found:.3g}"
         raise ValueError(
@@ -96,9 +96,9 @@ def check_sampler(batches: Any, privacy: Privacy | None, budget: PrivacyBudget |
         )
 
 
-def _check_same(begun: DPConfig, given: DPConfig, folder: Path) -> None:
+def _check_same_config(saved: DPConfig, given: DPConfig, folder: Path) -> None:
     """The ledger counts steps, so all of them must cost the same."""
-    for name, then in dataclasses.asdict(begun).items():
+    for name, then in dataclasses.asdict(saved).items():
         if name != "epsilon" and not math.isclose(then, now := getattr(given, name), rel_tol=1e-6):
             raise ValueError(
                 f"fit: {folder} has taken private steps with {name} {then:g}, not {now:g}; go on "

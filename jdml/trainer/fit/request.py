@@ -9,11 +9,11 @@ from jdml.sharding.host_arrays import axes_across_processes
 from jdml.train.running.settings import RunKeywords, group_options
 from jdml.train.saving.reading import newest_record
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.fit.epochs import RunLength
-from jdml.trainer.fit.evaluations import Evaluations
-from jdml.trainer.state.lineage import checkpoints_of, keep_of
-from jdml.trainer.state.owner import TrainerState
+from jdml.trainer.fit.evaluations import EvaluationCallback
+from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.state.lineage import checkpoint_folder, num_checkpoints_to_keep
+from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.task import rules_of
 
 if TYPE_CHECKING:
@@ -30,10 +30,10 @@ class FitRequest:
     """
 
     folder: Path
-    past_folder: Path
+    settings_folder: Path
     runs_user_code: bool
     length: RunLength
-    begins_like_example: bool
+    first_batch_matches: bool
     validation: Any
     on_evaluation: Callable[[], Any] | None
     prefix: str
@@ -46,7 +46,7 @@ class FitRequest:
     def __post_init__(self) -> None:
         if self.job_info is not None and self.island is None:
             raise ValueError("fit: job_info= needs island=, whose store gets it.")
-        if self.island is not None and self.past_folder != self.folder:
+        if self.island is not None and self.settings_folder != self.folder:
             raise ValueError(
                 "fit: an island takes its step from its job, and cannot continue from "
                 "restore(step=). To start a job from those weights, use load(folder, step=)."
@@ -63,21 +63,26 @@ class FitRequest:
             if self.validation is None
             else state.inference(planner).validation(self.validation)
         )
-        evaluations = Evaluations(
+        evaluations = EvaluationCallback(
             state, held_out, self.on_evaluation, self.prefix, self.runs_user_code
         )
-        defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.past_folder)}
-        defaults["keep_every"] = newest_record(checkpoints_of(self.past_folder)).get("keep_every")
+        defaults: RunKeywords = {
+            "key": state.key,
+            "keep": num_checkpoints_to_keep(self.settings_folder),
+        }
+        defaults["keep_every"] = newest_record(checkpoint_folder(self.settings_folder)).get(
+            "keep_every"
+        )
         defaults["counted_axes"] = _counted_axes(planner)
         if held_out is not None or self.on_evaluation is not None:
             defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
         options = defaults | self.options
         if self.patience and options.get("best") is None:
             options["best"] = f"{self.prefix}loss"
-            state.say(f"patience= watches {options['best']}; pass best= for another metric")
+            state.log(f"patience= watches {options['best']}; pass best= for another metric")
         if self.length.epochs:
-            options["of_step"] = self._with_epoch
-        recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
+            options["of_step"] = self._step_metrics
+        recheck = evaluations.get_recheck_fn(best) if (best := options.get("best")) else None
         groups = group_options("fit", options)
         # The length of a private run is part of its budget, and that of an island is its job's.
         if planner.task.options.privacy is None and self.island is None:
@@ -92,13 +97,13 @@ class FitRequest:
             saves_with_best=bool(self.patience or self.length.epochs or by_clock),
         )
         if planner.task.has_rounds:
-            groups = self._on_rounds(groups, planner)
+            groups = self._align_with_rounds(groups, planner)
         if held_out is not None:
-            state.chosen_for_training(planner)  # the validation starts from the step's choices
-            held_out.check_fit()
+            state.plan_for_training(planner)  # the validation starts from the step's choices
+            held_out.check_memory()
         return groups
 
-    def _on_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
+    def _align_with_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
         """Lets the evaluations and checkpoints that are left to ``fit`` wait for a round's end."""
         # A private run pays for the steps that it repeats, and an island has rounds of its own.
         is_free = planner.task.options.privacy is None and self.island is None
@@ -122,10 +127,10 @@ class FitRequest:
             or self.options.get("if_not_finite") == "back"
             or planner.task.options.privacy is not None
             or self.island is not None
-            or rules_of(newest_record(checkpoints_of(self.past_folder))) == 1
+            or rules_of(newest_record(checkpoint_folder(self.settings_folder))) == 1
         )
 
-    def _with_epoch(self, step: int) -> Mapping[str, float]:
+    def _step_metrics(self, step: int) -> Mapping[str, float]:
         assert self.length.epochs is not None
         given = self.options.get("of_step")
         epoch = self.length.epochs.epoch_at(step)

@@ -18,7 +18,9 @@ from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
 from jdml.runtime.warn import warn_once_per_job
 from jdml.train import STOPPED, RunResult
 
-_unnoticed: dict[Path, "StoppedRun"] = {}  # by folder; an exit status belongs to the whole process
+_unacknowledged: dict[
+    Path, "StoppedRun"
+] = {}  # by folder; an exit status belongs to the whole process
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,13 +36,13 @@ class StoppedRun:
         return f"the run in {self.folder} was stopped at step {self.step} of {self.num_steps}"
 
     @property
-    def is_unnoticed(self) -> bool:
+    def is_unacknowledged(self) -> bool:
         """Whether the script has neither read ``finished`` nor continued the run."""
-        return self.folder in _unnoticed
+        return self.folder in _unacknowledged
 
-    def watching(self, result: RunResult) -> RunResult:
+    def watch_result(self, result: RunResult) -> RunResult:
         """The same result; until its ``finished`` is read, the process ends with ``STOPPED``."""
-        _unnoticed[self.folder] = self
+        _unacknowledged[self.folder] = self
         atexit.unregister(_set_exit_status)
         atexit.register(_set_exit_status, says_so=jax.process_index() == 0)
         watched = StoppedResult(*result)
@@ -55,30 +57,30 @@ class StoppedResult(RunResult):
 
     @property
     def finished(self) -> bool:
-        notice(self.folder)
+        acknowledge(self.folder)
         return self[self._fields.index("finished")] is True
 
     def __iter__(self) -> Iterator[Any]:
-        notice(self.folder)
+        acknowledge(self.folder)
         return super().__iter__()
 
 
-def notice(folder: Path | None) -> None:
+def acknowledge(folder: Path | None) -> None:
     """Leaves it to the script what becomes of a stopped run in this folder."""
     if folder is not None:
-        _unnoticed.pop(folder, None)
+        _unacknowledged.pop(folder, None)
 
 
-def before_run(folder: Path, say: Callable[[str], None]) -> None:
+def exit_if_other_run_stopped(folder: Path, log: Callable[[str], None]) -> None:
     """Ends a script that has overlooked the stop of another run, by whichever Trainer.
 
     This run might save the other's half-trained weights, and resume from them after the restart.
     """
-    for stop in [x for x in _unnoticed.values() if x.folder != folder]:
+    for stop in [x for x in _unacknowledged.values() if x.folder != folder]:
         if stop.signal == signal.SIGTERM or not is_interactive():
-            say(f"{stop}, so the script ends before the run in {folder}")
+            log(f"{stop}, so the script ends before the run in {folder}")
             sys.exit(STOPPED)
-        notice(stop.folder)
+        acknowledge(stop.folder)
         warn_once_per_job(
             f"fit: {stop}. If the run in {folder} begins with its weights, finish that run first, "
             "and then give this one a new folder."
@@ -87,9 +89,9 @@ def before_run(folder: Path, say: Callable[[str], None]) -> None:
 
 def _set_exit_status(says_so: bool = True) -> None:
     # An uncaught exception has its own status.
-    if not _unnoticed or hasattr(sys, "last_value") or is_interactive():
+    if not _unacknowledged or hasattr(sys, "last_value") or is_interactive():
         return
     if says_so:
-        folders = ", ".join(sorted(map(str, _unnoticed)))
+        folders = ", ".join(sorted(map(str, _unacknowledged)))
         print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)
     set_exit_status(STOPPED)

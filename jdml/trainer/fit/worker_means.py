@@ -15,14 +15,14 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jdml._typing import PyTree
 from jdml.runtime import sent_bytes
 from jdml.sharding.explicit import call_on_auto_axes
-from jdml.sharding.programs.counted import call_counted
+from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.settings import HookResult, StepHook
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.loss.gradients import Metrics
-from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.worker_weighting import average_worker_metrics
 
-HOOK_LINE = (
+HOOK_MESSAGE = (
     "between= gets the means over the workers, so they wait for each other in every step; with "
     "local_steps=True it gets each worker's own metrics"
 )
@@ -36,18 +36,18 @@ class WorkerMeans:
         stacked = jax.tree.map(lambda x: x.sharding, step.abstract_state.model_state)
         once = jax.tree.map(lambda x: x.update(spec=PartitionSpec(*x.spec[1:])), stacked)
         self._metrics = jax.jit(
-            functools.partial(_mean_metrics, step.program.unweighed_metrics()),
+            functools.partial(_mean_metrics, step.program.get_unweighted_metrics()),
             out_shardings=NamedSharding(step.mesh, PartitionSpec()),
         )
         self._mean = jax.jit(functools.partial(jax.tree.map, mean_over_dim_0), out_shardings=once)
-        repeat = functools.partial(_repeated, step.program.config.num_workers)
+        repeat = functools.partial(_broadcast_to_workers, step.program.config.num_workers)
         self._repeat = jax.jit(repeat, out_shardings=stacked)
 
     def metrics(self, metrics: Mapping[str, Any]) -> Metrics:
         """The metrics of the whole batch, from those of one step; every process must call it."""
         return self._call(self._metrics, metrics)
 
-    def around(self, hook: StepHook) -> StepHook:
+    def wrap_hook(self, hook: StepHook) -> StepHook:
         """The hook, which gets and returns the model's state without a worker dim."""
 
         def with_means(
@@ -71,19 +71,19 @@ class WorkerMeans:
     def _call(self, function: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
         if not jax.tree.leaves(tree):
             return tree
-        call = functools.partial(call_counted, function, self._step.mesh)
+        call = functools.partial(call_and_count_bytes, function, self._step.mesh)
         return self._step.for_caller(call_on_auto_axes(call, self._step.mesh, tree))
 
 
-def _mean_metrics(of_chain: dict[str, PyTree], metrics: Metrics) -> Metrics:
+def _mean_metrics(unweighted: dict[str, PyTree], metrics: Metrics) -> Metrics:
     """Only the loss's metrics are weighed by its count; ``of_chain`` says which others differ."""
-    plain = {name: x for name, x in metrics.items() if name in of_chain}
-    flags = {name: of_chain[name] for name in plain}
+    plain = {name: x for name, x in metrics.items() if name in unweighted}
+    flags = {name: unweighted[name] for name in plain}
     plain = jax.tree.map(lambda x, own: jnp.mean(x, axis=0) if own else x, plain, flags)
-    weighed = {name: x for name, x in metrics.items() if name not in of_chain}
-    loss, weighed, _ = mean_of_workers(weighed.pop("loss"), weighed)
+    weighed = {name: x for name, x in metrics.items() if name not in unweighted}
+    loss, weighed, _ = average_worker_metrics(weighed.pop("loss"), weighed)
     return {"loss": loss, **weighed, **plain}
 
 
-def _repeated(num_workers: int, tree: PyTree) -> PyTree:
+def _broadcast_to_workers(num_workers: int, tree: PyTree) -> PyTree:
     return jax.tree.map(lambda x: jnp.broadcast_to(x, (num_workers, *x.shape)), tree)

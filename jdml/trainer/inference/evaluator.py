@@ -18,21 +18,21 @@ from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import num_elements, resolve_sample_dims
 from jdml.tracing.residuals import num_bytes
-from jdml.tracing.walk import equations
-from jdml.train.evaluate import Evaluator, means_and_count, predictions
+from jdml.tracing.walk import walk_equations
+from jdml.train.evaluate import Evaluator, get_means_and_count, run_predictions
 from jdml.train.running.batch_arrays import is_table, is_text
-from jdml.train.step.assembly import sample_axes
-from jdml.trainer.choose.planner import StepPlanner
-from jdml.trainer.inference import finite
+from jdml.train.step.assembly import get_batch_axes
+from jdml.trainer.inference import finite_batches
 from jdml.trainer.inference.forward import ForwardContext, ForwardProgram
 from jdml.trainer.inference.streams import (
     ModelFunction,
     RandomStreams,
     call_with_streams,
-    first_streams,
+    get_initial_streams,
 )
+from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.task.loss import Weights
-from jdml.trainer.task.loss_call import LossExtras, rules_or_none
+from jdml.trainer.task.loss_call import LossExtras, allow_missing_rules
 
 Function = Callable[[Any, PyTree], PyTree]
 
@@ -49,7 +49,7 @@ class InferencePrograms:
         self,
         planner: StepPlanner,
         read: Callable[[Any], PyTree],
-        say: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         task, plan, mesh = planner.task, planner.current.plan, planner.current.mesh
         self._task, self._plan, self._loss, self.read = task, plan, task.model_loss, read
@@ -58,48 +58,58 @@ class InferencePrograms:
         self._structure: Any = jax.tree.structure(task.batch)
         axes: Sequence[str] | None = None
         # By default the samples might get the axis of the positions, and not that of the experts.
-        if plan.sequence.value or "expert" in sample_axes(mesh):
-            axes = sample_axes(mesh)
+        if plan.sequence.value or "expert" in get_batch_axes(mesh):
+            axes = get_batch_axes(mesh)
         elif plan.stages.value is not None and task.options.rules is None:
             axes = [x for x in mesh.shape if x != "model"]
-        self._context = ForwardContext(planner, axes, say)
-        self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
+        self._context = ForwardContext(planner, axes, log)
+        self._evaluation = ForwardProgram(
+            "evaluate", self._batch_means, self._context, task.sample_dims
+        )
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
         # The model's streams at the last prediction, and where that has left them.
-        self._predicted: tuple[RandomStreams, RandomStreams] | None = None
+        self._prediction_streams: tuple[RandomStreams, RandomStreams] | None = None
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
-        batches = finite.watched("evaluate", self._as_batches("evaluate", batches))
+        batches = finite_batches.iterate_with_limit(
+            "evaluate", self._as_batches("evaluate", batches)
+        )
         return self.means(weights, batches, prefix="")
 
     def means(self, weights: Weights, batches: Iterable[PyTree], prefix: str) -> dict[str, float]:
         """Each evaluation of a state draws the same numbers, so that they can be compared."""
-        return Evaluator(self._evaluation, prefix)(self._arrays(weights), map(self.read, batches))
+        return Evaluator(self._evaluation, prefix)(
+            self._prepare_inputs(weights), map(self.read, batches)
+        )
 
     def metric_names(self) -> list[str]:
         """The names of the results of :meth:`evaluate`; nothing is compiled."""
-        means, _ = self._shapes_of(self._means, self._example)
+        means, _ = self._output_shapes(self._batch_means, self._example)
         return [name for name, _ in leaves_with_paths(means)]
 
-    def _shapes_of(self, function: ModelFunction, batch: PyTree) -> PyTree:
+    def _output_shapes(self, function: ModelFunction, batch: PyTree) -> PyTree:
         task = self._task
-        params, state = jax.eval_shape(self._loss.final, task.params, task.model_state)
-        streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
-        call = functools.partial(call_with_streams, function, self._loss.form)
+        params, state = jax.eval_shape(self._loss.evaluation_weights, task.params, task.model_state)
+        streams = jax.eval_shape(
+            functools.partial(get_initial_streams, self._loss), task.model_state
+        )
+        call = functools.partial(call_with_streams, function, self._loss.structure)
         return jax.eval_shape(call, params, batch, state, streams, np.int32(0))[0]
 
     def validation(self, batches: Any) -> "ValidationSet":
         """The argument ``evaluate`` of ``run``."""
         batches = self._as_batches(_VALIDATION, batches)
         if isinstance(batches, Iterator):  # it would serve only the first evaluation
-            batches = finite.kept(_VALIDATION, batches, self.read)
+            batches = finite_batches.cache_batches(_VALIDATION, batches, self.read)
         return ValidationSet(self, batches)
 
-    def check_fit(self, batch: PyTree = None) -> None:
+    def check_memory(self, batch: PyTree = None) -> None:
         """Raises ``ValueError`` if this batch, or else the example, cannot be evaluated."""
         batch, jaxpr = self._example if batch is None else batch, self._task.jaxpr
-        arrays = sum(num_bytes(x) for one in equations(jaxpr) for x in (*one.invars, *one.outvars))
+        arrays = sum(
+            num_bytes(x) for one in walk_equations(jaxpr) for x in (*one.invars, *one.outvars)
+        )
         # All arrays at once are an upper bound, and attention grows with the square of a length.
         if (
             arrays * max(num_elements(batch) / num_elements(self._example), 1) ** 2
@@ -114,30 +124,34 @@ class InferencePrograms:
         placed = jax.tree.map(
             lambda x, spec: x.update(sharding=NamedSharding(mesh, spec)), weights, self._specs
         )
-        streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
+        streams = jax.eval_shape(
+            functools.partial(get_initial_streams, self._loss), task.model_state
+        )
         return self._evaluation.lower((placed, streams), batch)
 
     def predict(self, weights: Weights, batches: Any, function: Function | None) -> PyTree:
         """The outputs of ``function(model, batch)``, or of ``model(batch)``, for all rows."""
-        weights, first = self._arrays(weights)
+        weights, first = self._prepare_inputs(weights)
         streams = first
-        if self._predicted and all(map(np.array_equal, self._predicted[0].bits, first.bits)):
-            streams = self._predicted[1]
+        if self._prediction_streams and all(
+            map(np.array_equal, self._prediction_streams[0].bits, first.bits)
+        ):
+            streams = self._prediction_streams[1]
         if not self._is_list_of_inputs(batches, function):
             batches = self._as_batches("predict", batches)
-        batches = map(self.read, finite.watched("predict", batches))
+        batches = map(self.read, finite_batches.iterate_with_limit("predict", batches))
         head, sample_dims = [], self._sample_dims
         if not isinstance(sample_dims, int) and (head := list(itertools.islice(batches, 1))):
-            sample_dims = self._dims_of(head[0])
+            sample_dims = self._infer_sample_dims(head[0])
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._predictor(function, structure, tuple(dims))
-        outputs = predictions(program, (weights, streams), itertools.chain(head, batches))
-        self._predicted = first, program.streams
+        outputs = run_predictions(program, (weights, streams), itertools.chain(head, batches))
+        self._prediction_streams = first, program.streams
         return outputs
 
-    def _arrays(self, weights: Weights) -> tuple[Weights, RandomStreams]:
+    def _prepare_inputs(self, weights: Weights) -> tuple[Weights, RandomStreams]:
         with jax.set_mesh(None):
-            streams = to_host(first_streams(self._loss, weights[1]))
+            streams = to_host(get_initial_streams(self._loss, weights[1]))
         # XLA would gather all layers of a scan at once, if they stayed on their stages.
         if self._plan.stages.value is not None:
             weights = shard(weights, self._plan.mesh.value, self._specs)
@@ -149,11 +163,11 @@ class InferencePrograms:
         specs = self._plan.specs.value if pipeline is None else pipeline.spread_specs
         return specs, optimizer_specs(task.model_state, task.params, specs)
 
-    def _means(
+    def _batch_means(
         self, model: Any, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, Any]:
         loss, metrics, returned = self._loss.call(model, batch, key, extras, False)
-        return means_and_count(loss, metrics), returned
+        return get_means_and_count(loss, metrics), returned
 
     def _make_predictor(
         self, function: Function | None, structure: Any, dims: tuple[int, ...]
@@ -165,7 +179,7 @@ class InferencePrograms:
                 "predict: the function is a new object in each call, so it is compiled each time. "
                 "Define it once, outside the loop."
             )
-        outputs = functools.partial(_outputs, function)
+        outputs = functools.partial(_call_model, function)
         return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))
 
     def _is_list_of_inputs(self, given: Any, function: Function | None) -> bool:
@@ -180,7 +194,7 @@ class InferencePrograms:
             return False
         batch = self.read(given)
         try:
-            shapes = self._shapes_of(functools.partial(_outputs, function), batch)
+            shapes = self._output_shapes(functools.partial(_call_model, function), batch)
         except Exception:  # if the fault is another one, the single arrays show it again
             return True
         # A layer may also stack a list, and return a row for each of its arrays.
@@ -188,7 +202,7 @@ class InferencePrograms:
         rows = {(x.shape[dim],) for x, dim in zip(batch, dims, strict=True) if dim is not None}
         return any(x.shape[:1] not in rows for x in jax.tree.leaves(shapes))
 
-    def _dims_of(self, batch: PyTree) -> PyTree:
+    def _infer_sample_dims(self, batch: PyTree) -> PyTree:
         """``sample_dims`` for a batch that may hold only a part of the example, as its inputs."""
         dims = resolve_sample_dims("predict", self._example, self._sample_dims)
         known = list(zip(leaves_with_paths(self._example), dims, strict=True))
@@ -232,7 +246,7 @@ class InferencePrograms:
             is_single |= self._structure == jax.tree.structure(tuple(batches))
         if is_single:
             return [batches]
-        finite.check_finite(caller, batches)
+        finite_batches.check_finite(caller, batches)
         return batches
 
 
@@ -244,24 +258,28 @@ class ValidationSet:
     batches: Iterable[PyTree]
 
     def __call__(self, weights: Weights, prefix: str) -> dict[str, float]:
-        each = finite.watched(_VALIDATION, self.batches, finite.MOST_FOR_VALIDATION)
+        each = finite_batches.iterate_with_limit(
+            _VALIDATION, self.batches, finite_batches.MAX_VALIDATION_BATCHES
+        )
         return self.inference.means(weights, each, prefix)
 
-    def check_fit(self) -> None:
+    def check_memory(self) -> None:
         """Refuses, before the run, a validation that does not fit the devices."""
         # Reading a loader may change it, and processes may have different batches.
         is_known = isinstance(self.batches, list | tuple) and jax.process_count() == 1
         known = map(self.inference.read, self.batches) if is_known else ()
-        self.inference.check_fit(max(known, key=num_elements, default=None))
+        self.inference.check_memory(max(known, key=num_elements, default=None))
 
 
-def _outputs(function: Function | None, model: Any, batch: PyTree, *_: Any) -> tuple[PyTree, None]:
+def _call_model(
+    function: Function | None, model: Any, batch: PyTree, *_: Any
+) -> tuple[PyTree, None]:
     if function is None and not callable(model):
         raise ValueError(
             f"predict: the model, a {type(model).__name__}, cannot be called; pass a function "
             "(model, batch), such as a Linen module's apply."
         )
-    with rules_or_none():
+    with allow_missing_rules():
         if function is not None:
             return function(model, batch), None
         try:

@@ -10,9 +10,9 @@ from flax import nnx
 from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import as_pytree
-from jdml.trainer.task.forms import ModelForm
 from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossExtras
+from jdml.trainer.task.model_structure import ModelStructure
 
 ModelFunction = Callable[[Any, PyTree, jax.Array, LossExtras], tuple[PyTree, Any]]
 """From ``(model, batch, key, extras)`` to outputs, and the model with its new state or None."""
@@ -25,15 +25,15 @@ class RandomStreams(NamedTuple):
     bits: list[Any]
 
 
-def first_streams(loss: ModelLoss, model_state: PyTree) -> RandomStreams:
+def get_initial_streams(loss: ModelLoss, model_state: PyTree) -> RandomStreams:
     """The model's streams as training has left them."""
-    streams = _streams_in(loss.state_of_model(model_state))
-    return RandomStreams(np.uint32(0), list(map(_bits, streams.values())))
+    streams = _find_streams(loss.unwrap_state(model_state))
+    return RandomStreams(np.uint32(0), list(map(_to_bits, streams.values())))
 
 
 def call_with_streams(
     function: ModelFunction,
-    form: ModelForm,
+    structure: ModelStructure,
     params: PyTree,
     batch: PyTree,
     state: PyTree,
@@ -41,19 +41,19 @@ def call_with_streams(
     step: jax.Array | None = None,
 ) -> tuple[PyTree, RandomStreams]:
     """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
-    pairs = zip(_streams_in(state).items(), streams.bits, strict=True)
-    given = {path: _like(x, bits) for (path, x), bits in pairs}
+    pairs = zip(_find_streams(state).items(), streams.bits, strict=True)
+    given = {path: _from_bits(x, bits) for (path, x), bits in pairs}
     state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
-    model = form.in_evaluation_mode(form.merge(params, state))
+    model = structure.in_evaluation_mode(structure.merge(params, state))
     extras = LossExtras(step, (params, state))  # with ema=, the evaluated model is the average
     outputs, returned = function(model, batch, jax.random.key(streams.num_batches), extras)
     if given:
         after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
         given = {path: after.get(path, x) for path, x in given.items()}
-    return outputs, RandomStreams(streams.num_batches + 1, list(map(_bits, given.values())))
+    return outputs, RandomStreams(streams.num_batches + 1, list(map(_to_bits, given.values())))
 
 
-def _streams_in(state: PyTree) -> dict[Any, jax.Array]:
+def _find_streams(state: PyTree) -> dict[Any, jax.Array]:
     """The random keys in a model's state, and the counters of NNX's ``Rngs``, by their paths."""
 
     def is_stream(x: Any) -> bool:
@@ -65,9 +65,9 @@ def _streams_in(state: PyTree) -> dict[Any, jax.Array]:
     return dict(jax.tree.leaves_with_path(kept))
 
 
-def _bits(x: jax.Array) -> jax.Array:
+def _to_bits(x: jax.Array) -> jax.Array:
     return jax.random.key_data(x) if is_key(x) else x
 
 
-def _like(x: jax.Array, bits: jax.Array) -> jax.Array:
+def _from_bits(x: jax.Array, bits: jax.Array) -> jax.Array:
     return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x)) if is_key(x) else bits

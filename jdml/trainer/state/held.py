@@ -13,21 +13,21 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.runtime.garbage import collecting_rarely
-from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
+from jdml.sharding.host_copy import HostCopy, offload_to_host, restore_to_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
-from jdml.sharding.platforms import quick_compilation
+from jdml.sharding.platforms import fast_compile_options
 from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.positions import position_after
+from jdml.train.running.positions import advance_position
 from jdml.train.saving.record import Json
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.offload import HOST
-from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.fit.worker_means import WorkerMeans
-from jdml.trainer.state.lineage import Lineage
-from jdml.trainer.state.overflow import OwnSteps
+from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.state.lineage import CheckpointLineage
+from jdml.trainer.state.overflow import SkippedStepMonitor
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
 from jdml.trainer.weights.initial import InitialWeights
@@ -48,16 +48,16 @@ class HeldWeights:
 
     def __init__(
         self,
-        first: InitialWeights | Weights,
+        weights: InitialWeights | Weights,
         planner: StepPlanner,
         loaded_frozen: Digests | None = None,
         guarantee: PrivacyGuarantee | None = None,
-        number: int = 0,
+        step_number: int = 0,
     ) -> None:
-        self._initial = first if isinstance(first, InitialWeights) else None
-        self._placed = None if isinstance(first, InitialWeights) else first
+        self._initial = weights if isinstance(weights, InitialWeights) else None
+        self._placed = None if isinstance(weights, InitialWeights) else weights
         self.planner, self.loaded_frozen = planner, loaded_frozen or {}
-        self.guarantee, self.number = guarantee or PrivacyGuarantee(), number
+        self.guarantee, self.step_number = guarantee or PrivacyGuarantee(), step_number
 
     @property
     def arrays(self) -> PyTree:
@@ -65,9 +65,9 @@ class HeldWeights:
         return self._placed, self._initial and self._initial.on_devices
 
     @property
-    def is_void(self) -> bool:
+    def is_privacy_void(self) -> bool:
         """Whether the weights have lost the guarantee of a private run."""
-        return self.guarantee.is_void(self.number)
+        return self.guarantee.is_void(self.step_number)
 
     @property
     def is_placed(self) -> bool:
@@ -80,7 +80,9 @@ class HeldWeights:
             assert self._initial is not None
             built = self.planner.current
             # Checkpoints lack the frozen weights, so every reader must create the very same bits.
-            options = quick_compilation(built.mesh) if built.task.options.frozen is None else None
+            options = (
+                fast_compile_options(built.mesh) if built.task.options.frozen is None else None
+            )
             with collecting_rarely():
                 params, state = self._initial.place(built.mesh, built.plan.specs.value, options)
             self._placed = params, self.planner.task.model_loss.initial_state(params, state)
@@ -88,29 +90,29 @@ class HeldWeights:
             if self._initial.on_devices:
                 self._initial.release()
                 self._initial = None
-        self._placed = placed = on_devices(self._placed)
+        self._placed = placed = restore_to_devices(self._placed)
         return placed
 
-    def leaves(self, numbers: Sequence[int]) -> list[jax.Array]:
+    def leaves(self, indices: Sequence[int]) -> list[jax.Array]:
         """Some leaves of the model's ``(parameters, state)``; the others need not be created."""
         if self._initial is None:
-            return _leaves(self, numbers)
+            return _select_leaves(self, indices)
         built = self.planner.current
-        return self._initial.place_leaves(built.mesh, built.plan.specs.value, numbers)
+        return self._initial.place_leaves(built.mesh, built.plan.specs.value, indices)
 
     def digests(self) -> Json:
         """What identifies the weights without creating them, if anything does."""
         return {} if self._initial is None else self._initial.digests()
 
-    def place_given(self) -> None:
+    def shard_user_arrays(self) -> None:
         """Shards a model that was given in JAX's arrays; these are then the user's alone."""
         if self._initial and self._initial.on_devices:
             self.weights()
 
-    def leave_devices(self) -> None:
+    def offload(self) -> None:
         """Forgets weights that can be placed again, and moves others to the host."""
         if self._initial is None and self._placed is not None:
-            leave = _deleted if self.is_donated else off_devices
+            leave = _delete_array if self.is_donated else offload_to_host
             self._placed = map_unfrozen(leave, self._placed, self.planner.task)
         else:
             self._placed = None
@@ -127,20 +129,20 @@ class HeldTrainState:
     def __init__(
         self,
         live: LiveState,
-        lineage: Lineage,
+        lineage: CheckpointLineage,
         planner: StepPlanner,
         loaded_frozen: Digests,
         guarantee: PrivacyGuarantee,
     ) -> None:
         self._live, self.lineage, self.planner = live, lineage, planner
         self.loaded_frozen = loaded_frozen
-        self.guarantee = guarantee.going_on(live.number, planner.task.options.privacy)
-        self.own_steps = OwnSteps(live.step)
+        self.guarantee = guarantee.continue_from(live.number, planner.task.options.privacy)
+        self.skip_monitor = SkippedStepMonitor(live.step)
         self._is_on_host = False
-        self._is_lent = False
+        self._is_shared = False
 
     @property
-    def number(self) -> int:
+    def step_number(self) -> int:
         """The number of steps behind it."""
         return self._live.number
 
@@ -150,18 +152,18 @@ class HeldTrainState:
         return self._live.arrays, self._live.step.frozen
 
     @property
-    def about_model(self) -> Json:
+    def model_metadata(self) -> Json:
         """What a reader of its checkpoints needs besides their arrays."""
         task = self.planner.task
         about = {
             "ema": task.average and float(task.average.decay),
-            "adapters": task.model_loss.form.adapters,
+            "adapters": task.model_loss.structure.adapters,
             "plan": self.planner.record,
             "stage_layers": task.stage_layers,
             "layout": {"mesh": dict(self.step.mesh.shape), "processes": jax.process_count()},
         }
         given = {name: x for name, x in about.items() if x}
-        return given | self.guarantee.for_record(task.options.privacy)
+        return given | self.guarantee.to_record(task.options.privacy)
 
     @property
     def step(self) -> TrainStep:
@@ -169,9 +171,9 @@ class HeldTrainState:
         return self._live.step
 
     @property
-    def is_void(self) -> bool:
+    def is_privacy_void(self) -> bool:
         """Whether the weights have lost the guarantee of a private run."""
-        return self.guarantee.is_void(self.number)
+        return self.guarantee.is_void(self.step_number)
 
     @property
     def is_lost(self) -> bool:
@@ -181,45 +183,47 @@ class HeldTrainState:
     def live(self) -> LiveState:
         """The state on the devices."""
         if self._is_on_host:
-            self._live.arrays, self._is_on_host = on_devices(self._live.arrays), False
+            self._live.arrays, self._is_on_host = restore_to_devices(self._live.arrays), False
         return self._live
 
-    def check(self) -> None:
+    def check_not_lost(self) -> None:
         """Raises ``RuntimeError`` if the state is lost."""
         if self.is_lost:
             raise RuntimeError(
-                f"Trainer: a program failed on the devices after step {self.number}, and had "
+                f"Trainer: a program failed on the devices after step {self.step_number}, and had "
                 "already reused the memory of the weights. Go back to a checkpoint with restore()."
             )
 
     def weights(self) -> Weights:
         """All parameters and the model's state; the next step deletes the trained ones."""
-        self.check()
+        self.check_not_lost()
         live = self.live()
         params, model_state = live.step.consensus(live.read())
         return live.step.with_frozen(params), model_state
 
-    def leaves(self, numbers: Sequence[int]) -> list[jax.Array]:
+    def leaves(self, indices: Sequence[int]) -> list[jax.Array]:
         """Some leaves of the model's ``(parameters, state)``."""
-        return _leaves(self, numbers)
+        return _select_leaves(self, indices)
 
-    def lend(self, weights: Weights | None = None) -> Weights:
+    def share_weights(self, weights: Weights | None = None) -> Weights:
         """Like :meth:`weights`, but they last: the state copies them when training goes on.
 
         A caller that has them already passes them, because the workers' mean crosses the network.
         """
-        self._is_lent = True
+        self._is_shared = True
         return weights or self.weights()
 
     def for_training(self, history: StepHistory | None) -> LiveState:
         """The state, with arrays that a step may delete; ``history`` gets its steps."""
         live = self.live()
         live.history = history
-        if self._is_lent:
+        if self._is_shared:
             state = live.read()
-            params, model_state = jax.tree.map(copy_of, (state.params, state.model_state))
+            params, model_state = jax.tree.map(
+                copy_with_sharding, (state.params, state.model_state)
+            )
             live.replace(state._replace(params=params, model_state=model_state), live.number)
-            self._is_lent = False
+            self._is_shared = False
         return live
 
     def take_step(self, batch: PyTree, history: StepHistory | None) -> Metrics:
@@ -227,54 +231,54 @@ class HeldTrainState:
         live = self.for_training(history)
 
         def move_data() -> None:
-            live.position = _AfterOwnSteps(live.position)
+            live.position = _PositionAfterSteps(live.position)
 
         live.for_step()
-        with live.step.placer.waiting():  # for the means of the metrics
+        with live.step.placer.allow_waiting():  # for the means of the metrics
             placed = live.step.place(batch)
         metrics = live.advance(live.step.on_global_batch, placed, move_data)
-        if self.planner.task.has_chosen_local_steps:
+        if self.planner.task.has_auto_local_steps:
             metrics = self._means.metrics(metrics)
         elif live.step.local_steps:
             metrics = live.step.mean_metrics([metrics])[0]
-        self.own_steps.add(live.number, metrics)
+        self.skip_monitor.add(live.number, metrics)
         return metrics
 
     @functools.cached_property
     def _means(self) -> WorkerMeans:
         return WorkerMeans(self.step)
 
-    def leave_devices(self) -> None:
+    def offload(self) -> None:
         """Moves the state to the host; frozen weights are not part of it."""
         if not self.is_lost:
-            self._live.arrays, self._is_on_host = off_devices(self._live.arrays), True
+            self._live.arrays, self._is_on_host = offload_to_host(self._live.arrays), True
 
 
-def _deleted(x: Any) -> Any:
+def _delete_array(x: Any) -> Any:
     if isinstance(x, jax.Array):
         x.delete()
     return x
 
 
-def _leaves(held: HeldWeights | HeldTrainState, numbers: Sequence[int]) -> list[jax.Array]:
-    if not numbers:
+def _select_leaves(held: HeldWeights | HeldTrainState, indices: Sequence[int]) -> list[jax.Array]:
+    if not indices:
         return []
     params, model_state = held.weights()
-    leaves = jax.tree.leaves((params, held.planner.task.model_loss.state_of_model(model_state)))
-    return [leaves[number] for number in numbers]
+    leaves = jax.tree.leaves((params, held.planner.task.model_loss.unwrap_state(model_state)))
+    return [leaves[number] for number in indices]
 
 
-class _AfterOwnSteps:
+class _PositionAfterSteps:
     """Gives the position of ``before``, one step of the user's own loop later."""
 
     def __init__(self, before: Callable[[], Any]) -> None:
         self.first: Callable[[], Any] = before
         self.num_steps: int = 1
-        if isinstance(before, _AfterOwnSteps):
+        if isinstance(before, _PositionAfterSteps):
             self.first, self.num_steps = before.first, before.num_steps + 1
 
     def __call__(self) -> Any:
-        return position_after(self.first(), self.num_steps)
+        return advance_position(self.first(), self.num_steps)
 
 
 def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -> Weights:
@@ -287,8 +291,8 @@ def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -
     return params, jax.tree.map(function, model_state)
 
 
-def copy_of(x: jax.Array) -> jax.Array:
+def copy_with_sharding(x: jax.Array) -> jax.Array:
     """A copy with the very same sharding, so that the step is not compiled again."""
     if x.sharding.memory_kind == HOST:  # on CPUs, JAX cannot copy what a step has offloaded
-        return HostCopy(x).placed()
+        return HostCopy(x).to_array()
     return jax.device_put(jnp.copy(x), x.sharding)

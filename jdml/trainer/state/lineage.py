@@ -17,11 +17,11 @@ from jdml.train.saving import leaves
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
-from jdml.trainer.state.rewinding import Origin
+from jdml.trainer.state.rewinding import RewindOrigin
 
 
 @dataclasses.dataclass
-class Lineage:
+class CheckpointLineage:
     """The past of a training state.
 
     Attributes:
@@ -33,45 +33,45 @@ class Lineage:
     """
 
     config: Any = None
-    begun_in: Path | None = None
+    started_in: Path | None = None
     damaged: dict[Path, set[int]] = dataclasses.field(default_factory=dict)
     best_step: int | None = None
-    origin: Origin | None = None
+    origin: RewindOrigin | None = None
     _ancestors: set[int] = dataclasses.field(default_factory=set)
-    _of_present_run: set[int] = dataclasses.field(default_factory=set)
+    _current_run_ancestors: set[int] = dataclasses.field(default_factory=set)
 
     def add(self, record: Json) -> None:
         """Notes a checkpoint from which the state was read, or to which it was saved."""
-        self._ancestors.add(_identity(record))
-        self._of_present_run.add(_identity(record))
+        self._ancestors.add(_checkpoint_id(record))
+        self._current_run_ancestors.add(_checkpoint_id(record))
         self.config = record["config"]
 
-    def belong_to(self, checkpoints: Path) -> None:
+    def restrict_to_run(self, checkpoints: Path) -> None:
         """After ``fit`` the state belongs to that run alone; copies elsewhere are other runs."""
         newest = newest_record(checkpoints)
-        self._of_present_run &= {_identity(newest)} if newest else set()
+        self._current_run_ancestors &= {_checkpoint_id(newest)} if newest else set()
         if newest:
-            self.begun_in = self.origin = None
+            self.started_in = self.origin = None
 
-    def has(self, record: Json) -> bool:
+    def descends_from(self, record: Json) -> bool:
         """Whether the state is that of this checkpoint, or was trained on from it."""
-        return bool(record) and _identity(record) in self._ancestors
+        return bool(record) and _checkpoint_id(record) in self._ancestors
 
     def continues(self, checkpoints: Path) -> bool:
         """Whether the state belongs to this run, and is at least as far as its checkpoints."""
         if newest := newest_record(checkpoints):
-            return _identity(newest) in self._of_present_run
+            return _checkpoint_id(newest) in self._current_run_ancestors
         if self.origin is not None:  # a rewound state continues in any empty folder
             return True
         # The run's first save has failed. Without the log, the user has removed the run.
-        return checkpoints == self.begun_in and (checkpoints.parent / "metrics.jsonl").exists()
+        return checkpoints == self.started_in and (checkpoints.parent / "metrics.jsonl").exists()
 
     def protect_other_runs(self, caller: str, checkpoints: Path) -> None:
         """Raises ``ValueError`` if a rewound state would replace a run, or be replaced by one."""
         if (origin := self.origin) is None:
             return
         newest = newest_record(checkpoints)
-        if newest and not (self.has(newest) or origin.is_start_of(newest)):
+        if newest and not (self.descends_from(newest) or origin.is_start_of(newest)):
             raise ValueError(
                 f"{caller}: the trainer was rewound to step {origin.step} of {origin.folder}, but "
                 f"{checkpoints.parent} already holds a run at step {newest['step']}, "
@@ -80,11 +80,11 @@ class Lineage:
             )
 
 
-def _identity(record: Json) -> int:
+def _checkpoint_id(record: Json) -> int:
     return hash((record["step"], *sorted(record["digests"].items())))
 
 
-def checkpoints_of(folder: Path) -> Path:
+def checkpoint_folder(folder: Path) -> Path:
     """The folder of a run's checkpoints."""
     return folders.absolute(folder / "checkpoints")
 
@@ -94,9 +94,9 @@ def best_record(folder: Path) -> Json:
     return newest_record(folders.absolute(folder / "best"))
 
 
-def keep_of(folder: Path) -> int:
+def num_checkpoints_to_keep(folder: Path) -> int:
     """The number of checkpoints that the run in this folder keeps."""
-    saved = Checkpointer(checkpoints_of(folder), read_only=True)  # refuses other files
+    saved = Checkpointer(checkpoint_folder(folder), read_only=True)  # refuses other files
     # Records up to 0.4 lack the number. More checkpoints than the default were kept on purpose.
     count = len(saved.steps())
     return newest_record(saved.folder).get(
@@ -105,15 +105,17 @@ def keep_of(folder: Path) -> int:
 
 
 def open_for_saving(
-    folder: Path, number: int, lineage: Lineage, say: Callable[[str], None]
+    folder: Path, step_number: int, lineage: CheckpointLineage, log: Callable[[str], None]
 ) -> Checkpointer:
     """The checkpoints of a folder, with the settings of its run, for a state of step ``number``."""
-    checkpoints, keep = checkpoints_of(folder), keep_of(folder)
+    checkpoints, keep = checkpoint_folder(folder), num_checkpoints_to_keep(folder)
     newest = newest_record(checkpoints)
-    is_related = lineage.has(newest) or newest.get("step") in lineage.damaged.get(checkpoints, ())
-    if newest and newest["step"] < number and not is_related:
+    is_related = lineage.descends_from(newest) or newest.get("step") in lineage.damaged.get(
+        checkpoints, ()
+    )
+    if newest and newest["step"] < step_number and not is_related:
         keep = max(keep, len(folders.complete_steps(checkpoints)) + 1)  # so that none is removed
-        say(
+        log(
             f"this state was not trained from step {newest['step']} in {folder}, but becomes that "
             "run's newest checkpoint; if it is another run, give it a folder of its own"
         )
@@ -123,7 +125,10 @@ def open_for_saving(
 
 
 def save(
-    checkpointer: Checkpointer, live: LiveState, lineage: Lineage, say: Callable[[str], None]
+    checkpointer: Checkpointer,
+    live: LiveState,
+    lineage: CheckpointLineage,
+    log: Callable[[str], None],
 ) -> None:
     """Saves the state, unless the folder holds it already.
 
@@ -140,15 +145,15 @@ def save(
         checkpointer.track(live.step)
         checkpointer.save(number, live.read(), data=live.position(), wait=True)
         lineage.add(checkpointer.last_record)
-    elif number == lineage.best_step and lineage.has(best_record(folder)):
-        say(
+    elif number == lineage.best_step and lineage.descends_from(best_record(folder)):
+        log(
             f"{folder / 'best'} holds these weights already; restore() reads the run's step "
             f"{newest}, so save them in another folder to restore them later"
         )
-    elif number in steps and _holds(record := checkpointer.metadata(number), live, lineage):
+    elif number in steps and _is_same_state(record := checkpointer.metadata(number), live, lineage):
         lineage.add(record)
         if number < newest:
-            say(f"{folder} holds step {number} already, and its run has gone on to step {newest}")
+            log(f"{folder} holds step {number} already, and its run has gone on to step {newest}")
     else:
         raise ValueError(
             f"save: the trainer is at step {number}, but {folder} has a checkpoint of step "
@@ -157,6 +162,8 @@ def save(
         )
 
 
-def _holds(record: Json, live: LiveState, lineage: Lineage) -> bool:
+def _is_same_state(record: Json, live: LiveState, lineage: CheckpointLineage) -> bool:
     """Whether a checkpoint of the state's step is this state, as when a script is run again."""
-    return lineage.has(record) or record["digests"] == digest_inputs(leaves.by_path(live.read()))
+    return lineage.descends_from(record) or record["digests"] == digest_inputs(
+        leaves.by_path(live.read())
+    )

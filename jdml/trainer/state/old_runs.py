@@ -10,18 +10,18 @@ from jdml._checks import abridged
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
-from jdml.trainer.choose.pipeline import check_borders
-from jdml.trainer.choose.planner import StepPlanner
-from jdml.trainer.state.lineage import checkpoints_of
-from jdml.trainer.task.make import adapters_not_in, as_in_0_4, as_in_0_5
+from jdml.trainer.planning.pipeline import check_stage_boundaries
+from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.state.lineage import checkpoint_folder
+from jdml.trainer.task.make import as_in_0_4, as_in_0_5, find_unsaved_adapters
 from jdml.trainer.task.task import STEP_RULES, Task, rules_of
 
 
 class RunPlanners:
     """The planner of new runs, and those for older runs, which are made when they are needed."""
 
-    def __init__(self, new: StepPlanner, say: Callable[[str], None]) -> None:
-        self.new, self._say = new, say
+    def __init__(self, new: StepPlanner, log: Callable[[str], None]) -> None:
+        self.new, self._log = new, log
         self._of_0_4 = functools.cache(self._as_in_0_4)
         self._of_0_5 = functools.cache(self._as_in_0_5)
 
@@ -31,27 +31,27 @@ class RunPlanners:
         Raises:
           ValueError: the run cannot go on with this task.
         """
-        record, task = newest_record(checkpoints_of(folder)), self.new.task
-        _check_same_kind(task, record, folder)
+        record, task = newest_record(checkpoint_folder(folder)), self.new.task
+        _check_compatible(task, record, folder)
         if (version := rules_of(record)) > STEP_RULES:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
-        task.model_loss.check_run(record.get("leaves", ()))
+        task.model_loss.check_resumable(record.get("leaves", ()))
         # The add_lora of 0.4 reached fewer layers. A new adapter adds nothing while it is frozen.
-        adapters = adapters_not_in(task, record.get("leaves", ()))
+        adapters = find_unsaved_adapters(task, record.get("leaves", ()))
         if version == 1 and (adapters or self._differs_from_0_4):
             planner = self._of_0_4(adapters)
         elif version <= 2 and self._kept_from_0_5:
             planner = self._of_0_5()
         else:
             planner = self.new
-        planner.offer(record.get("plan", {}))
+        planner.use_saved_plan(record.get("plan", {}))
         return planner
 
     @property
     def _differs_from_0_4(self) -> bool:
         task, effects = self.new.task, self.new.task.effects
         has_other_loss = task.options.ema or effects.written or effects.widened
-        return bool(has_other_loss or self._has_given_parts or task.masks.is_new)
+        return bool(has_other_loss or self._has_given_parts or task.masks.depends_on_short_paths)
 
     @property
     def _has_given_parts(self) -> bool:
@@ -68,7 +68,7 @@ class RunPlanners:
             kept.append("each worker has a loss of its own, on its part of the batch")
         if self.new.current.sends_one_message:
             kept.append("the exchange has two phases")
-        if task.has_chosen_local_steps:
+        if task.has_auto_local_steps:
             kept.append(
                 "the workers wait for each other in every step, unless you pass local_steps=True"
             )
@@ -77,20 +77,20 @@ class RunPlanners:
         return kept
 
     def _as_in_0_5(self) -> StepPlanner:
-        self._say(f"this run goes on as it has begun: {'; '.join(self._kept_from_0_5)}")
-        return StepPlanner(as_in_0_5(self.new.task), (), self._say, self.new.current.plan.mesh)
+        self._log(f"this run goes on as it has begun: {'; '.join(self._kept_from_0_5)}")
+        return StepPlanner(as_in_0_5(self.new.task), (), self._log, self.new.current.plan.mesh)
 
     def _as_in_0_4(self, new_adapters: frozenset[str]) -> StepPlanner:
-        self._say("this run goes on by the rules of jdml 0.4, under which it has begun")
+        self._log("this run goes on by the rules of jdml 0.4, under which it has begun")
         if new_adapters:
-            self._say(
+            self._log(
                 f"it has begun without {abridged(sorted(new_adapters), 3)}, which stay frozen"
             )
         task = as_in_0_4(self.new.task, new_adapters, whole_batch=not self._has_given_parts)
-        return StepPlanner(task, (), self._say, self.new.current.plan.mesh)
+        return StepPlanner(task, (), self._log, self.new.current.plan.mesh)
 
 
-def _check_same_kind(task: Task, record: Json, folder: Path) -> None:
+def _check_compatible(task: Task, record: Json, folder: Path) -> None:
     """Refuses a run that differs in having a moving average, in its adapters or in its stages."""
     had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))
     has_average = any(x.startswith("average") for x, _ in leaves_with_paths(task.model_state))
@@ -102,9 +102,9 @@ def _check_same_kind(task: Task, record: Json, folder: Path) -> None:
             "model to a new Trainer with another folder."
         )
     for path, saved in record.get("adapters", {}).items():
-        if (given := task.model_loss.form.adapters.get(path, saved)) != saved:
+        if (given := task.model_loss.structure.adapters.get(path, saved)) != saved:
             raise ValueError(
                 f"Trainer: the run in {folder} has adapters with {saved}, but the model's "
                 f"have {given}. Give add_lora the run's values, or use another folder."
             )
-    check_borders(task, record.get("stage_layers", ()), f"the run in {folder}")
+    check_stage_boundaries(task, record.get("stage_layers", ()), f"the run in {folder}")

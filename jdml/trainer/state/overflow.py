@@ -6,7 +6,7 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn, warn_once_per_job
-from jdml.tracing.walk import dtype_of, equations
+from jdml.tracing.walk import get_dtype, walk_equations
 from jdml.train import NotFiniteError, TrainStep
 from jdml.train.monitor.metrics_log import Row
 from jdml.train.running.skips import FLOAT16_ADVICE, METRICS, SkipCounter
@@ -14,7 +14,7 @@ from jdml.train.step.loss.gradients import Metrics
 from jdml.trainer.task.task import Task
 
 
-class OwnSteps:
+class SkippedStepMonitor:
     """Follows the steps that a user's own loop skips, by the rules of ``fit``.
 
     It reads each step's metrics when the next has begun, so that the devices never wait for it.
@@ -45,8 +45,8 @@ class OwnSteps:
 
 def has_float16(task: Task) -> bool:
     """Whether the loss computes anything in float16, by ``precision=`` or by itself."""
-    results = (x for equation in equations(task.jaxpr) for x in equation.outvars)
-    return any(dtype_of(x) == jnp.float16 for x in results)
+    results = (x for equation in walk_equations(task.jaxpr) for x in equation.outvars)
+    return any(get_dtype(x) == jnp.float16 for x in results)
 
 
 def warn_of_overflow(caller: str, what: str, results: PyTree, task: Task) -> None:

@@ -16,7 +16,7 @@ from jdml.train.running.positions import split_progress, with_progress
 from jdml.train.saving.record import Json
 
 
-class Origin(NamedTuple):
+class RewindOrigin(NamedTuple):
     """The checkpoint from which a state was restored; ``digest`` is that of its arrays."""
 
     folder: Path
@@ -27,7 +27,7 @@ class Origin(NamedTuple):
     def from_record(cls, folder: Path, record: Json) -> Self:
         return cls(folder, record["step"], fingerprint.summary(record["digests"]))
 
-    def mark(self, stored: Any) -> Any:
+    def mark_position(self, stored: Any) -> Any:
         """The position for a new run, in which ``skip_batches`` and ``restart_data`` act again."""
         position, progress = split_progress(stored)
         marked = progress._replace(skipped=0, restarted_for=None, origin=self.digest)
@@ -54,7 +54,7 @@ def check_step(checkpointer: Checkpointer, step: int, is_private: bool) -> None:
         )
 
 
-def copy_log(origin: Origin, folder: Path) -> None:
+def copy_log(origin: RewindOrigin, folder: Path) -> None:
     """Gives a new run the rows up to its origin; every process must call it."""
 
     def copy() -> None:

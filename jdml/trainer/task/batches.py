@@ -12,9 +12,9 @@ from jdml.sharding.host_batches import HostBatch, global_shapes
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train import PoissonSample
 from jdml.train.running.batch_arrays import as_arrays
-from jdml.train.running.loaders import resumable
+from jdml.train.running.loaders import make_resumable
 
-_MAKE_BATCHES = "a list such as [(x[i : i + 64], y[i : i + 64]) for i in range(0, len(x), 64)]"
+_BATCHING_HINT = "a list such as [(x[i : i + 64], y[i : i + 64]) for i in range(0, len(x), 64)]"
 
 
 class BatchReader:
@@ -29,15 +29,15 @@ class BatchReader:
     """
 
     def __init__(
-        self, example: Any, host_batch: HostBatch, sample_dims: PyTree, say: Callable[[str], None]
+        self, example: Any, host_batch: HostBatch, sample_dims: PyTree, log: Callable[[str], None]
     ) -> None:
-        self._say, self._said = say, set[str]()
+        self._log, self._logged = log, set[str]()
         if example is None or callable(example) or _is_loader(example):
             raise ValueError(
                 f"Trainer: the example batch is a {type(example).__name__}; expected one batch of "
                 "arrays, such as next(iter(loader))."
             )
-        example = rows_of(example)
+        example = unwrap_batch(example)
         if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(example)):
             example = self(example)
         if all(dim is None for dim in resolve_sample_dims("Trainer", example, sample_dims)):
@@ -47,7 +47,7 @@ class BatchReader:
         self.example = global_shapes(example, host_batch, sample_dims)
 
     def __call__(self, batch: Any) -> PyTree:
-        return as_arrays(batch, self._say_once)
+        return as_arrays(batch, self._log_once)
 
     def for_step(self, batch: Any) -> PyTree:
         """The arrays of a batch that is to be trained on.
@@ -56,7 +56,7 @@ class BatchReader:
           ValueError: beside the example, it is a single row, or one column of the data.
         """
         batch = self(batch)
-        given, expected = jax.tree.leaves(rows_of(batch)), jax.tree.leaves(self.example)
+        given, expected = jax.tree.leaves(unwrap_batch(batch)), jax.tree.leaves(self.example)
         if hasattr(batch, "shape") and len(expected) > 1:
             fault = "is a single array"
         elif [x.ndim + 1 for x in given] == [x.ndim for x in expected]:
@@ -66,12 +66,12 @@ class BatchReader:
         shapes = [abridged([x.shape for x in leaves], 3) for leaves in (given, expected)]
         raise ValueError(
             f"Trainer: a batch {fault}, {shapes[0]}, but the example has {shapes[1]}. Pass the "
-            f"data in batches: a loader with a batch size, or {_MAKE_BATCHES}."
+            f"data in batches: a loader with a batch size, or {_BATCHING_HINT}."
         )
 
-    def is_like_example(self, batch: PyTree) -> bool:
+    def matches_example(self, batch: PyTree) -> bool:
         """Whether the program for the example is also that for these arrays."""
-        given, structure = jax.tree.flatten(rows_of(batch))
+        given, structure = jax.tree.flatten(unwrap_batch(batch))
         expected = jax.tree.leaves(self.example)
         usual: Any = jax.tree.structure(self.example)
         return usual == structure and all(
@@ -80,25 +80,25 @@ class BatchReader:
             for x, y in zip(given, expected, strict=True)
         )
 
-    def begins_like_example(self, batches: Any) -> bool:
+    def first_batch_matches(self, batches: Any) -> bool:
         """Whether that is known of the first batch of ``fit``; only a list can be looked into."""
         is_listed = isinstance(batches, list | tuple) and len(batches) > 0
-        return is_listed and self.is_like_example(self(batches[0]))
+        return is_listed and self.matches_example(self(batches[0]))
 
     def for_fit(self, batches: Any) -> Any:
         """The argument of ``fit`` as a resumable iterator."""
         # To look into a loader might change its order, so it is checked when the run reads it.
         if (isinstance(batches, list | tuple) or hasattr(batches, "dtype")) and len(batches):
             self.for_step(batches[0])
-        return resumable(batches, self.for_step)
+        return make_resumable(batches, self.for_step)
 
-    def _say_once(self, line: str) -> None:
-        if line not in self._said:
-            self._said.add(line)
-            self._say(line)
+    def _log_once(self, line: str) -> None:
+        if line not in self._logged:
+            self._logged.add(line)
+            self._log(line)
 
 
-def rows_of(batch: PyTree) -> PyTree:
+def unwrap_batch(batch: PyTree) -> PyTree:
     """What the loss gets of a batch, which may be that of a private step."""
     return batch.rows if isinstance(batch, PoissonSample) else batch
 

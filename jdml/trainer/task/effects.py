@@ -14,10 +14,10 @@ from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
-from jdml.tracing.kept import KeptTrace
-from jdml.tracing.origins import reaches, unchanged_arguments
-from jdml.trainer.task.forms import ModelForm
-from jdml.trainer.task.loss_call import LossCall, LossExtras, LossResults, rules_or_none
+from jdml.tracing.origins import find_dependent_results, find_forwarded_arguments
+from jdml.tracing.trace_cache import CachedTrace
+from jdml.trainer.task.loss_call import LossCall, LossExtras, LossResults, allow_missing_rules
+from jdml.trainer.task.model_structure import ModelStructure
 
 
 class TracedConstantError(ValueError):
@@ -51,16 +51,16 @@ class LossEffects:
     changed: tuple[str, ...]
     statistics: tuple[str, ...]
     written: tuple[str, ...]
-    lost: tuple[str, ...]
-    trains: bool
-    tallies: tuple[str, ...]
-    trace: KeptTrace
+    lost_changes: tuple[str, ...]
+    has_gradient: bool
+    count_metrics: tuple[str, ...]
+    trace: CachedTrace
 
     def warn(self) -> None:
         """Warns of the changes that are lost, and of a loss that trains nothing."""
-        for sentence in self.lost:
+        for sentence in self.lost_changes:
             warn_once_per_job(f"Trainer: {sentence}")
-        if not self.trains:
+        if not self.has_gradient:
             warn_once_per_job(
                 "Trainer: no trained weight has a gradient, so nothing is learned. loss_fn must "
                 "call the model in its first argument, not another one; also check frozen=, and "
@@ -70,7 +70,7 @@ class LossEffects:
 
 def find_effects(
     call: LossCall,
-    form: ModelForm,
+    structure: ModelStructure,
     shapes: tuple[PyTree, PyTree],
     batch: PyTree,
     trained: Collection[str],
@@ -82,10 +82,10 @@ def find_effects(
       ValueError: the loss changes the shape of the state, or returns other parameters.
       TracedConstantError: the model has to be created without tracing.
     """
-    (params, state), observer = shapes, _LossObserver(call, form)
+    (params, state), observer = shapes, _LossObserver(call, structure)
     trace = observer.trace(params, state, batch, axis_names)
     # One leaf may become a float only in the second step, from another that did in the first.
-    while (wider := _widened(state, trace.results[1])) is not None:
+    while (wider := _widen_dtypes(state, trace.results[1])) is not None:
         trace = observer.trace(params, state := wider, batch, axis_names)
     paths = [path for path, _ in leaves_with_paths(params)]
     first = jax.tree.leaves(shapes)
@@ -95,7 +95,10 @@ def find_effects(
     num_others = len(trace.jaxpr.in_avals) - len(is_trained) - len(of_average)
     is_trained = [*is_trained, *[False] * num_others, *of_average]
     # The jaxpr returns the parameters and the state in the order in which it takes them.
-    origins, from_weights = unchanged_arguments(trace.jaxpr), reaches(trace.jaxpr, is_trained)
+    origins, from_weights = (
+        find_forwarded_arguments(trace.jaxpr),
+        find_dependent_results(trace.jaxpr, is_trained),
+    )
     of_state = list(enumerate(leaves_with_paths(state), len(paths)))
     changed = [(i, path, x) for i, (path, x) in of_state if origins[i] != i]
     metrics = leaves_with_paths(split_count(trace.results[3])[0])
@@ -105,16 +108,18 @@ def find_effects(
         changed=tuple(path for _, path, _ in changed),
         statistics=tuple(path for i, path, x in changed if from_weights[i] and _is_float(x)),
         written=tuple(path for i, path in enumerate(paths) if origins[i] != i),
-        lost=tuple(observer.lost),
-        trains=reaches(trace.jaxpr, is_trained, with_gradient=True)[len(first)],
-        tallies=tuple(path for path, x in metrics if _may_be_tally(x)),
+        lost_changes=tuple(observer.lost_changes),
+        has_gradient=find_dependent_results(trace.jaxpr, is_trained, with_gradient=True)[
+            len(first)
+        ],
+        count_metrics=tuple(path for path, x in metrics if _may_be_count(x)),
         trace=trace,
     )
 
 
-def arrays_after(model: Any, results: LossResults) -> dict[Any, Any]:
+def get_updated_arrays(model: Any, results: LossResults) -> dict[Any, Any]:
     """The leaves of the loss's third result, or else of the model that it may have changed."""
-    return _by_path(model if results.model is None else results.model)
+    return _leaves_by_path(model if results.model is None else results.model)
 
 
 def with_new_arrays(tree: PyTree, arrays: dict[Any, Any]) -> PyTree:
@@ -122,7 +127,7 @@ def with_new_arrays(tree: PyTree, arrays: dict[Any, Any]) -> PyTree:
     return jax.tree.map_with_path(lambda path, old: arrays.get(path, old), tree)
 
 
-def _widened(state: PyTree, new_state: PyTree) -> PyTree | None:
+def _widen_dtypes(state: PyTree, new_state: PyTree) -> PyTree | None:
     """The state's shapes with the wider dtypes of the new state; None if no dtype is wider."""
 
     def widened(old: Any, new: Any) -> Any:
@@ -141,21 +146,21 @@ class _LossObserver:
       lost: Sentences on the changes in the last trace that no step can keep.
     """
 
-    def __init__(self, call: LossCall, form: ModelForm) -> None:
-        self._call, self._form = call, form
-        self.lost: list[str] = []
+    def __init__(self, call: LossCall, structure: ModelStructure) -> None:
+        self._call, self._structure = call, structure
+        self.lost_changes: list[str] = []
 
     def trace(
         self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
-    ) -> KeptTrace:
+    ) -> CachedTrace:
         """The value of ``LossEffects.trace`` for these shapes."""
-        self.lost, call = [], self._call
+        self.lost_changes, call = [], self._call
         step: Any = jax.ShapeDtypeStruct((), jnp.int32) if call.takes_step else None
         extras = LossExtras(step, (params, state) if call.takes_average else None)
         arguments = params, state, batch, jax.eval_shape(jax.random.key, 0), extras
         try:
-            with rules_or_none():
-                trace = KeptTrace(self._run, arguments, axis_names)
+            with allow_missing_rules():
+                trace = CachedTrace(self._run, arguments, axis_names)
         except jax.errors.UnexpectedTracerError as error:
             raise TracedConstantError from error
         if any(isinstance(x, jax.core.Tracer) for x in trace.jaxpr.consts):
@@ -165,15 +170,15 @@ class _LossObserver:
     def _run(
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
-        model = self._form.merge(params, state)
+        model = self._structure.merge(params, state)
         is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox
-        before = _attributes(model) if is_mutable else {}
+        before = _snapshot_attributes(model) if is_mutable else {}
         results = self._call(model, batch, key, extras, True)
-        arrays = arrays_after(model, results)
+        arrays = get_updated_arrays(model, results)
         if results.model is not None:
             _check_returned(results.model, arrays, state)
         if is_mutable:
-            self._note_attributes(before, _attributes(model))
+            self._record_changed_attributes(before, _snapshot_attributes(model))
         new_state = with_new_arrays(state, arrays)
         jax.tree.map_with_path(_check_shape, state, new_state)
         return (
@@ -199,21 +204,21 @@ class _LossObserver:
 
         new = jax.tree.map_with_path(kept, params)
         if retyped:
-            self.lost.append(
+            self.lost_changes.append(
                 f"loss_fn gives {abridged(retyped, 3)} another dtype or shape, which lasts only "
                 "for that call. Cast a copy (nnx.clone), or write values of the parameter's type."
             )
         return new
 
-    def _note_attributes(self, before: dict[str, Any], after: dict[str, Any]) -> None:
+    def _record_changed_attributes(self, before: dict[str, Any], after: dict[str, Any]) -> None:
         if paths := [path for path, x in after.items() if before.get(path) != x]:
-            self.lost.append(
+            self.lost_changes.append(
                 f"loss_fn sets {abridged(paths, 3)} of the model, which lasts only for that call. "
                 "To keep a value from step to step, create it as an nnx.Variable with the model."
             )
 
 
-def _attributes(model: Any) -> dict[str, Any]:
+def _snapshot_attributes(model: Any) -> dict[str, Any]:
     """The Python numbers of an NNX model, and the classes of its variables, by their paths.
 
     Flags are left out, because a loss may call ``model.train()``, and so is what it sows.
@@ -228,7 +233,7 @@ def _attributes(model: Any) -> dict[str, Any]:
 
 
 def _check_returned(returned: Any, arrays: dict[Any, Any], state: PyTree) -> None:
-    if (paths := _by_path(state)) and arrays.keys().isdisjoint(paths):
+    if (paths := _leaves_by_path(state)) and arrays.keys().isdisjoint(paths):
         raise ValueError(
             f"loss_fn: its third result, a {type(returned).__name__}, holds none of the model's "
             "state. Return the model with its new state: variables | updates for Linen, (model, "
@@ -244,7 +249,7 @@ def _check_shape(path: Any, old: jax.Array, new: Any) -> None:
         )
 
 
-def _by_path(tree: Any) -> dict[Any, Any]:
+def _leaves_by_path(tree: Any) -> dict[Any, Any]:
     try:
         return dict(jax.tree_util.tree_leaves_with_path(as_pytree(tree)))
     except ValueError as error:
@@ -256,7 +261,7 @@ def _by_path(tree: Any) -> dict[Any, Any]:
         ) from None
 
 
-def _may_be_tally(x: Any) -> bool:
+def _may_be_count(x: Any) -> bool:
     return x.size > 1 or jnp.issubdtype(x.dtype, jnp.integer)
 
 

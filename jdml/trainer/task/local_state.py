@@ -8,18 +8,18 @@ same ``A`` on all workers, as BatchNorm's running statistics are.
 import jax
 from jax.extend.core import JaxprEqn
 
-from jdml.tracing.flow import NO_LABELS, Labels, follow
-from jdml.tracing.origins import unchanged_arguments
-from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of
-from jdml.tracing.signature import is_key
+from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.origins import find_forwarded_arguments
+from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, name_of
+from jdml.tracing.signature import is_prng_key
 from jdml.tracing.walk import is_float
-from jdml.train.step.loss.fp8_scales import scales_of
+from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.trainer.task.sync_reason import SyncReason
 from jdml.trainer.task.task import Task
-from jdml.trainer.task.waiting import Waiting
 
-_OWN: Labels = frozenset({"differs between workers"})
+_PER_WORKER: Labels = frozenset({"differs between workers"})
 _AFFINE: Labels = frozenset({"is affine in the old state that differs"})
-_OTHER: Labels = frozenset({"is another function of that state"})
+_NON_AFFINE: Labels = frozenset({"is another function of that state"})
 
 _LINEAR = frozenset(
     {"add", "add_any", "sub", "neg", "copy", "stop_gradient", "reduce_sum", "broadcast_in_dim"}
@@ -27,42 +27,44 @@ _LINEAR = frozenset(
 )
 
 
-def reason_in_state(task: Task) -> Waiting | None:
+def find_state_sync_reason(task: Task) -> SyncReason | None:
     """Why the mean of the workers' states must be taken in every step, if it must."""
     state = jax.tree.leaves(task.model_state)
     if not state or task.average is not None:  # with a moving average it is local in any case
         return None
-    if scales_of(task.model_state):  # their new values come from the backward pass
-        return Waiting.STATE_IS_READ
+    if get_fp8_scales(task.model_state):  # their new values come from the backward pass
+        return SyncReason.STATE_IS_READ
     jaxpr, first = task.jaxpr, len(jax.tree.leaves(task.params))
-    origins = unchanged_arguments(jaxpr)[-len(state) :]
+    origins = find_forwarded_arguments(jaxpr)[-len(state) :]
     is_changed = [origin != first + i for i, origin in enumerate(origins)]
     # The step mixes each worker's own key into the model's random keys.
-    of_state = [_OWN if is_key(x) else NO_LABELS for x in state]
-    others = [_OWN] * (len(jaxpr.in_avals) - first - len(state))
+    of_state = [_PER_WORKER if is_prng_key(x) else NO_LABELS for x in state]
+    others = [_PER_WORKER] * (len(jaxpr.in_avals) - first - len(state))
     while True:  # a leaf may begin to differ only in a later step, from another one
-        results = follow(jaxpr, [*[_OWN] * first, *of_state, *others], _affine_rule)
+        results = propagate_labels(
+            jaxpr, [*[_PER_WORKER] * first, *of_state, *others], _affine_rule
+        )
         of_loss, new = results[: -len(state)], results[-len(state) :]
         rows = zip(of_state, new, is_changed, strict=True)
         marked = [_AFFINE if changes and labels else old for old, labels, changes in rows]
         if marked == of_state:
             break
         of_state = marked
-    if any(labels - _OWN for labels in of_loss):
-        return Waiting.STATE_IS_READ
-    return Waiting.STATE_IS_NO_MEAN if any(labels >= _OTHER for labels in new) else None
+    if any(labels - _PER_WORKER for labels in of_loss):
+        return SyncReason.STATE_IS_READ
+    return SyncReason.STATE_IS_NOT_AFFINE if any(labels >= _NON_AFFINE for labels in new) else None
 
 
 def _affine_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
-    labels, kind = NO_LABELS.union(*operands), kind_of(equation)
+    labels, kind = NO_LABELS.union(*operands), get_op_kind(equation)
     if name_of(equation) == "axis_index":
-        return [_OWN]
+        return [_PER_WORKER]
     if not labels >= _AFFINE or _is_affine(equation, operands):
         return None
     # ``follow`` looks into the bodies; only a condition that differs makes the result another one.
-    if kind in CONTROL_FLOW - {Kind.WHILE} and not (kind is Kind.COND and operands[0]):
+    if kind in CONTROL_FLOW - {OpKind.WHILE} and not (kind is OpKind.COND and operands[0]):
         return None
-    return [labels | _OTHER] * len(equation.outvars)
+    return [labels | _NON_AFFINE] * len(equation.outvars)
 
 
 def _is_affine(equation: JaxprEqn, operands: list[Labels]) -> bool:
@@ -77,4 +79,4 @@ def _is_affine(equation: JaxprEqn, operands: list[Labels]) -> bool:
         case "convert_element_type":  # of integers, the step takes the first worker's
             return is_float(equation.invars[0].aval) == is_float(equation.outvars[0].aval)
         case name:
-            return name in _LINEAR or kind_of(equation) is Kind.ANNOTATION
+            return name in _LINEAR or get_op_kind(equation) is OpKind.ANNOTATION

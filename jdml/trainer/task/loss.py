@@ -13,12 +13,12 @@ from jdml.rewrite.calls import Function
 from jdml.rewrite.precision import Precision, mixed_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
-from jdml.tracing.kept import KeptTrace
+from jdml.tracing.trace_cache import CachedTrace
+from jdml.train.step.loss.param_writes import with_writes
 from jdml.train.step.loss.step_number import STEP
-from jdml.train.step.loss.writes import with_writes
-from jdml.trainer.task.average import MovingAverage
-from jdml.trainer.task.effects import arrays_after, with_new_arrays
-from jdml.trainer.task.loss_call import LossCall, LossExtras, rules_or_none
+from jdml.trainer.task.effects import get_updated_arrays, with_new_arrays
+from jdml.trainer.task.loss_call import LossCall, LossExtras, allow_missing_rules
+from jdml.trainer.task.moving_average import MovingAverage
 
 PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
 """``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
@@ -50,13 +50,18 @@ class ModelLoss:
     def __init__(
         self,
         call: LossCall,
-        trace: KeptTrace,
+        trace: CachedTrace,
         state: PyTree,
         written: Collection[str],
         average: MovingAverage | None,
         is_private: bool,
     ) -> None:
-        self.call, self.form, self.written, self.average = call, call.form, written, average
+        self.call, self.structure, self.written, self.average = (
+            call,
+            call.structure,
+            written,
+            average,
+        )
         self._trace, self._shapes = trace, state
         self._is_dict = average is not None or call.takes_step
         self.stores_state = bool(jax.tree.leaves(state)) and not is_private
@@ -82,31 +87,31 @@ class ModelLoss:
     def __call__(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, tuple[Any, PyTree]]:
-        state = self.state_of_model(model_state, key)
+        state = self.unwrap_state(model_state, key)
         average = None
         if self.average is not None and self.call.takes_average:
-            average = self.average.stored(params, model_state)
-        extras = LossExtras(self.step_in(model_state), average)
-        with rules_or_none():
-            if self._trace.holds_for(arguments := (params, state, batch, key, extras)):
+            average = self.average.stored_average(params, model_state)
+        extras = LossExtras(self.get_step(model_state), average)
+        with allow_missing_rules():
+            if self._trace.is_valid_for(arguments := (params, state, batch, key, extras)):
                 new_params, state, loss, metrics = self._trace.replay(arguments)
             else:
-                model = self.form.merge(params, state)
+                model = self.structure.merge(params, state)
                 loss, metrics, _ = results = self.call(model, batch, key, extras, True)
                 # Variables that the loss has created, such as NNX's intermediates, are dropped.
-                arrays = arrays_after(model, results)
+                arrays = get_updated_arrays(model, results)
                 new_params, state = with_new_arrays(params, arrays), with_new_arrays(state, arrays)
         if self.written:
             metrics = with_writes(metrics, params, new_params, self.written)
-        state = self._in_stored_dtypes(state)
+        state = self._cast_to_stored_dtypes(state)
         if not self._is_dict:
             return loss, (metrics, state if self.stores_state else ())
         return loss, (metrics, model_state | {"model": state})
 
     def renew_trace(self) -> None:
         """Reads the arrays from outside again, such as a teacher's that were loaded meanwhile."""
-        with rules_or_none():
-            self._trace.renew()
+        with allow_missing_rules():
+            self._trace.refresh()
 
     @property
     def closes_over_arrays(self) -> bool:
@@ -115,12 +120,12 @@ class ModelLoss:
 
     def has_changed(self) -> bool:
         """Whether the loss, run in Python again, would differ from its trace; it takes a trace."""
-        with rules_or_none():
+        with allow_missing_rules():
             return self._trace.is_outdated()
 
     def warn_if_changed(self, reader: str) -> None:
         """Warns if ``reader``, for which the loss runs in Python, would get another loss."""
-        with rules_or_none():
+        with allow_missing_rules():
             is_outdated = self._trace.is_outdated()
         if is_outdated:
             warn_once_per_job(
@@ -129,7 +134,7 @@ class ModelLoss:
                 "one. Set it before you create the Trainer or call fit, or pass it in the batch."
             )
 
-    def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:
+    def apply_rewrite(self, rewrite: Callable[[Any], Any]) -> PureLoss:
         """Applies a rewrite that takes the first argument for the weights, to a teacher too."""
         if not self.call.takes_average:
             return rewrite(self)
@@ -146,7 +151,7 @@ class ModelLoss:
 
         return loss
 
-    def check_run(self, saved: Collection[str]) -> None:
+    def check_resumable(self, saved: Collection[str]) -> None:
         """Raises ``ValueError`` if a checkpoint with these leaves differs in having ``step``."""
         had_step = f"model_state/{STEP}" in saved
         # A step without any model state just leaves the saved one out.
@@ -159,33 +164,33 @@ class ModelLoss:
 
     def initial_state(self, params: PyTree, state: PyTree) -> PyTree:
         """The ``model_state`` with which training starts."""
-        state = self._in_stored_dtypes(state)
+        state = self._cast_to_stored_dtypes(state)
         if not self._is_dict:
             return state if self.stores_state else ()
-        entries = {"model": state} if self.average is None else self.average.initial(params, state)
+        entries = {"model": state} if self.average is None else self.average.init(params, state)
         return entries | ({STEP: jnp.zeros((), jnp.int32)} if self.call.takes_step else {})
 
-    def step_in(self, model_state: PyTree) -> jax.Array | None:
+    def get_step(self, model_state: PyTree) -> jax.Array | None:
         """The step's number, if the loss takes it."""
         return model_state[STEP] if self.call.takes_step else None
 
-    def state_of_model(self, model_state: PyTree, key: jax.Array | None = None) -> PyTree:
+    def unwrap_state(self, model_state: PyTree, key: jax.Array | None = None) -> PyTree:
         """The part of ``model_state`` that belongs to the model; or new random streams."""
         if not self.stores_state:
-            return _new_streams(self._shapes, key)
+            return _make_rng_streams(self._shapes, key)
         return model_state["model"] if self._is_dict else model_state
 
     def model(self, params: PyTree, model_state: PyTree) -> Any:
         """The user's model with these arrays."""
-        return self.form.merge(params, self.state_of_model(model_state))
+        return self.structure.merge(params, self.unwrap_state(model_state))
 
-    def final(self, params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
+    def evaluation_weights(self, params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
         """The parameters and the state that are evaluated and exported: the averages, if any."""
         if self.average is None:
-            return params, self.state_of_model(model_state)
-        return self.average.current(params, model_state)
+            return params, self.unwrap_state(model_state)
+        return self.average.current_average(params, model_state)
 
-    def _in_stored_dtypes(self, state: PyTree) -> PyTree:
+    def _cast_to_stored_dtypes(self, state: PyTree) -> PyTree:
         def cast(x: Any, stored: jax.ShapeDtypeStruct) -> jax.Array:
             is_stored = isinstance(x, jax.Array) and x.dtype == stored.dtype
             return x if is_stored else jnp.asarray(x, stored.dtype)
@@ -193,7 +198,7 @@ class ModelLoss:
         return jax.tree.map(cast, state, self._shapes)
 
 
-def in_precision(function: Function, precision: Precision | None) -> Function:
+def apply_precision(function: Function, precision: Precision | None) -> Function:
     """A function of the parameters, with the precision that the user has asked for."""
     return function if precision is None else mixed_precision(function, precision)
 
@@ -202,7 +207,7 @@ def _is_random_stream(x: Any) -> bool:
     return isinstance(x, nnx.RngState)
 
 
-def _new_streams(shapes: PyTree, key: jax.Array | None) -> PyTree:
+def _make_rng_streams(shapes: PyTree, key: jax.Array | None) -> PyTree:
     """Keys that follow from ``key``, and counters of 0, for the shapes of NNX's random streams."""
 
     def new(number: int, x: jax.ShapeDtypeStruct) -> jax.Array:

@@ -9,10 +9,10 @@ import jax
 from flax.errors import TraceContextError
 
 from jdml._typing import PyTree
-from jdml.sharding.constrain import no_mesh, stored_rules
-from jdml.train.step.loss.gradients import folded_in
+from jdml.sharding.constrain import current_param_rules, no_mesh
+from jdml.train.step.loss.gradients import fold_into_keys
 from jdml.train.step.validate import check_loss
-from jdml.trainer.task.forms import ModelForm
+from jdml.trainer.task.model_structure import ModelStructure
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
 """The usual names of a loss's argument for the mode, with its value in training."""
@@ -54,21 +54,25 @@ class LossCall:
       ValueError: ``loss_fn`` is no function, or needs other arguments.
     """
 
-    def __init__(self, loss_fn: Any, form: ModelForm) -> None:
+    def __init__(self, loss_fn: Any, structure: ModelStructure) -> None:
         if not callable(loss_fn):
             raise ValueError(
                 f"Trainer: loss_fn is a {type(loss_fn).__name__}; expected a function (model, "
                 "batch)."
             )
-        self._loss_fn, self.form = loss_fn, form
+        self._loss_fn, self.structure = loss_fn, structure
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
         further = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in further if x.name in _MODES]
-        self._third = further[0].name if further and _takes_key_by_position(further[0]) else None
-        self._keys = [] if self._third else [x.name for x in further if x.name in _KEY_NAMES]
+        self._positional_key = (
+            further[0].name if further and _takes_key_by_position(further[0]) else None
+        )
+        self._keyword_keys = (
+            [] if self._positional_key else [x.name for x in further if x.name in _KEY_NAMES]
+        )
         required = [x.name for x in further if x.name in _EXTRAS and x.default is x.empty]
         self.takes_step, self.takes_average = "step" in required, "ema_model" in required
-        self.lines = _lines(further, bound)
+        self.messages = _describe_unused_arguments(further, bound)
         more, named = self._arguments(None, True)
         try:
             signature.bind(None, None, *more, **bound, **named, **dict.fromkeys(required))
@@ -90,15 +94,15 @@ class LossCall:
             # With the student's random streams, it would also have the student's dropout masks.
             # NNX folds in the count of a stream's draws, which stays below this number.
             params, state = jax.lax.stop_gradient(extras.average)
-            teacher = self.form.merge(params, folded_in(2**31 - 1, state))
-            named["ema_model"] = teacher if training else self.form.in_evaluation_mode(teacher)
+            teacher = self.structure.merge(params, fold_into_keys(2**31 - 1, state))
+            named["ema_model"] = teacher if training else self.structure.in_evaluation_mode(teacher)
         try:
-            with rules_or_none():
+            with allow_missing_rules():
                 results = self._loss_fn(model, batch, *more, **named)
         except Exception as error:
-            if self._third not in (None, *_KEY_NAMES):
+            if self._positional_key not in (None, *_KEY_NAMES):
                 error.add_note(
-                    f"The Trainer called loss_fn(model, batch, key), so its argument {self._third} "
+                    f"The Trainer called loss_fn(model, batch, key), so its argument {self._positional_key} "
                     "is a random key. All arrays of a batch come in the second argument."
                 )
             if self.takes_step and isinstance(error, jax.errors.ConcretizationTypeError):
@@ -112,16 +116,18 @@ class LossCall:
                     "instead: only that may change its statistics and random streams."
                 )
             raise
-        return _checked(results)
+        return _parse_results(results)
 
     def _arguments(self, key: Any, training: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
         modes = {name: _MODES[name] == training for name in self._modes}
-        return (key,) if self._third else (), modes | dict.fromkeys(self._keys, key)
+        return (key,) if self._positional_key else (), modes | dict.fromkeys(
+            self._keyword_keys, key
+        )
 
 
-def rules_or_none() -> contextlib.AbstractContextManager[None]:
+def allow_missing_rules() -> contextlib.AbstractContextManager[None]:
     """Lets a model that calls ``constrain`` run without rules, like any other model."""
-    return no_mesh() if stored_rules() is None else contextlib.nullcontext()
+    return no_mesh() if current_param_rules() is None else contextlib.nullcontext()
 
 
 def _takes_key_by_position(third: inspect.Parameter) -> bool:
@@ -137,7 +143,9 @@ def _bound_keywords(function: Any) -> dict[str, Any]:
     return _bound_keywords(function.__wrapped__) if hasattr(function, "__wrapped__") else {}
 
 
-def _lines(further: list[inspect.Parameter], bound: dict[str, Any]) -> list[str]:
+def _describe_unused_arguments(
+    parameters: list[inspect.Parameter], bound: dict[str, Any]
+) -> list[str]:
     lines = [
         f"loss_fn keeps its bound {name}={value}, in training and in evaluations"
         for name, value in bound.items()
@@ -145,12 +153,12 @@ def _lines(further: list[inspect.Parameter], bound: dict[str, Any]) -> list[str]
     ]
     lines += [
         f"loss_fn keeps its default for {x.name}; without a default it would get {_EXTRAS[x.name]}"
-        for x in further
+        for x in parameters
         if x.name in _EXTRAS and x.default is not x.empty
     ]
     defaults = [
         f"{x.name}={x.default}"
-        for x in further
+        for x in parameters
         if isinstance(x.default, bool | None) and x.name not in (*_MODES, *_KEY_NAMES, *_EXTRAS)
     ]
     if defaults:
@@ -161,7 +169,7 @@ def _lines(further: list[inspect.Parameter], bound: dict[str, Any]) -> list[str]
     return lines
 
 
-def _checked(results: Any) -> LossResults:
+def _parse_results(results: Any) -> LossResults:
     match results:
         case tuple((loss, metrics, returned)):
             pass

@@ -14,20 +14,20 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.frozen import FrozenSplit, divide, trainable
-from jdml.train.step.loss.fp8_scales import scales_of
-from jdml.train.step.validate import unbound_axes_explained
+from jdml.train.step.frozen import FrozenSplit, filter_trainable, split_frozen
+from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.train.step.validate import explain_axis_errors
 from jdml.trainer.arguments import check_weights, warn_of_tied_weights
 from jdml.trainer.options import TrainerOptions
-from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_effects
-from jdml.trainer.task.forms import ModelForm
-from jdml.trainer.task.loss import ModelLoss, in_precision
+from jdml.trainer.task.loss import ModelLoss, apply_precision
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
-from jdml.trainer.task.optimizer import OptimizerCall, Paths, find_call
-from jdml.trainer.task.own_losses import OwnLosses, reason_in
+from jdml.trainer.task.model_structure import ModelStructure
+from jdml.trainer.task.moving_average import MovingAverage
+from jdml.trainer.task.optimizer import OptimizerCall, PathStyle, find_optimizer_call
+from jdml.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
 from jdml.trainer.task.task import STEP_RULES, Task
 from jdml.trainer.weights.initial import InitialWeights
 
@@ -45,12 +45,12 @@ def make_task(
       ValueError: the loss or the optimizer does not work with this model.
     """
     try:
-        task = _traced(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
+        task = _trace_task(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
     except TracedConstantError:
-        initial.create_whole(
+        initial.create_unsharded(
             "keeps a traced array outside the model's variables (make it with NumPy)"
         )
-        task = _traced(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
+        task = _trace_task(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
     task.effects.warn()
     return task
 
@@ -63,14 +63,14 @@ def retrace_task(
     old: Task,
 ) -> Task:
     """Like :func:`make_task`, for the model of an earlier task whose loss has changed."""
-    shapes = old.params, old.first_state
-    task = _traced(old.model_loss.form, shapes, loss_fn, optimizer, reader, options)
+    shapes = old.params, old.initial_state
+    task = _trace_task(old.model_loss.structure, shapes, loss_fn, optimizer, reader, options)
     task.effects.warn()
     return task
 
 
-def _traced(
-    form: ModelForm,
+def _trace_task(
+    structure: ModelStructure,
     shapes: tuple[PyTree, PyTree],
     loss_fn: Callable[..., Any],
     optimizer: Any,
@@ -78,51 +78,51 @@ def _traced(
     options: TrainerOptions,
 ) -> Task:
     params, state = shapes
-    call, unfrozen = LossCall(loss_fn, form), params
+    call, unfrozen = LossCall(loss_fn, structure), params
     if options.frozen is not None:
-        warn_of_tied_weights(options.frozen, params, form.shared)
-        unfrozen = divide(params, options.frozen, "Trainer").trained(params)
+        warn_of_tied_weights(options.frozen, params, structure.shared)
+        unfrozen = split_frozen(params, options.frozen, "Trainer").trained(params)
     check_weights(unfrozen)
-    frozen, optimized = _paths_of(params) - _paths_of(unfrozen), trainable(unfrozen)
+    frozen, optimized = _leaf_paths(params) - _leaf_paths(unfrozen), filter_trainable(unfrozen)
 
     paths = options.optimizer_paths
-    kinds: list[Paths] = ["full", "short"] if paths == "auto" else [paths]
-    chain = find_call(optimizer, form, optimized, kinds)
+    kinds: list[PathStyle] = ["full", "short"] if paths == "auto" else [paths]
+    chain = find_optimizer_call(optimizer, structure, optimized, kinds)
     if options.precision == "float16":
         chain = chain.with_loss_scale()
 
     def effects_with(axes: list[str]) -> LossEffects:
-        return find_effects(call, form, shapes, reader.example, _paths_of(optimized), axes)
+        return find_effects(call, structure, shapes, reader.example, _leaf_paths(optimized), axes)
 
-    with unbound_axes_explained(WORKERS if chain.has_workers else ()):
+    with explain_axis_errors(WORKERS if chain.has_workers else ()):
         if chain.has_workers:
-            effects, own_losses = _on_workers(effects_with, options)
+            effects, own_losses = _find_worker_effects(effects_with, options)
         else:
             effects, own_losses = effects_with([]), None
-    loss = _model_loss(call, params, optimized, effects, options, STEP_RULES)
+    loss = _make_model_loss(call, params, optimized, effects, options, STEP_RULES)
     return Task(
-        **_with_frozen(loss, params, state, frozen, chain, options),
+        **_derive_task_fields(loss, params, state, frozen, chain, options),
         params=params,
-        first_state=state,
+        initial_state=state,
         batch=reader.example,
         optimized=optimized,
         effects=effects,
         has_workers=chain.has_workers,
-        own_losses=own_losses,
+        per_worker_reason=own_losses,
         scales_loss=has_loss_scale(chain.tx),
         is_batch_placed=reader.is_placed,
-        given_pipeline=loss_fn if isinstance(loss_fn, Pipeline) else None,
+        custom_pipeline=loss_fn if isinstance(loss_fn, Pipeline) else None,
     )
 
 
-def _on_workers(
+def _find_worker_effects(
     effects_with: Callable[[list[str]], LossEffects], options: TrainerOptions
-) -> tuple[LossEffects, OwnLosses | None]:
+) -> tuple[LossEffects, PerWorkerLossReason | None]:
     """The loss's effects, and the reason for own losses that the options or the loss give.
 
     Whether the workers' weights differ shows only in the step; ``choose_layout`` asks that.
     """
-    if (reason := reason_in(options)) is not None:
+    if (reason := find_per_worker_reason(options)) is not None:
         return effects_with([WORKERS]), reason
     # A trace with the axis would not show that the loss reads its size.
     try:
@@ -130,18 +130,18 @@ def _on_workers(
     except Exception as error:  # Flax may wrap JAX's error in one of its own
         if not is_of_unbound_axis(error):
             raise
-    return effects_with([WORKERS]), OwnLosses.NAMES_AXIS
+    return effects_with([WORKERS]), PerWorkerLossReason.NAMES_AXIS
 
 
 def as_in_0_5(task: Task) -> Task:
     """The task of a run with workers that has begun under the second rules."""
     chain = task.masks.used
     return task.replace(
-        **_with_frozen(
-            task.model_loss, task.params, task.first_state, task.frozen, chain, task.options
+        **_derive_task_fields(
+            task.model_loss, task.params, task.initial_state, task.frozen, chain, task.options
         ),
-        own_losses=task.own_losses or OwnLosses.OLD_RUN,
-        has_chosen_local_steps=False,
+        per_worker_reason=task.per_worker_reason or PerWorkerLossReason.OLD_RUN,
+        has_auto_local_steps=False,
         rules_version=2,
         notes=(),
     )
@@ -151,26 +151,27 @@ def as_in_0_4(task: Task, new_adapters: frozenset[str], whole_batch: bool) -> Ta
     """The task of a run that has begun under the first rules, and without these adapters."""
     effects, params, chain = task.effects, task.params, task.masks.used
     remedy = "a run of 0.4 goes on as it began. Start a new run in another folder"
-    _warn_of_lost((*effects.written, *effects.widened), remedy)
-    effects = dataclasses.replace(effects, state=task.first_state, written=(), statistics=())
-    optimized = _only(params, _paths_of(task.optimized) - new_adapters).trained(params)
+    _warn_of_dropped_writes((*effects.written, *effects.widened), remedy)
+    effects = dataclasses.replace(effects, state=task.initial_state, written=(), statistics=())
+    optimized = _freeze_all_but(params, _leaf_paths(task.optimized) - new_adapters).trained(params)
     if new_adapters:
-        chain = dataclasses.replace(chain, with_full_paths=None)
-    loss = _model_loss(task.model_loss.call, params, optimized, effects, task.options, 1)
+        chain = dataclasses.replace(chain, full_paths_jaxpr=None)
+    loss = _make_model_loss(task.model_loss.call, params, optimized, effects, task.options, 1)
     frozen = task.frozen | new_adapters
     return dataclasses.replace(
         task,
-        **_with_frozen(loss, params, task.first_state, frozen, chain, task.options),
+        **_derive_task_fields(loss, params, task.initial_state, frozen, chain, task.options),
         optimized=optimized,
-        own_losses=task.own_losses or (OwnLosses.OLD_RUN if task.has_workers else None),
-        has_chosen_local_steps=False,
+        per_worker_reason=task.per_worker_reason
+        or (PerWorkerLossReason.OLD_RUN if task.has_workers else None),
+        has_auto_local_steps=False,
         rules_version=1,
         whole_batch=whole_batch,
         notes=(),
     )
 
 
-def with_masks(task: Task, num_workers: int) -> Task:
+def with_optimizer_paths(task: Task, num_workers: int) -> Task:
     """The task whose chain gets the paths that its masks are written for.
 
     This needs the mesh, because some chains can be traced only for their number of workers.
@@ -181,18 +182,18 @@ def with_masks(task: Task, num_workers: int) -> Task:
     masks = choose_paths(first, task.optimized, num_workers if task.has_workers else None)
     masks = masks if task.rules_version > 1 else masks.as_in_0_4()
     masks.warn()
-    optimizer = masks.used.for_step(task.frozen & _paths_of(task.trained))
-    return task.replace(masks=masks, optimizer=optimizer).noting(*masks.lines)
+    optimizer = masks.used.for_step(task.frozen & _leaf_paths(task.trained))
+    return task.replace(masks=masks, optimizer=optimizer).with_notes(*masks.messages)
 
 
-def adapters_not_in(task: Task, saved: Collection[str]) -> frozenset[str]:
+def find_unsaved_adapters(task: Task, saved: Collection[str]) -> frozenset[str]:
     """The trained adapters that a checkpoint with these leaves lacks, if it has others."""
-    adapters = frozenset(path for path in _paths_of(task.optimized) if "/lora/" in path)
+    adapters = frozenset(path for path in _leaf_paths(task.optimized) if "/lora/" in path)
     lacking = frozenset(path for path in adapters if f"params/{path}" not in saved)
     return lacking if lacking < adapters else frozenset()
 
 
-def _model_loss(
+def _make_model_loss(
     call: LossCall,
     params: PyTree,
     optimized: PyTree,
@@ -202,15 +203,20 @@ def _model_loss(
 ) -> ModelLoss:
     written, is_private, average = effects.written, options.privacy is not None, None
     if is_private:
-        _warn_of_lost(written, "a private step changes weights only by their noisy gradient")
+        _warn_of_dropped_writes(
+            written, "a private step changes weights only by their noisy gradient"
+        )
         written = ()
     if options.ema is not None:
-        averaged = _only(params, _paths_of(optimized)), _only(effects.state, effects.statistics)
+        averaged = (
+            _freeze_all_but(params, _leaf_paths(optimized)),
+            _freeze_all_but(effects.state, effects.statistics),
+        )
         average = MovingAverage(options.ema, *averaged, warms_up=rules_version > 1)
     return ModelLoss(call, effects.trace, effects.state, written, average, is_private)
 
 
-def _with_frozen(
+def _derive_task_fields(
     loss: ModelLoss,
     params: PyTree,
     state: PyTree,
@@ -224,28 +230,28 @@ def _with_frozen(
     constant = frozen.difference(loss.written)
     return {
         "model_loss": loss,
-        "loss": loss.rewritten(lambda function: in_precision(function, options.precision)),
+        "loss": loss.apply_rewrite(lambda function: apply_precision(function, options.precision)),
         "model_state": jax.eval_shape(loss.initial_state, params, state),
         "frozen": frozen,
-        "trained": _only(params, _paths_of(params) - constant).trained(params),
+        "trained": _freeze_all_but(params, _leaf_paths(params) - constant).trained(params),
         "masks": MaskChoice(chain, chain),
         "optimizer": chain.for_step(frozen - constant),
         "options": dataclasses.replace(options, frozen=constant.__contains__ if constant else None),
     }
 
 
-def loss_lines(task: Task) -> list[str]:
+def describe_loss(task: Task) -> list[str]:
     """What a user might not expect of the loss."""
     loss, effects = task.model_loss, task.effects
-    lines = list(loss.call.lines)
-    if loss.state_paths and not (effects.changed or scales_of(task.first_state)):
+    lines = list(loss.call.messages)
+    if loss.state_paths and not (effects.changed or get_fp8_scales(task.initial_state)):
         lines.append(f"{abridged(loss.state_paths, 3)}: neither trained nor changed by the loss")
-    if effects.tallies:
+    if effects.count_metrics:
         lines.append(
-            f"{abridged(effects.tallies, 3)}: metrics are averaged over batches and workers, not "
+            f"{abridged(effects.count_metrics, 3)}: metrics are averaged over batches and workers, not "
             "summed; divide a count by the batch's rows to get its share of all rows"
         )
-    if loss.form.adapters and not task.frozen:
+    if loss.structure.adapters and not task.frozen:
         lines.append("all weights are trained; for adapters alone, pass frozen=all_but('lora')")
     if loss.written:
         lines.append(f"the step keeps what the loss writes to {abridged(loss.written, 3)}")
@@ -257,7 +263,7 @@ def loss_lines(task: Task) -> list[str]:
     return lines
 
 
-def _warn_of_lost(paths: Collection[str], reason: str) -> None:
+def _warn_of_dropped_writes(paths: Collection[str], reason: str) -> None:
     if paths:
         warn_once_per_job(
             f"Trainer: what loss_fn writes to {abridged(paths, 3)} is not kept as written, because "
@@ -265,11 +271,11 @@ def _warn_of_lost(paths: Collection[str], reason: str) -> None:
         )
 
 
-def _paths_of(tree: PyTree) -> frozenset[str]:
+def _leaf_paths(tree: PyTree) -> frozenset[str]:
     return frozenset(path for path, _ in leaves_with_paths(tree))
 
 
-def _only(tree: PyTree, paths: Collection[str]) -> FrozenSplit:
+def _freeze_all_but(tree: PyTree, paths: Collection[str]) -> FrozenSplit:
     """The split that calls all other leaves frozen."""
     is_other = tuple(path not in paths for path, _ in leaves_with_paths(tree))
     return FrozenSplit(jax.tree.structure(tree), is_other)

@@ -14,10 +14,10 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
-from jdml.tracing.origins import Expressions
+from jdml.tracing.origins import ValueNumbering
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.validate import explained
-from jdml.trainer.task.optimizer import OptimizerCall, refuse
+from jdml.train.step.validate import explain_chain_errors
+from jdml.trainer.task.optimizer import OptimizerCall, raise_optimizer_error
 
 
 class MaskChoice(NamedTuple):
@@ -31,22 +31,22 @@ class MaskChoice(NamedTuple):
     """
 
     used: OptimizerCall
-    plain: OptimizerCall
+    reference: OptimizerCall
     differing: tuple[str, ...] = ()
     examples: tuple[str, ...] = ()
 
     @property
-    def is_new(self) -> bool:
+    def depends_on_short_paths(self) -> bool:
         """Whether 0.4, which always gave the full paths, has trained otherwise."""
         return bool(self.differing) and self.used.paths == "short"
 
     def as_in_0_4(self) -> "MaskChoice":
         """The same with the full paths, if the chain takes them."""
         full = dataclasses.replace(self.used, paths="full")
-        return self._replace(used=full) if self.is_new else self
+        return self._replace(used=full) if self.depends_on_short_paths else self
 
     @property
-    def lines(self) -> list[str]:
+    def messages(self) -> list[str]:
         """Says which paths were chosen, if it matters."""
         if not self.differing:
             return []
@@ -55,7 +55,7 @@ class MaskChoice(NamedTuple):
 
     def warn(self) -> None:
         """Warns if the step may not do what the framework's own loop does."""
-        if self.used.paths != self.plain.paths:
+        if self.used.paths != self.reference.paths:
             warn_once_per_job(
                 f"Trainer: the optimizer sees full paths, such as {self.examples[1]}. With "
                 f"the short paths of a plain loop, such as {self.examples[0]}, it would treat "
@@ -73,24 +73,24 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
     short, full = (dataclasses.replace(first, paths=x) for x in ("short", "full"))
     if first.ignores_paths:
         return MaskChoice(full, full)
-    expressions, errors = Expressions(), []
+    expressions, errors = ValueNumbering(), []
 
     def updates(seen: PyTree) -> list[int] | None:
         try:
-            with explained(WORKERS, trained):
-                return expressions.of(first.trace(seen, num_workers))
+            with explain_chain_errors(WORKERS, trained):
+                return expressions.number_results(first.trace(seen, num_workers))
         except Exception as error:  # a mask that gets another tree may fail in any way
             errors.append(error)
             return None
 
-    trees = short.seen(trained), trained
-    known = first.with_full_paths
-    of_full = updates(trained) if known is None else expressions.of(known)
+    trees = short.optimizer_view(trained), trained
+    known = first.full_paths_jaxpr
+    of_full = updates(trained) if known is None else expressions.number_results(known)
     of_short = of_full if trees[0] is trained else updates(trees[0])
     if of_short is None and of_full is None:
         if isinstance(errors[0], ValueError):  # jdml's methods say what is wrong
             raise errors[0]
-        refuse(first, errors[0], trained)
+        raise_optimizer_error(first, errors[0], trained)
     if of_short is None or of_short == of_full:
         return MaskChoice(full, full)
     if of_full is None:
@@ -100,7 +100,7 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
     keys = (jax.tree.leaves_with_path(tree)[numbers[0]][0] for tree in trees)
     examples = tuple(jax.tree_util.keystr(x, simple=True, separator="/") for x in keys)
     reads_short, reads_full = (
-        updates(_renamed(tree)) != found
+        updates(_anonymize_keys(tree)) != found
         for tree, found in zip(trees, (of_short, of_full), strict=True)
     )
     # In doubt, the step keeps the full paths, for which released programs were written.
@@ -109,11 +109,11 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
     return MaskChoice(used, plain, tuple(paths[i] for i in numbers), examples)
 
 
-def _renamed(tree: PyTree) -> PyTree:
+def _anonymize_keys(tree: PyTree) -> PyTree:
     """The same leaves in the same order, under names that no mask looks for."""
     if jax.tree_util.all_leaves([tree]) or isinstance(tree, nnx.Variable):
         return tree
     children = jax.tree.leaves(tree, is_leaf=lambda x: x is not tree)
     # Unicode's private characters, because a mask may also look for digits.
-    renamed = {chr(0xF0000 + i): _renamed(x) for i, x in enumerate(children)}
+    renamed = {chr(0xF0000 + i): _anonymize_keys(x) for i, x in enumerate(children)}
     return nnx.State(renamed) if isinstance(tree, nnx.State) else renamed

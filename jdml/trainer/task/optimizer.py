@@ -20,16 +20,16 @@ from jdml._internals.errors import is_of_unbound_axis, unbound_axis
 from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
-from jdml.tracing.nameless import traces_without_names, with_lists
-from jdml.tracing.origins import reaches
+from jdml.tracing.origins import find_dependent_results
+from jdml.tracing.pytree_key_usage import ignores_pytree_keys, keyless_trees_to_lists
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.task.forms import ModelForm
+from jdml.trainer.task.model_structure import ModelStructure
 
-Paths = Literal["short", "full"]
+PathStyle = Literal["short", "full"]
 
-_EXTRAS = (("wire", "value"), ("value",), ())
+_KEYWORD_SETS = (("wire", "value"), ("value",), ())
 """The keywords that a step offers to ``update``, and fewer for a chain that refuses some."""
 
 
@@ -48,16 +48,16 @@ class OptimizerCall:
     """
 
     tx: optax.GradientTransformationExtraArgs
-    form: ModelForm
-    paths: Paths
+    structure: ModelStructure
+    paths: PathStyle
     extras: tuple[str, ...]
     has_workers: bool = False
     ignores_paths: bool = False
-    with_full_paths: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
+    full_paths_jaxpr: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
 
-    def seen(self, params: PyTree) -> PyTree:
+    def optimizer_view(self, params: PyTree) -> PyTree:
         """The tree that the chain gets for these parameters or gradients."""
-        return self.form.shortened(params)[1] if self.paths == "short" else params
+        return self.structure.with_short_paths(params)[1] if self.paths == "short" else params
 
     def keywords(self, wire: Wire, value: jax.Array) -> dict[str, Any]:
         """The further arguments of the chain's ``update``."""
@@ -72,7 +72,7 @@ class OptimizerCall:
             return tx.update(*arguments, **self.keywords(wire, value))
 
         scaled = dynamic_loss_scale(optax.GradientTransformationExtraArgs(tx.init, update), WORKERS)
-        return dataclasses.replace(self, tx=scaled, extras=_EXTRAS[0], with_full_paths=None)
+        return dataclasses.replace(self, tx=scaled, extras=_KEYWORD_SETS[0], full_paths_jaxpr=None)
 
     def first_updates(self, gradients: PyTree, params: PyTree, has_workers: bool = False) -> PyTree:
         """The updates of the first step, for trees as the chain gets them.
@@ -84,15 +84,18 @@ class OptimizerCall:
         state, more = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
         updates, new_state = self.tx.update(gradients, state, params, **more)
         if not has_workers:  # the step checks the state of workers
-            check_stable(((), with_lists(state)), ((), with_lists(strip_weak_type(new_state))))
+            check_stable(
+                ((), keyless_trees_to_lists(state)),
+                ((), keyless_trees_to_lists(strip_weak_type(new_state))),
+            )
         return updates
 
-    def trace(self, seen: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
+    def trace(self, params: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
         """The jaxpr of :meth:`first_updates`, on one of so many workers if they are given."""
         if num_workers is None:
-            return jax.make_jaxpr(self.first_updates)(seen, seen)
+            return jax.make_jaxpr(self.first_updates)(params, params)
         updates = functools.partial(self.first_updates, has_workers=True)
-        return _on_worker(jax.make_jaxpr(updates), seen, num_workers)
+        return _trace_on_worker(jax.make_jaxpr(updates), params, num_workers)
 
     def reads_loss(self, params: PyTree, num_workers: int) -> bool:
         """Whether the updates or the state of a chain for workers depend on the loss."""
@@ -105,7 +108,11 @@ class OptimizerCall:
 
             return jax.make_jaxpr(update)(jnp.zeros(()))
 
-        return any(reaches(_on_worker(trace, self.seen(params), num_workers), [True]))
+        return any(
+            find_dependent_results(
+                _trace_on_worker(trace, self.optimizer_view(params), num_workers), [True]
+            )
+        )
 
     def for_step(self, hidden: Collection[str] = ()) -> optax.GradientTransformation:
         """The chain for the model's own tree; it neither sees nor changes the ``hidden`` paths.
@@ -113,35 +120,37 @@ class OptimizerCall:
         Its state has the full paths in any case, so checkpoints do not depend on :attr:`paths`.
         """
         tx = self.tx
-        if (self.paths, self.extras) == ("full", _EXTRAS[0]) and not hidden:
+        if (self.paths, self.extras) == ("full", _KEYWORD_SETS[0]) and not hidden:
             return tx
 
         def shown(tree: PyTree) -> tuple[Any, PyTree]:
             tree = jax.tree.map_with_path(lambda p, x: None if path_str(p) in hidden else x, tree)
-            return self.form.shortened(tree) if self.paths == "short" else (None, tree)
+            return self.structure.with_short_paths(tree) if self.paths == "short" else (None, tree)
 
         def init(params: PyTree) -> PyTree:
             root, seen = shown(params)
-            return _below(root, seen, tx.init(seen))
+            return _prefix_state(root, seen, tx.init(seen))
 
         def update(
             gradients: PyTree, state: PyTree, params: PyTree, *, wire: Wire, value: Any = None
         ) -> tuple[PyTree, PyTree]:
             root, seen = shown(params)
-            state = jax.tree.map(lambda x: x.tree if _is_below(x) else x, state, is_leaf=_is_below)
-            keywords = self.keywords(_wire_below(root, wire), value)
+            state = jax.tree.map(
+                lambda x: x.tree if _is_prefixed(x) else x, state, is_leaf=_is_prefixed
+            )
+            keywords = self.keywords(_strip_wire_prefix(root, wire), value)
             updates, state = tx.update(shown(gradients)[1], state, seen, **keywords)
             remaining = iter(jax.tree.leaves(updates))
 
             def update_of(path: Any, x: jax.Array) -> jax.Array:
                 return jnp.zeros(x.shape, x.dtype) if path_str(path) in hidden else next(remaining)
 
-            return jax.tree.map_with_path(update_of, params), _below(root, seen, state)
+            return jax.tree.map_with_path(update_of, params), _prefix_state(root, seen, state)
 
         return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _on_worker(
+def _trace_on_worker(
     trace: Callable[[PyTree, PyTree], ClosedJaxpr], params: PyTree, num_workers: int
 ) -> ClosedJaxpr:
     """``trace(gradients, params)`` on one of so many workers."""
@@ -154,7 +163,9 @@ def _on_worker(
     return found[0]
 
 
-def find_call(tx: Any, form: ModelForm, trained: PyTree, paths: Collection[Paths]) -> OptimizerCall:
+def find_optimizer_call(
+    tx: Any, structure: ModelStructure, trained: PyTree, paths: Collection[PathStyle]
+) -> OptimizerCall:
     """The first way in which the chain can be traced, up to its first exchange between workers.
 
     Raises:
@@ -170,15 +181,17 @@ def find_call(tx: Any, form: ModelForm, trained: PyTree, paths: Collection[Paths
             "such as optax.adamw(3e-4)."
         )
     if isinstance(trained, optax.LookaheadParams):
-        raise ValueError(f"Trainer: {_WAYS[optax.LookaheadState]}")
+        raise ValueError(f"Trainer: {_UNSUPPORTED_OPTIMIZERS[optax.LookaheadState]}")
     tx, errors = optax.with_extra_args_support(tx), []
-    ways = [OptimizerCall(tx, form, kind, extras) for extras in _EXTRAS for kind in paths]
+    ways = [
+        OptimizerCall(tx, structure, kind, extras) for extras in _KEYWORD_SETS for kind in paths
+    ]
     # Most chains only map over the leaves. They need no trace of the whole model before the step's.
-    if traces_without_names(lambda tree: ways[0].first_updates(tree, tree), trained):
+    if ignores_pytree_keys(lambda tree: ways[0].first_updates(tree, tree), trained):
         return dataclasses.replace(ways[0], ignores_paths=True)
     for way in ways:
         try:
-            jaxpr = way.trace(way.seen(trained))
+            jaxpr = way.trace(way.optimizer_view(trained))
         except UnstableStateError:
             raise
         except Exception as error:  # a mask that gets another tree may fail in any way
@@ -193,16 +206,16 @@ def find_call(tx: Any, form: ModelForm, trained: PyTree, paths: Collection[Paths
             if "wire" not in way.extras:  # codecs need it for their keys and shards
                 break
             return dataclasses.replace(way, has_workers=True)
-        return dataclasses.replace(way, with_full_paths=jaxpr if way.paths == "full" else None)
+        return dataclasses.replace(way, full_paths_jaxpr=jaxpr if way.paths == "full" else None)
     # Without keywords, the error is about the chain and not about these.
-    refuse(*errors[-1], trained)
+    raise_optimizer_error(*errors[-1], trained)
 
 
 _LINE_SEARCH = (
     "the optimizer's line search evaluates the loss several times in a step. Leave it out, as in "
     "optax.lbfgs(0.1, linesearch=None), or write the step and use jdml.sharding.jit_step."
 )
-_WAYS: dict[type, str] = {
+_UNSUPPORTED_OPTIMIZERS: dict[type, str] = {
     optax.ScaleByZoomLinesearchState: _LINE_SEARCH,
     optax.ScaleByBacktrackingLinesearchState: _LINE_SEARCH,
     optax.LookaheadState: (
@@ -217,15 +230,15 @@ _WAYS: dict[type, str] = {
 }
 
 
-def refuse(way: OptimizerCall, error: Exception, trained: PyTree) -> NoReturn:
+def raise_optimizer_error(call: OptimizerCall, error: Exception, trained: PyTree) -> NoReturn:
     """Raises the ``ValueError`` for a chain that has failed with this error."""
     try:
-        state = jax.eval_shape(way.tx.init, way.seen(trained))
+        state = jax.eval_shape(call.tx.init, call.optimizer_view(trained))
     except Exception:  # then ``error`` comes from there
         state = ()
-    for node in jax.tree.leaves(state, is_leaf=lambda x: type(x) in _WAYS):
-        if type(node) in _WAYS:
-            raise ValueError(f"Trainer: {_WAYS[type(node)]}") from None
+    for node in jax.tree.leaves(state, is_leaf=lambda x: type(x) in _UNSUPPORTED_OPTIMIZERS):
+        if type(node) in _UNSUPPORTED_OPTIMIZERS:
+            raise ValueError(f"Trainer: {_UNSUPPORTED_OPTIMIZERS[type(node)]}") from None
     reason = "".join(str(error).splitlines()[:1])[:300].rstrip(".")
     raise ValueError(
         f"Trainer: the optimizer fails for the model's parameters ({type(error).__name__}: "
@@ -251,22 +264,22 @@ class _Below:
         return cls(key, *children)
 
 
-def _is_below(x: Any) -> bool:
+def _is_prefixed(x: Any) -> bool:
     return isinstance(x, _Below)
 
 
-def _below(root: Any, seen: PyTree, state: PyTree) -> PyTree:
+def _prefix_state(root: Any, params: PyTree, state: PyTree) -> PyTree:
     """The chain's state, in which the trees like ``seen``, such as moments, lie below ``root``."""
     if root is None:
         return state
 
     def mirrors(x: Any) -> bool:
-        return type(x) is type(seen) and (not hasattr(x, "keys") or {*x} == {*seen})
+        return type(x) is type(params) and (not hasattr(x, "keys") or {*x} == {*params})
 
     return jax.tree.map(lambda x: _Below(root, x) if mirrors(x) else x, state, is_leaf=mirrors)
 
 
-def _wire_below(root: Any, wire: Wire) -> Wire:
+def _strip_wire_prefix(root: Any, wire: Wire) -> Wire:
     """The wire for the tree below ``root``."""
     if root is None:
         return wire

@@ -5,24 +5,26 @@ from typing import Any, NamedTuple
 
 from jdml._checks import abridged
 from jdml.rewrite import group_ragged_dots
-from jdml.rewrite.ragged.group import sites_in
+from jdml.rewrite.ragged.group import find_ragged_dots
 from jdml.trainer.task.task import Task
 
-_OWN_PIPELINE = "it lies in your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"
+_INSIDE_CUSTOM_PIPELINE = (
+    "it lies in your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"
+)
 
 
-class Grouping(NamedTuple):
+class GroupedMatmulResult(NamedTuple):
     """A task whose loss has grouped matmuls, and the lines that say where."""
 
     task: Task
-    lines: tuple[str, ...] = ()
+    messages: tuple[str, ...] = ()
 
 
-def find_grouping(task: Task, device: Any) -> Grouping:
+def apply_grouped_matmuls(task: Task, device: Any) -> GroupedMatmulResult:
     """The grouping for devices of this kind. A loss in which nothing is replaced stays as it is."""
-    sites = [] if device.platform == "tpu" else list(dict.fromkeys(sites_in(task.jaxpr)))
-    if sites and task.has_own_pipeline:
-        sites = [x._replace(obstacle=_OWN_PIPELINE) for x in sites]
+    sites = [] if device.platform == "tpu" else list(dict.fromkeys(find_ragged_dots(task.jaxpr)))
+    if sites and task.has_custom_pipeline:
+        sites = [x._replace(obstacle=_INSIDE_CUSTOM_PIPELINE) for x in sites]
     lines = [
         f"the ragged_dot at {x.line} multiplies every row with all {x.num_groups} kernels, "
         f"because {x.obstacle}"
@@ -32,4 +34,4 @@ def find_grouping(task: Task, device: Any) -> Grouping:
     if grouped := list(dict.fromkeys(x.line for x in sites if not x.obstacle)):
         lines.insert(0, f"grouped matmuls replace the ragged_dot at {abridged(grouped, 3)}")
         task = dataclasses.replace(task, loss=group_ragged_dots(task.loss, device=device))
-    return Grouping(task, tuple(lines))
+    return GroupedMatmulResult(task, tuple(lines))

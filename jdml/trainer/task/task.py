@@ -12,18 +12,18 @@ from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Pipeline
-from jdml.sharding.samples import common_rows
-from jdml.tracing.primitives import named_axes
-from jdml.tracing.walk import equations
+from jdml.sharding.samples import batch_size_gcd
+from jdml.tracing.primitives import get_named_axes
+from jdml.tracing.walk import walk_equations
 from jdml.train.saving.record import Json
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.options import TrainerOptions
-from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.effects import LossEffects
 from jdml.trainer.task.loss import ModelLoss, PureLoss
 from jdml.trainer.task.masks import MaskChoice
-from jdml.trainer.task.own_losses import OwnLosses
-from jdml.trainer.task.waiting import Waiting
+from jdml.trainer.task.moving_average import MovingAverage
+from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
+from jdml.trainer.task.sync_reason import SyncReason
 
 STEP_RULES = 3
 """The version of what a step computes. Checkpoints record it, and a run keeps its own.
@@ -76,7 +76,7 @@ class Task:
     params: PyTree
     model_state: PyTree
     batch: PyTree
-    first_state: PyTree
+    initial_state: PyTree
     effects: LossEffects
     frozen: frozenset[str]
     optimized: PyTree
@@ -84,16 +84,16 @@ class Task:
     masks: MaskChoice
     optimizer: optax.GradientTransformation
     has_workers: bool
-    own_losses: OwnLosses | None
+    per_worker_reason: PerWorkerLossReason | None
     scales_loss: bool
     is_batch_placed: bool
-    given_pipeline: Pipeline | None
+    custom_pipeline: Pipeline | None
     options: TrainerOptions
     rules_version: int = STEP_RULES
     whole_batch: bool = True
     has_rounds: bool = False
-    has_chosen_local_steps: bool = False
-    waiting: Waiting | None = None
+    has_auto_local_steps: bool = False
+    sync_reason: SyncReason | None = None
     is_for_example: bool = True
     notes: tuple[str, ...] = ()
     # By the loss, and then by the batch's shapes. The results of ``replace`` share it.
@@ -105,14 +105,14 @@ class Task:
         """The task with other values of some fields."""
         return dataclasses.replace(self, **changes)
 
-    def noting(self, *lines: str) -> "Task":
+    def with_notes(self, *lines: str) -> "Task":
         """The task with further :attr:`notes`."""
         return self.replace(notes=(*self.notes, *lines))
 
     @property
     def loss_per_worker(self) -> bool:
         """Whether each worker has a loss of its own, on its part of the batch."""
-        return self.own_losses is not None
+        return self.per_worker_reason is not None
 
     @property
     def workers_share_loss(self) -> bool:
@@ -122,10 +122,10 @@ class Task:
     @property
     def local_steps(self) -> bool:
         """Whether the workers exchange nothing between their rounds."""
-        return self.has_chosen_local_steps or self.options.asks_for_local_steps
+        return self.has_auto_local_steps or self.options.asks_for_local_steps
 
     @property
-    def axes_of_loss(self) -> list[str]:
+    def loss_axes(self) -> list[str]:
         """The axes that the loss may name in collectives."""
         return [WORKERS] if self.loss_per_worker else []
 
@@ -150,20 +150,20 @@ class Task:
     @property
     def checks_memory(self) -> bool:
         """Whether jdml finds out what a step needs; it cannot look into the user's pipeline."""
-        return self.options.limits_memory and not self.has_own_pipeline
+        return self.options.limits_memory and not self.has_custom_pipeline
 
     @functools.cached_property
-    def has_own_pipeline(self) -> bool:
+    def has_custom_pipeline(self) -> bool:
         """Whether the loss itself exchanges between stages, as ``jdml.partition.pipeline`` does."""
-        return any("stage" in named_axes(equation) for equation in equations(self.jaxpr))
+        return any("stage" in get_named_axes(equation) for equation in walk_equations(self.jaxpr))
 
     @property
     def stage_layers(self) -> list[int]:
         """The layers of each part of the given pipeline, by which its parameters are arranged."""
-        return list(self.given_pipeline.division.layers) if self.given_pipeline else []
+        return list(self.custom_pipeline.division.layers) if self.custom_pipeline else []
 
     @property
-    def is_left_to_jdml(self) -> bool:
+    def auto_shards_activations(self) -> bool:
         """Whether jdml lays out the activations, as it must to choose ``seq`` or ``stage``."""
         return self.options.rules is None and self.options.constrain_activations
 
@@ -173,12 +173,12 @@ class Task:
         return self.options.sample_dims
 
     @property
-    def num_rows(self) -> int:
+    def batch_size(self) -> int:
         """The samples of the batch; if its leaves differ in them, their largest common divisor."""
-        return common_rows(self.batch, self.sample_dims)
+        return batch_size_gcd(self.batch, self.sample_dims)
 
     @property
-    def keywords_of_loss(self) -> dict[str, Any]:
+    def loss_keywords(self) -> dict[str, Any]:
         """What ``infer_specs`` and ``explain_specs`` need besides parameters and batch."""
         return {"model_state": self.model_state, "sample_dims": self.sample_dims}
 
@@ -188,7 +188,7 @@ class Task:
         leaves, structure = jax.tree.flatten(self.batch)
         traces = self._traces.setdefault(self.loss, {})
         if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:
-            trace = jax.make_jaxpr(self.loss, axis_env=[(axis, 1) for axis in self.axes_of_loss])
+            trace = jax.make_jaxpr(self.loss, axis_env=[(axis, 1) for axis in self.loss_axes])
             key = jax.eval_shape(jax.random.key, 0)
             traces[shapes] = trace(self.params, self.model_state, self.batch, key)
         return traces[shapes]

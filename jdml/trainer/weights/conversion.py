@@ -10,7 +10,7 @@ from jdml._checks import abridged
 from jdml.runtime.warn import warn
 
 
-def converted(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
+def convert_dtype(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
     """The values in ``dtype``, and whether a float has overflowed or an integer has changed."""
     if values.dtype == dtype:
         return values, False
@@ -28,7 +28,7 @@ def may_overflow(old: Any, new: Any) -> bool:
     return _are_floats(old, new) and float(jnp.finfo(new).max) < float(jnp.finfo(old).max)
 
 
-def is_exact(old: Any, new: Any) -> bool:
+def is_lossless(old: Any, new: Any) -> bool:
     """Whether the dtype ``new`` holds every value of ``old``."""
     if not _are_floats(old, new):
         return np.can_cast(old, new)

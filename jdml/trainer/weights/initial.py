@@ -15,17 +15,17 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._internals.modules import tracers_as_data, without_origins_in_errors
 from jdml._typing import PyTree
 from jdml.sharding import no_mesh
-from jdml.sharding.explicit import for_caller, with_auto_axes
-from jdml.sharding.fit import fit
-from jdml.sharding.host_arrays import put
-from jdml.sharding.host_weights import check_same_types, same_on_all_hosts
+from jdml.sharding.divisibility import fit_spec
+from jdml.sharding.explicit import restore_axis_types, with_auto_axes
+from jdml.sharding.host_arrays import put_local_shards
+from jdml.sharding.host_weights import check_same_types, sync_across_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
-from jdml.tracing.flow import needed_for
-from jdml.tracing.interpret import constants_of, read, run
+from jdml.tracing.dataflow import find_needed_equations
+from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
 from jdml.tracing.walk import open_jaxpr
 from jdml.train.running.batch_arrays import warn_of_wide_integers
-from jdml.trainer.task.forms import is_array, split
+from jdml.trainer.task.model_structure import is_array, split_model
 from jdml.trainer.weights.creation import create_arrays
 
 
@@ -46,12 +46,12 @@ class InitialWeights:
       given: The arrays that are not traced, by their numbers among the leaves of ``shapes``.
     """
 
-    def __init__(self, model: Any, say: Callable[[str], None], caller: str = "Trainer") -> None:
+    def __init__(self, model: Any, log: Callable[[str], None], caller: str = "Trainer") -> None:
         self._jaxpr: ClosedJaxpr | None = None
-        self._say, self._caller = say, caller
-        self._create = model if _is_function(model, caller) else None
+        self._log, self._caller = log, caller
+        self._create = model if _is_model_factory(model, caller) else None
         if self._create is None:
-            self._take(model)
+            self._record_model(model)
             return
         try:
             with (
@@ -60,26 +60,26 @@ class InitialWeights:
                 nnx.use_eager_sharding(False),
                 no_mesh(),
             ):
-                self._jaxpr = jax.make_jaxpr(lambda: self._take(model()))()
+                self._jaxpr = jax.make_jaxpr(lambda: self._record_model(model()))()
         except Exception as error:
             # It may read values, or change an Rngs from outside. A real fault is raised again here.
-            self.create_whole(f"cannot be traced ({type(error).__name__})")
+            self.create_unsharded(f"cannot be traced ({type(error).__name__})")
 
-    def create_whole(self, reason: str) -> None:
+    def create_unsharded(self, reason: str) -> None:
         """Calls the model's function without tracing it; ``reason`` says what the function does."""
         if self._create is not None:
             with nnx.use_eager_sharding(False), no_mesh():
-                self._take(self._create())
+                self._record_model(self._create())
             self._jaxpr = None
-            self._say(
+            self._log(
                 f"the model's function {reason}, so the model was created whole, and is sharded "
                 "afterwards"
             )
 
-    def _take(self, model: Any) -> list[jax.Array]:
+    def _record_model(self, model: Any) -> list[jax.Array]:
         """Notes the model's form, shapes and given arrays; returns the traced ones."""
-        _refuse_keras(model, self._caller)
-        self.form, params, state = split(model)
+        _reject_keras(model, self._caller)
+        self.form, params, state = split_model(model)
         leaves = jax.tree.leaves((params, state))
         if not jax.tree.leaves(params):
             raise ValueError(
@@ -88,7 +88,7 @@ class InitialWeights:
             )
         for path, x in (*leaves_with_paths(params), *leaves_with_paths(state)):
             warn_of_wide_integers(f"the model's {path!r}", x)
-        self.shapes: tuple[PyTree, PyTree] = jax.tree.map(_shape_of, (params, state))
+        self.shapes: tuple[PyTree, PyTree] = jax.tree.map(_to_abstract, (params, state))
         self.given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}
         return [x for i, x in enumerate(leaves) if i not in self.given]
 
@@ -106,7 +106,7 @@ class InitialWeights:
         self,
         mesh: Mesh,
         specs: PyTree,
-        numbers: Sequence[int],
+        indices: Sequence[int],
         compiler_options: dict[str, Any] | None = None,
     ) -> list[jax.Array]:
         """The leaves of :meth:`place` with these ascending numbers; no others are computed."""
@@ -115,8 +115,8 @@ class InitialWeights:
         paths = [path for path, _ in leaves_with_paths({"model": params, "state": state})]
         if len(set(paths)) < len(paths):  # as with a key that has a slash in it
             paths = [f"{path} ({number})" for number, path in enumerate(paths)]
-        spec_of = dict(zip(paths, flat_specs(self.shapes, specs, mesh), strict=True))
-        given = {paths[i]: self.given[i] for i in numbers if i in self.given}
+        spec_of = dict(zip(paths, flatten_specs(self.shapes, specs, mesh), strict=True))
+        given = {paths[i]: self.given[i] for i in indices if i in self.given}
         if any(isinstance(x, jax.ShapeDtypeStruct) for x in given.values()):
             raise ValueError(
                 f"{self._caller}: the model has shapes in place of weights, which suffice only for "
@@ -125,16 +125,18 @@ class InitialWeights:
         shapes = dict(zip(paths, jax.tree.leaves(self.shapes), strict=True))
         check_same_types(self._caller, shapes, mesh)  # before their initializer is compiled
         placed = {
-            path: for_caller(put(x, NamedSharding(with_auto_axes(mesh), spec_of[path])), mesh)
-            for path, x in same_on_all_hosts(self._caller, given, mesh).items()
+            path: restore_axis_types(
+                put_local_shards(x, NamedSharding(with_auto_axes(mesh), spec_of[path])), mesh
+            )
+            for path, x in sync_across_hosts(self._caller, given, mesh).items()
         }
-        if traced := {paths[i]: spec_of[paths[i]] for i in numbers if i not in self.given}:
+        if traced := {paths[i]: spec_of[paths[i]] for i in indices if i not in self.given}:
             wanted = [path in traced for i, path in enumerate(paths) if i not in self.given]
             assert self._jaxpr is not None
             placed |= create_arrays(
-                _with_results(self._jaxpr, wanted), mesh, traced, compiler_options
+                _prune_outputs(self._jaxpr, wanted), mesh, traced, compiler_options
             )
-        return [placed[paths[i]] for i in numbers]
+        return [placed[paths[i]] for i in indices]
 
     def digests(self) -> dict[str, str]:
         """The digest of the model's function, for a checkpoint; none unless it makes all arrays."""
@@ -150,38 +152,40 @@ class InitialWeights:
         self.given, self._jaxpr, self._create = {}, None, None
 
 
-def flat_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> list[PartitionSpec]:
+def flatten_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> list[PartitionSpec]:
     """The parameters' specs, checked, and then those of the state, which is replicated."""
     params, state = shapes
     pairs = zip(leaves_with_paths(params), jax.tree.leaves(specs), strict=True)
-    of_params = [fit(path, x.shape, spec, mesh, "error", []) for (path, x), spec in pairs]
+    of_params = [fit_spec(path, x.shape, spec, mesh, "error", []) for (path, x), spec in pairs]
     return of_params + [PartitionSpec()] * len(jax.tree.leaves(state))
 
 
-def _with_results(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
+def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
     """The part of a jaxpr without arguments that computes some of its results."""
     if all(wanted):
         return jaxpr
     results = list(itertools.compress(open_jaxpr(jaxpr).outvars, wanted))
-    equations = needed_for(jaxpr.eqns, results)
+    equations = find_needed_equations(jaxpr.eqns, results)
     with no_mesh():
-        return jax.make_jaxpr(lambda: read(run(equations, constants_of(jaxpr)), results))()
+        return jax.make_jaxpr(
+            lambda: read_values(run_equations(equations, get_constants(jaxpr)), results)
+        )()
 
 
-def _shape_of(x: Any) -> jax.ShapeDtypeStruct:
+def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
     """The shape and dtype that JAX gives this array; float64 is usually float32."""
     dtype = jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
     return jax.ShapeDtypeStruct(x.shape, dtype)
 
 
-def _is_function(model: Any, caller: str) -> bool:
+def _is_model_factory(model: Any, caller: str) -> bool:
     """Whether the argument creates a model; modules with weights can be called too."""
     if isinstance(model, flax.linen.Module):
         raise ValueError(
             f"{caller}: the Linen module {type(model).__name__} has no weights; pass lambda: "
             "module.init(jax.random.key(0), inputs), and call module.apply in loss_fn."
         )
-    _refuse_keras(model, caller)
+    _reject_keras(model, caller)
     if not callable(model) or holds_modules(model) or any(map(is_array, jax.tree.leaves(model))):
         return False
     try:
@@ -194,7 +198,7 @@ def _is_function(model: Any, caller: str) -> bool:
     return True
 
 
-def _refuse_keras(model: Any, caller: str) -> None:
+def _reject_keras(model: Any, caller: str) -> None:
     if (keras := sys.modules.get("keras")) and isinstance(model, keras.layers.Layer):
         raise ValueError(
             f"{caller}: the Keras model {type(model).__name__} is no pytree; pass the values of "

@@ -10,7 +10,7 @@ from flax import nnx
 from jdml._typing import PyTree
 from jdml.sharding.paths import path_str
 
-_BOX = jax.tree_util.GetAttrKey("value")
+_VALUE_KEY = jax.tree_util.GetAttrKey("value")
 
 
 class NamedLeaf(NamedTuple):
@@ -33,7 +33,7 @@ class NamedLeaf(NamedTuple):
     @property
     def name(self) -> str:
         """Its name in a file."""
-        return _joined(self.keys)
+        return _join_keys(self.keys)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -41,7 +41,7 @@ class NamedLeaf(NamedTuple):
         return self.name, *self.aliases
 
 
-def leaves_of(
+def name_leaves(
     caller: str, params: PyTree, state: PyTree, shared: Sequence[Sequence[str]]
 ) -> list[NamedLeaf]:
     """Names the arrays of ``jax.tree.leaves((params, state))``; ``shared`` lists the tied paths.
@@ -51,13 +51,13 @@ def leaves_of(
     """
     leaves = []
     for tree, is_param in ((params, True), (state, False)):
-        nodes = jax.tree.leaves(tree, is_leaf=_is_stream)
+        nodes = jax.tree.leaves(tree, is_leaf=_is_rng_state)
         for (path, x), node in zip(jax.tree.leaves_with_path(tree), nodes, strict=True):
             # Only the last ``value`` is that of a variable or a box.
-            own = path[:-1] if len(path) > 1 and path[-1] == _BOX else path
+            own = path[:-1] if len(path) > 1 and path[-1] == _VALUE_KEY else path
             keys = tuple(jax.tree_util.keystr((key,), simple=True) for key in own)
-            is_random = _is_stream(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-            aliases = _aliases(_joined(keys), shared)
+            is_random = _is_rng_state(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+            aliases = _find_aliases(_join_keys(keys), shared)
             leaves.append(NamedLeaf(keys, aliases, path_str(path), is_param, is_random))
     [(name, count)] = collections.Counter(leaf.name for leaf in leaves).most_common(1)
     if count > 1:
@@ -65,15 +65,15 @@ def leaves_of(
     return leaves
 
 
-def _joined(keys: Sequence[str]) -> str:
+def _join_keys(keys: Sequence[str]) -> str:
     return "/".join(keys) or "weights"
 
 
-def _is_stream(x: Any) -> bool:
+def _is_rng_state(x: Any) -> bool:
     return isinstance(x, nnx.RngState)
 
 
-def _aliases(name: str, shared: Sequence[Sequence[str]]) -> tuple[str, ...]:
+def _find_aliases(name: str, shared: Sequence[Sequence[str]]) -> tuple[str, ...]:
     names = [name]
     # Inner ties come first, because a shared module repeats those inside it.
     for first, *others in sorted(shared, key=lambda paths: -paths[0].count("/")):

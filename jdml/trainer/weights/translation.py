@@ -8,10 +8,10 @@ from typing import Any
 
 from jdml._checks import check_choice, is_int, refuse
 from jdml.models.stored import Stored
-from jdml.sharding.patterns import nearest
+from jdml.sharding.unmatched_patterns import suggest_nearest_names
 
 Rename = Callable[[str], str | None] | Mapping[str, str]
-Names = str | Sequence[str] | Callable[[str], bool]
+NameSelector = str | Sequence[str] | Callable[[str], bool]
 Transpose = str | Sequence[str] | Mapping[str, Sequence[int]]
 
 
@@ -20,9 +20,9 @@ class TensorTranslation:
     """How the tensors of a source become a model's arrays; see :func:`jdml.load`."""
 
     rename: Rename | None
-    skip: Names | None
+    skip: NameSelector | None
     transpose: Transpose | None
-    reshape: Names | None
+    reshape: NameSelector | None
     missing_ok: bool
     caller: str = "load"
 
@@ -30,7 +30,9 @@ class TensorTranslation:
         caller, transpose = self.caller, self.transpose
         check_choice(caller, "missing_ok", self.missing_ok, (True, False))
         check_rename(caller, "rename", self.rename)
-        has_orders = isinstance(transpose, Mapping) and all(map(_is_order, transpose.values()))
+        has_orders = isinstance(transpose, Mapping) and all(
+            map(_is_permutation, transpose.values())
+        )
         if not (isinstance(transpose, str | list | tuple | None) or has_orders):
             refuse(caller, "transpose", transpose, "a pattern, or orders as in {'kernel': (1, 0)}")
         _check_patterns(caller, "transpose", transpose)
@@ -43,33 +45,35 @@ class TensorTranslation:
         for option in ("skip", "transpose", "reshape"):
             check_used(self.caller, option, getattr(self, option), names, hint)
 
-    def renamed(self, name: str) -> str | None:
+    def translate_name(self, name: str) -> str | None:
         """The model's name for a tensor; None leaves it out."""
-        return renamed(self.caller, self.rename, name)
+        return apply_rename(self.caller, self.rename, name)
 
     def skips(self, names: Sequence[str]) -> bool:
         """Whether ``skip`` selects any of a weight's names."""
         return selects(self.skip, names)
 
-    def order(self, name: str, ndim: int) -> tuple[int, ...]:
+    def get_order(self, name: str, ndim: int) -> tuple[int, ...]:
         """The argument of ``np.transpose`` for the tensor with this name in the model."""
-        for pattern in _patterns(self.transpose):
+        for pattern in _get_patterns(self.transpose):
             if re.search(pattern, name):
                 if isinstance(self.transpose, Mapping):
                     return tuple(self.transpose[pattern])
                 return order_from_pytorch(ndim)
         return tuple(range(ndim))
 
-    def decides_order(self, name: str) -> bool:
+    def specifies_order(self, name: str) -> bool:
         """Whether ``transpose`` selects this name, if only to keep the order of its dims."""
-        return selects(_patterns(self.transpose), [name])
+        return selects(_get_patterns(self.transpose), [name])
 
-    def layout(
+    def find_layout(
         self, old: str, shape: tuple[int, ...], name: str, wanted: tuple[int, ...]
     ) -> Stored | None:
         """How the tensor ``old`` stores the model's array ``name``; None if it does not fit."""
-        order = self.order(name, len(shape))
-        return layout(old, shape, order, wanted, may_split=selects(self.reshape, [name]))
+        order = self.get_order(name, len(shape))
+        return find_stored_layout(
+            old, shape, order, wanted, may_split=selects(self.reshape, [name])
+        )
 
 
 def order_from_pytorch(ndim: int) -> tuple[int, ...]:
@@ -82,7 +86,7 @@ def is_square(shape: Sequence[int]) -> bool:
     return len(shape) == 2 and shape[0] == shape[1] > 1
 
 
-def layout(
+def find_stored_layout(
     name: str,
     shape: tuple[int, ...],
     order: tuple[int, ...],
@@ -106,27 +110,27 @@ def layout(
     return Stored(name, tuple(map(tuple, parts)), tuple(places))
 
 
-def renamed(caller: str, rename: Rename | None, name: str) -> str | None:
+def apply_rename(caller: str, rename: Rename | None, name: str) -> str | None:
     """The name after a table of patterns, or after a function."""
     if not callable(rename):
-        return substituted(rename or {}, name)
+        return apply_substitutions(rename or {}, name)
     if not isinstance(new := rename(name), str | None):
         raise ValueError(f"{caller}: {name!r} is renamed to {new!r}; expected a name or None.")
     return new
 
 
-def substituted(table: Mapping[str, str], name: str) -> str:
+def apply_substitutions(table: Mapping[str, str], name: str) -> str:
     """The name after each ``{pattern: replacement}``, in order."""
     for pattern, replacement in table.items():
         name = re.sub(pattern, replacement, name)
     return name
 
 
-def selects(selection: Names | None, names: Collection[str]) -> bool:
+def selects(selection: NameSelector | None, names: Collection[str]) -> bool:
     """Whether a pattern or the function selects any of the names."""
     if callable(selection):
         return any(map(selection, names))
-    return any(re.search(pattern, name) for pattern in _patterns(selection) for name in names)
+    return any(re.search(pattern, name) for pattern in _get_patterns(selection) for name in names)
 
 
 def check_rename(caller: str, option: str, given: Any) -> None:
@@ -146,27 +150,27 @@ def check_names(caller: str, option: str, given: Any) -> None:
 
 def check_used(caller: str, option: str, given: Any, names: Sequence[str], hint: str = "") -> None:
     """Raises ``ValueError`` if a pattern of the argument selects none of these names."""
-    for pattern in _patterns(given):
+    for pattern in _get_patterns(given):
         if not selects(pattern, names):
             raise ValueError(
-                f"{caller}: {option}={pattern!r} matches no weight; {nearest(pattern, names)}, "
+                f"{caller}: {option}={pattern!r} matches no weight; {suggest_nearest_names(pattern, names)}, "
                 f"and a whole name is {names[0]!r}.{hint}"
             )
 
 
 def _check_patterns(caller: str, option: str, given: Any) -> None:
-    for pattern in _patterns(given):
+    for pattern in _get_patterns(given):
         try:
             re.compile(pattern)
         except (re.error, TypeError) as error:
             refuse(caller, option, pattern, "a regular expression", str(error))
 
 
-def _patterns(given: Any) -> list[str]:
+def _get_patterns(given: Any) -> list[str]:
     if isinstance(given, Mapping | list | tuple):
         return list(given)
     return [given] if isinstance(given, str) else []
 
 
-def _is_order(x: Any) -> bool:
+def _is_permutation(x: Any) -> bool:
     return isinstance(x, Sequence) and all(map(is_int, x)) and sorted(x) == list(range(len(x)))

@@ -11,7 +11,7 @@ import pytest
 
 from jdml.models.attention import divided_attention
 from jdml.models.attention.blocks import all_pairs, block_size, causal_pairs
-from jdml.models.attention.divided import plain_attention
+from jdml.models.attention.context_parallel import plain_attention
 from jdml.models.attention.gathered import Gathered
 from jdml.models.attention.order import positions
 from jdml.models.attention.ulysses import Ulysses

@@ -75,8 +75,8 @@ def load_split_in_all_ways(root):
     from jax.sharding import PartitionSpec as P
 
     import jdml
-    from jdml.models.pretrained import safetensors
     from jdml.runtime.storage import as_path
+    from jdml.weight_files import safetensors
 
     # A quarter of a row has 4,096 bytes, so from a disk it would be read by itself.
     matrix = np.arange(64 * 4096, dtype="f4").reshape(64, 4096)
@@ -111,9 +111,9 @@ def load_decoder_and_adapters(root):
     from flax import nnx
 
     from jdml import models
-    from jdml.models.pretrained.safetensors import read_header
     from jdml.runtime.storage import as_path
     from jdml.sharding import make_mesh, presets
+    from jdml.weight_files.safetensors import read_header
     from tests.support.random_weights import with_random_weights
 
     def fetching_file(what, name):

@@ -18,10 +18,10 @@ from jdml.models import (
     save_adapters,
     save_pretrained,
 )
-from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.to_hf_config import update_config
 from jdml.sharding import make_mesh, presets
+from jdml.weight_files import safetensors
 from tests.models.pretrained.comparing import tensors
 from tests.models.pretrained.reference import HERE, weights, write_folder
 from tests.models.random_adapters import randomised

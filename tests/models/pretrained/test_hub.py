@@ -8,9 +8,9 @@ import jax
 import pytest
 
 from jdml.models import add_lora, load_pretrained, load_tokenizer, save_adapters, write_text
-from jdml.models.pretrained.hub import _small_files, local_path
 from jdml.models.pretrained.load import pretrained_config
 from jdml.sharding import make_mesh, presets, use_rules
+from jdml.weight_files.hub import _small_files, local_path
 from tests.models.pretrained.hub import MODEL, serving
 from tests.models.pretrained.reference import HERE, write_folder
 from tests.support.pretrained_folder import write_tokenizer

@@ -21,7 +21,7 @@ PROGRAM = """
     from flax import nnx
     from etils import epath
     from jdml.models import TransformerConfig, load_pretrained, save_pretrained
-    from jdml.models.pretrained import safetensors
+    from jdml.weight_files import safetensors
     from jdml.models.pretrained.families import FAMILIES
     from jdml.models.pretrained.to_hf_config import write_config
     import json

@@ -18,16 +18,16 @@ from jdml.models import (
     save_pretrained,
 )
 from jdml.models.adapters.lora import adapted_layers
-from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.transformer.variants import DeltaLayers
 from jdml.plan import Algorithm, Layout, parse_topology
-from jdml.plan.decoder.layouts import refusal
+from jdml.plan.decoder.layouts import find_rejection_reason
 from jdml.plan.decoder.prediction import predict_step
 from jdml.plan.decoder.sharding import abstract_model
 from jdml.plan.decoder.step import ChipStep
 from jdml.sharding import use_rules
 from jdml.train import decay_mask, muon_dimensions
+from jdml.weight_files import safetensors
 from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, tensors
 from tests.models.pretrained.reference import weights, write_folder
 from tests.models.random_adapters import randomised
@@ -111,8 +111,8 @@ def test_default_adapters_cover_the_projections_and_optimisers_know_the_kinds():
 def test_the_planner_divides_heads_but_no_sequence():
     config, chips = qwen3_5(remat="full"), parse_topology("h100:4")
     few_heads = dataclasses.replace(config, delta=DeltaLayers(key_heads=2))
-    assert "delta.key_heads" in refusal(Layout(model=4), few_heads, chips, 4, 2048)
-    assert "whole sequences" in refusal(Layout(seq=4), config, chips, 4, 2048)
+    assert "delta.key_heads" in find_rejection_reason(Layout(model=4), few_heads, chips, 4, 2048)
+    assert "whole sequences" in find_rejection_reason(Layout(seq=4), config, chips, 4, 2048)
     flops = [
         predict_step(ChipStep(own, chips, Layout(model=4), 1, 2**18, Algorithm("exact"))).flops
         for own in (config, dataclasses.replace(config, delta=None))

@@ -4,7 +4,7 @@ import jax
 import pytest
 from etils import epath
 
-from jdml.models.pretrained import staging
+from jdml.weight_files import staging
 
 
 @pytest.mark.parametrize("process", [0, 1])

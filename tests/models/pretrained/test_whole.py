@@ -22,8 +22,8 @@ from jdml.models.pretrained import families
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.stored import at_path
 from jdml.plan import Algorithm, Case, Layout, parse_topology
-from jdml.plan.decoder.sharding import abstract_model, shares
-from jdml.plan.decoder.work import predict_work
+from jdml.plan.decoder.flops import predict_flops
+from jdml.plan.decoder.sharding import abstract_model, get_weight_shards
 from jdml.sharding import use_rules
 from tests.models.pretrained import reference
 from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, logits_of
@@ -130,7 +130,11 @@ def test_frozen_weights_with_adapters_compute_what_is_exported(
 def test_the_planner_counts_the_parameters(name):
     config = read_config(CASES[name]["config"], name)[1]
     stored = sum(np.prod(shape) for shape in CASES[name]["tensors"].values())
-    assert config.num_params == stored == sum(one.elements for one in shares(config, Layout()))
+    assert (
+        config.num_params
+        == stored
+        == sum(one.elements for one in get_weight_shards(config, Layout()))
+    )
 
 
 def products(jaxpr):
@@ -157,7 +161,7 @@ def test_the_planner_counts_the_products(name):
     with use_rules(devices(), RULES), nnx.use_eager_sharding(False):
         program = jax.make_jaxpr(lambda x: nnx.merge(graphdef, x).hidden(TOKENS))(state)
     case = Case(config, parse_topology("v5e:1x1"), *TOKENS.shape, Algorithm("exact"))
-    forward = predict_work(case.on_chip(Layout())).forward
+    forward = predict_flops(case.on_chip(Layout())).forward
     assert forward == pytest.approx(products(program), rel=0.01)
 
 

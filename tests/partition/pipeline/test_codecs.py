@@ -9,7 +9,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.communicate import codecs, error_feedback
 from jdml.communicate.codecs import int4, int8
 from jdml.partition.pipeline import one_f_one_b, pipeline, zero_bubble
-from jdml.partition.pipeline.messages import are_activations, decode, encode, token_bytes
+from jdml.partition.pipeline.activation_codec import decode, encode, mark_activations, token_bytes
 from jdml.sharding import bytes_per_axis, collectives
 from tests.partition.pipeline.model import (
     SAMPLES,
@@ -104,8 +104,8 @@ def test_integers_and_auxiliary_losses_travel_exactly(schedule):
 def test_activations_are_the_float_leaves_with_most_dims():
     hidden, mask, losses = np.zeros((2, 4, 8)), np.zeros((2, 4)), np.zeros(5)
     x = (hidden, mask, losses, hidden.astype(int), hidden.astype(jnp.bfloat16))
-    assert are_activations(x) == [True, False, False, False, True]
-    assert are_activations((losses, 1.0 + losses)) == [False, False]
+    assert mark_activations(x) == [True, False, False, False, True]
+    assert mark_activations((losses, 1.0 + losses)) == [False, False]
 
 
 @pytest.mark.parametrize(

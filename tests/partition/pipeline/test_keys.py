@@ -2,11 +2,11 @@
 
 import jax
 
-from jdml.partition.pipeline.parts import Keys
+from jdml.partition.pipeline.model_functions import PipelineKeys
 
 
 def test_no_two_layers_ends_or_stages_share_a_key():
-    keys, drawn = Keys(jax.random.key(0), num_layers=2), []
+    keys, drawn = PipelineKeys(jax.random.key(0), num_layers=2), []
     for tick in range(2):
         drawn += [keys.first(tick), keys.last(tick)]
         drawn += [draw(tick, i) for draw in (keys.layer, keys.rounding) for i in range(2)]

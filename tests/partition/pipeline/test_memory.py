@@ -52,11 +52,13 @@ def measured():
 
 def kept_per_micro_batch():
     """Bytes that a stage's two layers store: x, hidden units and values for silu's derivative."""
-    from jdml.partition.pipeline.layer import make_layer
+    from jdml.partition.pipeline.layer_passes import make_layer_passes
 
     layer = jax.tree.map(lambda p: p[0], make_params(1)["layers"])
     x = jax.ShapeDtypeStruct((ROWS, 8), jnp.float32)
-    made = make_layer(lambda p, x, extras: block(p, x, None, None), layer, x, (), split=False)
+    made = make_layer_passes(
+        lambda p, x, extras: block(p, x, None, None), layer, x, (), split=False
+    )
     return 2 * sum(s.size * s.dtype.itemsize for s in made.kept)
 
 

@@ -14,7 +14,7 @@ from jdml.partition.pipeline import (
     simulate,
     zero_bubble,
 )
-from jdml.partition.pipeline.schedule import needs
+from jdml.partition.pipeline.schedule import get_dependencies
 from tests.partition.pipeline.model import mesh_of
 
 NUM_STAGES, MICRO_BATCHES = 4, 8
@@ -103,6 +103,6 @@ def test_devices_keep_to_the_timeline(schedule):
 
     when = {event[1:]: place for place, event in enumerate(everything)}
     for (kind, number, part), place in when.items():
-        for before, other in needs(kind, part, NUM_STAGES * schedule.chunks - 1):
+        for before, other in get_dependencies(kind, part, NUM_STAGES * schedule.chunks - 1):
             # If the backward pass is not split, W is a part of B.
             assert when[before, number, other] < place or (before, kind) == ("B", "W")

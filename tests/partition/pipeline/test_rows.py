@@ -7,7 +7,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.partition.pipeline import pipeline
-from jdml.partition.pipeline.ends import tables
+from jdml.partition.pipeline.end_params import find_indexed_inputs
 from jdml.sharding import collectives, shard
 from tests.partition.pipeline.model import close, mesh_of
 from tests.support.sharded import assert_work_split
@@ -56,7 +56,7 @@ def test_tables_are_found():
 
     def names(f, *arguments):
         traced = jax.make_jaxpr(f)(params, *arguments).jaxpr
-        return {list(params)[i] for i in tables(traced, len(params))}
+        return {list(params)[i] for i in find_indexed_inputs(traced, len(params))}
 
     assert names(first, batch, None) == {"table"}
     assert names(last, x, batch, None) == {"head"}

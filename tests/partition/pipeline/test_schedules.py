@@ -7,8 +7,13 @@ import numpy as np
 import pytest
 
 from jdml.partition.pipeline import gpipe, interleaved, one_f_one_b, simulate, zero_bubble
-from jdml.partition.pipeline.schedule import Op, in_flight, needs, place
-from jdml.partition.pipeline.timetable import BRANCHES, timetable
+from jdml.partition.pipeline.schedule import (
+    Op,
+    assign_times,
+    count_peak_in_flight,
+    get_dependencies,
+)
+from jdml.partition.pipeline.timetable import BRANCHES, make_timetable
 
 SCHEDULES = [gpipe(), one_f_one_b(), interleaved(2), interleaved(3), zero_bubble()]
 names = [schedule.name for schedule in SCHEDULES]
@@ -56,7 +61,7 @@ def test_every_operation_once_after_what_it_needs(schedule):
     for num_stages, micro_batches in [(1, 1), (2, 4), (4, 4), (3, 9), (8, 16)]:
         orders = schedule.orders(num_stages, micro_batches)
         ticks = {}
-        for stage, row in enumerate(place(orders, lambda stage, op: 1.0)):
+        for stage, row in enumerate(assign_times(orders, lambda stage, op: 1.0)):
             assert all(a.end <= b.start for a, b in itertools.pairwise(row))
             for p in row:
                 ticks[p.op.kind, p.op.micro_batch, p.op.chunk * num_stages + stage] = p.start
@@ -65,7 +70,7 @@ def test_every_operation_once_after_what_it_needs(schedule):
         kinds = "FBW" if schedule.splits_backward else "FB"
         assert count == {kind: parts * micro_batches for kind in kinds}
         for (kind, m, part), tick in ticks.items():
-            for other, needed in needs(kind, part, parts - 1):
+            for other, needed in get_dependencies(kind, part, parts - 1):
                 assert ticks[other, m, needed] < tick
 
 
@@ -73,7 +78,7 @@ def test_every_operation_once_after_what_it_needs(schedule):
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=names)
 def test_the_timetable_has_the_ticks_and_slots_of_the_closed_forms(schedule):
     for num_stages, micro_batches in sizes(schedule):
-        table = timetable(schedule.orders(num_stages, micro_batches))
+        table = make_timetable(schedule.orders(num_stages, micro_batches))
         # Every operation takes one tick. If B is not split, it includes W.
         one = (1, 1, 1) if schedule.splits_backward else (1, 1, 0)
         stated = schedule.bubble(num_stages, micro_batches, *one)
@@ -89,7 +94,7 @@ def test_the_timetable_has_the_ticks_and_slots_of_the_closed_forms(schedule):
 def test_what_the_slots_hold_is_there_when_it_is_read(schedule):
     """Runs the timetable with names instead of arrays."""
     num_stages, micro_batches = 4, 8
-    table = timetable(schedule.orders(num_stages, micro_batches))
+    table = make_timetable(schedule.orders(num_stages, micro_batches))
     column = table.columns
     last = num_stages * schedule.chunks - 1
     buffers = {
@@ -132,10 +137,10 @@ def test_what_the_slots_hold_is_there_when_it_is_read(schedule):
 def test_orders_that_cannot_run_are_refused():
     forward, backward = Op("F", 0), Op("B", 0)
     with pytest.raises(ValueError, match="deadlock: stage"):
-        place([[forward, backward], [backward, forward]], lambda stage, op: 1.0)
+        assign_times([[forward, backward], [backward, forward]], lambda stage, op: 1.0)
     with pytest.raises(ValueError, match="occurs twice"):
-        place([[forward, forward]], lambda stage, op: 1.0)
-    assert in_flight([forward, Op("F", 1), backward], "B") == 2
+        assign_times([[forward, forward]], lambda stage, op: 1.0)
+    assert count_peak_in_flight([forward, Op("F", 1), backward], "B") == 2
 
 
 def test_sizes_that_cannot_run_are_refused():
@@ -148,7 +153,7 @@ def test_sizes_that_cannot_run_are_refused():
 
 
 def test_colouring_uses_no_more_slots_than_are_alive_at_once():
-    table = timetable(gpipe().orders(2, 5))
+    table = make_timetable(gpipe().orders(2, 5))
     assert table.slots["kept"] == 5
     assert table.slots["input"] == 1
     assert np.all(table.columns["kept"] < 5)

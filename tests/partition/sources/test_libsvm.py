@@ -42,7 +42,7 @@ def test_agrees_with_scikit_learn_bit_for_bit(file, piece, monkeypatch):
 
 def test_the_quick_way_takes_what_is_regular(file):
     text = file.read_bytes()
-    quick, slow = libsvm_text._regular(text), libsvm_text._line_by_line(text)
+    quick, slow = libsvm_text._parse_vectorized(text), libsvm_text._parse_line_by_line(text)
     assert quick is not None
     for a, b in zip(quick, slow, strict=True):
         assert np.array_equal(a, b)
@@ -77,7 +77,7 @@ def test_what_files_look_like(name, tmp_path):
     rows, labels = read_libsvm(tmp_path / "f")
     assert rows.toarray().tolist() == [[2, 0], [0, 3]]
     assert labels.tolist() == [1, 2]
-    slow = libsvm_text._line_by_line(LINES[name])
+    slow = libsvm_text._parse_line_by_line(LINES[name])
     for a, b in zip(libsvm_text.parse(LINES[name]), slow, strict=True):
         assert np.array_equal(a, b)
 
@@ -156,7 +156,7 @@ def test_any_byte_changed_is_read_as_the_slow_way_reads_it():
         for _ in range(random.integers(1, 3)):
             changed[random.integers(len(text))] = random.choice(list(b"0123456789+-.eE: \n#x_"))
         got = outcome(libsvm_text.parse, bytes(changed))
-        expected = outcome(libsvm_text._line_by_line, bytes(changed))
+        expected = outcome(libsvm_text._parse_line_by_line, bytes(changed))
         assert got == expected, bytes(changed)
         taken += isinstance(expected[0], list)
     assert 200 < taken < 1400
@@ -178,7 +178,7 @@ def test_pieces_are_the_rows(file, monkeypatch):
     assert found.max_row_nonzeros == np.diff(whole.rows.indptr).max()
     assert found.num_features(file, False) == whole.rows.shape[1]
     pieces = [
-        libsvm.read_piece(file, start, end, line, num_features=90, zero_based=False)
+        libsvm.read_block(file, start, end, line, num_features=90, zero_based=False)
         for start, end, line in zip(found.offsets[:-1], found.offsets[1:], found.lines, strict=True)
     ]
     assert len(pieces) > 5

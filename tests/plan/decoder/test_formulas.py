@@ -16,14 +16,14 @@ from jdml.plan import Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.compiler.program import compile_step
 from jdml.plan.decoder.case import Case
+from jdml.plan.decoder.flops import count_attention_pairs, predict_flops
 from jdml.plan.decoder.memory import predict_memory
 from jdml.plan.decoder.prediction import predict_step
-from jdml.plan.decoder.sharding import shares
+from jdml.plan.decoder.sharding import get_weight_shards
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.decoder.traffic import predict_traffic
-from jdml.plan.decoder.work import pairs_of, predict_work
-from jdml.plan.layout import schedule_of
-from jdml.plan.ticks import ticks_of
+from jdml.plan.layout import parse_schedule
+from jdml.plan.ticks import get_pipeline_ticks
 from jdml.sharding import bytes_per_axis, make_mesh
 
 BATCH, SEQ = 16, 48  # stacks of activations and of parameters have different sizes
@@ -65,13 +65,13 @@ def test_what_exchanges_of_models_keep(config, name, copies):
 
 def test_products_are_counted(config, both):
     _, layout, compiled = both
-    work = predict_work(ChipStep(config, POD, layout, BATCH, SEQ, EXACT))
+    work = predict_flops(ChipStep(config, POD, layout, BATCH, SEQ, EXACT))
     assert work.total == pytest.approx(compiled.flops, rel=0.03)
 
 
 def test_the_workers_exchange_what_is_predicted(config, both):
     algorithm, layout, compiled = both
-    sizes = [share.elements for share in shares(config, layout)]
+    sizes = [share.elements for share in get_weight_shards(config, layout)]
     sent = algorithm.sent_bytes(layout.data, sizes) * algorithm.every
     found = bytes_per_axis([c for c in compiled.listed if c.axes == ("data",)])
     # The program also computes the mean of the loss, and pads int8 blocks in each leaf.
@@ -86,10 +86,10 @@ def test_activations_that_the_program_carries(config, both):
 
 
 def test_shares_add_up_to_the_model(config):
-    whole = shares(config, Layout())
+    whole = get_weight_shards(config, Layout())
     assert sum(share.elements for share in whole) == config.num_params
     assert not any(share.axes for share in whole)
-    parts = shares(config, Layout(2, 4, 2))
+    parts = get_weight_shards(config, Layout(2, 4, 2))
     for one, part in zip(whole, parts, strict=True):
         assert one.elements == part.elements * 4 ** ("fsdp" in part.axes) * 2 ** (
             "model" in part.axes
@@ -133,7 +133,7 @@ def test_the_slow_network_is_counted_apart(config):
     assert across.seconds > inside.seconds
     # Each chip exchanges its shard with a chip of the other slice. For each of two slices, it sends
     # half of the f32 bytes.
-    held = sum(share.elements for share in shares(config, Layout(4, 4)))
+    held = sum(share.elements for share in get_weight_shards(config, Layout(4, 4)))
     bytes_across = 2 * (2 - 1) / 2 * 4 * held / 2
     speed = parse_topology("2*v5e:2x4").chip.slow_bandwidth
     assert across.slow_seconds == pytest.approx(bytes_across / speed, abs=1e-4)
@@ -224,9 +224,9 @@ def test_rows_of_experts_are_those_of_a_compiled_step():
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "interleaved:2", "zero_bubble"])
 def test_stages_wait_as_the_simulator_says(schedule):
     layout = Layout(stage=4, micro_batches=8, schedule=schedule)
-    ticks = ticks_of(layout)
-    timeline = simulate(schedule_of(schedule), 4, 8, t_f=1.0, t_b=1.5, t_w=1.5, lockstep=True)
-    assert ticks.waiting(8 * 1.0, 8 * 3.0) == pytest.approx(timeline.span - 8 * 4.0)
+    ticks = get_pipeline_ticks(layout)
+    timeline = simulate(parse_schedule(schedule), 4, 8, t_f=1.0, t_b=1.5, t_w=1.5, lockstep=True)
+    assert ticks.compute_bubble_time(8 * 1.0, 8 * 3.0) == pytest.approx(timeline.span - 8 * 4.0)
 
 
 def test_more_micro_batches_wait_less(config):
@@ -248,15 +248,15 @@ def test_causal_rings_do_half_the_work(config):
     for attention, order in forms.items():
         one = dataclasses.replace(ring, attention=attention, seq_order=order)
         for parts in (2, 4):
-            share = pairs_of(one, Layout(seq=parts), 256) * parts / 256**2
+            share = count_attention_pairs(one, Layout(seq=parts), 256) * parts / 256**2
             assert 0.5 < share <= (2 * parts + 1) / (4 * parts), (attention, parts)
-    assert pairs_of(config, Layout(), 256) == 256**2
+    assert count_attention_pairs(config, Layout(), 256) == 256**2
 
 
 def test_tables_are_on_every_stage(config):
     four = dataclasses.replace(config, num_layers=4)
-    whole = {one.path: one for one in shares(four, Layout())}
-    for one in shares(four, Layout(2, model=2, stage=2)):
+    whole = {one.path: one for one in get_weight_shards(four, Layout())}
+    for one in get_weight_shards(four, Layout(2, model=2, stage=2)):
         if one.stacked:
             assert "stage" in one.axes
         else:
@@ -266,10 +266,10 @@ def test_tables_are_on_every_stage(config):
 
 def test_the_axis_of_the_experts_also_gathers_all_other_weights(config):
     mixture = dataclasses.replace(config, num_experts=4)
-    for one in shares(mixture, Layout(fsdp=2, expert=4)):
+    for one in get_weight_shards(mixture, Layout(fsdp=2, expert=4)):
         theirs = one.path.removeprefix("layers/mlp/") in ("gate", "up", "down")
         assert set(one.axes) == {"fsdp", "expert"}
         assert one.gathered_over == (("fsdp",) if theirs else ("fsdp", "expert"))
     narrow = dataclasses.replace(mixture, embed_dim=config.embed_dim + 2)
     for model, layout in ((narrow, Layout(expert=4)), (mixture, Layout(stage=2, expert=4))):
-        assert not any(one.gathered_over for one in shares(model, layout))
+        assert not any(one.gathered_over for one in get_weight_shards(model, layout))

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.harness.largest_exchange import largest
 from benchmarks.planning.plan import CASES, SCALE, listed_flops, read_record
-from jdml.plan.report.tables import sent_by_axis
+from jdml.plan.report.tables import predicted_bytes_by_axis
 
 RECORD = read_record()
 PUBLISHED = [name for name in SCALE if name in RECORD]
@@ -40,7 +40,10 @@ def test_memory_within_a_tenth(name):
 @pytest.mark.parametrize("name", RECORD)
 def test_bytes_within_a_twentieth(name):
     case, layout = CASES[name]
-    predicted, compiled = sent_by_axis(case.predict(layout)), RECORD[name]["sent_by_axis"]
+    predicted, compiled = (
+        predicted_bytes_by_axis(case.predict(layout)),
+        RECORD[name]["sent_by_axis"],
+    )
     total = sum(compiled.values())
     # Only the loss and norms are summed over several axes at once.
     for axis, sent in compiled.items():

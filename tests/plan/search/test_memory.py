@@ -7,9 +7,14 @@ import pytest
 
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.memory import MeasuredMemory
-from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
+from jdml.plan.search.memory import (
+    ListedPolicies,
+    MemorySearchOptions,
+    PolicyEstimate,
+    search_memory,
+)
 
-CAUTIOUS = MemorySearchRules(caution=1.25, most_guesses=2)
+CAUTIOUS = MemorySearchOptions(safety_factor=1.25, max_guesses=2)
 
 
 def search(models, sizes, usable, rules=CAUTIOUS, limit=None):
@@ -68,7 +73,7 @@ def test_at_most_one_block_too_many_is_recomputed_if_the_estimate_is_off_by_a_fa
 
 
 def test_an_estimate_far_below_the_budget_is_not_measured():
-    rules = MemorySearchRules(trusted_share=0.5)
+    rules = MemorySearchOptions(trusted_fraction=0.5)
     found, measured = search([listed(a=50, b=20)], {}, 100, rules)
     assert (found.policy, found.verdict, found.is_measured, measured) == ("a", "trusted", False, [])
     assert search([listed(a=51, b=20)], {"a": 60}, 100, rules)[0].verdict == "fits"
@@ -78,7 +83,7 @@ def test_an_estimate_far_below_the_budget_is_not_measured():
     ("in_sequence", "order", "policy"), [(True, "abc", "c"), (False, "bc", "b")]
 )
 def test_a_sequence_begins_with_its_first_policy_and_ends_with_the_last(in_sequence, order, policy):
-    sizes, rules = {"a": 120, "b": 105, "c": 110}, MemorySearchRules(in_sequence=in_sequence)
+    sizes, rules = {"a": 120, "b": 105, "c": 110}, MemorySearchOptions(try_in_order=in_sequence)
     found, measured = search([listed(a=120, b=90, c=80)], sizes, 100, rules, limit=115)
     assert (measured, found.policy, found.verdict) == (list(order), policy, "fills the margin")
 

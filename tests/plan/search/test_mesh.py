@@ -31,8 +31,8 @@ MESHES = model_of(
     ("preference", "layout", "decided_by"),
     [
         (MeshPreference(), MODEL, "time"),
-        (MeshPreference(most_work=1.25), STAGES, "time"),
-        (MeshPreference(tolerance=1.05, most_work=1.25), FSDP, "time"),
+        (MeshPreference(max_flops_ratio=1.25), STAGES, "time"),
+        (MeshPreference(tolerance=1.05, max_flops_ratio=1.25), FSDP, "time"),
         (MeshPreference("data parallelism"), DATA, "data parallelism"),
         (MeshPreference("least recomputation"), FSDP, "least recomputation"),
     ],

@@ -20,7 +20,7 @@ from jdml.plan import (
     topology_of,
 )
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report.tables import compiled_by_axis, sent_by_axis, to_json
+from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis, to_json
 from tests.support.planned_mlp import HIDDEN, LAYERS, WIDTH, case_of, floats, layer, loss_fn
 
 
@@ -52,7 +52,9 @@ def test_optimizer_algorithm_and_recomputation_change_the_costs():
     assert usual.memory.optimiser == pytest.approx(2 * weights, abs=8)
     assert case_of("h100:8", optimizer=optax.sgd(0.1)).predict(layout).memory.optimiser == 0
     seldom = case_of("h100:8", algorithm=parse_algorithm("local_sgd:10")).predict(layout)
-    assert sent_by_axis(seldom)["data"] == pytest.approx(sent_by_axis(usual)["data"] / 10)
+    assert predicted_bytes_by_axis(seldom)["data"] == pytest.approx(
+        predicted_bytes_by_axis(usual)["data"] / 10
+    )
     recomputed = case_of("h100:8", loss=recomputing_loss).predict(layout)
     assert recomputed.memory.activations == LAYERS * 4 * 32 * 64 * WIDTH // 8
     assert recomputed.flops == pytest.approx(4 / 3 * usual.flops)
@@ -129,7 +131,7 @@ def test_attached_devices_compile_the_best_mesh_and_it_is_as_predicted():
     assert plan.best == layout
     assert compiled.memory.parameters == predicted.memory.parameters
     assert compiled.flops == pytest.approx(predicted.flops, rel=0.01)
-    sent, expected = compiled_by_axis(compiled), sent_by_axis(predicted)
+    sent, expected = compiled_bytes_by_axis(compiled), predicted_bytes_by_axis(predicted)
     for axis in ("data", "model"):
         assert sent[axis] == pytest.approx(expected[axis], rel=0.01)
     # CPUs reduce by an all-reduce, which counts twice beside the two gathers.

@@ -10,7 +10,7 @@ from rich.console import Console
 
 import jdml
 from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
-from jdml.plan.report.tables import compiled_by_axis, sent_by_axis
+from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
 from jdml.train import with_count
 from tests.support.planned_mlp import case_of, floats, layer
 from tests.trainer import sequences
@@ -50,11 +50,11 @@ def test_the_bytes_over_seq_are_those_of_the_program():
         long_case(sequences.called, topology_of(jax.devices(), memory=1e9)),
         Layout(seq=8),
     )
-    sent = compiled_by_axis(case.compile(layout))["seq"]
+    sent = compiled_bytes_by_axis(case.compile(layout))["seq"]
     # The program gathers the gradient of the table of positions, for half the bytes of a sum.
     sent += 7 / 8 * case.params["positions"].nbytes
     # The formula leaves out the log-sum-exp, which is large beside heads of width 4.
-    assert sent_by_axis(case.predict(layout))["seq"] == pytest.approx(sent, rel=0.05)
+    assert predicted_bytes_by_axis(case.predict(layout))["seq"] == pytest.approx(sent, rel=0.05)
 
 
 @pytest.mark.slow
@@ -86,7 +86,9 @@ def test_the_pipeline_is_as_predicted():
     case = case_of(topology_of(jax.devices(), memory=1e9))
     predicted, compiled = case.predict(STAGES), case.compile(STAGES)
     assert compiled.memory.parameters == predicted.memory.parameters
-    assert compiled_by_axis(compiled) == pytest.approx(sent_by_axis(predicted), rel=0.01)
+    assert compiled_bytes_by_axis(compiled) == pytest.approx(
+        predicted_bytes_by_axis(predicted), rel=0.01
+    )
 
 
 def masked_mean(y, x):

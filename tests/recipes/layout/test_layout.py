@@ -8,7 +8,7 @@ import pytest
 import jdml
 from jdml.models import TransformerConfig
 from jdml.models.transformer.presets import gpt2, llama3
-from jdml.plan.chips.hardware import chip_of
+from jdml.plan.chips.hardware import find_chip
 from jdml.recipes.config_file import write_config
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.layout import LayoutOptions
@@ -181,7 +181,7 @@ def test_the_planner_shards_a_model_as_far_as_it_must():
     ],
 )
 def test_chips_by_their_names_in_jax(kind, name):
-    assert getattr(chip_of(kind), "name", None) == name
+    assert getattr(find_chip(kind), "name", None) == name
 
 
 def test_cpus_have_no_peak():

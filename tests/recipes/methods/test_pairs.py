@@ -10,8 +10,8 @@ from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.recipes.methods.table import CODECS, METHODS
 from jdml.sharding import make_mesh
 from jdml.train import dynamic_loss_scale, make_step
-from jdml.trainer.task.forms import split
-from jdml.trainer.task.optimizer import find_call
+from jdml.trainer.task.model_structure import split_model
+from jdml.trainer.task.optimizer import find_optimizer_call
 
 TOPOLOGIES = ("two_phase", "ring", "tree", "all_gather")
 PARAMS = {
@@ -64,4 +64,4 @@ def test_a_method_takes_its_codecs_and_topologies_and_a_loss_scale(method):
     # The commands rely on the Trainer to see that each method has workers, even a single one.
     options = MethodOptions(method=method, optimizer=METHODS[method].optimizers[0])
     tx = build_optimizer(options, 100, "data", 1 + (method == "backup"))
-    assert find_call(tx, split(PARAMS)[0], PARAMS, ["full"]).has_workers
+    assert find_optimizer_call(tx, split_model(PARAMS)[0], PARAMS, ["full"]).has_workers

@@ -24,7 +24,7 @@ from jdml.sharding import make_mesh, presets, use_rules
 from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
 from jdml.train.privacy import accounting
 from jdml.train.privacy.budget import read_ledger
-from jdml.train.privacy.guarantee import VOID, PrivacyGuarantee
+from jdml.train.privacy.guarantee import VOID_MESSAGE, PrivacyGuarantee
 from jdml.train.saving import record
 from tests.recipes.trained_runs import resolve
 from tests.support.pretrained_folder import write_model
@@ -51,7 +51,7 @@ def cheaply(monkeypatch):
         lambda *x, **k: gaussian(*x, **k | {"value_discretization_interval": 5e-3}),
     )
     yield
-    for cached in (accounting._one_step, accounting._composed):
+    for cached in (accounting._make_step_distribution, accounting._compose_distributions):
         cached.cache_clear()
 
 
@@ -92,7 +92,7 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
     last = read_metrics(out / "report/metrics.jsonl")[-1]
     assert last["step"] == 5
     assert f"{last['val_loss']:.3f} nats" in (out / "report/summary.txt").read_text()
-    rows, terms = read_metrics(out / "metrics.jsonl"), read_ledger(out).terms
+    rows, terms = read_metrics(out / "metrics.jsonl"), read_ledger(out).config
     rate, noise = 32 / terms.num_documents, terms.noise_multiplier
     expected = [epsilon_of([PrivateSteps(rate, noise, n)], 1e-5) for n in (1, 2, 3, 4, 8)]
     # A thousandth of δ is set aside for cut samples.
@@ -112,7 +112,7 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
     tune(private, "--dry-run")
     assert f"noise multiplier {noise:.3f}" in capsys.readouterr().out
     tune("--config", out / "config.yaml", "--privacy.epsilon 2")
-    assert (read_ledger(out).steps, read_ledger(out).terms.noise_multiplier) == (11, noise)
+    assert (read_ledger(out).steps, read_ledger(out).config.noise_multiplier) == (11, noise)
     main(["export", str(out), "--out", str(export := tmp_path / "export")])
     for folder in (out / "model", out / "adapters", export, export / "adapters"):
         assert read_record(folder).privacy["epsilon"] == 2
@@ -125,11 +125,11 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
 
     # As in the copy of a script that has restored the run, and gone on without privacy=.
     for file in out.glob("checkpoints/*/record/record.json"):
-        about = record.unseal(file.read_bytes()) | PrivacyGuarantee(True, 1).for_record(None)
+        about = record.unseal(file.read_bytes()) | PrivacyGuarantee(True, 1).to_record(None)
         file.write_text(json.dumps(record.seal(about)))
     main(["export", str(out), "--out", str(export)])
-    assert VOID in capsys.readouterr().err
-    assert read_record(export).privacy == {"jdml.guarantee.1": VOID}
+    assert VOID_MESSAGE in capsys.readouterr().err
+    assert read_record(export).privacy == {"jdml.guarantee.1": VOID_MESSAGE}
     assert "ε = " not in (export / "PRIVACY.md").read_text()
     main(["export", str(base), "--out", str(export)])
     assert not list(export.rglob("PRIVACY.md"))

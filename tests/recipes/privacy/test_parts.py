@@ -58,7 +58,7 @@ def test_steps_are_entered_before_their_results_are_used_and_end_within_the_budg
 
     for killed_at in (4, None, 5, 1000):  # None: a signal after the first step
         budget = PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300)
-        between = budget.around(send)
+        between = budget.wrap_hook(send)
         turn = between(None, 0, None, int)
         assert read_ledger(tmp_path).steps == budget.spent  # an end while compiling is free
         while not turn.stop and turn.step != (killed_at or 1):
@@ -66,13 +66,15 @@ def test_steps_are_entered_before_their_results_are_used_and_end_within_the_budg
             turn = between(None, turn.step + 1, {}, int)
             epsilons.append(turn.row["epsilon"])
         if killed_at is None:
-            budget.settle()
+            budget.release_unused()
     # Steps are entered three ahead, so the kills cost 7 each, and the signal 1.
     assert (turn.step, read_ledger(tmp_path).steps) == (300 - 15, 300)
     assert epsilons == sorted(epsilons)
     assert epsilons[-1] == terms.epsilon < terms.epsilon_after(301)
     with pytest.raises(ValueError, match="is spent"):
-        PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300).around(None)(None, 0, None, int)
+        PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300).wrap_hook(None)(
+            None, 0, None, int
+        )
     next((tmp_path / "privacy").iterdir()).write_text("{")
     with pytest.raises(ValueError, match="cannot know"):
         read_ledger(tmp_path)

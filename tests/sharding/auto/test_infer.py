@@ -21,7 +21,7 @@ from jdml.sharding import (
     replace_specs,
     save_specs,
 )
-from jdml.sharding.spec_trees import specs_of_state
+from jdml.sharding.spec_trees import extend_specs_to_state
 
 MESH = AbstractMesh((1, 2, 4), ("data", "fsdp", "model"))
 COLUMNS, ROWS = P("fsdp", "model"), P("model", "fsdp")
@@ -236,7 +236,7 @@ def test_stored_specs_come_back_and_other_files_are_refused(tmp_path):
 
 def test_an_optimizers_state_gets_the_specs_of_its_parameters():
     state = {"params": PAIR, "opt": jax.eval_shape(optax.adam(0.1).init, PAIR)}
-    specs = specs_of_state(state, {"up": COLUMNS, "down": ROWS})
+    specs = extend_specs_to_state(state, {"up": COLUMNS, "down": ROWS})
     assert specs["params"] == specs["opt"][0].nu == {"up": COLUMNS, "down": ROWS}
     with pytest.raises(ValueError, match="the specs have other, but no path"):
-        specs_of_state(state, {"other": P()})
+        extend_specs_to_state(state, {"other": P()})

@@ -11,7 +11,7 @@ from tests.support.waiting import PATIENCE
 
 def test_a_long_wait_is_reported_whenever_its_time_has_doubled():
     lines = queue.Queue()
-    with progress.waiting(lines.put, "compiling", seconds=0.01):
+    with progress.log_if_slow(lines.put, "compiling", seconds=0.01):
         seen = [lines.get(timeout=PATIENCE) for _ in range(3)]
     assert seen == [f"still compiling, after {x} s" for x in (0.01, 0.02, 0.04)]
 

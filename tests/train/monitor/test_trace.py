@@ -1,13 +1,13 @@
 import jax.numpy as jnp
 import pytest
 
-from jdml.train.monitor.trace import traced
+from jdml.train.monitor.trace import profile_calls
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_calls", [2, 9])  # with 9 calls, the run ends before the trace would
 def test_calls_from_the_third_on_are_traced(tmp_path, num_calls):
-    with traced(lambda x: x + 1, tmp_path, num_calls) as call:
+    with profile_calls(lambda x: x + 1, tmp_path, num_calls) as call:
         x = jnp.zeros(())
         for _ in range(6):
             x = call(x)
@@ -16,5 +16,5 @@ def test_calls_from_the_third_on_are_traced(tmp_path, num_calls):
 
 
 def test_without_a_folder_nothing_is_wrapped():
-    with traced(len, None) as call:
+    with profile_calls(len, None) as call:
         assert call is len

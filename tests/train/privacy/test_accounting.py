@@ -9,7 +9,7 @@ import pytest
 from scipy import optimize, stats
 
 from jdml.train import PoissonSampler, PrivateSteps, epsilon_curve, epsilon_of, noise_for
-from jdml.train.privacy.secret import normal_of_bits
+from jdml.train.privacy.secret import normal_from_bits
 
 
 def test_without_sampling_epsilon_is_that_of_one_gaussian_mechanism():
@@ -31,7 +31,7 @@ def test_the_noise_has_a_gaussian_tail_as_far_as_70_billion_weights_need():
     tails = [(0xB504F333 << 95) >> n for n in range(124)]  # in units of 2 ** -128
     words = [[x >> 96 << 1, *(x >> n & 2**32 - 1 for n in (64, 32, 0))] for x in [*tails, 0]]
     both = np.uint32(words) | np.uint32([[[0, 0, 0, 0]], [[1, 0, 0, 0]]])
-    negative, positive = np.float64(jax.jit(lambda x: normal_of_bits(x, np.float32))(both))
+    negative, positive = np.float64(jax.jit(lambda x: normal_from_bits(x, np.float32))(both))
     np.testing.assert_array_equal(negative, -positive)
     np.testing.assert_allclose(positive[:-1], stats.norm.isf([x / 2**128 for x in tails]), 1e-6)
     # A clipped gradient exceeds a tenth of its norm in at most 100 weights.

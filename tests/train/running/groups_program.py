@@ -18,7 +18,7 @@ from rich.console import Console
 from jdml import sharding, train
 from jdml.aggregate import average_params, mean_gradients
 from jdml.runtime import order
-from jdml.train.running import groups
+from jdml.train.running import call_groups
 
 ME = sharding.initialize().process_id
 FOLDER = Path(sys.argv[1])
@@ -27,8 +27,8 @@ SGD = optax.sgd(0.1, momentum=0.9)
 BATCHES = list(np.random.default_rng(ME).random((25, 2, 3), "f"))
 BATCHES[17] = np.stack(BATCHES[:2], axis=1)  # another shape
 
-groups.GROUP_SECONDS = groups.READING_SECONDS = 1e9  # so that the clock decides nothing
-groups.FIRST_STEPS = 1
+call_groups.GROUP_SECONDS = call_groups.READING_SECONDS = 1e9  # so that the clock decides nothing
+call_groups.MIN_TUNING_INTERVAL = 1
 
 
 def loss_fn(w, x, key):
@@ -43,7 +43,9 @@ LOCAL = train.make_step(
 
 def run(name, most, batches=BATCHES, num_steps=40, made=USUAL, **options):
     """The weights, the rows without their times, and the number of programs on the devices."""
-    groups.MOST_CALLS = most + 5 * ME * (most > 1)  # the processes must agree on the smaller one
+    call_groups.MAX_CALLS = most + 5 * ME * (
+        most > 1
+    )  # the processes must agree on the smaller one
     options = {"save_every": 0, "console": Console(file=io.StringIO())} | options
     before = order.position().steps
     result = train.run(made, np.zeros(3, "f"), batches, FOLDER / name, num_steps, **options)

@@ -15,7 +15,7 @@ from rich.console import Console
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, fit, make_step, read_metrics, run
-from jdml.train.running.loaders import resumable
+from jdml.train.running.loaders import make_resumable
 from jdml.train.running.settings import HookResult
 from tests.support.marks import expects_separate_models
 
@@ -71,10 +71,10 @@ def of_torchdata(num_workers):
 
 
 def assert_resumes(make, stops, length):
-    whole = resumable(make())
+    whole = make_resumable(make())
     expected = [next(whole) for _ in range(length)]
     for stop in stops:
-        first, second = resumable(make()), resumable(make())
+        first, second = make_resumable(make()), make_resumable(make())
         for _ in range(stop):
             next(first)
         second.restore(json.loads(json.dumps(first.state())))
@@ -195,7 +195,7 @@ def test_a_loader_is_read_as_by_a_for_loop_and_resumes_in_its_epoch(tmp_path):
 
 @pytest.mark.parametrize(("if_resharded", "expected"), [("refuse", 10), ("continue", 12)])
 def test_other_shards_of_a_loader_without_a_state_stay_in_their_epoch(if_resharded, expected):
-    first, second = resumable(Rewinding()), resumable(Rewinding())
+    first, second = make_resumable(Rewinding()), make_resumable(Rewinding())
     for _ in range(5):
         next(first)
     saved = first.state()
@@ -222,7 +222,7 @@ def test_the_sampler_inside_a_batch_sampler_gets_each_epoch():
     nested = Loader()
     nested.sampler = None
     for source in nested, Loader():
-        loader = resumable(source)
+        loader = make_resumable(source)
         for _ in range(3):
             next(loader)
     assert epochs == [1, 2, 1, 2]
@@ -232,7 +232,7 @@ def test_the_sampler_inside_a_batch_sampler_gets_each_epoch():
 def test_pytorch_s_batch_sampler_shuffles_each_epoch_anew():
     data = pytest.importorskip("torch").utils.data
     sampler = data.BatchSampler(data.DistributedSampler(range(40), 2, 0), 8, drop_last=False)
-    loader = resumable(data.DataLoader(range(40), batch_sampler=sampler))
+    loader = make_resumable(data.DataLoader(range(40), batch_sampler=sampler))
     assert len({tuple(next(loader)) for _ in range(6)}) == 6
 
 
@@ -245,7 +245,7 @@ def test_each_bucket_is_compiled_once_and_its_short_batches_are_left_out(made, t
 
 
 def test_a_smaller_bucket_of_graphs_is_no_short_batch():
-    loader = resumable([(np.ones(16), np.ones(32)), (np.ones(8), np.ones(16))])
+    loader = make_resumable([(np.ones(16), np.ones(32)), (np.ones(8), np.ones(16))])
     assert [len(next(loader)[0]) for _ in range(3)] == [16, 8, 16]
 
 
@@ -260,7 +260,7 @@ def test_ever_new_shapes_get_one_warning(made, tmp_path, monkeypatch):
     [(True, "refuse", 2), (False, "continue", 2), (False, "restart", 0), (False, "refuse", None)],
 )
 def test_the_positions_of_two_processes_in_one(same_batches, if_resharded, expected):
-    first, second = resumable(of_grain()), resumable(of_grain())
+    first, second = make_resumable(of_grain()), make_resumable(of_grain())
     next(first), next(first)
     saved = first.state() | {"same_batches": same_batches}
     saved["processes"] *= 2
@@ -281,7 +281,7 @@ def test_the_positions_of_two_processes_in_one(same_batches, if_resharded, expec
     ],
 )
 def test_batches_that_no_step_can_take_are_named(batches, message):
-    loader = resumable(batches)
+    loader = make_resumable(batches)
     with pytest.raises(ValueError, match=message):
         next(loader), next(loader)
 

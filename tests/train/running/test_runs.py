@@ -16,7 +16,7 @@ from rich.console import Console
 from jdml.aggregate import average_params
 from jdml.sharding import make_mesh
 from jdml.train import make_evaluate, make_step, read_metrics, run
-from jdml.train.running.runs import run_with
+from jdml.train.running.runs import run_with_settings
 from jdml.train.running.settings import EvalSettings, HookResult, MonitorSettings, SaveSettings
 
 START = {"w": np.zeros(2, np.float32)}
@@ -144,11 +144,11 @@ def test_on_start_follows_the_checks_and_precedes_the_log(made, tmp_path):
     seen = []
     saving = SaveSettings(on_start=lambda: seen.append(sorted(x.name for x in tmp_path.iterdir())))
     groups = {"saving": saving, "evaluation": EvalSettings(), "monitoring": MonitorSettings()}
-    run_with(made, START, batch_at, tmp_path, 2, **groups)
+    run_with_settings(made, START, batch_at, tmp_path, 2, **groups)
     files = {x: x.read_bytes() for x in tmp_path.rglob("[!.]*") if x.is_file()}
     for params, batches in (START, Others()), ({"w": np.zeros(3, np.float32)}, batch_at):
         with pytest.raises(ValueError, match="other"):
-            run_with(made, params, batches, tmp_path, 4, **groups)
+            run_with_settings(made, params, batches, tmp_path, 4, **groups)
     assert seen == [["checkpoints"]]
     assert files == {x: x.read_bytes() for x in tmp_path.rglob("[!.]*") if x.is_file()}
 

@@ -156,18 +156,18 @@ def one_run(root: str) -> None:
     """A folder that is in use is refused, unless its process was killed."""
     from jdml.runtime.storage import as_path
     from jdml.train.saving import lease
-    from jdml.train.saving.claim import InUseError, claim, release
+    from jdml.train.saving.file_lock import InUseError, acquire, release
 
-    lease.RENEWED_EVERY, lease.WATCHED_FOR = 0.2, 600.0  # the watch ends at the first renewal
+    lease.RENEW_SECONDS, lease.WATCH_SECONDS = 0.2, 600.0  # the watch ends at the first renewal
     lock = as_path(f"{root}/.in-use")
     other = lease.BucketLease(lock)
-    assert other.take("process 1 on another since noon") is None
+    assert other.acquire("process 1 on another since noon") is None
     with pytest.raises(InUseError, match="it is in use by process 1 on another since noon"):
-        claim(lock, "it")
-    other._over.set()  # as if the process was killed: its lease is neither renewed nor removed
+        acquire(lock, "it")
+    other._stopped.set()  # as if the process was killed: its lease is neither renewed nor removed
     other._thread.join()  # a renewal may be in progress
-    lease.WATCHED_FOR = 0.1
-    claim(lock, "it")
+    lease.WATCH_SECONDS = 0.1
+    acquire(lock, "it")
     release(lock)
     assert not lock.exists()
 

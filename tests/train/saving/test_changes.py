@@ -16,7 +16,7 @@ from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, dynamic_loss_scale, make_step, run
 from jdml.train.running.settings import HookResult
 from jdml.train.saving import chain, leaves, record
-from jdml.train.saving.divisions import Source
+from jdml.train.saving.worker_layouts import LeafSource
 
 RATE = optax.linear_schedule(1.0, 0.0, 10)
 CLIP, ADAM = optax.clip_by_global_norm(10.0), optax.adam(RATE)
@@ -34,10 +34,10 @@ def matched(before, after, params):
     saved, wanted = (leaves.by_path({"opt_state": x}) for x in (old, new))
 
     def source(path, saved_path):
-        return Source(saved_path) if wanted[path].shape == saved[saved_path].shape else None
+        return LeafSource(saved_path) if wanted[path].shape == saved[saved_path].shape else None
 
-    parts = [part for part in chain.parts_of(new, params) if part.fields]
-    sources = {path: x.path for path, x in chain.match(parts, saved, source).items()}
+    parts = [part for part in chain.list_entries(new, params) if part.fields]
+    sources = {path: x.path for path, x in chain.match_entries(parts, saved, source).items()}
     names = [part.name for part in parts if part.leaves[0] not in sources]
     return sources, names, saved.keys() - set(sources.values())
 

@@ -61,7 +61,7 @@ def test_an_error_without_a_winner_is_raised(files, monkeypatch):
 
 def test_the_mark_of_a_successor_is_not_removed(files):
     mine = lease.BucketLease("memory://lease")
-    assert mine.take("me") is None
+    assert mine.acquire("me") is None
     files.pipe_file("/lease", b"a successor\n1 1\n")
     mine.close()
     assert files.exists("/lease")
@@ -101,10 +101,10 @@ def test_an_owner_is_watched_unless_it_has_ended_here(files, monkeypatch, ended,
     monkeypatch.setattr(lease, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: sum(waits)))
     mine = lease.BucketLease("memory://lease")
     if where != "here" and renews:
-        assert mine.take("me") == owner
+        assert mine.acquire("me") == owner
     else:
-        assert mine.take("me") is None
-        assert sum(waits) == (0 if where == "here" else lease.WATCHED_FOR)
+        assert mine.acquire("me") is None
+        assert sum(waits) == (0 if where == "here" else lease.WATCH_SECONDS)
         mine.close()
 
 
@@ -121,7 +121,7 @@ def test_a_live_owner_in_another_pid_namespace_keeps_its_lease(tmp_path, monkeyp
     contained = ["unshare", "--pid", "--fork", "--mount-proc"]
     if not shutil.which("unshare") or subprocess.run([*contained, "true"], check=False).returncode:
         pytest.skip("needs a PID namespace, which takes root on Linux")
-    monkeypatch.setattr(lease, "RENEWED_EVERY", 0.5)
+    monkeypatch.setattr(lease, "RENEW_SECONDS", 0.5)
     owner = f"process {os.getpid()} on {socket.gethostname()} since noon"
     mine = lease.BucketLease(tmp_path / "lease")
 
@@ -129,7 +129,7 @@ def test_a_live_owner_in_another_pid_namespace_keeps_its_lease(tmp_path, monkeyp
         replace_text(name, data.decode())
 
     monkeypatch.setattr(mine._files, "pipe_file", whole)
-    assert mine.take(owner) is None
+    assert mine.acquire(owner) is None
     try:
         command = [*contained, sys.executable, "-c", TAKE, lease.__file__, tmp_path / "lease"]
         assert subprocess.check_output(command, text=True) == f"{owner}\n"

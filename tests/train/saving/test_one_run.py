@@ -13,7 +13,7 @@ import pytest
 
 from jdml.train import Checkpointer, MetricsLog
 from jdml.train.saving.checkpointer import CheckpointWarning
-from jdml.train.saving.claim import InUseError, check_free, claim, release
+from jdml.train.saving.file_lock import InUseError, acquire, check_free, release
 
 ROOT = Path(__file__).resolve().parents[3]
 STATE = {"w": jax.device_put(np.ones(3, np.float32))}
@@ -23,7 +23,7 @@ import pathlib, sys, types
 from importlib.util import module_from_spec, spec_from_file_location
 sys.modules["jdml.train"] = types.ModuleType("train")  # importing it would take seconds
 sys.modules["jdml.train"].__path__ = ["jdml/train"]
-spec = spec_from_file_location("claim", "jdml/train/saving/claim.py")  # without JAX
+spec = spec_from_file_location("claim", "jdml/train/saving/file_lock.py")  # without JAX
 module = module_from_spec(spec)
 spec.loader.exec_module(module)
 module.claim(pathlib.Path(sys.argv[1]), "it")
@@ -96,8 +96,8 @@ def taken(lock):
 def test_claims_are_counted(tmp_path):
     lock = tmp_path / "lock"
     release(lock)  # releasing a folder that is not claimed has no effect
-    claim(lock, "it")
-    claim(lock, "it")
+    acquire(lock, "it")
+    acquire(lock, "it")
     release(lock)
     assert taken(lock)
     release(lock)
@@ -122,9 +122,9 @@ def test_a_lock_on_smb(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", smb_flock)
     monkeypatch.setattr(Path, "open", smb_open)
     (tmp_path / "link").symlink_to(tmp_path)  # a second path is claimed as by another process
-    claim(lock, "it")
+    acquire(lock, "it")
     with pytest.raises(InUseError, match=f"in use by process {os.getpid()} on"):
-        claim(tmp_path / "link/lock", "it")
+        acquire(tmp_path / "link/lock", "it")
     release(lock)
 
 

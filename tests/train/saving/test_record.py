@@ -8,11 +8,11 @@ import pytest
 
 from jdml.train.saving.record import (
     FORMAT,
-    completed,
     config_differences,
+    config_to_json,
+    fill_defaults,
+    format_list,
     leaf_differences,
-    listed,
-    plain,
     seal,
     unseal,
 )
@@ -60,12 +60,12 @@ def test_configurations_become_plain_and_compare_as_read_back():
         model: Model = dataclasses.field(default_factory=Model)
         lr: float = 0.1
 
-    config = plain(Config())
+    config = config_to_json(Config())
     assert config == {"model": {"width": 8, "dims": [1, 2], "path": "/x"}, "lr": 0.1}
     assert config_differences(json.loads(json.dumps(config)), config) == []
-    assert plain(None) is None
+    assert config_to_json(None) is None
     with pytest.raises(ValueError, match="mapping or a dataclass instance, got list"):
-        plain([1])
+        config_to_json([1])
 
 
 def test_differing_keys_are_named_with_both_values():
@@ -102,8 +102,10 @@ class Run:
 
 def test_fields_that_are_younger_than_the_checkpoint_had_their_defaults():
     def differences(run: Run, saved: dict) -> list[str]:
-        given = plain({"model": run.model, "clip": run.clip})  # without the path of the run
-        return config_differences(completed(saved, given, run), given)
+        given = config_to_json(
+            {"model": run.model, "clip": run.clip}
+        )  # without the path of the run
+        return config_differences(fill_defaults(saved, given, run), given)
 
     saved = {"model": {"width": 4}}
     assert differences(Run(Model(4)), saved) == []
@@ -128,8 +130,8 @@ class Attending:
 
 def test_a_default_of_before_with_the_same_numbers_is_no_difference():
     def differences(saved: str, given: Attending) -> list[str]:
-        config = plain(given)
-        return config_differences(completed({"form": saved}, config, given), config)
+        config = config_to_json(given)
+        return config_differences(fill_defaults({"form": saved}, config, given), config)
 
     assert differences("full", Attending()) == []
     assert differences("full", Attending("ring")) == ["form: saved 'full', given 'ring'"]
@@ -153,5 +155,5 @@ def test_differing_leaves_are_named_with_shape_and_dtype():
 
 
 def test_long_lists_are_cut():
-    assert listed(["a", "b"]) == "\n  a\n  b"
-    assert listed([str(i) for i in range(20)]).endswith("\n  7\n  … and 12 more")
+    assert format_list(["a", "b"]) == "\n  a\n  b"
+    assert format_list([str(i) for i in range(20)]).endswith("\n  7\n  … and 12 more")

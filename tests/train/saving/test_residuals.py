@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding, PartitionSpec, make_single_device_shardi
 
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer
-from jdml.train.saving.conversion import CheckpointMismatch, of_any_tree
+from jdml.train.saving.conversion import CheckpointMismatch, plan_tree_restore
 from jdml.train.saving.residuals import redistribute, residual_paths
 
 
@@ -100,8 +100,8 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
     wanted = {"residual": jax.ShapeDtypeStruct((4, 6, 8), jnp.float32, sharding=sharding)}
     shape = (6, 8) if saved == "none" else (saved, 6, 8)
     about = {"leaves": {"residual": {"shape": list(shape), "dtype": "float32"}}}
-    made = of_any_tree(about, wanted, frozenset(wanted), "sum")
-    (asked,) = made.asked().values()
+    made = plan_tree_restore(about, wanted, frozenset(wanted), "sum")
+    (asked,) = made.leaves_to_read().values()
     assert asked.shape == shape
     assert list(asked.sharding.mesh.devices.flat) == list(mesh.devices.flat)
     others = sharding.shard_shape((4, 6, 8))[1:]
@@ -109,7 +109,7 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
     assert asked.sharding.shard_shape(shape) == (*rows, *others)
 
     value = np.random.default_rng(0).normal(size=shape).astype(np.float32)
-    (got,) = made.arrays({"residual": jax.device_put(value, asked.sharding)}).values()
+    (got,) = made.convert({"residual": jax.device_put(value, asked.sharding)}).values()
     assert (got.shape, got.dtype, got.sharding) == ((4, 6, 8), jnp.float32, sharding)
     expected = np.zeros((4, 6, 8), np.float32)
     for k, row in enumerate(value.reshape(-1, 6, 8)):
@@ -120,11 +120,13 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
 def test_a_lone_worker_may_have_no_worker_dim():
     device = make_single_device_sharding(jax.devices()[3])
     wanted = {"r": jax.ShapeDtypeStruct((5,), jnp.float32, sharding=device)}
-    made = of_any_tree(
+    made = plan_tree_restore(
         {"leaves": {"r": {"shape": [3, 5], "dtype": "float32"}}}, wanted, {"r"}, "mean"
     )
-    debt = jax.device_put(np.arange(15, dtype=np.float32).reshape(3, 5), made.asked()["r"].sharding)
-    got = made.arrays({"r": debt})["r"]
+    debt = jax.device_put(
+        np.arange(15, dtype=np.float32).reshape(3, 5), made.leaves_to_read()["r"].sharding
+    )
+    got = made.convert({"r": debt})["r"]
     assert got.sharding == device
     np.testing.assert_allclose(got, np.arange(15).reshape(3, 5).mean(0))
 
@@ -154,16 +156,21 @@ def test_only_the_number_of_workers_may_differ(saved, said):
     }
     about = {"leaves": saved, "residuals": ["residual"]}
     if said is None:
-        assert of_any_tree(about, wanted, {"residual"}, "sum").asked().keys() == wanted.keys()
+        assert (
+            plan_tree_restore(about, wanted, {"residual"}, "sum").leaves_to_read().keys()
+            == wanted.keys()
+        )
     else:
         with pytest.raises(CheckpointMismatch, match=said):
-            of_any_tree(about, wanted, {"residual"}, "sum")
+            plan_tree_restore(about, wanted, {"residual"}, "sum")
     # If residuals are reset, their shapes are not compared.
     if saved["w"] == kind(3) and "v" not in saved:
-        assert of_any_tree(about, wanted, {"residual"}, "reset").asked().keys() == {"w"}
+        assert plan_tree_restore(about, wanted, {"residual"}, "reset").leaves_to_read().keys() == {
+            "w"
+        }
     else:
         with pytest.raises(CheckpointMismatch):
-            of_any_tree(about, wanted, {"residual"}, "reset")
+            plan_tree_restore(about, wanted, {"residual"}, "reset")
 
 
 def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
@@ -174,7 +181,7 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     }
     about = {"leaves": {"residual": kind(8, 3), "w": kind(8, 3)}}
     with pytest.raises(CheckpointMismatch) as error:
-        of_any_tree(about, wanted, {"residual"}, "sum")
+        plan_tree_restore(about, wanted, {"residual"}, "sum")
     refusal = str(error.value)
     assert refusal.startswith("was saved by 8 workers, but this run has 4.")
     assert "leaf 'w': saved float32[8, 3], given float32[4, 3]" in refusal
@@ -186,7 +193,7 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     for leaf in (kind(8, 3), kind(2, 3)):
         about = {"leaves": {"residual": kind(8, 3), "w": leaf}}
         with pytest.raises(CheckpointMismatch, match="another model"):
-            of_any_tree(about, wanted, {"residual"}, "sum")
+            plan_tree_restore(about, wanted, {"residual"}, "sum")
 
 
 def test_an_unknown_policy_is_refused(tmp_path):

@@ -30,7 +30,7 @@ BATCH = {"inputs": TOKENS[:, :-1], "targets": TOKENS[:, 1:]}
 @pytest.fixture(autouse=True)
 def with_every_version(monkeypatch):
     """With JAX 0.10 on CPUs the exchange would take place after the backward pass."""
-    monkeypatch.setattr(program, "writes_rows_in_place", lambda mesh: True)
+    monkeypatch.setattr(program, "can_update_slices_in_place", lambda mesh: True)
 
 
 @functools.cache
@@ -212,7 +212,7 @@ def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange, monkeypa
     (sent_after, copies_after), (sent, copies) = measure(False), measure(True)
     assert sent == pytest.approx(sent_after, rel=0.01)  # messages are padded
     assert copies_after > 1
-    assert copies < 0.25 if program.writes_rows_in_place(mesh) else copies == copies_after
+    assert copies < 0.25 if program.can_update_slices_in_place(mesh) else copies == copies_after
 
 
 @pytest.mark.filterwarnings("ignore:.*average_params exchanges weights")

@@ -56,7 +56,7 @@ def test_rows_are_those_of_the_whole_update(name):
         update, state = prepare(BY_ELEMENT[name])
         state = update(state, gradients, 1.0)
         layer = LayerUpdate(update, state, range(4), (0, 1))
-        rows = layer.rows({}, {n: gradients[n][1] for n in (0, 1)}, 1)
+        rows = layer.update_layer({}, {n: gradients[n][1] for n in (0, 1)}, 1)
         assert set(rows) == set(layer.written)
         return rows, update(state, gradients, 1.0)
 

@@ -17,7 +17,7 @@ from jdml.communicate.codecs import int8
 from jdml.communicate.topology import ring
 from jdml.sharding import collectives, make_mesh
 from jdml.train import dynamic_loss_scale, make_step, run
-from jdml.train.step.consensus import equal_leaves
+from jdml.train.step.consensus import find_equal_leaves
 from tests.train.weighted_regression import PARAMS, SGD, batch_at, loss_fn
 
 LOCAL = optax.chain(SGD, average_params("data", 3))
@@ -145,7 +145,7 @@ def test_checksums_tell_which_arrays_all_workers_share():
     swapped[1] = swapped[1, ::-1]
     nudged[1, 1, 1] = np.nextafter(nudged[1, 1, 1], np.float32(9))
     arrays = dict(enumerate([same, swapped, nudged, same.astype(jnp.bfloat16)]))
-    found = equal_leaves(
+    found = find_equal_leaves(
         mesh, "data", jax.device_put(arrays, jax.NamedSharding(mesh, jax.P("data", "fsdp")))
     )
     assert list(found) == [0, 3]

@@ -15,7 +15,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import Rules, collectives, make_mesh
 from jdml.train import make_step
-from jdml.train.step.frozen import divide
+from jdml.train.step.frozen import split_frozen
 from jdml.train.step.validate import check_params
 from tests.support.marks import expects_idle_axis, expects_separate_models, slow
 from tests.support.sharded import assert_step_split, assert_weights_split
@@ -538,7 +538,7 @@ def test_model_state_among_the_parameters_is_named(layer):
     params = {"w": np.ones(2, "f4"), "layer": nnx.state(layer(1, rngs=nnx.Rngs(0)))}
     with pytest.warns(UserWarning, match="params has 'layer/(mean|rngs/count)'.*model_state"):
         check_params(params)
-    check_params(divide(params, "layer").trained(params))  # frozen
+    check_params(split_frozen(params, "layer").trained(params))  # frozen
 
 
 @expects_separate_models

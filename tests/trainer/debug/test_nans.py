@@ -102,8 +102,8 @@ def falling(weights, x):
 
 @pytest.mark.parametrize("is_local", [False, slow(True)])
 def test_a_loop_may_go_on_after_its_weights_are_destroyed(monkeypatch, is_local):
-    monkeypatch.setattr(history, "LEAST_STEPS", 3)
-    monkeypatch.setattr(history, "MOST_STEPS", 4)
+    monkeypatch.setattr(history, "MIN_COPY_INTERVAL", 3)
+    monkeypatch.setattr(history, "MAX_STEPS", 4)
     tx = optax.chain(optax.sgd(0.3), *[average_params("data", every=2)] * is_local)
     trainer = trainer_of(WEIGHTS, falling, tx, X, local_steps=is_local)
     with pytest.raises(ValueError, match="no step has been taken; pass a batch"):
@@ -116,7 +116,7 @@ def test_a_loop_may_go_on_after_its_weights_are_destroyed(monkeypatch, is_local)
 
 @pytest.mark.slow
 def test_a_state_too_large_to_copy_is_found_again_from_its_checkpoint(monkeypatch, tmp_path):
-    monkeypatch.setattr(history, "MOST_BYTES", 1000)
+    monkeypatch.setattr(history, "MAX_BYTES", 1000)
     trainer = trainer_of({"w": np.ones(256, np.float32)}, falling, optax.sgd(0.3), X)
     with pytest.raises(NotFiniteError, match="find_nan"):
         trainer.fit([X], tmp_path, 9, save_every=3)

@@ -57,7 +57,7 @@ def test_it_catches_a_convolution_that_xla_partitions_wrongly(monkeypatch):
         return verify_split(trainer, signals)
 
     assert verified()
-    monkeypatch.setattr("jdml.sharding.guard.rewrite._AVOIDS_FAULTS", False)
+    monkeypatch.setattr("jdml.sharding.xla_workarounds.rewrite._WORKAROUNDS_ENABLED", False)
     with pytest.warns(UserWarning, match="differs from one device.*kernel by"):
         result = verified()
     assert not result
@@ -213,7 +213,7 @@ def test_a_wrong_rewrite_is_found_and_the_step_keeps_its_precision(monkeypatch):
             x += jnp.tanh(x @ weight)
         return jnp.mean(x**2)
 
-    monkeypatch.setattr("jdml.trainer.build.rewrites.remat_blocks", wrong_remat)
+    monkeypatch.setattr("jdml.trainer.compilation.rewrites.remat_blocks", wrong_remat)
     with pytest.warns(UserWarning, match="4 of 4 gradients differ"):
         trainer_of([X[:4]] * 4, loss_fn, remat="full").verify(X)
     assert precisions == {jax.default_matmul_precision.value}

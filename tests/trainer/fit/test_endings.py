@@ -17,11 +17,11 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.cli import checkpoint
-from jdml.models.pretrained.safetensors import read_metadata
 from jdml.train import DIVERGED, NotFiniteError, PoissonSampler, make_step, run
 from jdml.train.privacy.guarantee import PrivacyGuarantee, is_void
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.reading import newest_record
+from jdml.weight_files.safetensors import read_metadata
 from tests.support.compiling import child_environment
 from tests.support.one_weight import SGD, loss_fn, make, rows
 from tests.support.waiting import PATIENCE
@@ -98,11 +98,14 @@ def test_only_a_step_without_privacy_voids_the_guarantee(tmp_path):
 
 
 def test_a_private_run_of_0_5_is_known_by_its_sampler():
-    old = PrivacyGuarantee.of_record({"data": {"step": 4, "num_rows": 32, "sampling_rate": 0.125}})
-    entries = json.loads(json.dumps(old.going_on(4, None).for_record(None)))
+    old = PrivacyGuarantee.from_record(
+        {"data": {"step": 4, "num_rows": 32, "sampling_rate": 0.125}}
+    )
+    entries = json.loads(json.dumps(old.continue_from(4, None).to_record(None)))
     assert [is_void(entries | {"step": step}) for step in (4, 5)] == [False, True]
     assert (
-        PrivacyGuarantee.of_record({"data": {"step": 4}}).going_on(4, None).for_record(None) == {}
+        PrivacyGuarantee.from_record({"data": {"step": 4}}).continue_from(4, None).to_record(None)
+        == {}
     )
 
 

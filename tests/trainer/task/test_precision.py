@@ -12,9 +12,9 @@ import jdml
 from jdml import plan
 from jdml.aggregate import mean_gradients
 from jdml.rewrite import mixed_precision
-from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import equations
-from jdml.trainer.task.precision import cost_lines
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.walk import walk_equations
+from jdml.trainer.task.precision import describe_dtype_costs
 from tests.support.sharded import verify_split
 from tests.trainer.drawn import FRAMEWORKS, SGD, batch_at, mean
 
@@ -55,10 +55,10 @@ def test_both_passes_have_the_dtypes_and_values_of_casts_by_hand(name):
         return lambda w, x: jnp.sum(AROUND[name](function)(w, x) ** 2)
 
     found = jax.jit(jax.grad(mixed_precision(loss_of(layer))))
-    traced = list(equations(found.trace(W, X).jaxpr))
-    assert {str(x.aval.dtype) for e in traced if kind_of(e) is Kind.MATMUL for x in e.invars} == {
-        "bfloat16"
-    }
+    traced = list(walk_equations(found.trace(W, X).jaxpr))
+    assert {
+        str(x.aval.dtype) for e in traced if get_op_kind(e) is OpKind.MATMUL for x in e.invars
+    } == {"bfloat16"}
     assert {str(e.outvars[0].aval.dtype) for e in traced if e.primitive.name == "exp"} == {
         "float32"
     }
@@ -70,8 +70,8 @@ def test_both_passes_have_the_dtypes_and_values_of_casts_by_hand(name):
 
 def rounded_in(function, *args):
     """The shapes of the results of the products in bfloat16."""
-    traced = equations(jax.make_jaxpr(mixed_precision(function))(*args))
-    results = [x.outvars[0].aval for x in traced if kind_of(x) is Kind.MATMUL]
+    traced = walk_equations(jax.make_jaxpr(mixed_precision(function))(*args))
+    results = [x.outvars[0].aval for x in traced if get_op_kind(x) is OpKind.MATMUL]
     return [x.shape for x in results if x.dtype == jnp.bfloat16]
 
 
@@ -249,5 +249,7 @@ def test_the_planner_prices_the_dtype(chip, factor, fast):
     )
     seconds = [case.predict(plan.Layout()).compute_seconds for case in (slow, mixed)]
     assert seconds[0] / seconds[1] == pytest.approx(factor)
-    assert f"{factor} times the time and twice the memory of {fast}" in cost_lines(slow)[0]
-    assert cost_lines(mixed) == []
+    assert (
+        f"{factor} times the time and twice the memory of {fast}" in describe_dtype_costs(slow)[0]
+    )
+    assert describe_dtype_costs(mixed) == []

@@ -13,7 +13,7 @@ from flax import nnx
 import jdml
 from jdml.sharding import Rules
 from jdml.train.saving.reading import newest_record
-from jdml.trainer.state.lineage import checkpoints_of
+from jdml.trainer.state.lineage import checkpoint_folder
 from jdml.trainer.weights import initial
 from tests.trainer.small_models import X, linear, squares, trainer_of
 
@@ -96,7 +96,7 @@ def test_a_restart_creates_first_weights_only_if_their_function_has_changed(tmp_
         calls.clear()
         trainer = trainer_of(lambda: nnx.Linear(4, 4, rngs=nnx.Rngs(seed)), squares)
         trainer.fit([X], tmp_path, num_steps, plot=False)
-        return len(calls), newest_record(checkpoints_of(tmp_path))["inputs"]["initial"]
+        return len(calls), newest_record(checkpoint_folder(tmp_path))["inputs"]["initial"]
 
     first, same, other = start(0, 1), start(0, 2), start(1, 3)
     assert (first[0], same[0], other[0]) == (1, 0, 1)

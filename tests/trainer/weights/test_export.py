@@ -12,7 +12,7 @@ from safetensors.numpy import load_file, save_file
 
 import jdml
 from jdml.models import add_lora
-from jdml.models.pretrained.folder import INDEX
+from jdml.weight_files.folder import INDEX
 from tests.trainer.weights.tensors import ONES, drawn, trainer_of
 
 ONE_DEVICE = {"mesh": {"data": 1}}
@@ -84,7 +84,7 @@ def bits(tensors):
     ],
 )
 def test_an_unchanged_model_goes_round_with_the_same_bits(stored, own, tmp_path, monkeypatch):
-    monkeypatch.setattr("jdml.models.pretrained.write_arrays._BLOCK", 100)
+    monkeypatch.setattr("jdml.weight_files.write_arrays._BLOCK", 100)
     tensors = published(jnp.dtype(stored))
     source = save_in_shards(tensors, tmp_path / "source")
     trainer = trainer_of(zeros(SHAPES, jnp.dtype(own)), mesh={"fsdp": 4, "model": 2}, specs=SPECS)

@@ -141,7 +141,7 @@ def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_pa
             raise ValueError(f"{name}: no such model")
         return tmp_path
 
-    monkeypatch.setattr("jdml.models.pretrained.hub.local_path", download)
+    monkeypatch.setattr("jdml.weight_files.hub.local_path", download)
     monkeypatch.chdir(tmp_path)
     save_file(BASE, "model.safetensors")
     assert_same(jdml.load(LINEAR.create, "owner/model"), BASE)
@@ -168,7 +168,7 @@ def test_a_model_is_sharded_only_if_it_was_or_fits_no_device(monkeypatch):
     assert not jdml.load(create, source)["w"].committed
     with monkeypatch.context() as patch:
         small = MemoryBudget(1e5, 1e5)
-        patch.setattr("jdml.trainer.weights.loading.model.memory_budget_of", lambda _: small)
+        patch.setattr("jdml.trainer.weights.loading.model.get_memory_budget", lambda _: small)
         sharded = jdml.load(create, source)
     assert sharded["w"].addressable_data(0).size == 256 * 256 // 8
     assert jdml.load(sharded, source)["w"].sharding == sharded["w"].sharding
@@ -278,7 +278,7 @@ def test_a_tied_weight_goes_by_each_of_its_names(tmp_path):
 
 
 def test_rare_dtypes_and_arrays_in_several_blocks_come_back(tmp_path, monkeypatch):
-    monkeypatch.setattr("jdml.models.pretrained.write_arrays._BLOCK", 48)
+    monkeypatch.setattr("jdml.weight_files.write_arrays._BLOCK", 48)
     model = {
         "w": drawn(8, 4),
         "half": drawn(4).astype(jnp.bfloat16),

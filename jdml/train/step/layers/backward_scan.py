@@ -13,14 +13,14 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
-from jdml.sharding.layer_scan import Layer, plain_scan
-from jdml.train.step.frozen import trainable, with_constants
+from jdml.sharding.layer_scan import LayerFn, plain_scan
+from jdml.train.step.frozen import filter_trainable, merge_trainable
 
-Arrays = dict[int, jax.Array]
+IndexedLeaves = dict[int, jax.Array]
 """Leaves of the training state, by their position in it."""
 
 
-class Consumer(NamedTuple):
+class GradientConsumer(NamedTuple):
     """What the backward pass does with the gradients of a stack of layers.
 
     Attributes:
@@ -30,20 +30,20 @@ class Consumer(NamedTuple):
         pass must read them there, or XLA would keep a copy of the old ones.
     """
 
-    begin: Callable[[], Arrays]
-    rows: Callable[[Arrays, PyTree, jax.Array], Arrays]
-    params: Callable[[Arrays], PyTree]
+    begin: Callable[[], IndexedLeaves]
+    update_layer: Callable[[IndexedLeaves, PyTree, jax.Array], IndexedLeaves]
+    get_params: Callable[[IndexedLeaves], PyTree]
 
 
-def row_of(tree: PyTree, number: jax.Array | int) -> PyTree:
+def get_layer(tree: PyTree, index: jax.Array | int) -> PyTree:
     """One layer's part of stacked arrays."""
-    return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, number, keepdims=False), tree)
+    return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, index, keepdims=False), tree)
 
 
 def consuming_scan(
-    consumer: Consumer,
-    outlets: Arrays,
-    layer: Layer,
+    consumer: GradientConsumer,
+    outlets: IndexedLeaves,
+    layer: LayerFn,
     carry: PyTree,
     params: PyTree,
     xs: PyTree,
@@ -59,57 +59,61 @@ def consuming_scan(
     num_layers = len(jax.tree.leaves(params)[0])
     # Tracing finds the other arrays that a layer uses. A function with its own derivative must
     # receive them as arguments.
-    traced, shapes = jax.make_jaxpr(layer, return_shape=True)(carry, *row_of((params, xs), 0))
+    traced, shapes = jax.make_jaxpr(layer, return_shape=True)(carry, *get_layer((params, xs), 0))
 
     def apply(shared: PyTree, *args: PyTree) -> PyTree:
         results = jax.core.eval_jaxpr(traced.jaxpr, shared, *jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     @jax.custom_vjp
-    def scan(shared: PyTree, carry: PyTree, params: PyTree, xs: PyTree, outlets: Arrays) -> PyTree:
+    def scan(
+        shared: PyTree, carry: PyTree, params: PyTree, xs: PyTree, outlets: IndexedLeaves
+    ) -> PyTree:
         return plain_scan(lambda *args: apply(shared, *args), carry, params, xs, unroll)
 
-    def forward(shared: PyTree, carry: PyTree, params: PyTree, xs: PyTree, _: Arrays) -> PyTree:
+    def forward(
+        shared: PyTree, carry: PyTree, params: PyTree, xs: PyTree, _: IndexedLeaves
+    ) -> PyTree:
         def one(carry: PyTree, own: PyTree, x: PyTree) -> PyTree:
             (carry, y), pullback = _vjp_of_floats(apply, (shared, carry, own, x))
-            return carry, (y, _without(pullback, (shared, own, x)))
+            return carry, (y, _strip_inputs(pullback, (shared, own, x)))
 
         carry, (ys, stored) = plain_scan(one, carry, params, xs, unroll)
         return (carry, ys), (shared, xs, stored)
 
     def backward(kept: PyTree, cotangents: PyTree) -> PyTree:
         shared, xs, stored = kept
-        of_carry, of_ys = trainable(cotangents)
+        of_carry, of_ys = filter_trainable(cotangents)
 
-        def differentiate(number: jax.Array | int, arrays: Arrays, so_far: PyTree) -> PyTree:
+        def differentiate(number: jax.Array | int, arrays: IndexedLeaves, so_far: PyTree) -> PyTree:
             of_shared, of_carry, of_xs = so_far
             # XLA's GPU compiler merges kernels that read the same array. If this read became part
             # of the update of the previous layer, all products would wait for its exchange. For the
             # same reason the loop computes the layer's number, and does not read it from an array.
-            params = jax.lax.optimization_barrier(consumer.params(arrays))
-            own, x, residuals, of_y = row_of((params, xs, stored, of_ys), number)
-            pullback = _with(residuals, (shared, own, x))
+            params = jax.lax.optimization_barrier(consumer.get_params(arrays))
+            own, x, residuals, of_y = get_layer((params, xs, stored, of_ys), number)
+            pullback = _restore_inputs(residuals, (shared, own, x))
             ((more, of_carry, gradients, of_x),) = pullback((of_carry, of_y))
             of_shared = jax.tree.map(jnp.add, of_shared, more)
-            return gradients, (of_shared, of_carry, _with_row(of_xs, of_x, number))
+            return gradients, (of_shared, of_carry, _set_layer(of_xs, of_x, number))
 
         def one(turn: jax.Array, state: PyTree) -> PyTree:
             arrays, waiting, so_far = state
             number = num_layers - 2 - turn
-            rows = consumer.rows(arrays, waiting, number + 1)
+            rows = consumer.update_layer(arrays, waiting, number + 1)
             found = differentiate(number, arrays, so_far)
             # XLA writes in place only if all reading comes first.
             rows, found = jax.lax.optimization_barrier((rows, found))
-            return _with_row(arrays, rows, number + 1), *found
+            return _set_layer(arrays, rows, number + 1), *found
 
         arrays = consumer.begin()
-        of_shared, of_xs = jax.tree.map(jnp.zeros_like, trainable((shared, xs)))
+        of_shared, of_xs = jax.tree.map(jnp.zeros_like, filter_trainable((shared, xs)))
         last = differentiate(num_layers - 1, arrays, (of_shared, of_carry, of_xs))
         arrays, waiting, (of_shared, of_carry, of_xs) = jax.lax.fori_loop(
             0, num_layers - 1, one, (arrays, *last), unroll=unroll
         )
-        rows = jax.lax.optimization_barrier(consumer.rows(arrays, waiting, jnp.int32(0)))
-        return of_shared, of_carry, None, of_xs, _with_row(arrays, rows, 0)
+        rows = jax.lax.optimization_barrier(consumer.update_layer(arrays, waiting, jnp.int32(0)))
+        return of_shared, of_carry, None, of_xs, _set_layer(arrays, rows, 0)
 
     scan.defvjp(forward, backward)
     return scan([jnp.asarray(x) for x in traced.consts], carry, params, xs, outlets)
@@ -119,33 +123,33 @@ def _vjp_of_floats(f: Callable[..., PyTree], args: tuple[PyTree, ...]) -> tuple[
     """``jax.vjp`` whose cotangents are None for integers and keys."""
 
     def of_floats(floats: PyTree) -> tuple[PyTree, PyTree]:
-        results = f(*with_constants(floats, args))
-        return trainable(results), results
+        results = f(*merge_trainable(floats, args))
+        return filter_trainable(results), results
 
-    _, pullback, results = jax.vjp(of_floats, trainable(args), has_aux=True)
+    _, pullback, results = jax.vjp(of_floats, filter_trainable(args), has_aux=True)
     return results, pullback
 
 
 @jax.tree_util.register_static
-class _Input(int):
+class _InputReference(int):
     """Stands for the input with this position, which need not be stored for the backward pass."""
 
 
-def _without(pullback: PyTree, inputs: PyTree) -> PyTree:
-    places = {id(x): _Input(n) for n, x in enumerate(jax.tree.leaves(inputs))}
+def _strip_inputs(pullback: PyTree, inputs: PyTree) -> PyTree:
+    places = {id(x): _InputReference(n) for n, x in enumerate(jax.tree.leaves(inputs))}
     return jax.tree.map(lambda x: places.get(id(x), x), pullback)
 
 
-def _with(pullback: PyTree, inputs: PyTree) -> PyTree:
+def _restore_inputs(pullback: PyTree, inputs: PyTree) -> PyTree:
     leaves = jax.tree.leaves(inputs)
     return jax.tree.map(
-        lambda x: leaves[x] if isinstance(x, _Input) else x,
+        lambda x: leaves[x] if isinstance(x, _InputReference) else x,
         pullback,
-        is_leaf=lambda x: isinstance(x, _Input),
+        is_leaf=lambda x: isinstance(x, _InputReference),
     )
 
 
-def _with_row(tree: PyTree, rows: PyTree, number: jax.Array | int) -> PyTree:
+def _set_layer(tree: PyTree, slices: PyTree, index: jax.Array | int) -> PyTree:
     return jax.tree.map(
-        lambda x, row: jax.lax.dynamic_update_index_in_dim(x, row, number, 0), tree, rows
+        lambda x, row: jax.lax.dynamic_update_index_in_dim(x, row, index, 0), tree, slices
     )

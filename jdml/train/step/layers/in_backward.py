@@ -26,19 +26,24 @@ from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.communicate import Wire
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
-from jdml.sharding.fit import axes_of
-from jdml.sharding.layer_scan import Layer, plain_scan, scanning_with
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.layer_scan import LayerFn, override_scan, plain_scan
 from jdml.sharding.platforms import platform
 from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
-from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
-from jdml.train.step.layers.backward_scan import Arrays, Consumer, consuming_scan, row_of
+from jdml.train.step.frozen import filter_like_trainable, filter_trainable, unwrap_lookahead
+from jdml.train.step.layers.backward_scan import (
+    GradientConsumer,
+    IndexedLeaves,
+    consuming_scan,
+    get_layer,
+)
 from jdml.train.step.layers.layer_update import LayerUpdate
-from jdml.train.step.loss.gradients import Gradients, Metrics, SharedInputs
-from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.gradients import GradientResult, Metrics, SharedInputs
+from jdml.train.step.loss.worker_weighting import average_worker_metrics
 from jdml.train.step.loss.workers import run_on_workers
-from jdml.train.step.offload import fetch
-from jdml.train.step.program import StepProgram, step_keys
+from jdml.train.step.offload import fetch_from_host
+from jdml.train.step.program import StepProgram, make_step_keys
 
 StackLeaves = tuple[int, ...]
 """Positions of the parameters of stacked layers among the leaves of the state."""
@@ -46,7 +51,7 @@ StackLeaves = tuple[int, ...]
 _WHOLE_LAYER = sys.maxsize
 
 
-class Exchanged(NamedTuple):
+class BackwardResult(NamedTuple):
     """The result of a backward pass with exchanges.
 
     Attributes:
@@ -85,7 +90,7 @@ class InBackwardProgram(StepProgram):
                 f"exchanges the gradients of each layer once. Leave {used[0]} out, or put the "
                 "exchange into tx."
             )
-        workers = axes_of(config.workers)
+        workers = entry_to_axes(config.workers)
         longer = [axis for axis, n in config.mesh.shape.items() if n > 1 and axis not in workers]
         if longer or config.mapping == "vmap":
             what = f"mesh axes {longer} in addition to the workers'" if longer else "mapping='vmap'"
@@ -98,28 +103,28 @@ class InBackwardProgram(StepProgram):
         self, state: TrainState, batch: PyTree, *extra_args: Any
     ) -> tuple[TrainState, Metrics]:
         config, layout = self.config, self.layout
-        if not writes_rows_in_place(config.mesh):
+        if not can_update_slices_in_place(config.mesh):
             return super().step(state, batch)  # its chain begins with the exchange
         params_flags, (exchange_flags, opt_flags) = (
             layout.flags.params,
             layout.flags.opt_state,
         )
-        keys, update_key = step_keys(state, self.config.num_workers)
-        update = functools.partial(self.chain.update, tx=self.chain.after)
+        keys, update_key = make_step_keys(state, self.config.num_workers)
+        update = functools.partial(self.chain.update, tx=self.chain.after_backward)
         early = self._may_update_in_backward(state, update)
         several = config.num_workers > 1
         exchange = config.in_backward if several else None
         weigh_over = config.workers if several else None
 
-        def of_worker(given: PyTree, *args: Any) -> Gradients:
+        def of_worker(given: PyTree, *args: Any) -> GradientResult:
             key = args[
                 -1
             ].key  # of the step, as ``SharedInputs`` brings it into the workers' region
             backward = _BackwardPass(
                 given, config.loss_fn, exchange, update if early else None, key
             )
-            cotangents, *others = self.loss.gradients(backward.loss, weigh_over)(
-                backward.old, *args
+            cotangents, *others = self.loss.make_gradient_fn(backward.loss, weigh_over)(
+                backward.old_leaves, *args
             )
             return backward.finish(cotangents), *others
 
@@ -127,20 +132,20 @@ class InBackwardProgram(StepProgram):
             (params_flags, opt_flags if early else (), exchange_flags),
             layout.flags.model_state,
         )
-        own = (Exchanged(means=False, updated=False, state=exchange_flags), True, True, True)
-        residual = fetch(state.opt_state[0], layout.opt_shardings[0])
+        own = (BackwardResult(means=False, updated=False, state=exchange_flags), True, True, True)
+        residual = fetch_from_host(state.opt_state[0], layout.opt_shardings[0])
         given = (state.params, state.opt_state[1] if early else (), residual)
         first, shared = state._replace(params=given), SharedInputs(None, key=update_key)
         exchanged, losses, metrics, model_state = run_on_workers(
             config,
             of_worker,
-            self._worker_arguments(config, first, batch, keys, shared),
+            self._make_worker_arguments(config, first, batch, keys, shared),
             flags,
             own,
         )
-        loss, metrics, _ = mean_of_workers(losses, metrics)
+        loss, metrics, _ = average_worker_metrics(losses, metrics)
         means = jax.tree.map(self.constrain, exchanged.means, self._gradient_specs(state))
-        old = state._replace(opt_state=fetch(state.opt_state, layout.opt_shardings))
+        old = state._replace(opt_state=fetch_from_host(state.opt_state, layout.opt_shardings))
         with jax.named_scope(UPDATE_SCOPE):
             params, opt_state = config.region.run(
                 update,
@@ -162,7 +167,7 @@ class InBackwardProgram(StepProgram):
         differ = any(jax.tree.leaves((self.layout.flags.params, self.layout.flags.opt_state[1])))
         if differ or self.config.skip_not_finite or self.config.optimizer_memory != "device":
             return False
-        gradients = trainable(seen_by_loss(state.params))
+        gradients = filter_trainable(unwrap_lookahead(state.params))
         try:
             jax.eval_shape(update, gradients, state.params, state.opt_state[1], 0.0, state.key)
         except (NameError, ValueError):  # it works in the worker region, so it needs the axis
@@ -170,7 +175,7 @@ class InBackwardProgram(StepProgram):
         return True
 
 
-def writes_rows_in_place(mesh: Mesh) -> bool:
+def can_update_slices_in_place(mesh: Mesh) -> bool:
     """False for JAX 0.10 on CPUs, which would copy the arrays of all layers for each layer."""
     return jax.__version_info__ >= (0, 11) or platform(mesh) != "cpu"
 
@@ -197,65 +202,73 @@ class _BackwardPass:
         key: jax.Array,
     ) -> None:
         leaves, treedef = jax.tree.flatten(state)
-        self.old: Arrays = dict(enumerate(leaves))
+        self.old_leaves: IndexedLeaves = dict(enumerate(leaves))
         self._loss_fn, self._exchange, self._update, self._key = loss_fn, exchange, update, key
         # Trees of positions.
-        self._params, self._opt_state, self._exchange_state = jax.tree.unflatten(treedef, self.old)
-        self._gradients = like_trainable(seen_by_loss(self._params), seen_by_loss(state[0]))
+        self._params, self._opt_state, self._exchange_state = jax.tree.unflatten(
+            treedef, self.old_leaves
+        )
+        self._gradients = filter_like_trainable(
+            unwrap_lookahead(self._params), unwrap_lookahead(state[0])
+        )
         self._trained = jax.tree.leaves(self._gradients)
         residuals = jax.tree.leaves(self._exchange_state)
-        self._residual_of = dict(zip(self._trained, residuals, strict=bool(residuals)))
+        self._residual_positions = dict(zip(self._trained, residuals, strict=bool(residuals)))
         # The stacks that the backward pass has reached, and the leaves that it has updated.
         self._reached: dict[StackLeaves, tuple[int, ...]] = {}
 
-    def loss(self, leaves: Arrays, *args: Any) -> Any:
+    def loss(self, leaves: IndexedLeaves, *args: Any) -> Any:
         """The loss, whose scans over layers exchange gradients."""
         stacks = self._find_stacks(args)
 
         def scan(stack: StackLeaves, *scan_args: Any) -> PyTree:
             if stack not in stacks:
                 return plain_scan(*scan_args)
-            written, consumer = self._consumer(stack, jax.tree.structure(scan_args[2]))
+            written, consumer = self._make_consumer(stack, jax.tree.structure(scan_args[2]))
             return consuming_scan(consumer, {n: leaves[n] for n in written}, *scan_args)
 
-        return self._call(scan, leaves, args)
+        return self._call_loss(scan, leaves, args)
 
-    def finish(self, cotangents: Arrays) -> Exchanged:
+    def finish(self, cotangents: IndexedLeaves) -> BackwardResult:
         """Exchanges the gradients that no scan has exchanged."""
         done = {n for stack in self._reached for n in stack}
         rest = {n: cotangents[n] for n in self._trained if n not in done}
-        means, residuals = self._exchanged(rest, self.old, Wire(self._key))
+        means, residuals = self._exchange_gradients(rest, self.old_leaves, Wire(self._key))
         updated = {n: cotangents[n] for written in self._reached.values() for n in written}
         for stack, written in self._reached.items():
-            means |= {n: jnp.zeros_like(self.old[n]) if written else cotangents[n] for n in stack}
-        state = _filled(self._exchange_state, cotangents | residuals)
-        return Exchanged(_filled(self._gradients, means), updated, state)
+            means |= {
+                n: jnp.zeros_like(self.old_leaves[n]) if written else cotangents[n] for n in stack
+            }
+        state = _fill_tree(self._exchange_state, cotangents | residuals)
+        return BackwardResult(_fill_tree(self._gradients, means), updated, state)
 
-    def _call(self, scan: Callable[..., PyTree], leaves: Arrays, args: tuple[Any, ...]) -> Any:
+    def _call_loss(
+        self, scan: Callable[..., PyTree], leaves: IndexedLeaves, args: tuple[Any, ...]
+    ) -> Any:
         """Calls the loss, with ``scan(stack, ...)`` for its scans over trained parameters."""
         positions, trace = {id(leaves[n]): n for n in self._trained}, get_opaque_trace_state()
 
-        def choose(layer: Layer, carry: PyTree, params: PyTree, *more: Any) -> PyTree:
+        def choose(layer: LayerFn, carry: PyTree, params: PyTree, *more: Any) -> PyTree:
             stack = tuple(positions.get(id(x)) for x in jax.tree.leaves(params))
             # Inside a loop or a vmap a scan runs several times, with a part of the gradient each.
             if not stack or None in stack or get_opaque_trace_state() != trace:
                 return plain_scan(layer, carry, params, *more)
             return scan(stack, layer, carry, params, *more)
 
-        with scanning_with(choose):
-            return self._loss_fn(seen_by_loss(_filled(self._params, leaves)), *args)
+        with override_scan(choose):
+            return self._loss_fn(unwrap_lookahead(_fill_tree(self._params, leaves)), *args)
 
     def _find_stacks(self, args: tuple[Any, ...]) -> set[StackLeaves]:
         """The stacks whose whole gradient comes from one scan."""
         scanned: list[StackLeaves] = []
 
         def scan(
-            stack: StackLeaves, layer: Layer, carry: PyTree, params: PyTree, *more: Any
+            stack: StackLeaves, layer: LayerFn, carry: PyTree, params: PyTree, *more: Any
         ) -> PyTree:
             scanned.append(stack)
             return plain_scan(layer, carry, jax.tree.map(jnp.zeros_like, params), *more)
 
-        jaxpr = jax.make_jaxpr(lambda *x: self._call(scan, *x)[0])(self.old, args).jaxpr
+        jaxpr = jax.make_jaxpr(lambda *x: self._call_loss(scan, *x)[0])(self.old_leaves, args).jaxpr
         if not scanned:
             raise ValueError(
                 "make_step(in_backward=...): the loss does not scan over layers, so their "
@@ -265,7 +278,7 @@ class _BackwardPass:
             )
         used = {id(var) for equation in jaxpr.eqns for var in equation.invars}
         uses = Counter(n for stack in scanned for n in stack)
-        uses.update(n for n in self.old if id(jaxpr.invars[n]) in used)
+        uses.update(n for n in self.old_leaves if id(jaxpr.invars[n]) in used)
         stacks = {stack for stack in scanned if all(uses[n] == 1 for n in stack)}
         if len(stacks) < len(scanned):
             warn_once_per_job(
@@ -275,48 +288,58 @@ class _BackwardPass:
             )
         return stacks
 
-    def _consumer(self, stack: StackLeaves, treedef: Any) -> tuple[list[int], Consumer]:
+    def _make_consumer(
+        self, stack: StackLeaves, treedef: Any
+    ) -> tuple[list[int], GradientConsumer]:
         """The positions that the backward pass of a stack writes, and how it computes them."""
-        optimizer = self._layer_update(stack)
+        optimizer = self._make_layer_update(stack)
         updated = () if optimizer is None else optimizer.written
-        residuals = [self._residual_of[n] for n in stack if n in self._residual_of]
+        residuals = [self._residual_positions[n] for n in stack if n in self._residual_positions]
         key = jax.random.fold_in(self._key, stack[0])
 
-        def begin() -> Arrays:
+        def begin() -> IndexedLeaves:
             self._reached[stack] = updated
-            means = {} if updated else {n: jnp.zeros_like(self.old[n]) for n in stack}
-            return means | {n: self.old[n] for n in (*updated, *residuals)}
+            means = {} if updated else {n: jnp.zeros_like(self.old_leaves[n]) for n in stack}
+            return means | {n: self.old_leaves[n] for n in (*updated, *residuals)}
 
-        def rows(arrays: Arrays, gradients: PyTree, number: jax.Array) -> Arrays:
+        def rows(arrays: IndexedLeaves, gradients: PyTree, number: jax.Array) -> IndexedLeaves:
             # On TPU only one all-to-all can be in progress, so a layer's gradients share one.
             wire = Wire(jax.random.fold_in(key, number), bucket_elements=_WHOLE_LAYER)
             own = dict(zip(stack, jax.tree.leaves(gradients), strict=True))
-            means, left = self._exchanged(own, row_of(arrays, number), wire)
-            return left | (means if optimizer is None else optimizer.rows(arrays, means, number))
+            means, left = self._exchange_gradients(own, get_layer(arrays, number), wire)
+            return left | (
+                means if optimizer is None else optimizer.update_layer(arrays, means, number)
+            )
 
-        def params(arrays: Arrays) -> PyTree:
-            return treedef.unflatten(arrays[n] if n in updated else self.old[n] for n in stack)
+        def params(arrays: IndexedLeaves) -> PyTree:
+            return treedef.unflatten(
+                arrays[n] if n in updated else self.old_leaves[n] for n in stack
+            )
 
-        return [*(updated or stack), *residuals], Consumer(begin, rows, params)
+        return [*(updated or stack), *residuals], GradientConsumer(begin, rows, params)
 
-    def _layer_update(self, stack: StackLeaves) -> LayerUpdate | None:
+    def _make_layer_update(self, stack: StackLeaves) -> LayerUpdate | None:
         if (update := self._update) is None:
             return None
         trees = (self._params, self._opt_state)
 
-        def of_leaves(state: Arrays, gradients: Arrays, loss: jax.Array) -> Arrays:
+        def of_leaves(
+            state: IndexedLeaves, gradients: IndexedLeaves, loss: jax.Array
+        ) -> IndexedLeaves:
             new = update(
-                _filled(self._gradients, gradients), *_filled(trees, state), loss, self._key
+                _fill_tree(self._gradients, gradients), *_fill_tree(trees, state), loss, self._key
             )
             return dict(enumerate(jax.tree.leaves(new)))
 
-        state = {n: self.old[n] for n in jax.tree.leaves(trees)}
+        state = {n: self.old_leaves[n] for n in jax.tree.leaves(trees)}
         found = LayerUpdate(of_leaves, state, self._trained, stack)
         return found if found.written else None
 
-    def _exchanged(self, gradients: Arrays, state: Arrays, wire: Wire) -> tuple[Arrays, Arrays]:
+    def _exchange_gradients(
+        self, gradients: IndexedLeaves, state: IndexedLeaves, wire: Wire
+    ) -> tuple[IndexedLeaves, IndexedLeaves]:
         """The means of gradients, and the new values of their residuals in ``state``."""
-        places = [self._residual_of[n] for n in gradients if n in self._residual_of]
+        places = [self._residual_positions[n] for n in gradients if n in self._residual_positions]
         if self._exchange is None or not gradients:
             # A single worker compresses nothing, but a checkpoint may have left it a residual.
             owed = {n: state[place] for n, place in zip(gradients, places, strict=False)}
@@ -328,5 +351,5 @@ class _BackwardPass:
         return dict(zip(gradients, means, strict=True)), residuals
 
 
-def _filled(positions: PyTree, leaves: Arrays) -> PyTree:
+def _fill_tree(positions: PyTree, leaves: IndexedLeaves) -> PyTree:
     return jax.tree.map(leaves.__getitem__, positions)

@@ -1,7 +1,7 @@
 """A second form of the training state, in which a pipeline's layers stay on their stages.
 
 In its usual form the state has the model's own tree, and a step first sends each layer of a Python
-loop to its stage (``jdml.partition.pipeline.stacks``). A training loop converts the state once
+loop to its stage (``jdml.partition.pipeline.stacked_weights``). A training loop converts the state once
 instead, and converts it back for whatever reads it: a checkpoint, an evaluation, the user.
 """
 
@@ -15,11 +15,11 @@ import jax
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline.stacks import StackedWeight
-from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.pipeline.stacked_weights import StackedWeight
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.state import TrainState
-from jdml.train.step.layers.layer_rows import RowInterpreter, StackRow
+from jdml.train.step.layers.stack_interpreter import LayerSlice, StackInterpreter
 from jdml.train.step.program import StepProgram
 
 
@@ -38,19 +38,19 @@ class StackedState(NamedTuple):
 AnyState = TrainState | StackedState
 
 
-def outside_stacks(state: AnyState) -> TrainState:
+def get_unstacked_part(state: AnyState) -> TrainState:
     """The state, as far as it has its usual form."""
     return state.rest if isinstance(state, StackedState) else state
 
 
-class _Group(NamedTuple):
+class _StackGroup(NamedTuple):
     """A stack, and the positions of its layers among the leaves of the state."""
 
     stack: StackedWeight
     positions: list[int]
 
 
-class Stacking:
+class StateStacker:
     """Converts states and steps between the two forms.
 
     Args:
@@ -65,17 +65,17 @@ class Stacking:
     def __init__(self, abstract: TrainState, stacks: Sequence[StackedWeight]) -> None:
         self._leaves, self._structure = jax.tree.flatten(abstract)
         uses = collections.Counter(path for stack in stacks for path in stack.paths)
-        mirrors = _mirrors(abstract)
-        self.kept: set[StackedWeight] = set()
-        self._groups: list[_Group] = []
+        mirrors = _find_mirroring_leaves(abstract)
+        self.persistent_stacks: set[StackedWeight] = set()
+        self._groups: list[_StackGroup] = []
         for stack in stacks:
             found = [mirrors.get(path, {}) for path in stack.paths]
             kinds = [{name: self._leaves[i] for name, i in x.items()} for x in found]
             if all(uses[x] == 1 for x in stack.paths) and all(x and x == kinds[0] for x in kinds):
-                self.kept.add(stack)
+                self.persistent_stacks.add(stack)
                 for name, leaf in kinds[0].items():
-                    own = dataclasses.replace(stack, spread=leaf.sharding.spec, paths=())
-                    self._groups.append(_Group(own, [x[name] for x in found]))
+                    own = dataclasses.replace(stack, unstacked_spec=leaf.sharding.spec, paths=())
+                    self._groups.append(_StackGroup(own, [x[name] for x in found]))
         self._in_stacks = {i for group in self._groups for i in group.positions}
 
     def stack(self, state: TrainState) -> StackedState:
@@ -86,46 +86,50 @@ class Stacking:
             if isinstance(layers[0], jax.ShapeDtypeStruct):
                 shape = (*stack.leading_shape, *layers[0].shape)
                 return jax.ShapeDtypeStruct(shape, layers[0].dtype, sharding=sharding)
-            return _consuming(_jitted(StackedWeight.join, sharding), stack, layers)
+            return _convert_and_delete(_jit_conversion(StackedWeight.join, sharding), stack, layers)
 
-        return self._joined(jax.tree.leaves(state), join)
+        return self._join_leaves(jax.tree.leaves(state), join)
 
     def unstack(self, state: StackedState) -> TrainState:
         """The inverse of :meth:`stack`, which also deletes what it has converted."""
 
         def split(stack: StackedWeight, array: jax.Array) -> list[jax.Array]:
-            sharding = NamedSharding(stack.mesh, stack.spread)
-            return _consuming(_jitted(StackedWeight.split, sharding), stack, [array])
+            sharding = NamedSharding(stack.mesh, stack.unstacked_spec)
+            return _convert_and_delete(
+                _jit_conversion(StackedWeight.split, sharding), stack, [array]
+            )
 
-        return jax.tree.unflatten(self._structure, self._split(state, split))
+        return jax.tree.unflatten(self._structure, self._split_stacks(state, split))
 
     def stacked_step(self, step: Callable[..., tuple[TrainState, Any]]) -> Callable[..., Any]:
         """The same function for a stacked state."""
 
-        def rows_of(stack: StackedWeight, array: jax.Array) -> list[StackRow]:
-            return [StackRow(array, stack, layer) for layer in range(stack.division.num_layers)]
+        def rows_of(stack: StackedWeight, array: jax.Array) -> list[LayerSlice]:
+            return [LayerSlice(array, stack, layer) for layer in range(stack.division.num_layers)]
 
         def stacked_step(state: StackedState, *arguments: PyTree) -> tuple[StackedState, Any]:
             usual = jax.tree.unflatten(self._structure, self._leaves)
             traced, shapes = jax.make_jaxpr(step, return_shape=True)(usual, *arguments)
-            rows = RowInterpreter(self.kept)
-            inputs = [*self._split(state, rows_of), *jax.tree.leaves(arguments)]
+            rows = StackInterpreter(self.persistent_stacks)
+            inputs = [*self._split_stacks(state, rows_of), *jax.tree.leaves(arguments)]
             outputs = rows.evaluate(traced, inputs)
-            outputs = [x if i in self._in_stacks else rows.alone(x) for i, x in enumerate(outputs)]
+            outputs = [
+                x if i in self._in_stacks else rows.to_array(x) for i, x in enumerate(outputs)
+            ]
             new, metrics = outputs[: len(self._leaves)], outputs[len(self._leaves) :]
             metrics = jax.tree.unflatten(jax.tree.structure(shapes[1]), metrics)
-            return self._joined(new, rows.stacked), metrics
+            return self._join_leaves(new, rows.to_stack), metrics
 
         return stacked_step
 
-    def _joined(
+    def _join_leaves(
         self, leaves: list[Any], join: Callable[[StackedWeight, list[Any]], Any]
     ) -> StackedState:
         stacks = [join(stack, [leaves[i] for i in positions]) for stack, positions in self._groups]
         rest = [None if i in self._in_stacks else x for i, x in enumerate(leaves)]
         return StackedState(jax.tree.unflatten(self._structure, rest), stacks)
 
-    def _split(
+    def _split_stacks(
         self, state: StackedState, split: Callable[[StackedWeight, Any], list[Any]]
     ) -> list[Any]:
         layers: dict[int, Any] = {}
@@ -135,18 +139,20 @@ class Stacking:
         return [layers[i] if i in layers else next(rest) for i in range(len(self._leaves))]
 
 
-def stacking_of(program: StepProgram) -> Stacking | None:
+def make_stacker(program: StepProgram) -> StateStacker | None:
     """The stacked form of a prepared step, if it has one."""
     config = program.config
     # Workers run in a shard_map and accumulation in a scan, which take the layers one by one.
     is_plain = not config.workers and config.accumulate == 1 and config.optimizer_memory == "device"
     if not (is_plain and isinstance(config.loss_fn, StagedLoss)):
         return None
-    stacking = Stacking(program.layout.abstract, program.loss.placed(config.loss_fn).stacks)
-    return stacking if stacking.kept else None
+    stacking = StateStacker(
+        program.layout.abstract, program.loss.place_pipeline(config.loss_fn).stacks
+    )
+    return stacking if stacking.persistent_stacks else None
 
 
-def _mirrors(state: TrainState) -> dict[str, dict[str, int]]:
+def _find_mirroring_leaves(state: TrainState) -> dict[str, dict[str, int]]:
     """For each parameter, the leaves whose paths end in its own: their positions, by prefix."""
     found: dict[str, dict[str, int]] = {path: {} for path, _ in leaves_with_paths(state.params)}
     for position, (path, _) in enumerate(leaves_with_paths(state)):
@@ -159,11 +165,13 @@ def _mirrors(state: TrainState) -> dict[str, dict[str, int]]:
 
 
 @functools.lru_cache(maxsize=256)
-def _jitted(method: Callable[..., Any], sharding: NamedSharding) -> Callable[..., Any]:
+def _jit_conversion(method: Callable[..., Any], sharding: NamedSharding) -> Callable[..., Any]:
     return jax.jit(method, static_argnums=0, out_shardings=sharding)
 
 
-def _consuming(convert: Callable[..., Any], stack: StackedWeight, arrays: list[jax.Array]) -> Any:
+def _convert_and_delete(
+    convert: Callable[..., Any], stack: StackedWeight, arrays: list[jax.Array]
+) -> Any:
     converted = jax.block_until_ready(convert(stack, *arrays))
     for array in arrays:
         array.delete()

@@ -6,9 +6,9 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.fit import num_parts
-from jdml.sharding.samples import common_rows, resolve_sample_dims, sample_spec
-from jdml.tracing.rows.forms import Rows
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.samples import batch_size_gcd, resolve_sample_dims, sample_spec
+from jdml.tracing.batch_splitting.forms import SplitDim
 from jdml.train.step.config import StepConfig
 from jdml.train.step.validate import check_batch
 
@@ -23,13 +23,13 @@ def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     leaves, treedef = jax.tree.flatten(jax.tree.map(jnp.asarray, batch))
     if not workers and accumulate == 1:
-        whole = _sharded_whole(leaves, dims, mesh, config.batch_axes, is_first)
+        whole = _shard_global_batch(leaves, dims, mesh, config.batch_axes, is_first)
         return jax.tree.unflatten(treedef, [x[None] for x in whole])
     axes = config.batch_axes
     # As in one program without micro-batches, devices that cannot share the samples repeat them.
     if config.must_be_exact and not workers:
-        rows = common_rows(batch, config.sample_dims) // accumulate
-        axes = () if rows % num_parts(axes, mesh) else axes
+        rows = batch_size_gcd(batch, config.sample_dims) // accumulate
+        axes = () if rows % count_shards(axes, mesh) else axes
     check_batch(batch, mesh, workers, accumulate, axes, dims)
     parts = (config.num_workers,) if accumulate == 1 else (config.num_workers, accumulate)
 
@@ -47,17 +47,17 @@ def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
     return jax.tree.unflatten(treedef, map(split, leaves, dims))
 
 
-def join_micro_batches(config: StepConfig, parts: PyTree) -> PyTree:
+def join_micro_batches(config: StepConfig, micro_batches: PyTree) -> PyTree:
     """One worker's batch, from the micro-batches that :func:`split_batch` has made of it."""
-    first = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), parts)
-    leaves, treedef = jax.tree.flatten(parts)
+    first = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), micro_batches)
+    leaves, treedef = jax.tree.flatten(micro_batches)
     pairs = zip(leaves, resolve_sample_dims("step", first, config.sample_dims), strict=True)
     return jax.tree.unflatten(
-        treedef, [x[0] if dim is None else Rows(dim).join(x) for x, dim in pairs]
+        treedef, [x[0] if dim is None else SplitDim(dim).join(x) for x, dim in pairs]
     )
 
 
-def _sharded_whole(
+def _shard_global_batch(
     leaves: list[jax.Array], dims: list[int | None], mesh: Mesh, axes: tuple[str, ...], warns: bool
 ) -> list[jax.Array]:
     """The batch of one program, which is not cut: a leaf is sharded if the axes divide its samples.
@@ -66,7 +66,7 @@ def _sharded_whole(
     """
     if not leaves:
         raise ValueError("step: the batch has no leaves.")
-    parts = num_parts(axes, mesh)
+    parts = count_shards(axes, mesh)
 
     def is_divisible(x: jax.Array, dim: int | None) -> bool:
         return dim is not None and x.shape[dim] % parts == 0

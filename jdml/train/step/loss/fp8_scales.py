@@ -12,13 +12,13 @@ from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths, path_str
 
 
-def scales_of(model_state: PyTree) -> dict[str, Any]:
+def get_fp8_scales(model_state: PyTree) -> dict[str, Any]:
     """The scales and their histories in a model's state, by their paths."""
     named = leaves_with_paths(model_state)
     return {path: x for path, x in named if OVERWRITE_WITH_GRADIENT in path.split("/")}
 
 
-def with_scales(model_state: PyTree, scales: dict[str, Any]) -> PyTree:
+def with_fp8_scales(model_state: PyTree, scales: dict[str, Any]) -> PyTree:
     """The state with other values of its scales."""
     if not scales:
         return model_state

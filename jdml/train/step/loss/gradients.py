@@ -8,17 +8,17 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
-from jdml.sharding.counts import over, split_count, times, with_count
-from jdml.train.step.frozen import seen_by_loss, trainable, with_constants
-from jdml.train.step.loss.fp8_scales import scales_of, with_scales
-from jdml.train.step.validate import Axis, check_loss
+from jdml.sharding.counts import divide_by_count, multiply_by_weight, split_count, with_count
+from jdml.train.step.frozen import filter_trainable, merge_trainable, unwrap_lookahead
+from jdml.train.step.loss.fp8_scales import get_fp8_scales, with_fp8_scales
+from jdml.train.step.validate import WorkerAxis, check_loss
 
 Metrics = dict[str, jax.Array]
 
-Gradients = tuple[PyTree, jax.Array, Metrics, PyTree]
+GradientResult = tuple[PyTree, jax.Array, Metrics, PyTree]
 """``(gradients, loss, metrics, model_state)``; the metrics keep a count unless it is constant."""
 
-GradientsOnWorker = Callable[..., Gradients]
+WorkerGradientFn = Callable[..., GradientResult]
 """A function of one worker's ``(params, model_state, batch, key, shared)``."""
 
 
@@ -34,7 +34,7 @@ class SharedInputs(NamedTuple):
     scale: jax.Array | None
     frozen: tuple[jax.Array, ...] = ()
     key: jax.Array | None = None
-    num_parts: jax.Array | None = None
+    num_micro_batches: jax.Array | None = None
 
 
 class LossWeights(NamedTuple):
@@ -54,22 +54,22 @@ class DifferentiatedLoss:
       join: Merges trained and frozen parameters into those of ``loss_fn``.
       takes_state: Whether ``loss_fn`` takes and returns the model's state.
       weigh_over: A manual axis. The gradients of a loss with a count are then multiplied by the
-        worker's share already in the backward pass (``jdml.train.step.loss.shares``).
+        worker's share already in the backward pass (``jdml.train.step.loss.worker_weighting``).
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
     join: Callable[[PyTree, tuple[jax.Array, ...]], PyTree]
     takes_state: bool
-    weigh_over: Axis | None = None
+    weighting_axis: WorkerAxis | None = None
 
     def __call__(
         self, weights: LossWeights, batch: PyTree, key: jax.Array, scale: jax.Array | None
-    ) -> Gradients:
-        variables = trainable(weights.params), scales_of(weights.model_state)
+    ) -> GradientResult:
+        variables = filter_trainable(weights.params), get_fp8_scales(weights.model_state)
         (_, (loss, metrics, new_state)), (gradients, fp8_scales) = jax.value_and_grad(
             self._scaled_loss, has_aux=True
         )(variables, weights, batch, key, scale)
-        return gradients, loss, metrics, with_scales(new_state, fp8_scales)
+        return gradients, loss, metrics, with_fp8_scales(new_state, fp8_scales)
 
     def _scaled_loss(
         self,
@@ -81,8 +81,8 @@ class DifferentiatedLoss:
     ) -> tuple[jax.Array, Any]:
         """The objective; ``variables`` replace those of the weights that get a gradient."""
         trained, fp8_scales = variables
-        params = self.join(with_constants(trained, weights.params), weights.frozen)
-        model_state = with_scales(weights.model_state, fp8_scales)
+        params = self.join(merge_trainable(trained, weights.params), weights.frozen)
+        model_state = with_fp8_scales(weights.model_state, fp8_scales)
         # New containers, because NNX lets only the trace that created a variable change it.
         model_state, batch = jax.tree.map(lambda x: x, (model_state, batch))
         results = self.loss_fn(params, *[model_state] * self.takes_state, batch, key)
@@ -102,20 +102,20 @@ class DifferentiatedLoss:
         if isinstance(count, jax.core.Tracer):
             count = jax.lax.stop_gradient(jnp.asarray(count, jnp.float32))
             metrics = with_count(metrics, count)
-            if self.weigh_over is not None:
-                scaled = scaled * over(count, jax.lax.pmean(count, self.weigh_over))
+            if self.weighting_axis is not None:
+                scaled = scaled * divide_by_count(count, jax.lax.pmean(count, self.weighting_axis))
         return scaled, (loss, metrics, model_state)
 
 
-def mean_of_micro_batches(
-    of_part: GradientsOnWorker,
+def average_micro_batches(
+    gradient_fn: WorkerGradientFn,
     accumulate: int,
     params: PyTree,
     model_state: PyTree,
-    parts: PyTree,
+    micro_batches: PyTree,
     key: jax.Array,
     shared: SharedInputs,
-) -> Gradients:
+) -> GradientResult:
     """The mean of the results for ``parts``, whose leaves have a leading dim of ``accumulate``.
 
     Each micro-batch gets the model state that the previous one has returned.
@@ -123,10 +123,10 @@ def mean_of_micro_batches(
 
     def terms_of(model_state: PyTree, part: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
         """Gradients, loss and metrics of a micro-batch, times its count if any; the count."""
-        gradients, loss, metrics, model_state = of_part(params, model_state, part, key, shared)
+        gradients, loss, metrics, model_state = gradient_fn(params, model_state, part, key, shared)
         metrics, count = split_count(metrics)
         means = (gradients, loss, metrics)
-        return (means if count is None else times(means, count), count), model_state
+        return (means if count is None else multiply_by_weight(means, count), count), model_state
 
     def micro_step(carry: PyTree, x: PyTree) -> tuple[PyTree, None]:
         totals, model_state = carry
@@ -135,29 +135,29 @@ def mean_of_micro_batches(
         totals = jax.tree.map(lambda total, x: total + x.astype(total.dtype), totals, terms)
         return (totals, model_state), None
 
-    first = jax.tree.map(lambda x: x[0], parts)
+    first = jax.tree.map(lambda x: x[0], micro_batches)
     shapes, _ = jax.eval_shape(terms_of, model_state, first, key)
     # The sums are in float32 at least.
     zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, jnp.promote_types(s.dtype, "f4")), shapes)
     ((totals, count), model_state), _ = jax.lax.scan(
-        micro_step, (zeros, model_state), (parts, jnp.arange(accumulate))
+        micro_step, (zeros, model_state), (micro_batches, jnp.arange(accumulate))
     )
     if count is None:
         gradients, loss, metrics = jax.tree.map(lambda x: x / accumulate, totals)
     else:
-        gradients, loss, metrics = over(totals, count)
+        gradients, loss, metrics = divide_by_count(totals, count)
         metrics = with_count(metrics, count)
-    trained = trainable(seen_by_loss(params))
+    trained = filter_trainable(unwrap_lookahead(params))
     gradients = jax.tree.map(lambda g, x: g.astype(x.dtype), gradients, trained)
     return gradients, loss, metrics, model_state
 
 
-def mixed_with(key: jax.Array, tree: PyTree) -> PyTree:
+def mix_into_keys(key: jax.Array, tree: PyTree) -> PyTree:
     """The tree with every random key in it combined with ``key``."""
-    return folded_in(jax.random.bits(key, dtype=jnp.uint32), tree)
+    return fold_into_keys(jax.random.bits(key, dtype=jnp.uint32), tree)
 
 
-def folded_in(number: jax.Array | int, tree: PyTree) -> PyTree:
+def fold_into_keys(number: jax.Array | int, tree: PyTree) -> PyTree:
     """The tree with this number folded into every random key in it."""
 
     def mixed(x: Any) -> Any:

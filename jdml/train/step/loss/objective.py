@@ -6,19 +6,24 @@ import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._typing import PyTree
-from jdml.partition.batches.differences import Difference, Parts, find_differences, listed
-from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.accumulation.averaging_differences import (
+    AveragingDifference,
+    AveragingSetup,
+    find_differences,
+    select_for_report,
+)
+from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.call import TracedCall
-from jdml.tracing.graph import Array, Graph
-from jdml.tracing.mixing import Way, find_mixing
-from jdml.tracing.primitives import Kind, kind_of, named_axes
-from jdml.tracing.trace import Trace, graph_of_call, trace
-from jdml.tracing.walk import bodies, equations, scope_of
+from jdml.tracing.graph import DataflowGraph, GraphArray
+from jdml.tracing.mixing import SampleMixingKind, find_mixing
+from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
+from jdml.tracing.trace import TracedGraph, build_graph_from_call, trace_graph
+from jdml.tracing.walk import get_bodies, get_name_stack, walk_equations
 from jdml.train.loss_scale import AGREEMENT_SCOPE
 from jdml.train.step.config import StepConfig
 from jdml.train.step.layout import StateLayout
@@ -62,11 +67,13 @@ def check_objective(
     if traced is not None:
         # The model's state lies between the parameters and the batch, and has no samples.
         of_state = [None] * len(jax.tree.leaves(state))
-        graph = graph_of_call(traced, len(jax.tree.leaves((trained, frozen))), [*of_state, *dims])
-        if any(samples.count > 1 for samples in graph.samples.values()):
+        graph = build_graph_from_call(
+            traced, len(jax.tree.leaves((trained, frozen))), [*of_state, *dims]
+        )
+        if any(samples.count > 1 for samples in graph.example_layouts.values()):
             _warn_if_mixed(config, layout, graph, traced.rebuild(graph.results), micro_batches)
             return
-    if twice := _trace_twice(of_params, (trained, frozen), batch, dims):
+    if twice := _trace_doubled_batch(of_params, (trained, frozen), batch, dims):
         results = twice.rebuild(twice.graph.results)
         _warn_if_mixed(config, layout, twice.graph, results, micro_batches)
 
@@ -90,16 +97,20 @@ def _warn_of_differences(
         value, metrics = config.loss_fn(params, batch, key)
         return value, (metrics, None)
 
-    workers = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
-    parts = Parts(workers) if micro_batches == 1 else Parts(in_turn=config.accumulate > 1)
+    workers = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
+    parts = (
+        AveragingSetup(workers)
+        if micro_batches == 1
+        else AveragingSetup(is_sequential=config.accumulate > 1)
+    )
     dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
-    if found := listed(find_differences(loss, arguments, dims, parts)):
+    if found := select_for_report(find_differences(loss, arguments, dims, parts)):
         _warn(config, found, micro_batches)
 
 
-def _trace_twice(
+def _trace_doubled_batch(
     function: Callable[..., PyTree], params: PyTree, batch: PyTree, dims: Sequence[int | None]
-) -> Trace | None:
+) -> TracedGraph | None:
     """The trace for twice as many samples, because a single one shows no mixing."""
     leaves, structure = jax.tree.flatten(batch)
 
@@ -108,7 +119,7 @@ def _trace_twice(
 
     twice = jax.eval_shape(lambda: jax.tree.unflatten(structure, map(doubled, leaves, dims)))
     try:
-        return trace(function, params, twice, sample_dims=dims)
+        return trace_graph(function, params, twice, sample_dims=dims)
     except Exception as error:  # a loss that is written for one size may fail in any way
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         warn_once_per_job(
@@ -120,45 +131,53 @@ def _trace_twice(
 
 
 def _warn_if_mixed(
-    config: StepConfig, layout: StateLayout, graph: Graph, results: PyTree, micro_batches: int
+    config: StepConfig,
+    layout: StateLayout,
+    graph: DataflowGraph,
+    results: PyTree,
+    micro_batches: int,
 ) -> None:
     _, loss, metrics, _ = results
-    if not isinstance(loss, Array):  # a constant
+    if not isinstance(loss, GraphArray):  # a constant
         return
     # Workers get contiguous parts, and can exchange statistics. Micro-batches do neither.
-    spanning = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
+    spanning = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
     mixing = find_mixing(
         graph,
         loss,
-        spanning=spanning if micro_batches == 1 else (),
-        keeps_groups=micro_batches == 1,
+        worker_axes=spanning if micro_batches == 1 else (),
+        is_contiguous=micro_batches == 1,
     )
     if mixing is None:
         return
-    has_count = isinstance(split_count(metrics)[1], Array)
+    has_count = isinstance(split_count(metrics)[1], GraphArray)
     # Workers with models of their own follow their own samples, with or without a count.
     count_matters = bool(layout.traced.lockstep.axes) or micro_batches > 1
-    if mixing.way is Way.COUNT and (has_count or not count_matters):
+    if mixing.kind is SampleMixingKind.COUNT and (has_count or not count_matters):
         return
-    _warn(config, [Difference("loss", mixing.way.value, mixing.line)], micro_batches)
+    _warn(config, [AveragingDifference("loss", mixing.kind.value, mixing.line)], micro_batches)
 
 
-def _warn(config: StepConfig, found: Sequence[Difference], micro_batches: int) -> None:
-    first, *others = found
+def _warn(
+    config: StepConfig, differences: Sequence[AveragingDifference], micro_batches: int
+) -> None:
+    first, *others = differences
     cuts = {"workers": config.num_workers, "micro-batches": micro_batches}
     parts = " × ".join(f"{number} {name}" for name, number in cuts.items() if number > 1)
     effect = "train the objective" if first.path == "loss" else "return the value"
     also = f"Likewise, {'; '.join(map(str, others))}. " if others else ""
     warn_once_per_job(
         f"{first}, but {parts} each compute it on their own part of the batch, so the step does "
-        f"not {effect} of one device. {_remedy(config, first, micro_batches)} {also}If each part "
+        f"not {effect} of one device. {_describe_remedy(config, first, micro_batches)} {also}If each part "
         "is meant to have a loss of its own, pass loss_per_part=True."
     )
 
 
-def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> str:
+def _describe_remedy(
+    config: StepConfig, difference: AveragingDifference, micro_batches: int
+) -> str:
     is_loss = difference.path == "loss"
-    if is_loss and difference.does == Way.COUNT.value:
+    if is_loss and difference.description == SampleMixingKind.COUNT.value:
         return "Return the count with the metrics: return loss, jdml.train.with_count({}, count)."
     changes = []
     if config.is_pipeline and micro_batches > 1:
@@ -171,9 +190,13 @@ def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> s
             "optimizer or mean_gradients"
         )
         if not config.whole_batch:  # a Trainer's new runs always have it
-            changes[-1] += f", or make_step(workers=None, batch_axes={config.dividing_axes})"
+            changes[-1] += f", or make_step(workers=None, batch_axes={config.all_batch_axes})"
     remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
-    if is_loss and difference.does == Way.STATISTIC.value and micro_batches == 1:
+    if (
+        is_loss
+        and difference.description == SampleMixingKind.STATISTIC.value
+        and micro_batches == 1
+    ):
         remedy += f" For BatchNorm, axis_name={config.workers!r} suffices"
         remedy += ", but the workers then wait for each other in every step" * config.local_steps
         remedy += "."
@@ -184,18 +207,20 @@ def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None
     """Warns if the chain in a traced step exchanges nothing over one of the workers' axes."""
 
     def in_scope(name: str) -> Callable[[JaxprEqn], bool]:
-        return lambda equation: name in scope_of(equation)
+        return lambda equation: name in get_name_stack(equation)
 
-    updates = filter(in_scope(UPDATE_SCOPE), equations(step_jaxpr))
+    updates = filter(in_scope(UPDATE_SCOPE), walk_equations(step_jaxpr))
     exchanged = {
         axis
         for update in updates
-        for body in bodies(update)
-        for equation in equations(body.jaxpr, skip=in_scope(AGREEMENT_SCOPE))
-        if kind_of(equation) is Kind.COLLECTIVE
-        for axis in named_axes(equation)
+        for body in get_bodies(update)
+        for equation in walk_equations(body.jaxpr, skip=in_scope(AGREEMENT_SCOPE))
+        if get_op_kind(equation) is OpKind.COLLECTIVE
+        for axis in get_named_axes(equation)
     }
-    silent = [a for a in axes_of(config.workers) if config.mesh.shape[a] > 1 and a not in exchanged]
+    silent = [
+        a for a in entry_to_axes(config.workers) if config.mesh.shape[a] > 1 and a not in exchanged
+    ]
     if silent:
         warn_once_per_job(
             f"The optimizer exchanges nothing over the workers' axis {silent[0]!r}, so its "

@@ -12,21 +12,21 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.sharding import use_rules
 from jdml.sharding.counts import split_count
-from jdml.sharding.fit import axes_of
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.platforms import platform
 from jdml.train.step.config import StepConfig
-from jdml.train.step.loss.gradients import Gradients, GradientsOnWorker
-from jdml.train.step.validate import unbound_axes_explained
+from jdml.train.step.loss.gradients import GradientResult, WorkerGradientFn
+from jdml.train.step.validate import explain_axis_errors
 
 
 def run_on_workers(
     config: StepConfig,
-    gradients: GradientsOnWorker,
+    gradients: WorkerGradientFn,
     arguments: tuple[PyTree, ...],
     flags: tuple[PyTree, PyTree],
-    own: PyTree = True,
+    out_flags: PyTree = True,
     mapped: tuple[str, ...] = (),
-) -> Gradients:
+) -> GradientResult:
     """Runs ``gradients`` on every worker; the results have a leading worker dim.
 
     A single worker is not mapped at all, so its loss may use whatever ``jax.jit`` can compile.
@@ -40,36 +40,36 @@ def run_on_workers(
         returned without a worker dim. Not for ``mapping="vmap"``.
       mapped: Further axes that ``gradients`` maps over, and that the loss's rules leave out.
     """
-    with rules_of_worker(config, mapped), unbound_axes_explained(config.workers):
+    with use_worker_rules(config, mapped), explain_axis_errors(config.workers):
         if config.num_workers > 1:
-            return _over_workers(config, gradients, flags, own)(*arguments)
-        arguments, found = _without_worker_dim(config, arguments, flags), None
+            return _map_over_workers(config, gradients, flags, out_flags)(*arguments)
+        arguments, found = _remove_worker_dim(config, arguments, flags), None
         with contextlib.suppress(NameError):  # the loss names the workers' axis
             found = gradients(*arguments)
-        found = found or _with_axis_names(axes_of(config.workers), gradients, arguments)
+        found = found or _call_with_axis_names(entry_to_axes(config.workers), gradients, arguments)
     of_params, loss, metrics, model_state = found
     metrics, _ = split_count(metrics)  # no other worker is weighed against this one
-    return _with_worker_dim((of_params, loss, metrics, model_state), own)
+    return _add_worker_dim((of_params, loss, metrics, model_state), out_flags)
 
 
-def rules_of_worker(
+def use_worker_rules(
     config: StepConfig, mapped: tuple[str, ...] = ()
 ) -> contextlib.AbstractContextManager[None]:
     """The rules for ``constrain`` in the loss, without the workers' and other mapped axes."""
     if config.rules is None:
         return contextlib.nullcontext()
-    return use_rules(config.mesh, config.rules, hide=(*axes_of(config.workers), *mapped))
+    return use_rules(config.mesh, config.rules, hide=(*entry_to_axes(config.workers), *mapped))
 
 
-def _over_workers(
-    config: StepConfig, gradients: GradientsOnWorker, flags: tuple[PyTree, PyTree], own: PyTree
-) -> Callable[..., Gradients]:
+def _map_over_workers(
+    config: StepConfig, gradients: WorkerGradientFn, flags: tuple[PyTree, PyTree], out_flags: PyTree
+) -> Callable[..., GradientResult]:
     """``gradients``, mapped over several workers.
 
     Both mappings leave the other mesh axes automatic and give the same numbers:
 
     - ``"vmap"`` with ``spmd_axis_name`` compiles for every mesh and topology tried, with the help
-      of ``jdml.sharding.guard``. The worker dim, of size 1 on each device, costs jax 0.10's CPU
+      of ``jdml.sharding.xla_workarounds``. The worker dim, of size 1 on each device, costs jax 0.10's CPU
       compiler about 12 % of a transformer's step in transposes (0.12: nothing).
     - ``"shard_map"``, manual over the worker axis, has no such dim. But XLA's partitioner aborts if
       the loss gathers from an embedding table sharded over its vocabulary while two more axes are
@@ -80,31 +80,33 @@ def _over_workers(
     """
     mesh, axis = config.region
 
-    def on_worker(*arguments: PyTree) -> Gradients:
-        return _with_worker_dim(gradients(*_without_worker_dim(config, arguments, flags)), own)
+    def on_worker(*arguments: PyTree) -> GradientResult:
+        return _add_worker_dim(gradients(*_remove_worker_dim(config, arguments, flags)), out_flags)
 
     in_axes = jax.tree.map(lambda flag: 0 if flag else None, flags)
     in_specs = jax.tree.map(lambda flag: P(axis) if flag else P(), flags)
-    by_vmap = _vmap_over(axes_of(axis), mesh, gradients, (*in_axes, 0, 0, None))
+    by_vmap = _vmap_over(entry_to_axes(axis), mesh, gradients, (*in_axes, 0, 0, None))
     # check_vma is off: otherwise every loop in the user's loss would have to declare which values
     # vary over the workers. The loss has no communication over this axis, so this is safe.
     by_shard_map = jax.shard_map(
         on_worker,
         mesh=mesh,
         in_specs=(*in_specs, P(axis), P(axis), P()),
-        out_specs=jax.tree.map(lambda is_own: P(axis) if is_own else P(), own),
-        axis_names=set(axes_of(axis)),
+        out_specs=jax.tree.map(lambda is_own: P(axis) if is_own else P(), out_flags),
+        axis_names=set(entry_to_axes(axis)),
         check_vma=False,
     )
     if config.mapping is not None:
         return by_vmap if config.mapping == "vmap" else by_shard_map
-    others = [name for name, size in mesh.shape.items() if name not in axes_of(axis) and size > 1]
+    others = [
+        name for name, size in mesh.shape.items() if name not in entry_to_axes(axis) and size > 1
+    ]
     if not others and platform(mesh) == "cpu":
         return by_shard_map
-    return by_vmap if len(others) > 1 else _first_that_traces(by_vmap, by_shard_map)
+    return by_vmap if len(others) > 1 else _with_fallback(by_vmap, by_shard_map)
 
 
-def _without_worker_dim(
+def _remove_worker_dim(
     config: StepConfig, arguments: tuple[PyTree, ...], flags: tuple[PyTree, PyTree]
 ) -> tuple[PyTree, ...]:
     """The arguments on one worker, where the worker dim has size 1."""
@@ -113,14 +115,14 @@ def _without_worker_dim(
     return *weights, jax.tree.map(lambda x: x[0], batch), keys[0], shared
 
 
-def _with_worker_dim(results: Gradients, own: PyTree) -> Gradients:
+def _add_worker_dim(results: GradientResult, out_flags: PyTree) -> GradientResult:
     def stacked(is_own: bool, tree: PyTree) -> PyTree:
         return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), tree) if is_own else tree
 
-    return jax.tree.map(stacked, own, results)
+    return jax.tree.map(stacked, out_flags, results)
 
 
-def _first_that_traces(first: Callable[..., Any], second: Callable[..., Any]) -> Callable[..., Any]:
+def _with_fallback(first: Callable[..., Any], second: Callable[..., Any]) -> Callable[..., Any]:
     """Calls ``second`` only if ``first`` fails. If both do, the error is that of ``first``."""
 
     def call(*args: PyTree) -> PyTree:
@@ -134,9 +136,9 @@ def _first_that_traces(first: Callable[..., Any], second: Callable[..., Any]) ->
     return call
 
 
-def _with_axis_names(
-    axes: tuple[str, ...], gradients: GradientsOnWorker, arguments: tuple[PyTree, ...]
-) -> Gradients:
+def _call_with_axis_names(
+    axes: tuple[str, ...], gradients: WorkerGradientFn, arguments: tuple[PyTree, ...]
+) -> GradientResult:
     """Lets the loss use axes of size 1 in collectives, as ``BatchNorm(axis_name=...)`` does.
 
     A ``vmap`` binds their names. Other losses run without it, because it can add a dim to arrays.

@@ -9,10 +9,16 @@ from jax.extend.core import JaxprEqn, Var
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.programs.overlap import SCHEDULER_ON_GPU
 from jdml.tracing.call import trace_call
-from jdml.tracing.flow import Pending, inputs_of, made_by, needed_for, variables
-from jdml.tracing.interpret import Values, bind, is_plain_call, read, run
-from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import dtype_of, is_float, scope_of, size_of
+from jdml.tracing.dataflow import (
+    PendingEquations,
+    collect_inputs,
+    collect_outputs,
+    filter_variables,
+    find_needed_equations,
+)
+from jdml.tracing.inlining import InlinedJaxpr
+from jdml.tracing.interpret import Environment, bind, is_plain_call, read_values, run_equations
+from jdml.tracing.walk import get_dtype, get_name_stack, get_size, is_float
 from jdml.train.step.overlap.backward import LARGE, BackwardRounds
 from jdml.train.step.overlap.exchanges import ExchangeRounds
 from jdml.train.step.program import StepProgram
@@ -38,31 +44,31 @@ def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[
 
     def step(*arguments: Any) -> Any:
         traced = trace_call(unordered, *arguments)
-        program = Unnested(traced.jaxpr, is_plain_call)
+        program = InlinedJaxpr(traced.jaxpr, is_plain_call)
         values = program.constants | dict(zip(program.inputs, traced.inputs, strict=True))
         if program.effects:  # prints and callbacks keep their order
-            run(program.equations, values)
+            run_equations(program.equations, values)
         else:
             _run_in_rounds(program.equations, values, has_workers)
-        return traced.rebuild(read(values, program.outputs))
+        return traced.rebuild(read_values(values, program.outputs))
 
     return step
 
 
-def _run_in_rounds(equations: Sequence[JaxprEqn], values: Values, has_workers: bool) -> None:
-    chain = [x for x in equations if UPDATE_SCOPE in scope_of(x)]
-    operands = inputs_of(chain)
-    before = needed_for(equations, operands)
+def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_workers: bool) -> None:
+    chain = [x for x in equations if UPDATE_SCOPE in get_name_stack(x)]
+    operands = collect_inputs(chain)
+    before = find_needed_equations(equations, operands)
     placed = {*before, *chain}
     if has_workers:
         backward = BackwardRounds(before, operands, GRADIENTS_PER_ROUND)
         rounds = ExchangeRounds(chain, backward.ready, last=len(backward.gates) - 1)
         chain = rounds.equations
-        ending = {number: made_by(found) for number, found in rounds.exchanges.items()}
+        ending = {number: collect_outputs(found) for number, found in rounds.exchanges.items()}
     else:
         backward = BackwardRounds(before, operands, per_round=1)
-        ending = _summed_by_compiler(backward, before)
-    pending = Pending([*before, *chain, *(x for x in equations if x not in placed)])
+        ending = _schedule_compiler_reductions(backward, before)
+    pending = PendingEquations([*before, *chain, *(x for x in equations if x not in placed)])
     delayed: dict[JaxprEqn, dict[Var, Any]] = {}
 
     def behind_barrier(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
@@ -74,33 +80,35 @@ def _run_in_rounds(equations: Sequence[JaxprEqn], values: Values, has_workers: b
 
     for previous, gates in enumerate(backward.gates[1:]):
         if ended := ending.get(previous):
-            run(pending.take([*ended, *gates.values()]), values, behind_barrier)
-            held = read(values, ended), read(values, gates.values())
+            run_equations(pending.take([*ended, *gates.values()]), values, behind_barrier)
+            held = read_values(values, ended), read_values(values, gates.values())
             passed, cotangents = jax.lax.optimization_barrier(held)
             # XLA drops an operand of a barrier unless the program goes on with its result.
             values.update(zip(ended, passed, strict=True))
             for (equation, gate), cotangent in zip(gates.items(), cotangents, strict=True):
                 delayed[equation] = {gate: cotangent}
-    run(pending.rest(), values, behind_barrier)
+    run_equations(pending.remaining(), values, behind_barrier)
 
 
-def _summed_by_compiler(backward: BackwardRounds, before: list[JaxprEqn]) -> dict[int, list[Var]]:
+def _schedule_compiler_reductions(
+    backward: BackwardRounds, before: list[JaxprEqn]
+) -> dict[int, list[Var]]:
     """The gradients by the round in which XLA's own collectives shall sum them."""
     makers = {x: equation for equation in before for x in equation.outvars}
     ending: dict[int, list[Var]] = {}
     for gradient, number in backward.ready.items():
-        if size_of(gradient) >= LARGE:
-            ending.setdefault(number + 1, []).append(_before_widening(gradient, makers))
+        if get_size(gradient) >= LARGE:
+            ending.setdefault(number + 1, []).append(_find_narrowest_source(gradient, makers))
     return ending
 
 
-def _before_widening(gradient: Var, makers: dict[Var, JaxprEqn]) -> Var:
+def _find_narrowest_source(gradient: Var, producers: dict[Var, JaxprEqn]) -> Var:
     """A gradient in its 16 bits, if it has them, because a barrier stores what passes it."""
     narrowest = x = gradient
-    while x in makers and len(operands := variables(makers[x].invars)) == 1:
+    while x in producers and len(operands := filter_variables(producers[x].invars)) == 1:
         (x,) = operands
-        if size_of(x) != size_of(gradient) or not is_float(x.aval):
+        if get_size(x) != get_size(gradient) or not is_float(x.aval):
             break
-        if dtype_of(x).itemsize < dtype_of(narrowest).itemsize:
+        if get_dtype(x).itemsize < get_dtype(narrowest).itemsize:
             narrowest = x
     return narrowest

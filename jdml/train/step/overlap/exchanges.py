@@ -15,23 +15,34 @@ from jax.extend.core import JaxprEqn, Var
 from jax.sharding import PartitionSpec
 
 from jdml.sharding.region import varying_axes
-from jdml.tracing.flow import Pending, inputs_of, made_by, variables
-from jdml.tracing.interpret import Values, equations_of, is_plain_call, read, run
-from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import aval_of
-from jdml.train.step.overlap.joined import run_joined
+from jdml.tracing.dataflow import (
+    PendingEquations,
+    collect_inputs,
+    collect_outputs,
+    filter_variables,
+)
+from jdml.tracing.inlining import InlinedJaxpr
+from jdml.tracing.interpret import (
+    Environment,
+    is_plain_call,
+    read_values,
+    run_equations,
+    trace_replacement,
+)
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.walk import get_aval
+from jdml.train.step.overlap.combining import run_combined
 
 
-class _Part(NamedTuple):
+class _RoundSegment(NamedTuple):
     """What a region does for one round; no exchange of a round needs another."""
 
-    preparing: list[JaxprEqn]
+    preparation: list[JaxprEqn]
     exchanges: list[JaxprEqn]
 
     @property
     def equations(self) -> list[JaxprEqn]:
-        return self.preparing + self.exchanges
+        return self.preparation + self.exchanges
 
 
 class ExchangeRounds:
@@ -53,22 +64,22 @@ class ExchangeRounds:
         self.exchanges: dict[int, list[JaxprEqn]] = collections.defaultdict(list)
         for equation in equations:
             # Without check_vma, the types do not say which arrays differ between devices.
-            if kind_of(equation) is Kind.REGION and equation.params["check_vma"]:
+            if get_op_kind(equation) is OpKind.SHARD_MAP and equation.params["check_vma"]:
                 self._add_region(equation)
             else:
-                self._add_whole(equation)
+                self._add_unsplit(equation)
 
-    def _add_whole(self, equation: JaxprEqn) -> None:
-        rounds = [self._ready[x] for x in variables(equation.invars) if x in self._ready]
+    def _add_unsplit(self, equation: JaxprEqn) -> None:
+        rounds = [self._ready[x] for x in filter_variables(equation.invars) if x in self._ready]
         if not rounds:  # it reads no gradient
             self.equations.append(equation)
-        elif kind_of(equation) is Kind.COLLECTIVE:
+        elif get_op_kind(equation) is OpKind.COLLECTIVE:
             self._add(equation, max(rounds) + 1, is_exchange=True)
         else:
             self._add(equation, max(rounds), is_exchange=False)
 
     def _add_region(self, equation: JaxprEqn) -> None:
-        body = Unnested(equation.params["jaxpr"], is_plain_call)
+        body = InlinedJaxpr(equation.params["jaxpr"], is_plain_call)
         ready = {
             x: self._ready[outer]
             for x, outer in zip(body.inputs, equation.invars, strict=True)
@@ -76,11 +87,11 @@ class ExchangeRounds:
         }
         inner = ExchangeRounds(body.equations, ready, self._last)
         if not inner.exchanges:
-            self._add_whole(equation)
+            self._add_unsplit(equation)
             return
-        parts = inner.parts()
-        function = functools.partial(_run_in_parts, equation, body, list(parts.values()))
-        for number, part in zip(parts, equations_of(function, equation), strict=True):
+        parts = inner.split_into_segments()
+        function = functools.partial(_run_in_segments, equation, body, list(parts.values()))
+        for number, part in zip(parts, trace_replacement(function, equation), strict=True):
             self._add(part, number, is_exchange=True)
 
     def _add(self, equation: JaxprEqn, number: int, is_exchange: bool) -> None:
@@ -89,43 +100,43 @@ class ExchangeRounds:
         if is_exchange and number < self._last:
             self.exchanges[number].append(equation)
 
-    def parts(self) -> dict[int, _Part]:
+    def split_into_segments(self) -> dict[int, _RoundSegment]:
         """The equations by the first round whose exchanges need them; the last has the rest."""
-        parts, pending = {}, Pending(self.equations)
+        parts, pending = {}, PendingEquations(self.equations)
         for number, exchanges in sorted(self.exchanges.items()):
-            needed = pending.take(made_by(exchanges))
-            parts[number] = _Part([x for x in needed if x not in exchanges], exchanges)
-        return parts | {self._last: _Part(pending.rest(), [])}
+            needed = pending.take(collect_outputs(exchanges))
+            parts[number] = _RoundSegment([x for x in needed if x not in exchanges], exchanges)
+        return parts | {self._last: _RoundSegment(pending.remaining(), [])}
 
 
-def _run_in_parts(
-    region: JaxprEqn, body: Unnested, parts: list[_Part], *operands: Any
+def _run_in_segments(
+    region: JaxprEqn, body: InlinedJaxpr, segments: list[_RoundSegment], *operands: Any
 ) -> list[Any]:
     """The region's results, from one ``shard_map`` for each part of its body."""
     params, axes = region.params, region.params["newly_manual_axes"]
     in_specs = dict(zip(body.inputs, params["in_specs"], strict=True))
     outside = dict(zip(body.inputs, operands, strict=True))
-    handed_on = {x for part in parts for x in inputs_of(part.equations)} | set(body.outputs)
+    handed_on = {x for part in segments for x in collect_inputs(part.equations)} | set(body.outputs)
 
     def spec_of(x: Var) -> PartitionSpec:
         """An array between two parts has a leading dim for the devices on which it differs."""
         if x in in_specs:
             return in_specs[x]
-        return PartitionSpec(tuple(sorted(varying_axes(aval_of(x)) & axes)) or None)
+        return PartitionSpec(tuple(sorted(varying_axes(get_aval(x)) & axes)) or None)
 
-    def run_part(part: _Part, results: list[Var], is_last: bool) -> list[Any]:
-        taken = [x for x in inputs_of(part.equations, results) if x not in body.constants]
+    def run_part(part: _RoundSegment, results: list[Var], is_last: bool) -> list[Any]:
+        taken = [x for x in collect_inputs(part.equations, results) if x not in body.constants]
 
         def on_device(*arrays: Any) -> list[Any]:
-            values: Values = dict(body.constants)
+            values: Environment = dict(body.constants)
             for x, array in zip(taken, arrays, strict=True):
                 values[x] = array if x in in_specs else jax.lax.squeeze(array, (0,))
-            run(part.preparing, values)
+            run_equations(part.preparation, values)
             if jax.sharding.get_abstract_mesh().are_all_axes_manual:
-                run_joined(part.exchanges, values)
+                run_combined(part.exchanges, values)
             else:
-                run(part.exchanges, values)
-            found = read(values, results)
+                run_equations(part.exchanges, values)
+            found = read_values(values, results)
             return found if is_last else [jax.lax.expand_dims(x, (0,)) for x in found]
 
         return jax.shard_map(
@@ -134,9 +145,9 @@ def _run_in_parts(
             in_specs=tuple(map(spec_of, taken)),
             out_specs=list(params["out_specs"] if is_last else map(spec_of, results)),
             axis_names=axes,
-        )(*read(outside, taken))
+        )(*read_values(outside, taken))
 
-    for part in parts[:-1]:
-        results = [x for x in made_by(part.equations) if x in handed_on]
+    for part in segments[:-1]:
+        results = [x for x in collect_outputs(part.equations) if x in handed_on]
         outside.update(zip(results, run_part(part, results, is_last=False), strict=True))
-    return run_part(parts[-1], body.outputs, is_last=True)
+    return run_part(segments[-1], body.outputs, is_last=True)

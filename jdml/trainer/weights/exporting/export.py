@@ -8,36 +8,36 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.models.adapters import merge_lora, own_model
-from jdml.models.pretrained.folder import CONFIG, ONE_FILE
-from jdml.models.pretrained.write_arrays import tensor_of, write_safetensors
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
 from jdml.train.privacy import guarantee
-from jdml.trainer.task.forms import ModelForm, split
+from jdml.trainer.task.model_structure import ModelStructure, split_model
 from jdml.trainer.weights.conversion import warn_of_overflow
 from jdml.trainer.weights.exporting.folder import (
     check_keeps_originals,
-    configuration_for,
+    read_config_files,
     set_index_aside,
     write_files,
 )
-from jdml.trainer.weights.exporting.like import SourceForm
 from jdml.trainer.weights.exporting.options import ExportOptions
-from jdml.trainer.weights.loading.files import STAGE_LAYERS, SlicedSource
+from jdml.trainer.weights.exporting.source_format import SourceFormatExport
+from jdml.trainer.weights.loading.files import STAGE_LAYERS, SliceableSource
 from jdml.trainer.weights.loading.matching import TensorMatch
 from jdml.trainer.weights.loading.opening import open_source
-from jdml.trainer.weights.names import NamedLeaf, leaves_of
+from jdml.trainer.weights.names import NamedLeaf, name_leaves
+from jdml.weight_files.folder import CONFIG, ONE_FILE
+from jdml.weight_files.write_arrays import tensor_of, write_safetensors
 
 
 def export_weights(
-    form: ModelForm,
+    form: ModelStructure,
     weights: tuple[PyTree, PyTree],
     path: Path,
     options: ExportOptions,
     *,
     stage_layers: Sequence[int],
     is_void: bool,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> Path:
     """Writes all of ``(parameters, state)`` but random streams; returns the file.
 
@@ -46,37 +46,37 @@ def export_weights(
     of a private run (``is_void``).
     """
     file = path if path.suffix == ".safetensors" else path / ONE_FILE
-    leaves = leaves_of("export", *weights, form.shared)
+    leaves = name_leaves("export", *weights, form.shared)
     metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
     if is_void:
-        metadata[guarantee.FORMAT] = guarantee.VOID
+        metadata[guarantee.FORMAT] = guarantee.VOID_MESSAGE
     is_replaced = run_on_rank0(file.exists)
     if options.like is None:
         run_on_rank0(lambda: check_keeps_originals(path, file, None))
-        arrays = _by_name(leaves, weights)
+        arrays = _get_arrays_by_name(leaves, weights)
         tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
-        write_safetensors(file, tensors, _own_metadata(form, leaves) | metadata)
+        write_safetensors(file, tensors, _make_model_metadata(form, leaves) | metadata)
         if is_replaced and file.name == ONE_FILE and run_on_rank0((file.parent / CONFIG).exists):
-            say(
+            log(
                 f"{file.parent / CONFIG} is unchanged, but the weights now have your model's own "
                 "names; pass like= for a folder that transformers reads"
             )
     else:
         for line in _export_like(form, weights, leaves, path, file, options, metadata):
-            say(line)
+            log(line)
     if is_replaced:
-        say(f"the export has replaced {file}")
+        log(f"the export has replaced {file}")
     if line := run_on_rank0(lambda: set_index_aside(file)):
-        say(line)
+        log(line)
     return file
 
 
-def _by_name(leaves: Sequence[NamedLeaf], weights: PyTree) -> dict[str, jax.Array]:
+def _get_arrays_by_name(leaves: Sequence[NamedLeaf], weights: PyTree) -> dict[str, jax.Array]:
     pairs = zip(leaves, jax.tree.leaves(weights), strict=True)
     return {leaf.name: x for leaf, x in pairs if not leaf.is_random}
 
 
-def _own_metadata(form: ModelForm, leaves: Sequence[NamedLeaf]) -> dict[str, str]:
+def _make_model_metadata(form: ModelStructure, leaves: Sequence[NamedLeaf]) -> dict[str, str]:
     """What the names of the tensors do not say about the model.
 
     The other names of a tied weight are mapped to the stored one, as by
@@ -92,7 +92,7 @@ def _own_metadata(form: ModelForm, leaves: Sequence[NamedLeaf]) -> dict[str, str
 
 
 def _export_like(
-    form: ModelForm,
+    form: ModelStructure,
     weights: tuple[PyTree, PyTree],
     leaves: Sequence[NamedLeaf],
     path: Path,
@@ -102,12 +102,12 @@ def _export_like(
 ) -> list[str]:
     """Writes the weights in the form of ``options.like``; returns lines on what was written."""
 
-    def matched() -> tuple[SlicedSource, TensorMatch]:
+    def matched() -> tuple[SliceableSource, TensorMatch]:
         assert options.like is not None
         source = open_source("export", options.like, leaves)
-        if not isinstance(source, SlicedSource):
+        if not isinstance(source, SliceableSource):
             raise ValueError(
-                f"export: like= is {source.where}, which belongs to a run; give the safetensors "
+                f"export: like= is {source.description}, which belongs to a run; give the safetensors "
                 "or the name on the hub from which that run began, or leave out like=."
             )
         likes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(weights)]
@@ -116,30 +116,35 @@ def _export_like(
     source, match = raising_in_all(matched, "opening weights")
     run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
-    arrays, merges = _by_name(leaves, weights), bool(form.adapters) and not source.adapters
+    arrays, merges = (
+        _get_arrays_by_name(leaves, weights),
+        bool(form.adapters) and not source.adapters,
+    )
     if merges:
-        arrays = _with_merged_adapters(form, weights, arrays)
-    like = SourceForm(source, match, leaves, arrays, options)
+        arrays = _merge_adapters(form, weights, arrays)
+    like = SourceFormatExport(source, match, leaves, arrays, options)
     files: dict[str, bytes] = {}
-    run_on_rank0(lambda: files.update(configuration_for(path, source.folder, options.config)))
-    for doubt in (*match.doubts(form.merge(*weights)), *like.doubts()):
+    run_on_rank0(lambda: files.update(read_config_files(path, source.folder, options.config)))
+    for doubt in (*match.get_layout_warnings(form.merge(*weights)), *like.get_layout_warnings()):
         warn_once_per_job(f"export: {doubt}")
-    lines = like.lines() + run_on_rank0(like.lines_on_duplicates)
+    lines = like.get_messages() + run_on_rank0(like.get_duplicate_messages)
     write_safetensors(file, like.tensors(), like.metadata() | dict(metadata))
     copied = run_on_rank0(lambda: write_files(path, files))
     remedy = "Load the source in a wider dtype, and export like that."
     warn_of_overflow("export", run_on_rank0(lambda: sorted(like.overflowed)), remedy)
-    line = f"exported {like.count} to {file}, like {source.where}"
+    line = f"exported {like.formatted_count} to {file}, like {source.description}"
     line += ", with the adapters merged" * merges + f"; copied {', '.join(copied)}" * bool(copied)
     return [line, *lines]
 
 
-def _with_merged_adapters(
-    form: ModelForm, weights: tuple[PyTree, PyTree], arrays: Mapping[str, jax.Array]
+def _merge_adapters(
+    form: ModelStructure, weights: tuple[PyTree, PyTree], arrays: Mapping[str, jax.Array]
 ) -> dict[str, jax.Array]:
     """The arrays by name for a source without adapters, whose readers would ignore them."""
-    merged_form, *merged = split(merge_lora(form.merge(*weights)))
-    found = _by_name(leaves_of("export", merged[0], merged[1], merged_form.shared), merged)
+    merged_form, *merged = split_model(merge_lora(form.merge(*weights)))
+    found = _get_arrays_by_name(
+        name_leaves("export", merged[0], merged[1], merged_form.shared), merged
+    )
     if untied := sorted(found.keys() - arrays.keys()):
         raise ValueError(
             f"export: merging the adapters unties {untied[0]}. Create a Trainer for "

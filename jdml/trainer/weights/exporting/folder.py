@@ -9,19 +9,19 @@ from typing import Any
 from etils import epath
 
 from jdml.models.pretrained.companions import read_companions
-from jdml.models.pretrained.folder import CONFIG, INDEX, ONE_FILE, read_json
 from jdml.runtime import storage
-from jdml.trainer.weights.loading.files import SlicedSource
+from jdml.trainer.weights.loading.files import SliceableSource
+from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, read_json
 
 _VOCABULARIES = ("vocab.txt", "spiece.model", "sentencepiece.bpe.model", "normalizer.json")
 """Files of tokenizers that no decoder has."""
 
 
-def check_keeps_originals(path: Path, file: Path, source: SlicedSource | None) -> None:
+def check_keeps_originals(path: Path, file: Path, source: SliceableSource | None) -> None:
     """Raises ``ValueError`` if an export to ``path`` would overwrite published weights."""
     if source is not None and source.folder is not None:
-        in_folder = path != file and _real(path) == _real(source.folder)
-        if in_folder or _real(file) in map(_real, source.files):
+        in_folder = path != file and _resolve_path(path) == _resolve_path(source.folder)
+        if in_folder or _resolve_path(file) in map(_resolve_path, source.files):
             raise ValueError(
                 f"export: {path} holds the source of like=, which would be overwritten; choose "
                 "another folder."
@@ -34,11 +34,11 @@ def check_keeps_originals(path: Path, file: Path, source: SlicedSource | None) -
         )
 
 
-def _real(path: Path | epath.Path) -> str:
+def _resolve_path(path: Path | epath.Path) -> str:
     return str(path) if storage.scheme_of(path) else os.path.realpath(path)
 
 
-def configuration_for(
+def read_config_files(
     path: Path, source: epath.Path | None, changes: Mapping[str, Any] | None
 ) -> dict[str, bytes]:
     """The source's configuration and tokenizer, by file name; none if ``path`` is a file.

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from jdml._checks import refuse
-from jdml.trainer.weights.loading.opening import Location
+from jdml.trainer.weights.loading.opening import SourceLocation
 from jdml.trainer.weights.translation import (
-    Names,
+    NameSelector,
     Rename,
     TensorTranslation,
     check_names,
@@ -20,10 +20,10 @@ from jdml.trainer.weights.translation import (
 class ExportOptions:
     """The source that an export is to be like, if any, and how it differs from the model."""
 
-    like: Location | None
+    like: SourceLocation | None
     translation: TensorTranslation
     new_names: Rename | None
-    drop: Names | None
+    drop: NameSelector | None
     config: Mapping[str, Any] | None
 
     def __post_init__(self) -> None:

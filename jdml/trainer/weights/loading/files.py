@@ -14,19 +14,19 @@ import numpy as np
 from etils import epath
 
 from jdml.models.adapters import own_model
-from jdml.models.pretrained import safetensors
-from jdml.models.pretrained.folder import INDEX, ONE_FILE, PYTORCH_SUFFIXES, Place, weight_files
 from jdml.models.pretrained.read_shards import read_parameter
 from jdml.runtime import storage
 from jdml.runtime.messages import raising_in_all
 from jdml.train.privacy import guarantee
-from jdml.trainer.weights.conversion import converted
+from jdml.trainer.weights.conversion import convert_dtype
 from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
+from jdml.weight_files import safetensors
+from jdml.weight_files.folder import INDEX, ONE_FILE, PYTORCH_SUFFIXES, Place, weight_files
 
 STAGE_LAYERS = "jdml.stages.1"
 
 
-class SlicedSource(WeightSource):
+class SliceableSource(WeightSource):
     """A source of which the host can read any slice.
 
     Attributes:
@@ -44,24 +44,24 @@ class SlicedSource(WeightSource):
         self._caller, self.overflowed = caller, set()
 
     @abc.abstractmethod
-    def part(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+    def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """A part of a tensor, after reshaping it."""
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         def read_one(request: TensorRequest) -> jax.Array:
-            read = functools.partial(self._checked_slice, request.like.dtype)
+            read = functools.partial(self._read_and_convert, request.target.dtype)
             tensors = types.SimpleNamespace(read=read, is_in_bucket=self._is_in_bucket)
             return read_parameter(tensors, *request)
 
         return raising_in_all(lambda: list(map(read_one, requests)), "reading weights")
 
-    def _checked_slice(
+    def _read_and_convert(
         self, dtype: np.dtype, name: str, shape: tuple[int, ...], index: tuple[slice, ...]
     ) -> np.ndarray:
-        values, overflows = converted(self.part(name, shape, index), dtype)
+        values, overflows = convert_dtype(self.read_slice(name, shape, index), dtype)
         if overflows and not jnp.issubdtype(dtype, jnp.inexact):
             raise ValueError(
-                f"{self._caller}: {name!r} in {self.where} has values outside the model's {dtype}; "
+                f"{self._caller}: {name!r} in {self.description} has values outside the model's {dtype}; "
                 "give the model a wider dtype."
             )
         if overflows:
@@ -69,16 +69,16 @@ class SlicedSource(WeightSource):
         return values
 
 
-class SafetensorsSource(SlicedSource):
+class SafetensorsSource(SliceableSource):
     """The tensors of some files, or of folders with such files."""
 
     def __init__(self, caller: str, paths: Sequence[Path]) -> None:
         super().__init__(caller)
-        self.where = ", ".join(map(str, paths))
+        self.description = ", ".join(map(str, paths))
         self._is_in_bucket = any(map(storage.scheme_of, paths))
         self._places: dict[str, Place] = {}
         self.tensors, metadata = {}, dict[str, str]()
-        files = [file for path in paths for file in _files_of(caller, epath.Path(path))]
+        files = [file for path in paths for file in _find_weight_files(caller, epath.Path(path))]
         for file in files:
             for name, entry in safetensors.read_header(file).items():
                 if name in self._places:
@@ -100,14 +100,14 @@ class SafetensorsSource(SlicedSource):
         elif own_model.VERSION in metadata:  # an export
             self.adapters = json.loads(metadata[own_model.VERSION])
 
-    def part(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+    def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         return self._places[name].read_part(shape, index)
 
 
-class DictSource(SlicedSource):
+class DictSource(SliceableSource):
     """Arrays that every process has."""
 
-    where = "the given dict"
+    description = "the given dict"
 
     def __init__(self, caller: str, arrays: Mapping[str, Any]) -> None:
         super().__init__(caller)
@@ -120,13 +120,13 @@ class DictSource(SlicedSource):
                 )
         self.tensors = {name: TensorInfo(x.shape, x.dtype) for name, x in self._arrays.items()}
 
-    def part(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+    def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         return np.asarray(np.asarray(self._arrays[name]).reshape(shape)[index])
 
 
-def _files_of(caller: str, path: epath.Path) -> list[epath.Path]:
+def _find_weight_files(caller: str, path: epath.Path) -> list[epath.Path]:
     if not path.is_dir():
-        _refuse_pytorch(caller, [path])
+        _reject_pytorch_pickles(caller, [path])
         return weight_files(path.parent) if path.name == INDEX else [path]
     if (path / INDEX).exists() or (path / ONE_FILE).exists():
         files, single = weight_files(path), path / ONE_FILE
@@ -141,14 +141,14 @@ def _files_of(caller: str, path: epath.Path) -> list[epath.Path]:
     entries = sorted(path.iterdir())
     if files := [file for file in entries if file.suffix == ".safetensors"]:
         return files
-    _refuse_pytorch(caller, entries, FileNotFoundError)
+    _reject_pytorch_pickles(caller, entries, FileNotFoundError)
     raise FileNotFoundError(
         f"{caller}: {path} holds no checkpoint and no .safetensors file. Give the folder of a run "
         "or of an export; read other formats yourself, and pass a dict of arrays."
     )
 
 
-def _refuse_pytorch(
+def _reject_pytorch_pickles(
     caller: str, files: Sequence[epath.Path], error: type[Exception] = ValueError
 ) -> None:
     for file in files:

@@ -16,8 +16,8 @@ from jdml.runtime.messages import run_on_rank0
 from jdml.train import Checkpointer
 from jdml.train.saving import folder as folders
 from jdml.train.saving import reading
-from jdml.train.saving.leaves import by_path, kinds
-from jdml.train.saving.record import Json, leaf_differences, listed
+from jdml.train.saving.leaves import by_path, get_leaf_infos
+from jdml.train.saving.record import Json, format_list, leaf_differences
 
 Digests = Mapping[str, int]
 """Digests of weights by their paths in a checkpoint, such as ``params/body/kernel``."""
@@ -35,7 +35,7 @@ class SavedStep(NamedTuple):
         try:
             return cls(folder, reading.read_record(folder, step))
         except ValueError as reason:
-            raise _damaged(folder, step, reason) from None
+            raise _make_damage_error(folder, step, reason) from None
 
     def read(self, wanted: dict[str, Any]) -> dict[str, jax.Array]:
         """Some of its arrays; raises ``OSError`` if they are not as they were saved."""
@@ -44,10 +44,10 @@ class SavedStep(NamedTuple):
         try:
             return reading.read_verified(path, wanted, digests)
         except reading.DamagedCheckpoint as reason:
-            raise _damaged(self.folder, step, reason) from None
+            raise _make_damage_error(self.folder, step, reason) from None
 
 
-def _damaged(folder: Path, step: int, reason: Exception) -> OSError:
+def _make_damage_error(folder: Path, step: int, reason: Exception) -> OSError:
     return OSError(f"{folder / str(step)} is damaged: {reason}. Use another step or another copy.")
 
 
@@ -78,16 +78,16 @@ def select(params: PyTree, paths: Collection[str]) -> dict[str, jax.Array]:
     return {path: x for path, x in by_path({"params": params}).items() if path in paths}
 
 
-def restored(saved: SavedStep, params: PyTree) -> PyTree:
+def restore(saved: SavedStep, params: PyTree) -> PyTree:
     """The parameters with the saved ones in their places.
 
     Raises:
       ValueError: the model lacks one of them, or has it in another shape or dtype.
     """
     own = select(params, saved.record["leaves"])
-    if differences := leaf_differences(saved.record["leaves"], kinds(own)):
+    if differences := leaf_differences(saved.record["leaves"], get_leaf_infos(own)):
         raise ValueError(
-            f"Trainer: {saved.folder} belongs to another model:{listed(differences)}\nUse load() "
+            f"Trainer: {saved.folder} belongs to another model:{format_list(differences)}\nUse load() "
             "to take over some of its weights, and train in another folder."
         )
     arrays = by_path({"params": params}) | saved.read(own)

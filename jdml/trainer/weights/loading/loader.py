@@ -12,16 +12,16 @@ from jdml._typing import PyTree
 from jdml.runtime.messages import agree, all_gather, raising_in_all
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.watchdog import set_status
-from jdml.sharding.explicit import for_caller, with_auto_axes
+from jdml.sharding.explicit import restore_axis_types, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
-from jdml.trainer.task.forms import ModelForm
+from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.weights.conversion import warn_of_overflow
-from jdml.trainer.weights.initial import flat_specs
+from jdml.trainer.weights.initial import flatten_specs
 from jdml.trainer.weights.loading.matching import TensorMatch
-from jdml.trainer.weights.loading.opening import Location, open_source
+from jdml.trainer.weights.loading.opening import SourceLocation, open_source
 from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice
 from jdml.trainer.weights.loading.source import WeightSource
-from jdml.trainer.weights.names import NamedLeaf, leaves_of
+from jdml.trainer.weights.names import NamedLeaf, name_leaves
 from jdml.trainer.weights.translation import TensorTranslation
 
 
@@ -29,7 +29,7 @@ from jdml.trainer.weights.translation import TensorTranslation
 class LoadOptions:
     """The arguments that ``jdml.load`` and ``Trainer.load`` share."""
 
-    source: Location
+    source: SourceLocation
     step: StepChoice
     ema: bool | None
     translation: TensorTranslation
@@ -57,17 +57,19 @@ class WeightLoader:
     def __init__(
         self,
         options: LoadOptions,
-        form: ModelForm,
+        form: ModelStructure,
         shapes: tuple[PyTree, PyTree],
         mesh: Mesh,
         specs: PyTree,
         widens_state: bool = False,
     ) -> None:
         self._mesh, self._structure = mesh, jax.tree.structure(shapes)
-        leaves = self._leaves = leaves_of("load", *shapes, form.shared)
+        leaves = self._leaves = name_leaves("load", *shapes, form.shared)
         likes = [
             jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(with_auto_axes(mesh), s))
-            for x, s in zip(jax.tree.leaves(shapes), flat_specs(shapes, specs, mesh), strict=True)
+            for x, s in zip(
+                jax.tree.leaves(shapes), flatten_specs(shapes, specs, mesh), strict=True
+            )
         ]
 
         def matched() -> tuple[WeightSource, TensorMatch]:
@@ -79,24 +81,24 @@ class WeightLoader:
         requests = self._match.requests
         tensors = {leaves[i].name: f"{x.stored.name} {x.stored.places}" for i, x in requests}
         # Each host may have its own copy of a file, but a run that goes on gets new steps.
-        run = self.source.where if isinstance(self.source, CheckpointSource) else None
+        run = self.source.description if isinstance(self.source, CheckpointSource) else None
         agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
-        for doubt in self._match.doubts(form.merge(*shapes)):
+        for doubt in self._match.get_layout_warnings(form.merge(*shapes)):
             warn_once_per_job(f"load: {doubt}")
 
-    def read(self, present: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
+    def read(self, get_existing: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
         """Reads ``(parameters, state)``; ``present`` maps the other leaves' indices to arrays."""
         numbers, requests = zip(*self._match.requests, strict=True)
         kept = sorted(set(range(len(self._leaves))) - set(numbers))
-        arrays = dict(zip(kept, present(kept), strict=True))
+        arrays = dict(zip(kept, get_existing(kept), strict=True))
         self._check_frozen(arrays)
         set_status("loading weights", rare=True)
         with jax.set_mesh(None):
             read = self.source.read(requests)
         overflowed = {x for own in all_gather(sorted(self.source.overflowed)) for x in own}
         warn_of_overflow("load", overflowed, "Give the model a wider dtype.")
-        for number, x in zip(numbers, for_caller(read, self._mesh), strict=True):
+        for number, x in zip(numbers, restore_axis_types(read, self._mesh), strict=True):
             if number in arrays:
                 self._check_tied(self._leaves[number], arrays[number], x)
             arrays[number] = x
@@ -107,7 +109,7 @@ class WeightLoader:
         found = digest_inputs({leaves[i].name: arrays[i] for i in expected})
         if other := [leaves[i].name for i, x in expected.items() if found[leaves[i].name] != x]:
             raise ValueError(
-                f"load: {self.source.where} does not hold the frozen weights {abridged(other, 3)}"
+                f"load: {self.source.description} does not hold the frozen weights {abridged(other, 3)}"
                 ", and was trained with other values than the model has. First load the weights "
                 "with which that run began. Or skip= them to keep the model's, as for random ones "
                 "that another device or version of JAX rounds differently."
@@ -117,33 +119,35 @@ class WeightLoader:
         if len(set(digest_inputs({"first": first, "second": second}).values())) > 1:
             raise ValueError(
                 f"load: the model ties {leaf.name} to {abridged(leaf.aliases, 3)}, but they differ "
-                f"in {self.source.where}. Untie them, or let rename= return None for all but one."
+                f"in {self.source.description}. Untie them, or let rename= return None for all but one."
             )
 
-    def lines(self) -> list[str]:
+    def get_messages(self) -> list[str]:
         """Messages that say which arrays were loaded, converted or skipped."""
         source, requests = self.source, dict(self._match.requests).values()
-        line = f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.where}"
-        dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.like.dtype)) for x in requests}
+        line = f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.description}"
+        dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.target.dtype)) for x in requests}
         line += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)
         if self._match.skipped:
             line += f"; skipped {abridged(self._match.skipped, 4)}"
         return [line, *source.notes]
 
 
-def _check_adapters(source: WeightSource, form: ModelForm, translation: TensorTranslation) -> None:
+def _check_adapters(
+    source: WeightSource, form: ModelStructure, translation: TensorTranslation
+) -> None:
     """Checks that the model's adapters have the source's scales, which no array holds."""
     scales = {
         f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()
     }
     for path, about in source.adapters.items():
         saved = about["alpha"] / about["rank"]
-        name = translation.renamed(f"{path}/lora/a".lstrip("/"))
+        name = translation.translate_name(f"{path}/lora/a".lstrip("/"))
         if name is None or translation.skips([name]):
             continue
         if not scales or (name in scales and not math.isclose(scales[name], saved)):
             raise ValueError(
-                f"load: {source.where} holds adapters of rank {about['rank']} with alpha "
+                f"load: {source.description} holds adapters of rank {about['rank']} with alpha "
                 f"{about['alpha']:g}, but the model has {'others' if scales else 'none'}. Give "
                 "add_lora these values, or use jdml.models.load_adapters."
             )

@@ -13,30 +13,30 @@ from rich.console import Console
 from jdml import sharding
 from jdml._checks import refuse
 from jdml._typing import PyTree
-from jdml.plan.chips.device_memory import memory_budget_of
+from jdml.plan.chips.device_memory import get_memory_budget
 from jdml.runtime.hosts import initialize
-from jdml.sharding.host_arrays import is_key, lies_on
+from jdml.sharding.host_arrays import is_key, is_on_mesh
 from jdml.sharding.paths import broadcast_specs
-from jdml.train.privacy.guarantee import of_first_weights
+from jdml.train.privacy.guarantee import inherit_guarantee
 from jdml.train.running.settings import MonitorSettings, default_console
-from jdml.trainer.choose.mesh import given_mesh
+from jdml.trainer.planning.mesh import resolve_mesh
 from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions, WeightLoader
-from jdml.trainer.weights.loading.opening import Location
+from jdml.trainer.weights.loading.opening import SourceLocation
 from jdml.trainer.weights.loading.runs import StepChoice
-from jdml.trainer.weights.translation import Names, Rename, TensorTranslation, Transpose
+from jdml.trainer.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 
 def load(
     create: Any,
-    source: Location,
+    source: SourceLocation,
     *,
     step: StepChoice = None,
     rename: Rename | None = None,
-    skip: Names | None = None,
+    skip: NameSelector | None = None,
     missing_ok: bool = False,
     transpose: Transpose | None = None,
-    reshape: Names | None = None,
+    reshape: NameSelector | None = None,
     ema: bool | None = None,
     mesh: Mapping[str, int] | Mesh | None = None,
     specs: PyTree = None,
@@ -105,45 +105,49 @@ def load(
     if mesh is None and specs is not None:
         raise ValueError("load: specs= name the axes of a mesh; give mesh= too.")
     initialize()
-    say = MonitorSettings(name="jdml", console=console or default_console()).say
+    say = MonitorSettings(name="jdml", console=console or default_console()).log
     initial = InitialWeights(create, say, "load")
     if mesh is None:
-        used, specs = _default_layout(initial, say)
+        used, specs = _choose_default_layout(initial, say)
     else:
-        used = mesh if isinstance(mesh, Mesh) else given_mesh(mesh, None)
-        specs = _specs_on(used, initial.shapes[0], specs)
+        used = mesh if isinstance(mesh, Mesh) else resolve_mesh(mesh, None)
+        specs = _resolve_specs(used, initial.shapes[0], specs)
     loader = WeightLoader(options, initial.form, initial.shapes, used, specs, widens_state=True)
     leaves, structure = jax.tree.flatten(
         loader.read(functools.partial(initial.place_leaves, used, specs))
     )
     if mesh is None and used.size == 1:
         for number, x in enumerate(leaves):  # in place, so that the model is never there twice
-            leaves[number] = _uncommitted(x)
-    for line in loader.lines():
+            leaves[number] = _to_uncommitted(x)
+    for line in loader.get_messages():
         say(line)
-    of_first_weights(loader.source.is_void).warn_if_void("load", 0)
+    inherit_guarantee(loader.source.is_void).warn_if_void("load", 0)
     return initial.form.merge(*jax.tree.unflatten(structure, leaves))
 
 
-def _default_layout(initial: InitialWeights, say: Callable[[str], None]) -> tuple[Mesh, PyTree]:
+def _choose_default_layout(
+    initial: InitialWeights, log: Callable[[str], None]
+) -> tuple[Mesh, PyTree]:
     params, devices = initial.shapes[0], jax.devices()
     for x in initial.on_devices:
         if isinstance(x.sharding, NamedSharding) and x.sharding.num_devices > 1:
             mesh: Any = x.sharding.mesh
             given: list[Any] = [initial.given.get(i) for i in range(len(jax.tree.leaves(params)))]
-            return mesh, [y.sharding.spec if lies_on(y, mesh) else PartitionSpec() for y in given]
+            return mesh, [
+                y.sharding.spec if is_on_mesh(y, mesh) else PartitionSpec() for y in given
+            ]
     if not (around := jax.sharding.get_mesh()).empty:
-        return around, _fsdp_specs(around, params)
+        return around, _make_fsdp_specs(around, params)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(initial.shapes))
-    if jax.process_count() == 1 and size <= memory_budget_of(devices[:1]).usable:
+    if jax.process_count() == 1 and size <= get_memory_budget(devices[:1]).usable:
         devices = devices[:1]
     elif len(devices) > 1:
-        say(f"the model's large weights are sharded over all {len(devices)} devices")
+        log(f"the model's large weights are sharded over all {len(devices)} devices")
     mesh = Mesh(np.array(devices), ("fsdp",))
-    return mesh, _fsdp_specs(mesh, params)
+    return mesh, _make_fsdp_specs(mesh, params)
 
 
-def _specs_on(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
+def _resolve_specs(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
     if isinstance(specs, sharding.Rules):
         specs = sharding.specs(params, mesh, specs)
     elif specs is None:
@@ -152,20 +156,20 @@ def _specs_on(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
                 f"load: without a loss, jdml cannot tell what the axis {others[0]!r} shards; give "
                 "specs=, or use Trainer.load."
             )
-        return _fsdp_specs(mesh, params)
+        return _make_fsdp_specs(mesh, params)
     return [x or PartitionSpec() for x in broadcast_specs(specs, params)]
 
 
-def _fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
+def _make_fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
     shapes = jax.tree.leaves(params)  # without annotations, which may name other axes
     if mesh.shape.get("fsdp", 1) == 1:
         return [PartitionSpec()] * len(shapes)
     return sharding.specs(shapes, mesh, sharding.infer_fsdp())
 
 
-def _uncommitted(x: jax.Array) -> jax.Array:
+def _to_uncommitted(x: jax.Array) -> jax.Array:
     """The array without a mesh, so that JAX moves it to wherever it is used, as a new model's."""
     if is_key(x):
-        bits = _uncommitted(jax.random.key_data(x))
+        bits = _to_uncommitted(jax.random.key_data(x))
         return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x))
     return jax.device_put(np.asarray(x))

@@ -11,12 +11,12 @@ from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice, find
 from jdml.trainer.weights.loading.source import WeightSource
 from jdml.trainer.weights.names import NamedLeaf
 
-Location = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | Mapping[str, Any]
+SourceLocation = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | Mapping[str, Any]
 
 
 def open_source(
     caller: str,
-    given: Location,
+    given: SourceLocation,
     leaves: Sequence[NamedLeaf],
     step: StepChoice = None,
     ema: bool | None = None,
@@ -30,19 +30,19 @@ def open_source(
         source: WeightSource = DictSource(caller, given)
     else:
         if isinstance(given, list | tuple) and given:
-            paths = [_existing(caller, x) for x in given]
+            paths = [_resolve_existing_path(caller, x) for x in given]
         elif not expects_run and _is_hub_name(given):
-            paths = [_downloaded(caller, str(given))]
+            paths = [_download(caller, str(given))]
         else:
-            paths = [_existing(caller, given)]
+            paths = [_resolve_existing_path(caller, given)]
         if len(paths) == 1 and (saved := find_checkpoint(paths[0], step)):
             return CheckpointSource(saved, ema, {leaf.path: leaf.name for leaf in leaves})
         source = SafetensorsSource(caller, paths)
         if isinstance(given, str) and _is_hub_name(given):
-            source.where = given
+            source.description = given
     if expects_run:
         raise ValueError(
-            f"{caller}: step= and ema= choose among the weights of a run, but {source.where} is "
+            f"{caller}: step= and ema= choose among the weights of a run, but {source.description} is "
             "none; leave them out."
         )
     return source
@@ -50,7 +50,7 @@ def open_source(
 
 def _is_hub_name(given: Any) -> bool:
     """Whether it reads like ``owner/name``, and not like a mistyped path."""
-    from jdml.models.pretrained.hub import hub_name
+    from jdml.weight_files.hub import hub_name
 
     if not isinstance(given, str) or given.endswith(".safetensors") or hub_name(given) is None:
         return False
@@ -58,8 +58,8 @@ def _is_hub_name(given: Any) -> bool:
     return not Path(given.partition("/")[0]).exists()
 
 
-def _downloaded(caller: str, name: str) -> Path:
-    from jdml.models.pretrained.hub import local_path
+def _download(caller: str, name: str) -> Path:
+    from jdml.weight_files.hub import local_path
 
     try:
         return local_path(name, weights=True)
@@ -69,7 +69,7 @@ def _downloaded(caller: str, name: str) -> Path:
         ) from None
 
 
-def _existing(caller: str, given: Any) -> Path:
+def _resolve_existing_path(caller: str, given: Any) -> Path:
     if not isinstance(given, str | os.PathLike):
         raise ValueError(
             f"{caller}: the source is a {type(given).__name__}; expected the path of a run or of "

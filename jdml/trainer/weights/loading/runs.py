@@ -11,18 +11,18 @@ import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml.models.stored import sizes_of
-from jdml.sharding.rules import axes_of, entry_of
+from jdml.sharding.rules import axes_to_entry, entry_to_axes
 from jdml.train.privacy.guarantee import is_void
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
-from jdml.train.saving.inputs import saved_per_worker
+from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.saving.reading import newest_record
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.frozen import FrozenSplit
 from jdml.train.step.loss.step_number import STEP
-from jdml.train.step.results import saved_result_paths
-from jdml.trainer.task.average import MovingAverage
+from jdml.train.step.method_results import find_saved_result_paths
+from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.weights.conversion import may_overflow
 from jdml.trainer.weights.loading import frozen
 from jdml.trainer.weights.loading.frozen import SavedStep
@@ -30,8 +30,8 @@ from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, Weigh
 
 StepChoice = int | Literal["best", "last"] | None
 
-_STEPS = "model_state/steps"  # of a moving average that warms up
-_MAX_READS, _MIN_READ = 32, 64 * 2**20
+_EMA_STEPS_PATH = "model_state/steps"  # of a moving average that warms up
+_MAX_READS, _MIN_READ_BYTES = 32, 64 * 2**20
 """A model is read in about ``_MAX_READS`` parts of at least ``_MIN_READ`` bytes. The host holds a
 whole part, because stored chunks may cross shards, and a device holds all workers' copies of it."""
 
@@ -60,7 +60,7 @@ def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
     return SavedStep.open(*fitting[-1])
 
 
-class _Paths(NamedTuple):
+class _WeightPaths(NamedTuple):
     """Where a checkpoint has a weight, and its moving average if that is to be used."""
 
     value: str
@@ -79,31 +79,35 @@ class CheckpointSource(WeightSource):
     def __init__(self, saved: SavedStep, ema: bool | None, names: Mapping[str, str]) -> None:
         run, record = folders.absolute(saved.folder).parent, saved.record
         leaves = record["leaves"]
-        self.where = f"step {record['step']} in {saved.folder}"
+        self.description = f"step {record['step']} in {saved.folder}"
         # The record of a best model does not describe the run.
         of_run = record if "step" in leaves else newest_record(run / "checkpoints")
         self._saved, self._frozen, self._names = saved, frozen.find(run, of_run), names
-        self._kinds = leaves | (self._frozen.record["leaves"] if self._frozen else {})
-        self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
+        self._leaf_types = leaves | (self._frozen.record["leaves"] if self._frozen else {})
+        self._per_worker, self._decay = _find_per_worker_paths(saved), (of_run | record).get("ema")
 
         self.overflowed = set()
         self.adapters = record.get("adapters", {})
         self.is_void = is_void(record)
         self.stage_layers = record.get("stage_layers", ())
-        results = saved_result_paths(record)
-        values = {name: results.get(path, path) for name, path in self._below("params").items()}
-        averages = self._below("model_state/average")
+        results = find_saved_result_paths(record)
+        values = {
+            name: results.get(path, path) for name, path in self._get_paths_under("params").items()
+        }
+        averages = self._get_paths_under("model_state/average")
         if averages and averages.keys() <= values.keys():
-            values |= self._below("model_state/model")
-            averages |= self._below("model_state/statistics")
+            values |= self._get_paths_under("model_state/model")
+            averages |= self._get_paths_under("model_state/statistics")
         elif ema:
-            raise ValueError(f"load: {self.where} has no moving average; leave out ema=.")
+            raise ValueError(f"load: {self.description} has no moving average; leave out ema=.")
         else:
             # With a loss that takes `step`, the number lies beside the state of the model.
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
-            values, averages = values | self._below(state), {}
-        if not self._below("params"):  # a state that the user has saved with a Checkpointer
-            values = {names.get(path, path): path for path in self._weights()}
+            values, averages = values | self._get_paths_under(state), {}
+        if not self._get_paths_under(
+            "params"
+        ):  # a state that the user has saved with a Checkpointer
+            values = {names.get(path, path): path for path in self._get_weight_paths()}
         if ema is False:
             averages = {}
         if averages:
@@ -118,56 +122,69 @@ class CheckpointSource(WeightSource):
                 *self.notes,
                 f"step='best' gives the run's best model, of step {best[-1]}",
             ]
-        self._paths = {name: _Paths(path, averages.get(name)) for name, path in values.items()}
+        self._paths = {
+            name: _WeightPaths(path, averages.get(name)) for name, path in values.items()
+        }
 
         inputs, self.tensors = of_run.get("inputs", {}), {}
         for path, (shape, _) in inputs.get("frozen_sums", {}).items():
             digest = inputs["frozen"][path]
-            self.tensors[self._name(path, "params")] = TensorInfo(tuple(shape), None, digest)
+            self.tensors[self._get_name(path, "params")] = TensorInfo(tuple(shape), None, digest)
         for name, path in values.items():
-            shape, dtype = self._kinds[path]["shape"], jnp.dtype(self._kinds[path]["dtype"])
+            shape, dtype = (
+                self._leaf_types[path]["shape"],
+                jnp.dtype(self._leaf_types[path]["dtype"]),
+            )
             self.tensors[name] = TensorInfo(tuple(shape[path in self._per_worker :]), dtype)
 
-    def _weights(self) -> list[str]:
+    def _get_weight_paths(self) -> list[str]:
         """The paths of all arrays but random keys."""
-        return [path for path, kind in self._kinds.items() if not kind["dtype"].startswith("key<")]
+        return [
+            path for path, kind in self._leaf_types.items() if not kind["dtype"].startswith("key<")
+        ]
 
-    def _below(self, top: str) -> dict[str, str]:
+    def _get_paths_under(self, top: str) -> dict[str, str]:
         """The paths below ``top`` by their names."""
-        return {self._name(x, top): x for x in self._weights() if f"{x}/".startswith(f"{top}/")}
+        return {
+            self._get_name(x, top): x
+            for x in self._get_weight_paths()
+            if f"{x}/".startswith(f"{top}/")
+        }
 
-    def _name(self, path: str, top: str) -> str:
+    def _get_name(self, path: str, top: str) -> str:
         inner = path[len(top) + 1 :] or "<root>"
         return self._names.get(inner, inner)
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
-        return [x for part in _parts(requests) for x in self._read_part(part)]
+        return [x for part in _group_requests(requests) for x in self._read_group(part)]
 
-    def _read_part(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
+    def _read_group(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         wanted: dict[str, jax.ShapeDtypeStruct] = {}
         arrays: dict[str, jax.Array] = {}
         for request in requests:
-            paths, sharding = self._paths[request.stored.name], _sharding_as_stored(request)
-            wanted |= {path: self._like(path, sharding) for path in paths if path}
-            if paths.average and _STEPS in self._kinds:
-                wanted[_STEPS] = self._like(_STEPS, sharding.update(spec=PartitionSpec()))
+            paths, sharding = self._paths[request.stored.name], _get_stored_sharding(request)
+            wanted |= {path: self._make_abstract_leaf(path, sharding) for path in paths if path}
+            if paths.average and _EMA_STEPS_PATH in self._leaf_types:
+                wanted[_EMA_STEPS_PATH] = self._make_abstract_leaf(
+                    _EMA_STEPS_PATH, sharding.update(spec=PartitionSpec())
+                )
         for saved in filter(None, (self._saved, self._frozen)):
             if own := {path: x for path, x in wanted.items() if path in saved.record["leaves"]}:
                 arrays |= saved.read(own)
-        shardings = [request.like.sharding for request in requests]
+        shardings = [request.target.sharding for request in requests]
         everywhere = NamedSharding(shardings[0].mesh, PartitionSpec())
-        convert = functools.partial(self._converted, requests)
+        convert = functools.partial(self._convert, requests)
         results, overflows = jax.jit(convert, out_shardings=(shardings, everywhere))(arrays)
         self.overflowed |= {name for name, flag in jax.device_get(overflows).items() if flag}
         return jax.block_until_ready(results)
 
-    def _like(self, path: str, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+    def _make_abstract_leaf(self, path: str, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
         if path in self._per_worker:
             sharding = sharding.update(spec=PartitionSpec(None, *sharding.spec))
-        kind = self._kinds[path]
+        kind = self._leaf_types[path]
         return jax.ShapeDtypeStruct(kind["shape"], jnp.dtype(kind["dtype"]), sharding=sharding)
 
-    def _converted(
+    def _convert(
         self, requests: Sequence[TensorRequest], arrays: dict[str, jax.Array]
     ) -> tuple[list[jax.Array], dict[str, jax.Array]]:
         """The requested arrays, and for those that may overflow, whether they do."""
@@ -177,7 +194,7 @@ class CheckpointSource(WeightSource):
             value, average = self._paths[stored.name]
             x = arrays[average or value]
             if average and self._decay:
-                x = _current_average(x, arrays[value], self._decay, arrays.get(_STEPS))
+                x = _update_average(x, arrays[value], self._decay, arrays.get(_EMA_STEPS_PATH))
             results.append(x.reshape(stored.split).transpose(stored.places).astype(like.dtype))
             if may_overflow(x.dtype, like.dtype):
                 # XLA may skip a conversion whose result is widened again, so the input is tested.
@@ -186,18 +203,20 @@ class CheckpointSource(WeightSource):
         return results, overflows
 
 
-def _per_worker(saved: SavedStep) -> frozenset[str]:
+def _find_per_worker_paths(saved: SavedStep) -> frozenset[str]:
     """The paths of the leaves that have a worker dim; a best model has none."""
     record = saved.record
-    paths = saved_per_worker(record) if "step" in record["leaves"] else frozenset()
+    paths = get_per_worker_paths(record) if "step" in record["leaves"] else frozenset()
     if not paths or "per_worker" in record.get("inputs", {}):
         return paths
     # Up to 0.4 only the saved shardings tell.
-    axes = orbax.one_row_each(folders.arrays_path(folders.absolute(saved.folder), record["step"]))
+    axes = orbax.find_per_worker_candidates(
+        folders.arrays_path(folders.absolute(saved.folder), record["step"])
+    )
     return frozenset(path for path in paths if WORKERS in axes.get(path, ()))
 
 
-def _current_average(
+def _update_average(
     average: jax.Array, x: jax.Array, decay: float, steps: jax.Array | None
 ) -> jax.Array:
     """Adds the saved step's weights to the saved average, which lags one step behind."""
@@ -206,24 +225,26 @@ def _current_average(
         FrozenSplit(jax.tree.structure(()), ()),
     )
     state = {"model": (), "average": average, "statistics": (), "steps": steps}
-    return MovingAverage(decay, one, none, warms_up=steps is not None).current(x, state)[0]
+    return MovingAverage(decay, one, none, warms_up=steps is not None).current_average(x, state)[0]
 
 
-def _sharding_as_stored(request: TensorRequest) -> NamedSharding:
+def _get_stored_sharding(request: TensorRequest) -> NamedSharding:
     """The request's sharding for the tensor, before its dims are split and transposed."""
-    sharding: Any = request.like.sharding
+    sharding: Any = request.target.sharding
     entries = dict(zip(request.stored.places, sharding.spec, strict=False))
     spec, start = [], 0
     for dim in request.stored.dims:
         stop = start + len(sizes_of(dim))
-        spec.append(entry_of(a for n in range(start, stop) for a in axes_of(entries.get(n))))
+        spec.append(
+            axes_to_entry(a for n in range(start, stop) for a in entry_to_axes(entries.get(n)))
+        )
         start = stop
     return NamedSharding(sharding.mesh, PartitionSpec(*spec))
 
 
-def _parts(requests: Sequence[TensorRequest]) -> Iterator[Sequence[TensorRequest]]:
-    sizes = [math.prod(x.like.shape) * x.like.dtype.itemsize for x in requests]
-    enough, start, total = max(_MIN_READ, sum(sizes) // _MAX_READS), 0, 0
+def _group_requests(requests: Sequence[TensorRequest]) -> Iterator[Sequence[TensorRequest]]:
+    sizes = [math.prod(x.target.shape) * x.target.dtype.itemsize for x in requests]
+    enough, start, total = max(_MIN_READ_BYTES, sum(sizes) // _MAX_READS), 0, 0
     for stop, size in enumerate(sizes, 1):
         total += size
         if total >= enough or stop == len(sizes):

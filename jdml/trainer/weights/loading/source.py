@@ -28,7 +28,7 @@ class TensorRequest(NamedTuple):
     """A tensor to read: how it is stored, and the shape, dtype and sharding of the result."""
 
     stored: Stored
-    like: jax.ShapeDtypeStruct
+    target: jax.ShapeDtypeStruct
 
 
 class WeightSource(abc.ABC):
@@ -45,7 +45,7 @@ class WeightSource(abc.ABC):
       overflowed: The tensors whose conversion has overflowed in this process, with the new dtype.
     """
 
-    where: str
+    description: str
     tensors: dict[str, TensorInfo]
     aliases: Mapping[str, str] = {}
     adapters: Mapping[str, Mapping[str, float]] = {}

@@ -4,26 +4,30 @@ import collections
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from jdml.trainer.weights.proposal.layouts import Layout, Order, layouts_of
-from jdml.trainer.weights.proposal.modules import Types, parts_of
-from jdml.trainer.weights.proposal.pairing import Pair, pair_tensors
-from jdml.trainer.weights.proposal.patterns import Rule, rename_rules, selecting
+from jdml.trainer.weights.proposal.layouts import DimOrder, TensorLayout, infer_layouts
+from jdml.trainer.weights.proposal.modules import TensorTypes, split_name
+from jdml.trainer.weights.proposal.pairing import TensorPair, pair_tensors
+from jdml.trainer.weights.proposal.patterns import (
+    RenameRule,
+    make_rename_rules,
+    make_selection_patterns,
+)
 from jdml.trainer.weights.translation import (
     TensorTranslation,
+    apply_substitutions,
     is_square,
     order_from_pytorch,
-    substituted,
 )
 
 
-class Side(NamedTuple):
+class TensorCatalog(NamedTuple):
     """The tensors of a source or a model under all their names, and the names of each weight."""
 
-    types: Types
+    types: TensorTypes
     weights: Sequence[Sequence[str]]
 
 
-class Proposal(NamedTuple):
+class LoadProposal(NamedTuple):
     """The arguments. All patterns but those of ``rules`` are for the names after renaming.
 
     Attributes:
@@ -37,18 +41,20 @@ class Proposal(NamedTuple):
       missing: Patterns for the arrays that only the model has.
     """
 
-    pairs: Sequence[Pair]
-    rules: Sequence[Rule] | None
-    transpose: list[str] | dict[str, Order]
-    doubtful: list[str]
+    pairs: Sequence[TensorPair]
+    rules: Sequence[RenameRule] | None
+    transpose: list[str] | dict[str, DimOrder]
+    uncertain: list[str]
     reshape: list[str]
     unused: list[str]
     missing: list[str]
 
 
-def propose(source: Side, model: Side, given: TensorTranslation) -> Proposal | None:
+def propose_arguments(
+    source: TensorCatalog, model: TensorCatalog, given: TensorTranslation
+) -> LoadProposal | None:
     """Completes what the user has ``given``; None if no tensor fits any array."""
-    names = {old: given.renamed(old) for old in source.types}
+    names = {old: given.translate_name(old) for old in source.types}
     olds = {x: source.types[x] for x, new in names.items() if new and not given.skips([new])}
     news = {
         x: model.types[x] for weight in model.weights if not given.skips(weight) for x in weight
@@ -57,23 +63,23 @@ def propose(source: Side, model: Side, given: TensorTranslation) -> Proposal | N
     holders = {new: old for old in reversed(olds) if (new := names[old]) in news}
     pairs = pair_tensors(olds, news, {old: new for new, old in holders.items() if new})
 
-    layouts = layouts_of({pair.old: pair.new for pair in pairs}, olds, news)
+    layouts = infer_layouts({pair.source_name: pair.model_name for pair in pairs}, olds, news)
     for old, new, *_ in pairs:
         shape = olds[old].shape
-        if given.decides_order(new) and given.layout(old, shape, new, news[new].shape):
-            layouts[old] = Layout(given.order(new, len(shape)))
-    if not (pairs := [pair for pair in pairs if pair.old in layouts]):
+        if given.specifies_order(new) and given.find_layout(old, shape, new, news[new].shape):
+            layouts[old] = TensorLayout(given.get_order(new, len(shape)))
+    if not (pairs := [pair for pair in pairs if pair.source_name in layouts]):
         return None
 
-    targets = {pair.old: pair.new for pair in pairs}
+    targets = {pair.source_name: pair.model_name for pair in pairs}
     paired = set(targets.values())
     filled = {x for weight in model.weights if not paired.isdisjoint(weight) for x in weight}
-    rules: list[Rule] | None = []
-    if not _renames_right(names, targets, filled):
-        rules = rename_rules(pairs)
+    rules: list[RenameRule] | None = []
+    if not _is_valid_renaming(names, targets, filled):
+        rules = make_rename_rules(pairs)
         table = {rule.pattern: rule.replacement for rule in rules}
-        names = {old: substituted(table, old) for old in names}
-        if not _renames_right(names, targets, filled):
+        names = {old: apply_substitutions(table, old) for old in names}
+        if not _is_valid_renaming(names, targets, filled):
             rules, names = None, {old: targets.get(old) for old in names}
 
     unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
@@ -83,36 +89,41 @@ def propose(source: Side, model: Side, given: TensorTranslation) -> Proposal | N
         for old, new in targets.items()
         if tuple(olds[old].shape[dim] for dim in layouts[old].order) != news[new].shape
     }
-    return Proposal(
+    return LoadProposal(
         pairs,
         rules,
-        _transpose(targets, layouts, olds),
-        [new for old, new in targets.items() if layouts[old].is_doubtful],
-        selecting(split, filled - split),
-        selecting({x for x in unused if x and x not in missing}, filled, with_prefixes=True),
-        selecting(missing, filled, with_prefixes=True),
+        _propose_transpose(targets, layouts, olds),
+        [new for old, new in targets.items() if layouts[old].is_uncertain],
+        make_selection_patterns(split, filled - split),
+        make_selection_patterns(
+            {x for x in unused if x and x not in missing}, filled, with_prefixes=True
+        ),
+        make_selection_patterns(missing, filled, with_prefixes=True),
     )
 
 
-def _transpose(
-    targets: Mapping[str, str], layouts: Mapping[str, Layout], source: Types
-) -> list[str] | dict[str, Order]:
+def _propose_transpose(
+    targets: Mapping[str, str], layouts: Mapping[str, TensorLayout], source: TensorTypes
+) -> list[str] | dict[str, DimOrder]:
     """Patterns for the transposed tensors, with axes if PyTorch's order does not serve all."""
     orders = {new: layouts[old].order for old, new in targets.items()}
     turned = {name for name, order in orders.items() if list(order) != sorted(order)}
-    endings = {parts_of(name).ending for name in turned}
+    endings = {split_name(name).ending for name in turned}
     # ``load`` warns of a square kernel among transposed ones, unless it is told its order.
     square = {new for old, new in targets.items() if is_square(source[old].shape)}
-    chosen = turned | {name for name in square if parts_of(name).ending in endings}
+    chosen = turned | {name for name in square if split_name(name).ending in endings}
     if all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen):
-        return selecting(chosen, orders.keys() - chosen)
+        return make_selection_patterns(chosen, orders.keys() - chosen)
     groups = collections.defaultdict(set)
     for name in sorted(chosen):
         groups[orders[name]].add(name)
-    return {"|".join(selecting(x, orders.keys() - x)): order for order, x in groups.items()}
+    return {
+        "|".join(make_selection_patterns(x, orders.keys() - x)): order
+        for order, x in groups.items()
+    }
 
 
-def _renames_right(
+def _is_valid_renaming(
     names: Mapping[str, str | None], targets: Mapping[str, str], filled: set[str]
 ) -> bool:
     """Whether the paired tensors get their targets, and no other gets in their way."""

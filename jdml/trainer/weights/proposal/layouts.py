@@ -4,21 +4,21 @@ import collections
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from jdml.trainer.weights.proposal.modules import TensorType, Types, parts_of
-from jdml.trainer.weights.translation import layout, order_from_pytorch
+from jdml.trainer.weights.proposal.modules import TensorType, TensorTypes, split_name
+from jdml.trainer.weights.translation import find_stored_layout, order_from_pytorch
 
-Order = tuple[int, ...]
+DimOrder = tuple[int, ...]
 """The argument of ``np.transpose``."""
 
 
-class Layout(NamedTuple):
+class TensorLayout(NamedTuple):
     """The order of a tensor's dims, and whether its shape and name leave that order in doubt."""
 
-    order: Order
-    is_doubtful: bool = False
+    order: DimOrder
+    is_uncertain: bool = False
 
 
-def fitting_orders(old: TensorType, new: TensorType, ending: str) -> list[Order]:
+def find_matching_orders(old: TensorType, new: TensorType, ending: str) -> list[DimOrder]:
     """Of the stored order and PyTorch's, those that fit an array whose name has this ending."""
     if old.is_float != new.is_float:
         return []
@@ -26,38 +26,42 @@ def fitting_orders(old: TensorType, new: TensorType, ending: str) -> list[Order]
     if len(old.shape) > 1 and ending != "embedding":
         orders.append(order_from_pytorch(len(old.shape)))
     for may_split in (False, True):
-        if found := [x for x in orders if layout("", old.shape, x, new.shape, may_split)]:
+        if found := [
+            x for x in orders if find_stored_layout("", old.shape, x, new.shape, may_split)
+        ]:
             return found
     return []
 
 
-def usual_order(old_ending: str, new_ending: str, ndim: int) -> Order:
+def get_conventional_order(old_ending: str, new_ending: str, ndim: int) -> DimOrder:
     """PyTorch's ``weight`` is the transpose of Flax's ``kernel``."""
     is_kernel = old_ending == "weight" and new_ending in ("kernel", "w")
     return order_from_pytorch(ndim) if is_kernel else tuple(range(ndim))
 
 
-def layouts_of(pairs: Mapping[str, str], source: Types, model: Types) -> dict[str, Layout]:
+def infer_layouts(
+    pairs: Mapping[str, str], source: TensorTypes, model: TensorTypes
+) -> dict[str, TensorLayout]:
     """The layout of each tensor in ``pairs``, which maps the source's names to the model's.
 
     A square matrix fits either way. It follows the matrices with the same endings that do not.
     """
     orders, kinds = {}, {}
-    votes: dict[tuple[str, str, int], list[Order]] = collections.defaultdict(list)
+    votes: dict[tuple[str, str, int], list[DimOrder]] = collections.defaultdict(list)
     for old, new in pairs.items():
-        kinds[old] = parts_of(old).ending, parts_of(new).ending, len(source[old].shape)
-        orders[old] = fitting_orders(source[old], model[new], kinds[old][1])
+        kinds[old] = split_name(old).ending, split_name(new).ending, len(source[old].shape)
+        orders[old] = find_matching_orders(source[old], model[new], kinds[old][1])
         if len(orders[old]) == 1:
             votes[kinds[old]] += orders[old]
     counts = {kind: collections.Counter(x) for kind, x in votes.items()}
 
-    def decided(old: str) -> Layout:
+    def decided(old: str) -> TensorLayout:
         kind, seen = kinds[old], counts.get(kinds[old], collections.Counter())
-        usual = usual_order(*kind)
+        usual = get_conventional_order(*kind)
         likely = max(seen, key=lambda order: (seen[order], order == usual), default=usual)
         if len(orders[old]) == 1:
-            return Layout(orders[old][0], is_doubtful=orders[old] != [likely])
+            return TensorLayout(orders[old][0], is_uncertain=orders[old] != [likely])
         is_unknown = not seen and kind[0] != kind[1] and kind[1] != "kernel"
-        return Layout(likely, is_doubtful=len(seen) > 1 or is_unknown)
+        return TensorLayout(likely, is_uncertain=len(seen) > 1 or is_unknown)
 
     return {old: decided(old) for old in pairs if orders[old]}

@@ -4,39 +4,47 @@ import collections
 import math
 from collections.abc import Iterator, Sequence
 
-from jdml.trainer.weights.proposal.modules import NUMBER, Types, numbers_of, parts_of, template_of
+from jdml.trainer.weights.proposal.modules import (
+    NUMBER,
+    TensorTypes,
+    get_numbers,
+    get_template,
+    split_name,
+)
 
 
-def listing(types: Types) -> list[str]:
+def format_listing(types: TensorTypes) -> list[str]:
     """Lines such as ``layer.{0-5}.query.weight [8, 8], bias [8]``."""
     tensors = collections.defaultdict(list)
     for name in sorted(types, key=lambda name: (-len(types[name].shape), name)):
-        ending = parts_of(name).ending
+        ending = split_name(name).ending
         tensors[name.removesuffix(ending)].append(f"{ending} {list(types[name].shape)}")
     families = collections.defaultdict(list)
-    for path in sorted(tensors, key=lambda path: (template_of(path), numbers_of(path))):
-        families[template_of(path), ", ".join(tensors[path])].append(path)
-    lines = [path + shapes for (_, shapes), paths in families.items() for path in _folded(paths)]
-    return sorted(lines, key=_natural_order)
+    for path in sorted(tensors, key=lambda path: (get_template(path), get_numbers(path))):
+        families[get_template(path), ", ".join(tensors[path])].append(path)
+    lines = [
+        path + shapes for (_, shapes), paths in families.items() for path in _collapse_paths(paths)
+    ]
+    return sorted(lines, key=_natural_sort_key)
 
 
-def _natural_order(line: str) -> str:
+def _natural_sort_key(line: str) -> str:
     return NUMBER.sub(lambda number: number[0].zfill(9), line.replace("{", "").lower())
 
 
-def _folded(paths: Sequence[str]) -> Iterator[str]:
+def _collapse_paths(paths: Sequence[str]) -> Iterator[str]:
     """Paths with sets of numbers, of which every combination exists."""
-    columns = [sorted(set(x)) for x in zip(*map(numbers_of, paths), strict=True)]
+    columns = [sorted(set(x)) for x in zip(*map(get_numbers, paths), strict=True)]
     if math.prod(map(len, columns)) <= len(paths):
         texts = iter(columns)
-        yield NUMBER.sub(lambda number: _set(next(texts)) or number[0], paths[0])
+        yield NUMBER.sub(lambda number: _format_number_set(next(texts)) or number[0], paths[0])
         return
     position = next(n for n, column in enumerate(columns) if len(column) > 1)
     for value in columns[position]:
-        yield from _folded([path for path in paths if numbers_of(path)[position] == value])
+        yield from _collapse_paths([path for path in paths if get_numbers(path)[position] == value])
 
 
-def _set(values: Sequence[int]) -> str | None:
+def _format_number_set(values: Sequence[int]) -> str | None:
     if len(values) == 1:
         return None
     is_range = values[-1] - values[0] == len(values) - 1

@@ -24,7 +24,7 @@ class TensorType(NamedTuple):
     is_float: bool
 
 
-Types = Mapping[str, TensorType]
+TensorTypes = Mapping[str, TensorType]
 """The tensors of one side, by name."""
 
 
@@ -36,18 +36,18 @@ class NameParts(NamedTuple):
     ending: str
 
 
-class Module(NamedTuple):
+class TensorModule(NamedTuple):
     """A layer, with the name of its tensor for each role; any other tensor is a module alone."""
 
     path: str
     tensors: dict[str, str]
 
 
-Family = tuple[Module, ...]
+ModuleFamily = tuple[TensorModule, ...]
 """Modules that differ only in their first numbers, in the order of these."""
 
 
-def parts_of(name: str) -> NameParts:
+def split_name(name: str) -> NameParts:
     """Splits a name at its last dot or slash."""
     name = COLLECTION.sub("", name)
     cut = max(name.rfind("."), name.rfind("/"))
@@ -56,55 +56,55 @@ def parts_of(name: str) -> NameParts:
 
 def has_role(name: str) -> bool:
     """Whether the name ends like a weight, a bias or a statistic of a standard layer."""
-    return parts_of(name).ending in _ROLES
+    return split_name(name).ending in _ROLES
 
 
-def template_of(path: str) -> str:
+def get_template(path: str) -> str:
     """The path with ``#`` for each number."""
     return NUMBER.sub("#", path)
 
 
-def numbers_of(path: str) -> tuple[int, ...]:
+def get_numbers(path: str) -> tuple[int, ...]:
     """The numbers in a path."""
     return tuple(map(int, NUMBER.findall(path)))
 
 
-def modules_of(names: Collection[str]) -> list[Module]:
+def group_into_modules(names: Collection[str]) -> list[TensorModule]:
     """The modules to which the tensors belong."""
     layers: dict[str, dict[str, str]] = {}
     alone = []
     for name in names:
-        path, _, ending = parts_of(name)
+        path, _, ending = split_name(name)
         # In Haiku, b is the bias of w. Elsewhere it may be anything, such as a factor of LoRA.
         is_standard = ending in _ROLES and (ending != "b" or f"{name[:-1]}w" in names)
         if is_standard and _ROLES[ending] not in layers.get(path, ()):
             layers.setdefault(path, {})[_ROLES[ending]] = name
         else:
-            alone.append(Module(COLLECTION.sub("", name), {"weight": name}))
-    return [Module(*layer) for layer in layers.items()] + alone
+            alone.append(TensorModule(COLLECTION.sub("", name), {"weight": name}))
+    return [TensorModule(*layer) for layer in layers.items()] + alone
 
 
-def families_of(modules: Sequence[Module]) -> list[Family]:
+def find_families(modules: Sequence[TensorModule]) -> list[ModuleFamily]:
     """All families, also those within larger ones.
 
     A name does not show which of its numbers count layers. So ``layer.0.fc1`` is in the families
     ``layer.#.fc#`` and ``layer.#.fc1``, and it is a family alone.
     """
     groups = collections.defaultdict(list)
-    for index, module in sorted(enumerate(modules), key=lambda x: numbers_of(x[1].path)):
-        numbers = numbers_of(module.path)
+    for index, module in sorted(enumerate(modules), key=lambda x: get_numbers(x[1].path)):
+        numbers = get_numbers(module.path)
         for num_folded in range(len(numbers) + 1):
-            groups[template_of(module.path), numbers[num_folded:]].append(index)
+            groups[get_template(module.path), numbers[num_folded:]].append(index)
     distinct = dict.fromkeys(map(tuple, groups.values()))
     return [tuple(modules[index] for index in group) for group in distinct]
 
 
-def numbering_of(family: Family) -> tuple[tuple[int, ...], ...]:
+def get_numbering(family: ModuleFamily) -> tuple[tuple[int, ...], ...]:
     """For each number that varies in a family, its rank in each member."""
-    columns = zip(*(numbers_of(module.path) for module in family), strict=True)
-    return tuple(_ranks(column) for column in columns if len(set(column)) > 1)
+    columns = zip(*(get_numbers(module.path) for module in family), strict=True)
+    return tuple(_to_ranks(column) for column in columns if len(set(column)) > 1)
 
 
-def _ranks(values: Sequence[int]) -> tuple[int, ...]:
+def _to_ranks(values: Sequence[int]) -> tuple[int, ...]:
     rank_of = {value: rank for rank, value in enumerate(sorted(set(values)))}
     return tuple(rank_of[value] for value in values)

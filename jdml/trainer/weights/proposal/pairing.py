@@ -13,29 +13,29 @@ from typing import NamedTuple
 import numpy as np
 from scipy.optimize import linear_sum_assignment
 
-from jdml.trainer.weights.proposal.layouts import fitting_orders, usual_order
+from jdml.trainer.weights.proposal.layouts import find_matching_orders, get_conventional_order
 from jdml.trainer.weights.proposal.modules import (
-    Family,
-    Module,
+    ModuleFamily,
+    TensorModule,
     TensorType,
-    Types,
-    families_of,
-    modules_of,
-    numbering_of,
-    parts_of,
-    template_of,
+    TensorTypes,
+    find_families,
+    get_numbering,
+    get_template,
+    group_into_modules,
+    split_name,
 )
-from jdml.trainer.weights.proposal.words import Vocabulary, Wording
+from jdml.trainer.weights.proposal.words import NameAnalyzer, NameFeatures
 
 _MAX_CANDIDATES = 100_000
 """More pairs of families are not compared, because finding their ties would take minutes."""
-_HINT = 1e-4  # the weight of a hint, which must never add up to a piece of evidence
+_TIE_BREAK_WEIGHT = 1e-4  # the weight of a hint, which must never add up to a piece of evidence
 
-_Signature = tuple[tuple[str, str, TensorType], ...]
+_ModuleSignature = tuple[tuple[str, str, TensorType], ...]
 """The role, ending and type of each tensor of a module."""
 
 
-class Pair(NamedTuple):
+class TensorPair(NamedTuple):
     """A tensor of the source, and the model's array for it.
 
     Attributes:
@@ -44,31 +44,35 @@ class Pair(NamedTuple):
       is_by_size: Whether nothing but their sizes speaks for the pair.
     """
 
-    old: str
-    new: str
-    rival: str | None = None
+    source_name: str
+    model_name: str
+    alternative: str | None = None
     is_by_size: bool = False
 
 
-class _Round(NamedTuple):
+class _CandidateFamilies(NamedTuple):
     """Families of one size, and the evidence from their shapes; 0 where two do not fit."""
 
-    olds: list[Family]
-    news: list[Family]
-    evidence: np.ndarray
+    source_families: list[ModuleFamily]
+    model_families: list[ModuleFamily]
+    scores: np.ndarray
 
 
-def pair_tensors(source: Types, model: Types, given: Mapping[str, str]) -> list[Pair]:
+def pair_tensors(
+    source: TensorTypes, model: TensorTypes, given: Mapping[str, str]
+) -> list[TensorPair]:
     """Pairs as many tensors as it can. The ``given`` pairs stay, even if their shapes differ."""
-    olds, news = modules_of(source), modules_of(model)
-    of_source, of_model = Vocabulary(olds, news), Vocabulary(news, olds)
-    pairs = {old: Pair(old, new) for old, new in given.items()}
+    olds, news = group_into_modules(source), group_into_modules(model)
+    of_source, of_model = NameAnalyzer(olds, news), NameAnalyzer(news, olds)
+    pairs = {old: TensorPair(old, new) for old, new in given.items()}
     taken = set(given.values())
 
-    def add(old: Module, new: Module, rival: str | None = None, is_by_size: bool = False) -> None:
+    def add(
+        old: TensorModule, new: TensorModule, rival: str | None = None, is_by_size: bool = False
+    ) -> None:
         for role, name in old.tensors.items():
             if role in new.tensors and name not in pairs and new.tensors[role] not in taken:
-                pairs[name] = Pair(name, new.tensors[role], rival, is_by_size)
+                pairs[name] = TensorPair(name, new.tensors[role], rival, is_by_size)
                 taken.add(new.tensors[role])
 
     owners = {name: module for module in news for name in module.tensors.values()}
@@ -78,66 +82,85 @@ def pair_tensors(source: Types, model: Types, given: Mapping[str, str]) -> list[
     while True:
         olds = [x for x in olds if pairs.keys().isdisjoint(x.tensors.values())]
         news = [x for x in news if taken.isdisjoint(x.tensors.values())]
-        if (found := next(_rounds(olds, news, source, model), None)) is None:
+        if (found := next(_find_candidates(olds, news, source, model), None)) is None:
             return list(pairs.values())
-        words = list(map(of_source.wording, found.olds)), list(map(of_model.wording, found.news))
+        words = (
+            list(map(of_source.get_features, found.source_families)),
+            list(map(of_model.get_features, found.model_families)),
+        )
         for row, column, rival in _assign(found, *words):
-            has_no_word = words[0][row].telling.isdisjoint(words[1][column].telling)
-            for old, new in zip(found.olds[row], found.news[column], strict=True):
-                add(old, new, rival, is_by_size=has_no_word and len(found.olds[row]) == 1)
+            has_no_word = words[0][row].distinctive.isdisjoint(words[1][column].distinctive)
+            for old, new in zip(
+                found.source_families[row], found.model_families[column], strict=True
+            ):
+                add(
+                    old, new, rival, is_by_size=has_no_word and len(found.source_families[row]) == 1
+                )
 
 
-def _rounds(
-    olds: Sequence[Module], news: Sequence[Module], source: Types, model: Types
-) -> Iterator[_Round]:
+def _find_candidates(
+    olds: Sequence[TensorModule],
+    news: Sequence[TensorModule],
+    source: TensorTypes,
+    model: TensorTypes,
+) -> Iterator[_CandidateFamilies]:
     """For each size of family, from the largest, the families that fit one of the other side."""
-    by_size: dict[int, tuple[list[Family], list[Family]]] = collections.defaultdict(
+    by_size: dict[int, tuple[list[ModuleFamily], list[ModuleFamily]]] = collections.defaultdict(
         lambda: ([], [])
     )
     for side, modules in enumerate((olds, news)):
-        for family in families_of(modules):
+        for family in find_families(modules):
             by_size[len(family)][side].append(family)
     for _, (rows, columns) in sorted(by_size.items(), reverse=True):
         if not (rows and columns):
             continue
-        of_rows, row_kinds = _kinds(rows, source)
-        of_columns, column_kinds = _kinds(columns, model)
-        by_kind = np.array([[_evidence(old, new) for new in column_kinds] for old in row_kinds])
+        of_rows, row_kinds = _index_signatures(rows, source)
+        of_columns, column_kinds = _index_signatures(columns, model)
+        by_kind = np.array(
+            [[_score_families(old, new) for new in column_kinds] for old in row_kinds]
+        )
         kept_rows = np.flatnonzero(by_kind[of_rows].any(axis=1))
         kept_columns = np.flatnonzero(by_kind[:, of_columns].any(axis=0))
         if 0 < len(kept_rows) * len(kept_columns) <= _MAX_CANDIDATES:
             evidence = by_kind[np.ix_(of_rows[kept_rows], of_columns[kept_columns])]
-            yield _Round([rows[i] for i in kept_rows], [columns[i] for i in kept_columns], evidence)
+            yield _CandidateFamilies(
+                [rows[i] for i in kept_rows], [columns[i] for i in kept_columns], evidence
+            )
 
 
-class _Kind(NamedTuple):
+class _FamilySignature(NamedTuple):
     """All that decides whether a family fits another."""
 
-    signatures: tuple[_Signature, ...]
+    signatures: tuple[_ModuleSignature, ...]
     numbering: tuple[tuple[int, ...], ...]
 
 
-def _kinds(families: Sequence[Family], types: Types) -> tuple[np.ndarray, list[_Kind]]:
+def _index_signatures(
+    families: Sequence[ModuleFamily], types: TensorTypes
+) -> tuple[np.ndarray, list[_FamilySignature]]:
     """For each family the index of its kind, and the distinct kinds."""
 
-    def signature(module: Module) -> _Signature:
-        return tuple((role, parts_of(x).ending, types[x]) for role, x in module.tensors.items())
+    def signature(module: TensorModule) -> _ModuleSignature:
+        return tuple((role, split_name(x).ending, types[x]) for role, x in module.tensors.items())
 
-    kinds: dict[_Kind, int] = {}
-    own = (_Kind(tuple(map(signature, family)), numbering_of(family)) for family in families)
+    kinds: dict[_FamilySignature, int] = {}
+    own = (
+        _FamilySignature(tuple(map(signature, family)), get_numbering(family))
+        for family in families
+    )
     return np.array([kinds.setdefault(kind, len(kinds)) for kind in own]), list(kinds)
 
 
-def _evidence(old: _Kind, new: _Kind) -> int:
+def _score_families(old: _FamilySignature, new: _FamilySignature) -> int:
     # Stages of layers may be one list of layers on the other side, if their widths confirm it. But
     # twelve layers with one norm are not six layers with two.
     if old.numbering != new.numbering and len(set(old.signatures)) == 1:
         return 0
-    return min(map(_evidence_of_shapes, old.signatures, new.signatures))
+    return min(map(_score_shapes, old.signatures, new.signatures))
 
 
 @functools.lru_cache(4096)
-def _evidence_of_shapes(old: _Signature, new: _Signature) -> int:
+def _score_shapes(old: _ModuleSignature, new: _ModuleSignature) -> int:
     """0 if two modules do not fit; else 1, and 1 each for equal roles and for the usual layout."""
     olds, news = ({role for role, *_ in signature} for signature in (old, new))
     is_usual = True
@@ -145,46 +168,50 @@ def _evidence_of_shapes(old: _Signature, new: _Signature) -> int:
         return 0
     for role, old_ending, old_type in old:
         for new_ending, new_type in (x[1:] for x in new if x[0] == role):
-            if not (orders := fitting_orders(old_type, new_type, new_ending)):
+            if not (orders := find_matching_orders(old_type, new_type, new_ending)):
                 return 0
-            is_usual &= usual_order(old_ending, new_ending, len(old_type.shape)) in orders
+            is_usual &= (
+                get_conventional_order(old_ending, new_ending, len(old_type.shape)) in orders
+            )
     return 1 + (olds == news) + is_usual
 
 
 def _assign(
-    found: _Round, olds: Sequence[Wording], news: Sequence[Wording]
+    candidates: _CandidateFamilies, olds: Sequence[NameFeatures], news: Sequence[NameFeatures]
 ) -> Iterator[tuple[int, int, str | None]]:
     """The row and the column of each pair, and its rival if it is a tie."""
-    fits = found.evidence > 0
-    shared = np.array([[len(old.telling & new.telling) for new in news] for old in olds])
-    hints = np.array([[_hint(old, new) for new in news] for old in olds])
-    evidence = fits * (found.evidence + shared)
-    best = _best(evidence + fits * _HINT * hints)
+    fits = candidates.scores > 0
+    shared = np.array([[len(old.distinctive & new.distinctive) for new in news] for old in olds])
+    hints = np.array([[_score_tie_break(old, new) for new in news] for old in olds])
+    evidence = fits * (candidates.scores + shared)
+    best = _solve_assignment(evidence + fits * _TIE_BREAK_WEIGHT * hints)
     total = sum(evidence[pair] for pair in best.items())
     for row, column in best.items():
         without = evidence.copy()
         without[row, column] = 0
-        other, rival = _best(without), None
+        other, rival = _solve_assignment(without), None
         if sum(evidence[pair] for pair in other.items()) == total:
-            rivals = [found.olds[x] for x, y in other.items() if y == column]
-            rival = _name_of(rivals[0] if rivals else found.news[other.get(row, column)])
+            rivals = [candidates.source_families[x] for x, y in other.items() if y == column]
+            rival = _format_family(
+                rivals[0] if rivals else candidates.model_families[other.get(row, column)]
+            )
         yield row, column, rival
 
 
-def _hint(old: Wording, new: Wording) -> float:
+def _score_tie_break(old: NameFeatures, new: NameFeatures) -> float:
     """Breaks a tie in favor of the same place in the layer, and of names with few other words."""
-    unlike = len(old.telling ^ new.telling) + len(old.vague ^ new.vague)
-    return old.place * new.place + 1 / (1 + unlike)
+    unlike = len(old.distinctive ^ new.distinctive) + len(old.generic ^ new.generic)
+    return old.position_hint * new.position_hint + 1 / (1 + unlike)
 
 
-def _best(scores: np.ndarray) -> dict[int, int]:
+def _solve_assignment(scores: np.ndarray) -> dict[int, int]:
     """The column for each row in the assignment with the largest sum, without pairs of score 0."""
     rows, columns = linear_sum_assignment(scores, maximize=True)
     return {int(x): int(y) for x, y in zip(rows, columns, strict=True) if scores[x, y] > 0}
 
 
-def _name_of(family: Family) -> str:
+def _format_family(family: ModuleFamily) -> str:
     """The path of a family, with ``#`` in each part that differs between its members."""
     first, last = (module.path.replace(".", "/").split("/") for module in (family[0], family[-1]))
-    parts = (x if x == y else template_of(x) for x, y in zip(first, last, strict=True))
+    parts = (x if x == y else get_template(x) for x, y in zip(first, last, strict=True))
     return ("." if "." in family[0].path else "/").join(parts)

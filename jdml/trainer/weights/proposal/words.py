@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from jdml.trainer.weights.proposal.modules import (
-    Family,
-    Module,
-    numbers_of,
-    parts_of,
-    template_of,
+    ModuleFamily,
+    TensorModule,
+    get_numbers,
+    get_template,
+    split_name,
 )
 
 _PHRASES = {
@@ -35,9 +35,9 @@ _SPELLINGS = {
     "dense": "fc lin linear proj projection",
 }
 _SYNONYMS = {word: usual for usual, words in _SPELLINGS.items() for word in words.split()}
-_VAGUE = frozenset(("dense", "layer", "layers", "block", "blocks", "model", "self"))
+_GENERIC_WORDS = frozenset(("dense", "layer", "layers", "block", "blocks", "model", "self"))
 """Words that one author writes and another omits, so they prove nothing."""
-_PLACES = {
+_POSITION_HINTS = {
     **dict.fromkeys(("before", "pre", "input", "attention", "query", "gate"), -1.0),
     "key": -0.5,
     **dict.fromkeys(("after", "post", "postattention", "mlp", "output", "final"), 1.0),
@@ -46,7 +46,7 @@ _PLACES = {
 _SHORTEST_STEM = 3
 
 
-class Wording(NamedTuple):
+class NameFeatures(NamedTuple):
     """What the name of a family says.
 
     Attributes:
@@ -56,12 +56,12 @@ class Wording(NamedTuple):
       place: Negative if it seems to come early in its layer, and positive if late.
     """
 
-    telling: frozenset[str]
-    vague: frozenset[str]
-    place: float
+    distinctive: frozenset[str]
+    generic: frozenset[str]
+    position_hint: float
 
 
-class Vocabulary:
+class NameAnalyzer:
     """Reads the names of one side.
 
     Args:
@@ -69,40 +69,40 @@ class Vocabulary:
       others: Those of the other side, which may abbreviate a word, as in ``conv`` or ``embed``.
     """
 
-    def __init__(self, modules: Sequence[Module], others: Sequence[Module]) -> None:
-        self._known = {word for module in (*modules, *others) for word in _words_of(module)}
+    def __init__(self, modules: Sequence[TensorModule], others: Sequence[TensorModule]) -> None:
+        self._known = {word for module in (*modules, *others) for word in _get_words(module)}
         self._values: dict[tuple[str, int], set[int]] = collections.defaultdict(set)
         for module in modules:
-            for position, number in enumerate(numbers_of(module.path)):
-                self._values[template_of(module.path), position].add(number)
+            for position, number in enumerate(get_numbers(module.path)):
+                self._values[get_template(module.path), position].add(number)
 
-    def wording(self, family: Family) -> Wording:
+    def get_features(self, family: ModuleFamily) -> NameFeatures:
         """The words of a family, and the ranks of the numbers that all its members share."""
-        words, template = _words_of(family[0]), template_of(family[0].path)
-        place, ranks = sum(_PLACES.get(word, 0.0) for word in words), list[str]()
-        columns = zip(*(numbers_of(module.path) for module in family), strict=True)
+        words, template = _get_words(family[0]), get_template(family[0].path)
+        place, ranks = sum(_POSITION_HINTS.get(word, 0.0) for word in words), list[str]()
+        columns = zip(*(get_numbers(module.path) for module in family), strict=True)
         for position, column in enumerate(columns):
             values = sorted(self._values[template, position])
             if len(set(column)) == 1 < len(values):
                 rank = values.index(column[0])
                 ranks.append(f"#{len(ranks)}={rank}")
                 place += 2 * rank / (len(values) - 1) - 1
-        telling = frozenset((*map(self._stem, words - _VAGUE), *ranks))
-        return Wording(telling, words & _VAGUE, place)
+        telling = frozenset((*map(self._stem, words - _GENERIC_WORDS), *ranks))
+        return NameFeatures(telling, words & _GENERIC_WORDS, place)
 
     def _stem(self, word: str) -> str:
         stems = (word[:length] for length in range(_SHORTEST_STEM, len(word)))
         return next((stem for stem in stems if stem in self._known), word)
 
 
-def _words_of(module: Module) -> frozenset[str]:
+def _get_words(module: TensorModule) -> frozenset[str]:
     """The words of its path; Flax also names the kind of a layer in that of its weight."""
-    endings = {parts_of(name).ending for name in module.tensors.values()} & {"scale", "embedding"}
-    return _split(" ".join((template_of(module.path), *endings)))
+    endings = {split_name(name).ending for name in module.tensors.values()} & {"scale", "embedding"}
+    return _split_into_words(" ".join((get_template(module.path), *endings)))
 
 
 @functools.lru_cache(1024)
-def _split(text: str) -> frozenset[str]:
+def _split_into_words(text: str) -> frozenset[str]:
     text = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", text).lower()
     for phrase, replacement in _PHRASES.items():
         text = re.sub(phrase, replacement, text)

@@ -1,0 +1,141 @@
+"""Encodes what one stage sends to another, token by token.
+
+A token is a vector along an array's last dim. Each is encoded by itself, so that a token with large
+values does not coarsen the others, and so that the result does not depend on how batch and sequence
+are divided. Other dims are never merged: XLA's partitioner keeps their sharding.
+
+There is no error feedback, because the next micro-batch has other samples.
+
+Reference: Ryabinin et al., "SWARM Parallelism", ICML 2023 (8-bit activations between stages).
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._typing import PyTree
+from jdml.communicate.codecs import Codec, Payload
+from jdml.communicate.codecs.base import fill_up
+from jdml.communicate.codecs.block_codes import BlockCodes
+from jdml.communicate.codecs.packing import pack, unpack
+
+MIN_CODEC_BITS = 4
+"""Codecs with fewer bits for an element rely on error feedback, or on a mean over many workers."""
+
+
+def check_codec(name: str, codec: Any, num_stages: int) -> None:
+    """Raises ``ValueError`` unless the argument ``name`` is None or a codec for tokens."""
+    if codec is None:
+        return
+    if num_stages == 1:
+        raise ValueError(f"pipeline: {name} has no effect with one stage. Leave it out.")
+    if isinstance(codec, str):
+        reason = "is not a plain codec, but a string; the codecs are in jdml.communicate.codecs"
+    elif not isinstance(codec, Codec):
+        reason = "is not a plain codec; a pipeline cannot use error feedback or PowerSGD"
+    elif codec.is_sparse or codec.bits_per_element(1 << 16) < MIN_CODEC_BITS:
+        reason = "loses too much without error feedback, which a pipeline cannot use"
+    else:
+        return
+    raise ValueError(
+        f"pipeline: {name}={codec!r} {reason}. Use a dense codec of at least {MIN_CODEC_BITS} bits: "
+        "int8(), int4(), fp8() or bf16()."
+    )
+
+
+def mark_activations(x: PyTree) -> list[bool]:
+    """For each leaf, whether a codec applies: to the float leaves with most dims, at least two."""
+    ranks = [a.ndim * jnp.issubdtype(a.dtype, jnp.floating) for a in jax.tree.leaves(x)]
+    return [rank == max(*ranks, 2) for rank in ranks]
+
+
+def token_width(x: PyTree) -> int:
+    """The last dim of x's first activation.
+
+    Raises:
+      ValueError: x has none.
+    """
+    for a, applies in zip(jax.tree.leaves(x), mark_activations(x), strict=True):
+        if applies:
+            return int(a.shape[-1])
+    raise ValueError(
+        "pipeline: a codec needs a float array [batch, ..., width] between the layers, but `first` "
+        f"returns {jax.tree.map(lambda a: f'{a.dtype}{list(a.shape)}', x)}. Leave out the codec."
+    )
+
+
+def fit_codec_to_width(codec: Codec, width: int) -> Codec:
+    """The codec with the blocks that result from halving a token until the parts are short enough.
+
+    So a token needs hardly any padding, and its blocks can be sharded like the token itself.
+    """
+    if not isinstance(codec, BlockCodes) or not dataclasses.is_dataclass(codec):
+        return codec
+    num_blocks = codec.granularity // codec.block
+    while num_blocks * codec.block < width:
+        num_blocks *= 2
+    return dataclasses.replace(codec, block=-(-width // num_blocks))
+
+
+def token_bytes(codec: Codec, width: int) -> int:
+    """Bytes of an encoded token of ``width`` elements."""
+    codec = fit_codec_to_width(codec, width)
+    return codec.payload_bytes(codec.padded_length(width))
+
+
+def encode_tokens(codec: Codec, tokens: jax.Array, key: jax.Array | None) -> Payload:
+    """The payload of floats ``[tokens, width]``."""
+    width = tokens.shape[1]
+    codec = fit_codec_to_width(codec, width)
+    padded = jax.vmap(lambda token: fill_up(token, codec.padded_length(width), codec.fill))
+    return codec.encode_rows(padded(tokens.astype(jnp.float32)), key)
+
+
+def decode_tokens(codec: Codec, payload: Payload, width: int) -> jax.Array:
+    """The inverse of :func:`encode_tokens`, in f32."""
+    codec = fit_codec_to_width(codec, width)
+    return codec.decode_rows(payload, codec.padded_length(width))[:, :width]
+
+
+def encode(codec: Codec, x: jax.Array, key: jax.Array) -> jax.Array:
+    """Encodes floats ``[..., tokens, width]`` as ``uint8 [..., tokens, token_bytes]``."""
+    keys = jax.random.split(key, x.shape[:-2]) if codec.needs_key else None
+    return _vmap_leading_dims(lambda x, key: pack(encode_tokens(codec, x, key)), x.ndim)(x, keys)
+
+
+def decode(codec: Codec, message: jax.Array, like: Any) -> jax.Array:
+    """The inverse of :func:`encode`, to the shape and dtype of ``like``."""
+    token = jax.ShapeDtypeStruct((1, like.shape[-1]), like.dtype)
+    payload = jax.eval_shape(lambda token: encode_tokens(codec, token, jax.random.key(0)), token)
+
+    def tokens(message: jax.Array) -> jax.Array:
+        return decode_tokens(codec, unpack(message, payload), like.shape[-1]).astype(like.dtype)
+
+    return _vmap_leading_dims(tokens, like.ndim)(message)
+
+
+def encode_activations(codec: Codec | None, x: PyTree, key: jax.Array) -> list[jax.Array]:
+    """The leaves of x, with the activations encoded."""
+    leaves = zip(jax.tree.leaves(x), mark_activations(x), strict=True)
+    return [
+        encode(codec, a, jax.random.fold_in(key, i)) if codec and applies else a
+        for i, (a, applies) in enumerate(leaves)
+    ]
+
+
+def decode_activations(codec: Codec | None, message: list[jax.Array], like: PyTree) -> PyTree:
+    """The inverse of :func:`encode_activations`."""
+    shapes, treedef = jax.tree.flatten(like)
+    leaves = zip(message, shapes, mark_activations(like), strict=True)
+    return jax.tree.unflatten(
+        treedef, [decode(codec, a, x) if codec and applies else a for a, x, applies in leaves]
+    )
+
+
+def _vmap_leading_dims(f: Callable[..., jax.Array], ndim: int) -> Callable[..., jax.Array]:
+    for _ in range(ndim - 2):
+        f = jax.vmap(f)
+    return f

@@ -1,0 +1,227 @@
+"""Divides the work within a stage over the other mesh axes, by exchanges that a stage can make.
+
+The stages run different operations at the same time. All-reduce, all-gather, reduce-scatter and
+all-to-all involve only the devices of one stage, which all take the same branch. A collective
+permutation waits for every device of the mesh, so it would never end. XLA uses one to cut an array
+along a sharded dim, as for a fused projection of queries, keys and values. Such a dim is therefore
+gathered first, and the compiled program is searched for permutations that remain.
+"""
+
+import collections
+import functools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+from jax.extend import core
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.sharding.auto.insert import trace_constraint
+from jdml.sharding.auto.placement import ArrayPlacement
+from jdml.sharding.auto.step import is_annotated
+from jdml.sharding.constrain import automatic_axes, manual_axes, remove_spec_axes
+from jdml.sharding.kernel import assign_kernel_axes
+from jdml.sharding.partial_gradients.passes import StepLayout, expose_partial_gradients
+from jdml.sharding.programs.collectives import collectives
+from jdml.sharding.programs.hlo import get_text
+from jdml.sharding.programs.resharding import find_source_locations
+from jdml.sharding.xla_workarounds.rewrite import apply_workarounds
+from jdml.tracing.graph import GraphArray, GraphNode
+from jdml.tracing.graph_rules import get_mixed_dims
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.trace import trace_graph
+from jdml.tracing.walk import Atom, get_shape, rewrite_jaxpr
+
+_CONTRACTIONS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
+_INDEXING = (OpKind.GATHER, OpKind.SCATTER)
+_SLICING = (OpKind.REARRANGE, OpKind.ALONG_DIM, OpKind.WINDOW)
+
+STAGE_BRANCH_NAME = "stage"
+"""The name of the branches that hold the stages' operations."""
+
+
+class IntraStageLayout(NamedTuple):
+    """The layout of a step, for its pipeline.
+
+    Attributes:
+      specs: The spec of each parameter.
+      batch_axes: The axes that split the samples.
+      has_rules: Whether the model's own calls of ``constrain`` have an effect.
+      constrains: False leaves the activations to the compiler.
+      term_axes: The batch axes along which the step sums the gradients after the pipeline.
+    """
+
+    specs: PyTree
+    batch_axes: tuple[str, ...]
+    has_rules: bool = False
+    constrains: bool = True
+    unreduced_axes: tuple[str, ...] = ()
+
+
+def call_constrained(
+    function: Callable[[PyTree, PyTree], PyTree],
+    weights: PyTree,
+    batches: PyTree,
+    within: IntraStageLayout,
+    mesh: Mesh,
+) -> PyTree:
+    """``function(weights, batches)`` on a stage, for batches ``[micro_batches, samples, ...]``.
+
+    The function has its own backward pass, and ``within.specs`` are those of ``weights``.
+    """
+    if not automatic_axes():
+        return function(weights, batches)
+    traced = trace_graph(function, weights, batches, sample_dims=1)
+    jaxpr, graph = traced.jaxpr, traced.graph
+    graph.has_gradients = True
+    specs = [remove_spec_axes(spec, manual_axes()) for spec in jax.tree.leaves(within.specs)]
+    batch_axes = [axis for axis in within.batch_axes if axis in automatic_axes()]
+    is_left_alone = within.has_rules and is_annotated(graph)
+    if within.constrains and not is_left_alone:
+        placement = ArrayPlacement(graph, specs, mesh.shape, batch_axes)
+        jaxpr = _StageConstraints(placement, mesh).insert_into(jaxpr)
+    if within.unreduced_axes:
+        jaxpr = expose_partial_gradients(
+            jaxpr, graph, StepLayout(specs, mesh, batch_axes), within.unreduced_axes
+        )
+    if not is_left_alone:
+        jaxpr = apply_workarounds(jaxpr, graph, specs, mesh, batch_axes)
+    return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
+
+
+class _StageConstraints:
+    """Keeps the batch axes on the samples, and the dims that an operation cuts whole.
+
+    Unlike ``sharding.auto``, it never moves a batch axis to another dim, for which XLA may permute.
+    """
+
+    def __init__(self, placement: ArrayPlacement, mesh: Mesh) -> None:
+        self._placement = placement
+        self._mesh = mesh
+        self._dim_groups = functools.cache(placement.graph.get_dim_groups)
+        self._template = functools.cache(functools.partial(trace_constraint, mesh))
+
+    def insert_into(self, jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+        # An equation of a function that is called several times has a node for each call.
+        nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
+        for node in self._placement.graph.nodes:
+            if node.kind in (*_CONTRACTIONS, *_INDEXING, *_SLICING):
+                nodes[id(node.equations[-1])].append(node)
+
+        def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+            waiting = nodes.get(id(equation))
+            return self._constrain_node(waiting.popleft()) if waiting else [equation]
+
+        return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_op_kind(x) is OpKind.SHARD_MAP)
+
+    def _constrain_node(self, node: GraphNode) -> list[JaxprEqn]:
+        """The node's equation between the constraints of its operands and of its results."""
+        equation, specs = node.equations[-1], self._choose_specs(node)
+        if (
+            node.kind is OpKind.KERNEL
+            and (spec := self._default_spec(node.operands[0])) is not None
+        ):
+            equation = assign_kernel_axes(equation, self._mesh, spec)
+        if not any(specs.values()):
+            return [equation]
+
+        def constraint(source: Atom, target: Var, spec: P) -> JaxprEqn:
+            return self._template(get_shape(source), spec).replace(
+                invars=[source], outvars=[target], source_info=equation.source_info
+            )
+
+        inputs, outputs = list(equation.invars), list(equation.outvars)
+        before, after = [], []
+        for i, array in enumerate(node.operands):
+            if spec := specs.get(array):
+                inputs[i] = moved = Var(inputs[i].aval)
+                before.append(constraint(equation.invars[i], moved, spec))
+        for i, array in enumerate(node.results):
+            if spec := specs.get(array):
+                outputs[i] = Var(outputs[i].aval)
+                after.append(constraint(outputs[i], equation.outvars[i], spec))
+        return [*before, equation.replace(invars=inputs, outvars=outputs), *after]
+
+    def _choose_specs(self, node: GraphNode) -> dict[GraphArray, P | None]:
+        if node.kind in _SLICING:
+            return self._choose_slicing_specs(node)
+        arrays = (*node.operands, *node.results)
+        has_batch = self._placement.dim_groups.has_batch_dim
+        # XLA aborts if two automatic axes split different dims of a gather or a scatter.
+        if node.kind in _INDEXING and len(automatic_axes()) > 1:
+            return {x: self._batch_only_spec(x) for x in arrays}
+        specs = {x: self._default_spec(x) for x in arrays if has_batch(x)}
+        # On three axes XLA may scatter a weight's gradient by a permutation, so it is summed whole.
+        if node.kind is OpKind.MATMUL and specs and len(automatic_axes()) > 2:
+            specs.setdefault(node.results[0], self._placement.make_spec(node.results[0], {}))
+        return specs
+
+    def _default_spec(self, array: GraphArray) -> P | None:
+        return self._placement.make_spec(array, self._placement.get_default_layout(array))
+
+    def _batch_only_spec(self, array: GraphArray) -> P:
+        """The spec that splits nothing but the samples."""
+        classes, resting = self._placement.dim_groups, self._default_spec(array)
+        entries = zip(classes.get_groups(array), resting or [None] * len(array.dims), strict=True)
+        return P(*(entry if c in classes.batch else None for c, entry in entries))
+
+    def _choose_slicing_specs(self, node: GraphNode) -> dict[GraphArray, P | None]:
+        """If the operation loses a split dim, the specs that keep all its changed dims whole."""
+        if node.name in ("broadcast_in_dim", "transpose", "squeeze"):
+            return {}
+        arrays = [x for x in (*node.operands, *node.results) if x.dims]
+        for array in arrays:
+            for position in range(len(array.dims)):
+                parts = self._count_shards(array, position)
+                if parts > 1 and position in self._find_changed_dims(node, array, parts):
+                    return {
+                        x: _replicate_dims(x, self._find_changed_dims(node, x, parts))
+                        for x in arrays
+                    }
+        return {}
+
+    def _count_shards(self, array: GraphArray, position: int) -> int:
+        """The number of shards into which a dim is split while the array rests."""
+        placement = self._placement
+        c = placement.dim_groups.get_groups(array)[position]
+        axes = [axis for axis, split in placement.get_default_layout(array).items() if split == c]
+        return placement.count_shards((*axes, *placement.get_model_axes(c)))
+
+    def _find_changed_dims(self, node: GraphNode, array: GraphArray, num_shards: int) -> set[int]:
+        """The dims of one of the node's arrays that cannot stay split into so many parts."""
+        if node.kind is not OpKind.REARRANGE or node.name == "rev":
+            return set(get_mixed_dims(node))
+        classes = self._dim_groups(num_shards)
+        others = [x for x in (*node.operands, *node.results) if x.dims]
+
+        def is_kept(position: int, other: GraphArray) -> bool:
+            if node.name == "reshape" or len(other.dims) != len(array.dims):
+                return classes.get_groups(array)[position] in classes.get_groups(other)
+            return other.shape[position] == array.shape[position]
+
+        return {i for i in range(len(array.dims)) if not all(is_kept(i, x) for x in others)}
+
+
+def _replicate_dims(array: GraphArray, positions: set[int]) -> P:
+    return P(*(None if i in positions else P.UNCONSTRAINED for i in range(len(array.dims))))
+
+
+def check_compiled(compile: Callable[[], jax.stages.Compiled], mesh: Mesh, axis: str) -> None:
+    """Raises ``ValueError`` if an operation of one stage would wait for the other stages."""
+    if mesh.shape[axis] in (1, mesh.size):  # there are no other stages, or no other axes
+        return
+    compiled = compile()
+    for exchange in collectives(compiled, mesh):
+        needs_all = exchange.kind == "collective-permute" or axis in (exchange.axes or ())
+        if needs_all and STAGE_BRANCH_NAME in dict(exchange.branches):
+            ((where, _),) = find_source_locations(get_text(compiled), [exchange.name])
+            axes = " × ".join(exchange.axes or ())
+            raise ValueError(
+                f"pipeline: the compiler has put a {exchange.kind} over {axes} at {where} into a "
+                "stage. It would wait for the other stages, which run other operations, so the "
+                "step would hang. Keep the arrays of that line whole along these axes (specs, "
+                f"jax.lax.with_sharding_constraint), or use a mesh without {axis!r}."
+            )

@@ -1,0 +1,92 @@
+"""The report of ``--dry-run``: the memory of each phase and the traffic of a step."""
+
+import math
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
+
+from jdml.communicate.topology.mix import ROUND
+from jdml.plan.compiler.program import count_device_bytes
+from jdml.recipes.layout import DeviceLayout
+from jdml.recipes.preflight.memory import MemoryProfile, working_bytes
+from jdml.runtime.wording import format_bytes
+from jdml.sharding import bytes_per_axis, collectives
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train import TrainState
+from jdml.train.loss_scale import BRANCH as FINITE
+
+
+def dry_run(profile: MemoryProfile) -> list[str]:
+    """Texts on the memory of a device and the bytes of a step; allocates no weights.
+
+    Raises:
+      ValueError: the compiler refuses the step, because it does not fit in a device's memory.
+    """
+    if profile.compiled is None:
+        raise ValueError(f"The compiler refuses the step for its size; {profile.layout.remedy}.")
+    return [_memory(profile), _traffic(profile.compiled, profile.state, profile.layout)]
+
+
+def _memory(profile: MemoryProfile) -> str:
+    room = profile.layout.memory_budget
+    sizes = profile.of_training()
+    sizes |= {"samples": profile.samples} if profile.prompts else {}
+    trained, optimizer = map(count_device_bytes, (profile.state.params, profile.state.opt_state))
+    working = working_bytes(profile.compiled)
+    given = "frozen parameters and batch" if profile.program.frozen else "batch"
+    parts = {
+        "trained parameters": trained,
+        "state of optimizer and method": optimizer,
+        given: max(profile.step - working - trained - optimizer, 0),
+        "gradients, activations and temporaries": working,
+    }
+    listed = "; ".join(f"{name} {format_bytes(size)}" for name, size in parts.items())
+    lines = [
+        f"Memory of a device, which has {format_bytes(room.limit)}, of which a run should fill at "
+        f"most {format_bytes(room.usable)}:"
+    ]
+    for name, size in sizes.items():
+        figure = format_bytes(size) if math.isfinite(size) else "?"
+        verdict = "  does not fit" if size > room.limit else "  may not fit" * (size > room.usable)
+        lines.append(f"  {name:12}{figure:>9}{verdict}" + f"  ({listed})" * (name == "step"))
+    return "\n".join(lines)
+
+
+def _traffic(program: Any, state: TrainState, layout: DeviceLayout) -> str:
+    """A line for each kind of step, counted as a run counts its ``bytes_sent``."""
+    listed = [one for one in collectives(program, layout.mesh) if one.axes]
+    logged = {path.rpartition("/branch.")[2] for path, _ in leaves_with_paths(state.opt_state)}
+    names = logged & {name for one in listed for name, _ in one.branches}
+    lines = []
+    for kind, taken in kinds_of_steps(names).items():
+        sent: Counter[str] = Counter()
+        usual = taken | {"experts_overflow": 0}  # the rows of experts fit in their first round
+        for axes, size in bytes_per_axis(listed, unknown_count=1, taken=usual).items():
+            assert axes is not None
+            where = "to other workers" if layout.workers in axes else f"over {' and '.join(axes)}"
+            sent[where] += size
+        parts = "; ".join(f"{format_bytes(size)} {where}" for where, size in sent.most_common())
+        lines.append(f"Bytes that a device sends in {kind}: {parts or 'none'}")
+    return "\n".join(lines)
+
+
+def kinds_of_steps(names: Collection[str]) -> dict[str, dict[str, int]]:
+    """The kinds of steps that a method takes, each with the index of every named branch."""
+    # Every round of a changing graph sends as much as the first, and a skipped step sends less.
+    fixed = {name: index for name, index in {ROUND: 0, FINITE: 1}.items() if name in names}
+    exchanges = sorted(set(names) - fixed.keys())
+    none, every = (fixed | dict.fromkeys(exchanges, index) for index in (0, 1))
+    if not exchanges:
+        return {"a step": none}
+    if "one_bit_adam" in names:
+        return {"a step of the warm-up": none, "a compressed step": every}
+    if (variance := "zero_one_adam.variance") in names:
+        kinds = {"a step that updates the variance": every}
+        kinds["a compressed step"] = every | {variance: 0}
+        return kinds | ({"a step between rounds": none} if len(exchanges) > 1 else {})
+    if all(name.startswith("streaming_diloco.") for name in exchanges):  # fragments take turns
+        return {"a step between rounds": none} | {
+            f"a step that ends a round of fragment {name.partition('.')[2]}": none | {name: 1}
+            for name in exchanges
+        }
+    return {"a step between rounds": none, "a step that ends a round": every}

@@ -1,0 +1,85 @@
+"""Checks a command's memory policy with the compiler, and takes a smaller one if it must."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+
+from jdml.plan.chips.device_memory import max_over_processes
+from jdml.plan.memory import MeasuredMemory
+from jdml.plan.search.memory import (
+    ListedPolicies,
+    MemorySearchOptions,
+    PolicyEstimate,
+    search_memory,
+)
+from jdml.recipes.job.job import Job
+from jdml.recipes.job.options import OptionsT
+from jdml.recipes.layout.layout import DecoderPolicy
+from jdml.recipes.preflight.memory import MemoryProfile
+from jdml.recipes.resolve.resolver import with_values
+
+TRUSTED_SHARE = 0.5
+"""The share of the usable memory up to which the formulas are trusted."""
+
+
+def fit_to_memory(
+    job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
+) -> tuple[Job[OptionsT], MemoryProfile | None]:
+    """The job as it fits, and its memory profile if that was needed, as it is in every dry run.
+
+    The planner's formulas have chosen the accumulation and the recomputation. They know neither
+    every optimizer and method nor the compiler's choices, so a run that is not far below the limit
+    is compiled for shapes. The mesh stays, and so do the options that were given.
+
+    Raises:
+      ValueError: the run needs more memory than a device has, and this is no dry run.
+    """
+    first, options, budget = job.layout, job.options, job.layout.memory_budget
+    if first.platform == "cpu" and options.mesh.memory is None:  # its memory has no hard limit
+        return job, profile_of(job) if options.dry_run else None
+
+    def job_with(policy: DecoderPolicy) -> Job[OptionsT]:
+        return job if policy == first.memory_policy else job.with_memory_policy(policy)
+
+    @functools.cache
+    def estimate(policy: DecoderPolicy) -> PolicyEstimate:
+        return PolicyEstimate(first.with_memory_policy(policy).estimate.training)
+
+    profile_with = functools.lru_cache(maxsize=1)(lambda policy: profile_of(job_with(policy)))
+    model = ListedPolicies([first.memory_policy, *first.memory_policies], estimate)
+    # The estimate of the samples must leave no doubt either.
+    trusts = not options.dry_run and first.estimate.samples <= TRUSTED_SHARE * budget.usable
+    # Accumulation changes a command's result, so a run that resumes must take the same sequence.
+    rules = MemorySearchOptions(trusted_fraction=TRUSTED_SHARE if trusts else 0, try_in_order=True)
+    found = search_memory([model], budget, lambda x: _measured(profile_with(x)), rules)
+    if not found.is_measured:
+        return job, None
+
+    fitted, profile = job_with(found.policy), profile_with(found.policy)
+    layout = dataclasses.replace(
+        fitted.layout, measured=math.inf if found.compiler_error else found.size
+    )
+    if found.verdict == "too large" and not options.dry_run:
+        raise ValueError(f"The run does not fit: {layout.shortage}; {layout.remedy}.")
+    options, notes = fitted.options, [*job.notes]
+    if found.policy != first.memory_policy:
+        notes.append(
+            "To fit in memory by the compiler's count, the run uses --accumulate "
+            f"{found.policy.accumulate} --{options.remat_option} {found.policy.remat}."
+        )
+    if layout.fits and max_over_processes(profile.samples) > budget.usable:
+        options = with_values(options, {options.samples_option: 0})
+        notes.append("Samples are left out, because they do not fit; use jdml generate.")
+    return dataclasses.replace(fitted, options=options, layout=layout, notes=notes), profile
+
+
+def _measured(profile: MemoryProfile) -> MeasuredMemory:
+    """The most that any process needs in a phase of training."""
+    budget = profile.layout.memory_budget
+    needed = max_over_processes(profile.step)
+    if needed <= budget.usable:  # only then is the evaluation worth compiling
+        needed = max_over_processes(max(profile.of_training().values()))
+    if math.isinf(needed):
+        return MeasuredMemory(budget.limit, "the program needs more memory than a device has")
+    return MeasuredMemory(needed)

@@ -1,0 +1,191 @@
+"""The memory of a device in each phase of a run, from its compiled programs."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import optax
+from flax import nnx
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.models import Transformer, generate
+from jdml.plan.compiler.program import DoesNotFit, compile_for_mesh, count_device_bytes
+from jdml.recipes.job.job import Job
+from jdml.recipes.layout import DeviceLayout
+from jdml.recipes.layout.training import DecoderProgram
+from jdml.sharding import no_mesh, shardings, specs, use_rules
+from jdml.train import TrainState
+from jdml.train.step.frozen import FrozenSelector
+from jdml.trainer import Trainer
+
+
+class Prompts(NamedTuple):
+    """The shape of the prompts that are answered at once, and the length of an answer."""
+
+    rows: int
+    length: int
+    num_tokens: int
+
+
+@jax.jit(static_argnames=("graphdef", "num_tokens", "stop"))
+def answer(
+    graphdef: Any, params: PyTree, prompts: Any, lengths: Any, num_tokens: int, stop: Any = ()
+) -> jax.Array:
+    """Greedy answers. Outside ``jit`` a CPU would unroll the layers, which pays for long texts."""
+    model = nnx.merge(graphdef, params)
+    return generate(model, prompts, num_tokens, temperature=0, stop=stop, lengths=lengths)
+
+
+def abstract_model(layout: DeviceLayout, make_model: Callable[[], Transformer]) -> Transformer:
+    """The model's shapes with their shardings; ``make_model`` is only traced."""
+    with no_mesh():
+        graphdef, shapes = nnx.split(nnx.eval_shape(make_model))
+        where = shardings(specs(shapes, layout.mesh, layout.rules), layout.mesh)
+        placed = jax.tree.map(
+            lambda x, to: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=to), shapes, where
+        )
+        return nnx.merge(graphdef, placed)
+
+
+@dataclasses.dataclass(frozen=True)
+class MemoryProfile:
+    """The bytes of one device in each phase. Programs are compiled when they are first needed.
+
+    A phase whose program the compiler refuses for its size needs infinitely many bytes.
+
+    Attributes:
+      layout: The mesh and its rules.
+      model: From :func:`abstract_model`.
+      program, trainer: Its parameters and loss, and the Trainer of these.
+      batch: One batch, or its shapes.
+      prompts: The shape of the samples' prompts, if the run writes any.
+    """
+
+    layout: DeviceLayout
+    model: Transformer
+    program: DecoderProgram
+    trainer: Trainer
+    batch: PyTree
+    prompts: Prompts | None = None
+
+    @classmethod
+    def of_job(
+        cls, job: Job[Any], make_model: Callable[[], Transformer], prompts: Prompts | None
+    ) -> "MemoryProfile":
+        """The profile of a job's model; ``make_model`` is only traced."""
+        model = abstract_model(job.layout, make_model)
+        program, batch = job.program(model), job.example()
+        trainer = job.layout.trainer(
+            program, job.optimizer(), batch, **job.trainer_options(program)
+        )
+        return cls(job.layout, model, program, trainer, batch, prompts)
+
+    @classmethod
+    def of_layout(
+        cls,
+        layout: DeviceLayout,
+        make_model: Callable[[], Transformer],
+        tx: optax.GradientTransformation,
+        batch: PyTree,
+        frozen: FrozenSelector | None = None,
+        **options: Any,
+    ) -> "MemoryProfile":
+        """The same without a job; ``options`` are further keywords of the Trainer."""
+        model = abstract_model(layout, make_model)
+        program = layout.program(model, frozen)
+        return cls(layout, model, program, layout.trainer(program, tx, batch, **options), batch)
+
+    @property
+    def state(self) -> TrainState:
+        """The shapes of the training state."""
+        return self.trainer.abstract_state
+
+    @functools.cached_property
+    def compiled(self) -> jax.stages.Compiled | None:
+        """The compiled step."""
+        return self._compiled(self.trainer.lower)
+
+    @property
+    def loading(self) -> float:
+        """The host converts each tensor. The state is made beside the model's parameters."""
+        return count_device_bytes((self.program.params, self.state))
+
+    @property
+    def step(self) -> float:
+        compiled: Any = self.compiled
+        arguments = compiled.memory_analysis().argument_size_in_bytes if compiled else 0
+        return arguments + working_bytes(compiled)
+
+    @functools.cached_property
+    def evaluation(self) -> float:
+        """The state stays, and workers with models of their own also hold the mean."""
+        rows = self.layout.shapes_of(self.batch, self.layout.eval_batch)
+        compiled = self._compiled(lambda: self.trainer.lower_evaluation(rows))
+        pairs = zip(*map(jax.tree.leaves, (self.state.params, self.program.trained)), strict=True)
+        mean = count_device_bytes([stored for stored, x in pairs if stored.ndim > x.ndim])
+        return self.checkpoints + mean + working_bytes(compiled)
+
+    @property
+    def checkpoints(self) -> float:
+        """Saving copies to the host. Resuming and going back free the arrays that they replace."""
+        return self.loading - count_device_bytes(self.program.trained)
+
+    @functools.cached_property
+    def samples(self) -> float:
+        """They are written before the state exists, and after it has been freed."""
+        if self.prompts is None:
+            return 0
+        rows, length, num_tokens = self.prompts
+        layout = self.layout
+        graphdef, params = nnx.split(self.model)
+        everywhere = NamedSharding(layout.mesh, P())
+        prompt = jax.ShapeDtypeStruct((rows, length), "int32", sharding=everywhere)
+        arguments = graphdef, params, prompt, prompt.update(shape=(rows,)), num_tokens
+        with use_rules(layout.mesh, layout.sample_rules):
+            program = self._compiled(lambda: answer.lower(*arguments))
+        return count_device_bytes(params) + working_bytes(program)
+
+    @property
+    def export(self) -> float:
+        """One tensor at a time is gathered or decoded; the host merges the adapters into it."""
+        config = self.model.config
+        table = self.model.embed.embedding
+        kernel = config.embed_dim * max(config.mlp_dim, config.num_heads * config.head_dim)
+        largest = max(math.prod(table.shape) * table.dtype.itemsize, 4 * kernel)
+        return count_device_bytes(nnx.state(self.model)) + largest
+
+    def of_training(self) -> dict[str, float]:
+        """The phases that a run cannot do without: all but the samples."""
+        names = ("loading", "step", "evaluation", "checkpoints", "export")
+        return {name: getattr(self, name) for name in names}
+
+    def _compiled(self, lower: Callable[[], jax.stages.Lowered]) -> jax.stages.Compiled | None:
+        try:
+            return compile_for_mesh(lower, self.layout.mesh, self.layout.options.gpus is None)
+        except DoesNotFit:
+            return None
+
+
+def working_bytes(program: Any) -> float:
+    """Bytes that a program needs beside its arguments."""
+    if program is None:
+        return math.inf
+    sizes = program.memory_analysis()
+    return sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+
+
+def lower_step(
+    layout: DeviceLayout,
+    make_model: Callable[[], Transformer],
+    tx: optax.GradientTransformation,
+    batch: Any,
+    **options: Any,
+) -> tuple[jax.stages.Lowered, TrainState]:
+    """The lowered step and its abstract state; see :meth:`MemoryProfile.of_layout`."""
+    profile = MemoryProfile.of_layout(layout, make_model, tx, batch, **options)
+    return profile.trainer.lower(), profile.state

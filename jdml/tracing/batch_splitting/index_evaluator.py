@@ -1,0 +1,83 @@
+"""Computes those elements of an array of indices that are known while tracing."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import JaxprEqn, Literal, Var
+
+from jdml.tracing.primitives import name_of
+from jdml.tracing.walk import Atom, get_dtype, get_shape
+
+
+class IndexEvaluator:
+    """Evaluates on demand the operations with which ``jax.numpy`` prepares indices.
+
+    Args:
+      equations: The equations of one jaxpr.
+      constants: The values of its constants.
+      arguments: For some of its arguments, a function that gives their numbers.
+    """
+
+    def __init__(
+        self,
+        equations: Sequence[JaxprEqn],
+        constants: Mapping[Var, Any],
+        arguments: Mapping[Var, Callable[[], np.ndarray]] | None = None,
+    ) -> None:
+        self._producers = {x: equation for equation in equations for x in equation.outvars}
+        self._constants, self._arguments = constants, arguments or {}
+        self._cache: dict[Var, np.ndarray] = {}
+
+    def evaluate(self, atom: Atom) -> np.ndarray:
+        """The elements of an array of integers or booleans as float64, with NaN where unknown."""
+        dtype, shape = get_dtype(atom), get_shape(atom)
+        if not (jnp.issubdtype(dtype, jnp.integer) or dtype == np.bool_):
+            return np.broadcast_to(np.nan, shape)
+        if isinstance(atom, Literal):
+            return np.asarray(atom.val, np.float64)
+        if atom not in self._cache:
+            x = self._compute(atom)
+            least, most = (
+                (0, 1) if dtype == np.bool_ else (jnp.iinfo(dtype).min, jnp.iinfo(dtype).max)
+            )
+            fits = (x >= max(least, -(2**52))) & (x <= min(most, 2**52))
+            self._cache[atom] = np.broadcast_to(np.where(fits, x, np.nan), shape)
+        return self._cache[atom]
+
+    def _compute(self, variable: Var) -> Any:
+        if variable in self._arguments:
+            return self._arguments[variable]()
+        if (equation := self._producers.get(variable)) is None:
+            value = self._constants.get(variable, np.nan)
+            return np.nan if isinstance(value, jax.core.Tracer) else np.asarray(value, np.float64)
+        params, shape = equation.params, get_shape(variable)
+        operands = map(self.evaluate, equation.invars)
+
+        def placed(x: np.ndarray, dims: Sequence[int]) -> np.ndarray:
+            sizes = dict(zip(dims, x.shape, strict=True))
+            return x.transpose(np.argsort(dims)).reshape(
+                [sizes.get(i, 1) for i in range(len(shape))]
+            )
+
+        match name_of(equation):
+            case "iota":
+                return placed(np.arange(shape[params["dimension"]]), [params["dimension"]])
+            case "broadcast_in_dim":
+                return placed(next(operands), params["broadcast_dimensions"])
+            case "reshape" if params["dimensions"] is None:
+                return next(operands).reshape(shape)
+            case "convert_element_type" | "copy" | "stop_gradient" | "squeeze" | "stage":
+                return next(operands).reshape(shape)
+            case "concatenate":
+                return np.concatenate(list(operands), params["dimension"])
+            case "add":
+                return next(operands) + next(operands)
+            case "lt":
+                return np.heaviside(-next(operands) + next(operands), 0)
+            case "select_n":
+                which, *cases = operands
+                return np.select([which == i for i in range(len(cases))], cases, np.nan)
+        return np.nan

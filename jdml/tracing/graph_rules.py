@@ -1,0 +1,501 @@
+"""Builds the graph of a jaxpr: one rule for each kind of operation.
+
+A rule joins the dims that an operation keeps, and notes what splitting the others would send. A
+wrong or missing rule can cost bytes, but it cannot change a value.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from jax.extend.core import JaxprEqn, Literal
+from jax.sharding import NamedSharding
+
+from jdml.tracing.graph import (
+    DataflowGraph,
+    DimId,
+    GraphArray,
+    GraphNode,
+    GraphScope,
+    ImpliedCollective,
+    MatmulOp,
+    ScanOp,
+    SliceOp,
+)
+from jdml.tracing.primitives import OpKind, get_op_kind, is_full_remat, name_of, params_of
+from jdml.tracing.ragged import GROUP, ROW, RaggedMatmul, describe_ragged_matmul
+from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, open_jaxpr
+
+
+def add_jaxpr(
+    graph: DataflowGraph, jaxpr: AnyJaxpr, scope: GraphScope, enclosing: tuple[JaxprEqn, ...] = ()
+) -> list[GraphArray]:
+    """Applies the rule of every equation; returns the arrays of the jaxpr's results.
+
+    ``around`` are the equations of the calls and loops that contain the jaxpr.
+    """
+    jaxpr = open_jaxpr(jaxpr)
+    values = dict(zip(jaxpr.invars, scope.arguments, strict=True))
+
+    def read(variable: Atom) -> GraphArray:
+        if isinstance(variable, Literal):
+            graph.literals[array := graph.new_array(variable.aval)] = variable.val
+            return array
+        if variable not in values:  # a constant
+            return graph.new_array(variable.aval)
+        return values[variable]
+
+    for number, equation in enumerate(jaxpr.eqns):
+        operands = [read(variable) for variable in equation.invars]
+        results = [graph.new_array(variable.aval) for variable in equation.outvars]
+        values.update(zip(equation.outvars, results, strict=True))
+        kind, name, params = get_op_kind(equation), name_of(equation), params_of(equation)
+        node = GraphNode(kind, name, params, operands, results, (*enclosing, equation))
+        is_entered = kind is OpKind.SHARD_MAP and graph.enters_shard_maps
+        rule = _shard_map_body_rule if is_entered else get_graph_rule(kind, name)
+        if rule not in _RULES_THAT_ADD_NODES:
+            graph.nodes.append(node)
+        rule(RuleContext(graph, scope, number, node))
+    graph.array_by_var.update(values)
+    return [read(variable) for variable in jaxpr.outvars]
+
+
+class RuleContext(NamedTuple):
+    """An equation with its arrays, and the means by which a rule describes it."""
+
+    graph: DataflowGraph
+    scope: GraphScope
+    equation_index: int
+    node: GraphNode
+
+    @property
+    def equation(self) -> JaxprEqn:
+        return self.node.equations[-1]
+
+    @property
+    def params(self) -> Mapping[str, Any]:
+        return self.node.params
+
+    @property
+    def operands(self) -> list[GraphArray]:
+        return list(self.node.operands)
+
+    @property
+    def results(self) -> list[GraphArray]:
+        return list(self.node.results)
+
+    def make_all_gather(self, array: GraphArray, dim: DimId) -> ImpliedCollective:
+        """The exchange that gathers the array if the dim is split."""
+        return ImpliedCollective(dim, array, self.scope.repeats, is_sum=False)
+
+    def gather_if_sharded(self, array: GraphArray, dims: Sequence[DimId]) -> None:
+        """Notes that the array is gathered if one of these dims is split."""
+        self.graph.collectives += [self.make_all_gather(array, dim) for dim in dims]
+
+    def reduce_if_sharded(self, dims: Sequence[DimId]) -> None:
+        """Notes that the result is summed over the devices if one of these dims is split."""
+        result, repeats = self.results[0], self.scope.repeats
+        self.graph.collectives += [
+            ImpliedCollective(dim, result, repeats, is_sum=True) for dim in dims
+        ]
+
+    def add_matmul(
+        self,
+        kind: str,
+        contraction_size: float = 0,
+        positions: Sequence[int] = (0, 1),
+        unshardable_dims: Sequence[DimId] = (),
+        ragged: RaggedMatmul | None = None,
+    ) -> None:
+        """Notes a product of two operands, with this number of terms for each result."""
+        operands = {position: self.operands[position] for position in positions}
+        flops = round(2 * contraction_size * self.results[0].size) * self.scope.repeats
+        product = MatmulOp(
+            kind, operands, self.results[0], flops, self.scope.repeats, unshardable_dims, ragged
+        )
+        self.scope.matmuls[self.equation_index] = product
+        self.graph.matmuls.append(product)
+
+    def add_body(
+        self,
+        name: str,
+        arguments: Sequence[GraphArray],
+        iterations: int = 1,
+        branch: int | None = None,
+    ) -> list[GraphArray]:
+        """Adds the jaxpr in the parameter ``name``; returns its results."""
+        jaxpr = self.params[name] if branch is None else self.params[name][branch]
+        scope = GraphScope(arguments, self.scope.repeats * iterations, is_full_remat(self.equation))
+        self.scope.inner[self.equation_index, name, branch] = scope
+        return add_jaxpr(self.graph, jaxpr, scope, self.node.equations)
+
+    def link(
+        self,
+        sources: Sequence[GraphArray],
+        targets: Sequence[GraphArray],
+        name: str = "link",
+        **params: Any,
+    ) -> None:
+        """Lets each array flow into its partner, and joins their last dims (see ``Node``)."""
+        for source, target in zip(sources, targets, strict=True):
+            self.graph.join(reversed(source.dims), reversed(target.dims))
+            node = GraphNode(
+                OpKind.ANNOTATION, name, params, [source], [target], self.node.equations
+            )
+            self.graph.nodes.append(node)
+
+
+def _dims_at(array: GraphArray, positions: Sequence[int]) -> list[DimId]:
+    return [array.dims[position] for position in positions]
+
+
+def _dims_except(array: GraphArray, positions: Sequence[int]) -> list[DimId]:
+    return [dim for position, dim in enumerate(array.dims) if position not in positions]
+
+
+# Products
+
+
+def _dot_rule(op: RuleContext) -> None:
+    if groups := describe_ragged_matmul(op.equation):
+        return _ragged_dot_rule(op, groups)
+    (left, right, *_), (result,) = op.operands, op.results
+    ragged = op.params.get("ragged_dot_dimension_numbers")  # along a batch dim
+    summed, batched = ragged.dot_dimension_numbers if ragged else op.params["dimension_numbers"]
+    op.graph.join(
+        _dims_at(left, (*summed[0], *batched[0])), _dims_at(right, (*summed[1], *batched[1]))
+    )
+    kept = _dims_at(left, batched[0]) + _dims_except(left, (*summed[0], *batched[0]))
+    kept += _dims_except(right, (*summed[1], *batched[1]))
+    op.graph.join(kept, result.dims)
+    terms = math.prod(left.shape[position] for position in summed[0])
+    op.add_matmul(
+        "dot",
+        terms,
+        unshardable_dims=_dims_at(left, ragged.lhs_ragged_dimensions if ragged else ()),
+    )
+
+
+def _ragged_dot_rule(op: RuleContext, ragged: RaggedMatmul) -> None:
+    (left, right, sizes), (result,), indices = op.operands, op.results, ragged.indices
+    first: dict[str, DimId] = {}
+    for array, names in zip((left, right, result), indices[:3], strict=True):
+        op.graph.join(array.dims, map(first.setdefault, names, array.dims))
+    op.graph.join(sizes.dims[:-1], (first[name] for name in indices.sizes))
+    op.graph.unshardable_dims.append(first[GROUP])
+    lengths = indices.get_lengths(left.shape, right.shape, ragged.num_groups)
+    # Each row meets one kernel, so the groups add no terms.
+    terms = math.prod(n for name, n in lengths.items() if name != GROUP) / max(result.size, 1)
+    whole = [first[ROW]] if ragged.platform is None else []
+    op.add_matmul("dot", terms, unshardable_dims=whole, ragged=ragged)
+
+
+def _convolution_rule(op: RuleContext) -> None:
+    (image, kernel), (result,) = op.operands, op.results
+    image_order, kernel_order, result_order = op.params["dimension_numbers"]
+    samples, channels, *pixels = _dims_at(image, image_order)
+    kernel_out, kernel_in, *window = _dims_at(kernel, kernel_order)
+    result_samples, result_channels, *_ = _dims_at(result, result_order)
+    op.graph.join((samples, channels, kernel_out), (result_samples, kernel_in, result_channels))
+    # A group's inputs reach only its own outputs, as in a depthwise convolution and its gradient.
+    for dim, count in ((channels, "feature_group_count"), (samples, "batch_group_count")):
+        if op.params[count] > 1:
+            op.graph.join_reshaped(
+                op.make_all_gather(image, dim), op.make_all_gather(result, result_channels)
+            )
+    op.graph.unshardable_dims += pixels + window
+    op.add_matmul("convolution", kernel.size // max(op.graph.sizes[kernel_out], 1))
+
+
+def _gather_rule(op: RuleContext) -> None:
+    (table, indices), (result,) = op.operands, op.results
+    numbers = op.params["dimension_numbers"]
+    indexed, batched = numbers.collapsed_slice_dims, numbers.operand_batching_dims
+    op.graph.join(_dims_except(table, (*indexed, *batched)), _dims_at(result, numbers.offset_dims))
+    op.graph.join(indices.dims[:-1], _dims_except(result, numbers.offset_dims))
+    op.graph.join(_dims_at(table, batched), _dims_at(indices, numbers.start_indices_batching_dims))
+    if indexed and numbers.offset_dims and not batched:  # rows, as of an embedding
+        op.add_matmul("lookup")
+    else:
+        op.reduce_if_sharded(_dims_at(table, numbers.start_index_map))
+
+
+def _scatter_rule(op: RuleContext) -> None:
+    (table, indices, updates), (result,) = op.operands, op.results
+    numbers = op.params["dimension_numbers"]
+    indexed, batched = numbers.inserted_window_dims, numbers.operand_batching_dims
+    op.graph.join(table.dims, result.dims)
+    op.graph.join(
+        _dims_except(table, (*indexed, *batched)), _dims_at(updates, numbers.update_window_dims)
+    )
+    op.graph.join(indices.dims[:-1], _dims_except(updates, numbers.update_window_dims))
+    op.graph.join(
+        _dims_at(table, batched), _dims_at(indices, numbers.scatter_indices_batching_dims)
+    )
+    if indexed and numbers.update_window_dims and not batched:
+        # The gradient of a look-up is added to zeros, so only its shape relates it to the table.
+        read = [x.operands.get(0) for x in op.graph.matmuls if x.kind == "lookup"]
+        for other in (x for x in read if x and x.shape == table.shape):
+            op.graph.join(other.dims, table.dims)
+        op.add_matmul("lookup", positions=(1, 2))
+
+
+def _kernel_rule(op: RuleContext) -> None:
+    """Its leading dims are independent, as the samples and the heads are in attention."""
+    num_leading = len(op.params["axes"])
+    for array in (*op.operands, *op.results):
+        op.graph.join(array.dims[:num_leading], op.results[0].dims)
+        op.gather_if_sharded(array, array.dims[num_leading:])
+    op.add_matmul("dot", op.operands[1].shape[num_leading])
+
+
+def _linear_algebra_rule(op: RuleContext) -> None:
+    """A factorization or a solve keeps the leading dims, and needs each matrix whole."""
+    first = op.operands[0]
+    takes_vectors = op.node.name in ("lu_pivots_to_permutation", "tridiagonal_solve")
+    num_leading = len(first.dims) - (1 if takes_vectors else 2)
+    for array in (*op.operands, *op.results):
+        op.graph.join(array.dims[:num_leading], first.dims)
+        op.gather_if_sharded(array, array.dims[num_leading:])
+
+
+def _linear_solve_rule(op: RuleContext) -> None:
+    """``jnp.linalg.solve`` and others: of its four bodies, only ``solve`` runs."""
+    lengths = op.params["const_lengths"]
+    start = lengths.matvec + lengths.vecmat
+    arguments = op.operands[start : start + lengths.solve] + op.operands[sum(lengths) :]
+    branch = op.params["jaxprs"]._fields.index("solve")
+    op.link(op.add_body("jaxprs", arguments, branch=branch), op.results)
+
+
+# Operations that move, add or remove dims
+
+
+def _broadcast_rule(op: RuleContext) -> None:
+    op.graph.join(op.operands[0].dims, _dims_at(op.results[0], op.params["broadcast_dimensions"]))
+
+
+def _transpose_rule(op: RuleContext) -> None:
+    op.graph.join(_dims_at(op.operands[0], op.params["permutation"]), op.results[0].dims)
+
+
+def _reshape_rule(op: RuleContext) -> None:
+    """Of dims that are merged or divided, only the major one stays split."""
+    operand, result = op.operands[0], op.results[0]
+
+    def by_start(array: GraphArray, order: Sequence[int] | None = None) -> dict[int, DimId]:
+        """Each dim longer than 1, by the product of the sizes before it."""
+        dims = array.dims if order is None else _dims_at(array, order)
+        sizes = [op.graph.sizes[dim] for dim in dims]
+        return {math.prod(sizes[:i]): dim for i, dim in enumerate(dims) if sizes[i] > 1}
+
+    before, after = by_start(operand, op.params.get("dimensions")), by_start(result)
+    for start in before.keys() & after.keys():
+        old, new = before.pop(start), after.pop(start)
+        op.graph.join_reshaped(op.make_all_gather(operand, old), op.make_all_gather(result, new))
+    op.gather_if_sharded(operand, list(before.values()))
+    op.gather_if_sharded(result, list(after.values()))
+
+
+def _squeeze_rule(op: RuleContext) -> None:
+    op.graph.join(_dims_except(op.operands[0], op.params["dimensions"]), op.results[0].dims)
+
+
+def _reduce_rule(op: RuleContext) -> None:
+    reduced = get_mixed_dims(op.node)
+    for operand, result in zip(op.operands, op.results, strict=False):
+        op.graph.join(_dims_except(operand, reduced), result.dims)
+    op.reduce_if_sharded(_dims_at(op.operands[0], reduced))
+
+
+def _stack_rule(op: RuleContext) -> None:
+    """``stack`` and ``unstack``."""
+    stacked, *parts = sorted((*op.operands, *op.results), key=lambda array: -len(array.dims))
+    for part in parts:
+        op.graph.join(part.dims, _dims_except(stacked, [op.params["axis"]]))
+    op.gather_if_sharded(stacked, _dims_at(stacked, [op.params["axis"]]))
+
+
+def _same_rank_rule(op: RuleContext, mixed: Sequence[int] = ()) -> None:
+    """Elementwise operations, and all others that keep the rank, such as slices and pooling.
+
+    A dim is kept if its size stays, and if the operation does not mix its positions.
+    """
+    for result in op.results:
+        for operand in op.operands:
+            if len(operand.dims) != len(result.dims):
+                continue
+            op.graph.join(_dims_except(operand, mixed), _dims_except(result, mixed))
+            for position, size in enumerate(operand.shape):
+                if position in mixed or size not in (1, result.shape[position]):
+                    smaller = min(operand, result, key=lambda array: array.size)
+                    op.gather_if_sharded(smaller, [operand.dims[position], result.dims[position]])
+
+
+def _slice_rule(op: RuleContext) -> None:
+    _same_rank_rule(op)
+    op.scope.slices[op.equation_index] = SliceOp(op.operands, op.results)
+
+
+def get_mixed_dims(node: GraphNode) -> Sequence[int]:
+    """The dims along which a reduction, a window, a sort, an FFT or the like mixes positions."""
+    params, rank = node.params, len(node.operands[0].dims)
+    if node.kind is OpKind.WINDOW:
+        return [i for i, size in enumerate(params["window_dimensions"]) if size > 1]
+    if node.name == "fft":
+        return range(rank - len(params["fft_lengths"]), rank)
+    names = ("axes", "axis", "dimensions", "dimension", "reduction_dimension")
+    mixed = next((params[name] for name in names if name in params), -1)
+    return [position % rank for position in (mixed if isinstance(mixed, Sequence) else [mixed])]
+
+
+def _along_dim_rule(op: RuleContext) -> None:
+    _same_rank_rule(op, get_mixed_dims(op.node))
+
+
+def _leading_dims_rule(op: RuleContext) -> None:
+    """Operations on random keys and on bits, which add or remove dims at the end."""
+    for operand in op.operands:
+        op.graph.join(operand.dims, op.results[0].dims)
+
+
+def _identity_rule(op: RuleContext) -> None:
+    op.link(op.operands, op.results)
+
+
+def _constraint_rule(op: RuleContext) -> None:
+    _identity_rule(op)
+    if isinstance(sharding := op.params["sharding"], NamedSharding):
+        op.graph.constraints += [(op.operands[0], sharding.spec), (op.results[0], sharding.spec)]
+
+
+def _source_rule(op: RuleContext) -> None:
+    """An operation that creates its result, in any layout."""
+
+
+def _opaque_rule(op: RuleContext) -> None:
+    """A kernel, a callback or an unknown operation, which may need its arrays whole."""
+    for array in (*op.operands, *op.results):
+        op.gather_if_sharded(array, array.dims)
+
+
+def _opaque_shard_map_rule(op: RuleContext) -> None:
+    op.graph.num_shard_maps += 1
+    _opaque_rule(op)
+
+
+# Calls and control flow
+
+
+def _call_rule(op: RuleContext) -> None:
+    op.link(op.add_body(get_bodies(op.equation)[0].name, op.operands), op.results)
+
+
+def _shard_map_body_rule(op: RuleContext) -> None:
+    shards = [op.graph.new_array(x.aval) for x in open_jaxpr(op.params["jaxpr"]).invars]
+    for whole, shard, spec in zip(op.operands, shards, op.params["in_specs"], strict=True):
+        op.link([whole], [shard], spec=spec, is_argument=True)
+    returned = op.add_body("jaxpr", shards)
+    for shard, whole, spec in zip(returned, op.results, op.params["out_specs"], strict=True):
+        op.link([shard], [whole], spec=spec)
+
+
+def _add_carries(op: RuleContext, initial: Sequence[GraphArray]) -> list[GraphArray]:
+    """The arrays that a loop's body gets as its carries, first from ``initial``."""
+    carries = [op.graph.new_array(array) for array in initial]
+    op.link(initial, carries)
+    return carries
+
+
+def _scan_rule(op: RuleContext) -> None:
+    num_constants, num_carries = get_scan_counts(op.equation)
+    num_whole, length = num_constants + num_carries, op.params["length"]
+    whole, stacked = op.operands[:num_whole], op.operands[num_whole:]
+    final, stacked_results = op.results[:num_carries], op.results[num_carries:]
+    carries = _add_carries(op, whole[num_constants:])
+    rows = [GraphArray(array.dims[1:], array.shape[1:], array.dtype) for array in stacked]
+    op.link(stacked, rows, "row")
+    outputs = op.add_body("jaxpr", whole[:num_constants] + carries + rows, length)
+    op.link(outputs[:num_carries], carries, "carry", stacked=stacked)
+    op.link(carries, final)
+    op.link(outputs[num_carries:], stacked_results, "rows", stacked=stacked)
+    op.graph.unshardable_dims += [array.dims[0] for array in stacked + stacked_results]
+    op.scope.loops[op.equation_index] = ScanOp(whole, final, stacked, length)
+
+
+def _while_rule(op: RuleContext) -> None:
+    """The number of iterations is unknown, so the body counts once."""
+    body_start = op.params["cond_nconsts"]
+    carries_start = body_start + op.params["body_nconsts"]
+    carries = _add_carries(op, op.operands[carries_start:])
+    op.add_body("cond_jaxpr", op.operands[:body_start] + carries)
+    outputs = op.add_body("body_jaxpr", op.operands[body_start:carries_start] + carries)
+    op.link(outputs, carries, "carry", stacked=())
+    op.link(carries, op.results)
+
+
+def _cond_rule(op: RuleContext) -> None:
+    for branch in range(len(op.params["branches"])):
+        op.link(op.add_body("branches", op.operands[1:], branch=branch), op.results)
+
+
+GraphRule = Callable[[RuleContext], None]
+
+_RULES_BY_KIND: dict[OpKind, GraphRule] = {
+    OpKind.ELEMENTWISE: _same_rank_rule,
+    OpKind.ANNOTATION: _identity_rule,
+    OpKind.SOURCE: _source_rule,
+    OpKind.RANDOM: _leading_dims_rule,
+    OpKind.GATHER: _gather_rule,
+    OpKind.SCATTER: _scatter_rule,
+    OpKind.MATMUL: _dot_rule,
+    OpKind.CONVOLUTION: _convolution_rule,
+    OpKind.REDUCTION: _reduce_rule,
+    OpKind.ALONG_DIM: _along_dim_rule,
+    OpKind.WINDOW: _along_dim_rule,
+    OpKind.LINEAR_ALGEBRA: _linear_algebra_rule,
+    OpKind.COLLECTIVE: _same_rank_rule,
+    OpKind.KERNEL: _kernel_rule,
+    OpKind.CALL: _call_rule,
+    OpKind.SCAN: _scan_rule,
+    OpKind.WHILE: _while_rule,
+    OpKind.COND: _cond_rule,
+    OpKind.SHARD_MAP: _opaque_shard_map_rule,
+    OpKind.OPAQUE: _opaque_rule,
+    OpKind.UNKNOWN: _opaque_rule,
+}
+_RULES_BY_NAME: dict[str, GraphRule] = {
+    "bitcast_convert_type": _leading_dims_rule,
+    "broadcast_in_dim": _broadcast_rule,
+    "concatenate": _slice_rule,
+    "custom_linear_solve": _linear_solve_rule,
+    "dynamic_slice": _same_rank_rule,
+    "dynamic_update_slice": _same_rank_rule,
+    "pad": _slice_rule,
+    "reshape": _reshape_rule,
+    "rev": _along_dim_rule,
+    "sharding_constraint": _constraint_rule,
+    "slice": _slice_rule,
+    "split": _slice_rule,
+    "squeeze": _squeeze_rule,
+    "stack": _stack_rule,
+    "tile": _same_rank_rule,
+    "transpose": _transpose_rule,
+    "unstack": _stack_rule,
+}
+_RULES_THAT_ADD_NODES = {
+    _identity_rule,
+    _constraint_rule,
+    _linear_solve_rule,
+    _call_rule,
+    _shard_map_body_rule,
+    _scan_rule,
+    _while_rule,
+    _cond_rule,
+}
+"""The rules after which not every result depends on every operand; they add their own nodes."""
+
+
+def get_graph_rule(kind: OpKind, name: str) -> GraphRule:
+    """The rule of a primitive; each one that rearranges elements has its own."""
+    return _RULES_BY_NAME.get(name) or _RULES_BY_KIND[kind]

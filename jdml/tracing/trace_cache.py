@@ -1,0 +1,155 @@
+"""Keeps the trace of a function, and replays it wherever Python would give the same equations."""
+
+import functools
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax.core.spmd import get_logical_axis_rules
+from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
+
+from jdml._internals.equations import is_jaxs_own_derivative
+from jdml._internals.tracing import is_only_staged, tracing_context
+from jdml._typing import PyTree
+from jdml.tracing.custom_derivatives import trace_custom_derivative
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
+from jdml.tracing.signature import digest_constant, fingerprint
+from jdml.tracing.walk import walk_equations
+
+
+class CachedTrace:
+    """The jaxpr of ``function(*arguments)``, with the key under which it was made.
+
+    The key is that of ``jax.jit``: the arguments' types and JAX's context. Unlike ``jit``, it does
+    not tell apart arguments on Auto axes from those without a mesh, so a trace that was made before
+    the mesh was chosen holds on that mesh too.
+
+    Args:
+      function: A function of pytrees of arrays.
+      arguments: Its arguments; shapes suffice.
+      axis_names: Axes of size 1 that the function may use in collectives.
+
+    Attributes:
+      jaxpr: It takes the leaves of the arguments, and returns those of the results.
+      results: The shapes of the function's results.
+    """
+
+    def __init__(
+        self, function: Callable[..., PyTree], arguments: PyTree, axis_names: Sequence[str] = ()
+    ) -> None:
+        self._function, self._arguments = function, arguments
+        self._axes = [(name, 1) for name in axis_names]
+        self._derivative_digests: list[str] | None = None
+        self._trace()
+
+    def _trace(self) -> None:
+        @functools.wraps(self._function)  # JAX's errors name the function's arguments
+        def noting_key(*tracers: PyTree) -> PyTree:
+            self._key = _make_cache_key(tracers)
+            results = self._function(*tracers)
+            leaves = enumerate(jax.tree.leaves(results))
+            # A constant, such as a count that is known while tracing, must not become a tracer.
+            self._constants = {i: x for i, x in leaves if not isinstance(x, jax.core.Tracer)}
+            return results
+
+        trace = jax.make_jaxpr(noting_key, axis_env=self._axes, return_shape=True)
+        self.jaxpr, self.results = trace(*self._arguments)
+        # NumPy's arrays may be overwritten in place, so their values are noted now.
+        self._host_digests = [
+            digest_constant(x) for x in self.jaxpr.consts if not _is_on_devices(x)
+        ]
+
+    def refresh(self) -> None:
+        """Traces the function again if it closes over arrays, which may have been replaced.
+
+        Call it before the function is differentiated; it also notes the custom derivatives.
+        """
+        if self.jaxpr.consts:
+            self._trace()
+        self._derivative_digests = _digest_custom_derivatives(self.jaxpr)
+
+    def is_outdated(self) -> bool:
+        """Whether a new trace has other operations, numbers or arrays than the kept one."""
+        new = CachedTrace(self._function, self._arguments, [name for name, _ in self._axes])
+        if self._host_digests != new._host_digests:
+            return True
+        if (
+            self._derivative_digests is not None
+            and self._derivative_digests != _digest_custom_derivatives(new.jaxpr)
+        ):
+            return True
+        if fingerprint(self.jaxpr, with_consts=False) != fingerprint(new.jaxpr, with_consts=False):
+            return True
+        on_devices = (filter(_is_on_devices, x.jaxpr.consts) for x in (self, new))
+        return not all(map(_are_equal, *on_devices))
+
+    def is_valid_for(self, arguments: PyTree) -> bool:
+        """Whether :meth:`replay` does what the function would do here with these arguments."""
+        if _make_cache_key(arguments) != self._key:
+            return False
+        pairs = zip(jax.tree.leaves(arguments), self.jaxpr.in_avals, strict=True)
+        is_same_call = all(is_only_staged(x) and jax.typeof(x) == aval for x, aval in pairs)
+        return is_same_call or self._is_self_contained
+
+    def replay(self, arguments: PyTree) -> PyTree:
+        """The function's results. Each equation keeps its line, its scope and its parameters."""
+        outputs = jaxpr_as_fun(self.jaxpr)(*jax.tree.leaves(arguments))
+        # A jaxpr returns its literals as Python numbers.
+        arrays = {
+            i: x if isinstance(x, jax.Array) else jnp.asarray(x) for i, x in enumerate(outputs)
+        }
+        return jax.tree.unflatten(
+            jax.tree.structure(self.results), (arrays | self._constants).values()
+        )
+
+    @functools.cached_property
+    def _is_self_contained(self) -> bool:
+        """Whether the trace also holds under ``grad``, and for arguments on a mesh."""
+        return not any(
+            _has_user_derivative(x) or _has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
+        )
+
+
+def _digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:
+    """Digests of the user's custom derivatives, which may read values that the jaxpr lacks."""
+    rules = (trace_custom_derivative(x) for x in walk_equations(jaxpr) if _has_user_derivative(x))
+    return [fingerprint(x) for rule in rules if rule for x in (rule.forward, rule.backward)]
+
+
+def _is_on_devices(constant: Any) -> bool:
+    return isinstance(constant, jax.Array | jax.Ref)
+
+
+def _are_equal(old: Any, new: Any) -> bool:
+    """Compares the values, unless both are one object, as a teacher's weights are."""
+    if old is new or isinstance(old, jax.Ref) or old.is_deleted():
+        return old is new
+    return digest_constant(old) == digest_constant(new)
+
+
+def _make_cache_key(arguments: PyTree) -> Hashable:
+    def type_of(x: Any) -> Hashable:
+        aval = jax.typeof(x)
+        mesh = aval.sharding.mesh
+        if mesh.empty or mesh.are_all_axes_auto:
+            return aval.shape, aval.dtype, aval.weak_type, aval.memory_space
+        return aval
+
+    leaves, structure = jax.tree.flatten(arguments)
+    return tracing_context(), get_logical_axis_rules(), *map(type_of, leaves), structure
+
+
+def _has_user_derivative(equation: JaxprEqn) -> bool:
+    """Whether the equation is a custom derivative that is not one of JAX's functions.
+
+    Its rule is Python code that runs only under ``grad``. It may close over arrays of the call, or
+    read a setting that holds only during the call, and a kept trace has neither.
+    """
+    return name_of(equation) in CUSTOM_DERIVATIVES and not is_jaxs_own_derivative(equation)
+
+
+def _has_mesh_in_types(equation: JaxprEqn) -> bool:
+    """Whether the equation's types have a mesh, which that of later arguments might not match."""
+    types = (x.aval for x in (*equation.invars, *equation.outvars))
+    return any(isinstance(x, jax.core.ShapedArray) and not x.sharding.mesh.empty for x in types)

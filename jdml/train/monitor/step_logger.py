@@ -1,0 +1,289 @@
+"""Turns the calls of a step into the rows of a run's log.
+
+The metrics of local steps stay on their workers. If these are in several processes, a mean makes
+every process wait for the slowest, so rows are held back until the workers have met in a round.
+"""
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+
+from jdml.runtime import sent_bytes
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding import bytes_per_axis, collectives
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.monitor.metrics_log import MetricsLog, Row
+from jdml.train.monitor.progress import ProgressDisplay
+from jdml.train.running.recovery import NotFiniteError
+from jdml.train.running.settings import MonitorSettings
+from jdml.train.running.skips import SkipCounter
+from jdml.train.step.consensus import spans_processes
+from jdml.train.step.diagnostics import is_diagnostic
+from jdml.train.step.local_metrics import fetch_local_shards
+from jdml.train.step.make import TrainStep
+
+_Evaluate = Callable[[], dict[str, Any]]
+
+EVALUATION_FAILED = "evaluation_failed"
+"""Marks a row whose evaluation has raised an error, so that a resumed run repeats it."""
+
+MIN_BUFFERED_STEPS = 10
+"""Rows are held for at least this many steps, or every short round would add an all-gather."""
+
+FALLBACK_BUFFERED_STEPS = 100
+"""Rows are held for this many steps if the metrics do not say when the workers exchange."""
+
+_RESERVED_KEYS = {"step", "seconds", "bytes_sent"}
+"""Columns that a resumed run reads from its log, so no metric may overwrite them."""
+
+
+class StepTraffic:
+    """The collectives of a compiled step over the worker axes and ``counted_axes``.
+
+    If the program takes several steps per call, each collective runs in every step, and the counts
+    are those of one step.
+
+    Attributes:
+      collectives: The list of them.
+      always: Bytes that are sent outside of named branches (``jdml.communicate.branch.choose``).
+      at_most: Bytes that are sent if every branch runs.
+      is_local: Whether the workers along some axis communicate only inside of branches.
+    """
+
+    def __init__(
+        self,
+        compiled: Any,
+        mesh: Mesh,
+        workers: str | tuple[str, ...],
+        per_call: int,
+        counted_axes: Sequence[str] = (),
+    ) -> None:
+        self._per_call = per_call
+        axes = {*entry_to_axes(workers), *counted_axes}
+        self.collectives = [c for c in collectives(compiled, mesh) if axes & set(c.axes or ())]
+        self._branch_names = {name for c in self.collectives for name, _ in c.branches}
+        self._bytes_cache: dict[tuple[tuple[str, int], ...], int] = {}
+        self.max_bytes = self._sum_bytes({})
+        self.unconditional_bytes = self._sum_bytes(dict.fromkeys(self._branch_names, -1))
+        apart = {axis for axis in entry_to_axes(workers) if mesh.shape[axis] > 1}
+        between = [c for c in self.collectives if apart & set(c.axes or ())]
+        self._rounds = {c.branches for c in between if c.branches}
+        every_step = {axis for c in between if not c.conditional for axis in c.axes or ()}
+        self.is_local = not apart or not apart <= every_step
+
+    def count_bytes_sent(self, metrics: Mapping[str, Any]) -> int:
+        """Bytes sent in a step, whose metrics say which branches of the program were executed."""
+        told = [name for name in sorted(self._branch_names) if f"branch.{name}" in metrics]
+        taken = {name: round(metrics[f"branch.{name}"]) for name in told}
+        key = tuple(taken.items())
+        if key not in self._bytes_cache:
+            self._bytes_cache[key] = self._sum_bytes(taken)
+        return self._bytes_cache[key]
+
+    def had_round(self, metrics: Mapping[str, Any]) -> bool | None:
+        """Whether the workers exchanged in a named branch; None if the metrics name none."""
+        rounds = [[(f"branch.{name}", index) for name, index in own] for own in self._rounds]
+        told = [[metrics[key] == index for key, index in own if key in metrics] for own in rounds]
+        return any(all(taken) for taken in told if taken) if any(told) else None
+
+    def _sum_bytes(self, taken: dict[str, int]) -> int:
+        total = sum(bytes_per_axis(self.collectives, unknown_count=1, taken=taken).values())
+        return round(total / self._per_call)
+
+
+class CallRecord(NamedTuple):
+    """A call of the step that ended at step ``number``, and what was done after it."""
+
+    number: int
+    metrics: dict[str, Any]
+    row: Mapping[str, Any]
+    bytes_sent: int
+    traffic: StepTraffic
+    num_samples: int
+    seconds: float = 0.0
+
+
+class StepLogger:
+    """Times the calls of a step, checks their losses, and logs and shows their rows.
+
+    Every process makes the same calls. A resumed run continues the totals of its ``last`` row.
+    """
+
+    def __init__(
+        self,
+        step: TrainStep,
+        metrics_log: MetricsLog,
+        bar: ProgressDisplay,
+        monitoring: MonitorSettings,
+        last: Row | None,
+    ) -> None:
+        self._step, self._extra_entries = step, monitoring.of_step
+        self._metrics_log, self._bar, self._name = metrics_log, bar, monitoring.name
+        self._tokens, self._peak = monitoring.tokens_per_step, monitoring.peak_tokens_per_second
+        self._seconds: float = last["seconds"] if last else 0.0
+        self._bytes_sent: int = last["bytes_sent"] if last else 0
+        self._running: deque[CallRecord] = deque()
+        self._buffered: list[CallRecord] = []
+        self._uses_buffer = step.local_steps and spans_processes(step.mesh, step.workers)
+        self._not_shown = {"loss", *step.program.get_unweighted_metrics()}
+        self._has_written = False
+        self.skips = SkipCounter(self._name, step, metrics_log.rows)
+        self._metrics_bytes = 0  # those of the means that no row has yet
+        self.restart_clock()
+
+    def add(self, call: CallRecord) -> None:
+        """Queues a call that the devices may still be computing."""
+        self._running.append(call)
+
+    def finish(self, flush: bool, evaluate: _Evaluate | None = None, ahead: int = 0) -> None:
+        """Waits for the running calls, and logs the rows that need not be held.
+
+        Args:
+          now: Whether to log all rows, because the processes are about to meet anyway.
+          evaluate: Gives further entries of the last row; its time is not counted.
+          ahead: The number of newest calls that are left running.
+
+        Raises:
+          NotFiniteError: a loss is not finite, or too many steps were skipped. That step's row is
+            the last one that was logged.
+        """
+        count = len(self._running) - ahead
+        if count > 0:
+            jax.block_until_ready(self._running[count - 1].metrics)
+        # Calls that ran without a wait between them get equal shares of their time.
+        share = (time.perf_counter() - self._clock) / max(count, 1)
+        for _ in range(count):
+            began, call = time.perf_counter(), self._running.popleft()
+            self._buffered.append(call)
+            is_last = flush and not self._running
+            steps = self._mean_metrics() if is_last or self._should_flush() else []
+            call = self._buffered[-1] = call._replace(seconds=share + time.perf_counter() - began)
+            self.restart_clock()
+            if steps:
+                self._write(steps, evaluate if is_last else None)
+            else:
+                self._show_local_progress(call)
+            if not self._running:  # otherwise the devices have been computing the next call
+                self.restart_clock()
+        if flush and self._buffered:  # an error has ended the run between two rounds
+            self._write(self._mean_metrics(), None)
+
+    def _mean_metrics(self) -> list[dict[str, Any]]:
+        before = sent_bytes.total()
+        means = self._step.mean_metrics([call.metrics for call in self._buffered])
+        self._metrics_bytes += sent_bytes.total() - before
+        return means
+
+    def rewind_to(self, number: int) -> None:
+        """Removes the rows and the calls after step ``number``; earlier calls are held."""
+        share = (time.perf_counter() - self._clock) / max(len(self._running), 1)
+        calls = *self._buffered, *(call._replace(seconds=share) for call in self._running)
+        self._buffered = [call for call in calls if call.number <= number]
+        self._metrics_log.back_to(number)
+        self.skips = SkipCounter(self._name, self._step, self._metrics_log.rows)
+        self._running.clear()
+        self.restart_clock()
+
+    def restart_clock(self) -> None:
+        """Leaves the time since the last call out of the rows."""
+        self._clock = time.perf_counter()
+
+    @contextlib.contextmanager
+    def clock_paused(self) -> Iterator[None]:
+        """Leaves the time of the block out of the rows."""
+        began = time.perf_counter()
+        yield
+        self._clock += time.perf_counter() - began
+
+    def _should_flush(self) -> bool:
+        """Whether the held rows are logged now; the answer is the same in all processes."""
+        # The first mean also connects the workers, which on CPUs must happen within 30 s in all.
+        if not self._uses_buffer or not self._has_written:
+            return True
+        per_call, call = self._step.steps_per_call, self._buffered[-1]
+        num_held = len(self._buffered) * per_call
+        if num_held < MIN_BUFFERED_STEPS:
+            return False
+        taken = {k: np.ravel(x) for k, x in call.metrics.items() if k.startswith("branch.")}
+        rounds = [
+            call.traffic.had_round({k: x[i] for k, x in taken.items()}) for i in range(per_call)
+        ]
+        return num_held >= FALLBACK_BUFFERED_STEPS if rounds[0] is None else any(rounds)
+
+    def _write(self, steps: list[dict[str, Any]], evaluate: _Evaluate | None) -> None:
+        calls, self._buffered, self._has_written = self._buffered, [], True
+        per_call = self._step.steps_per_call
+        for n, metrics in enumerate(steps):
+            call, left = calls[n // per_call], per_call - 1 - n % per_call
+            is_last, elapsed = n == len(steps) - 1, call.seconds / per_call
+            values = _flatten_metrics(metrics)
+            for name in sorted(values.keys() & _RESERVED_KEYS):
+                message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
+                warn_once_per_job(f"{self._name}: {message}.")
+                values[f"metric_{name}"] = values.pop(name)
+            self._seconds += elapsed
+            row = {"step": call.number - left, **values, "seconds": self._seconds}
+            row |= self._speed(elapsed)
+            row |= self._extra_entries(row["step"]) if self._extra_entries else {}
+            sent = call.traffic.count_bytes_sent(values)
+            if not left:
+                row |= call.row
+                sent += call.bytes_sent
+            if is_last:
+                sent, self._metrics_bytes = sent + self._metrics_bytes, 0
+            self._bytes_sent += sent
+            row |= {"bytes_per_step": sent, "bytes_sent": self._bytes_sent}
+            fault = self.skips.add(row)
+            evaluated = None
+            if not fault and evaluate is not None and is_last:
+                before = sent_bytes.total()
+                try:
+                    row |= (evaluated := evaluate())
+                except BaseException:
+                    self._metrics_log.append(row | {EVALUATION_FAILED: True})
+                    raise
+                self._bytes_sent += (more := sent_bytes.total() - before)
+                row |= {"bytes_per_step": sent + more, "bytes_sent": self._bytes_sent}
+            self._metrics_log.append(row)
+            if call is calls[-1]:  # the others were shown when they were held
+                shown = [x for x in values if x not in self._not_shown and not is_diagnostic(x)]
+                rate = call.num_samples / elapsed
+                self._bar.update(row, evaluated=evaluated, metrics=shown, samples_per_second=rate)
+            if fault:
+                raise NotFiniteError(fault)
+
+    def _show_local_progress(self, call: CallRecord) -> None:
+        """Shows a call whose rows are held, with the loss of this process's workers."""
+        per_call = self._step.steps_per_call
+        for i, losses in enumerate(fetch_local_shards(call.metrics["loss"]).reshape(per_call, -1)):
+            known = losses[np.isfinite(losses)]
+            row = {"step": call.number - per_call + 1 + i, "bytes_sent": self._bytes_sent}
+            loss = {"loss": float(known.mean()) if known.size else np.nan}
+            elapsed = call.seconds / per_call
+            more = self._extra_entries(row["step"]) if self._extra_entries else {}
+            shown = {**row, **loss, **self._speed(elapsed), **more, **call.row}
+            self._bar.update(
+                shown, is_local_loss=True, samples_per_second=call.num_samples / elapsed
+            )
+
+    def _speed(self, seconds: float) -> dict[str, float]:
+        """A row's entries for the speed of a step that took this many seconds."""
+        if not self._tokens:
+            return {}
+        rate = self._tokens / seconds
+        share = {"share_of_peak": rate / self._peak} if self._peak else {}
+        return {"tokens_per_second": rate, **share}
+
+
+def _flatten_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
+    """The metrics as Python's numbers and lists; a nested one is called ``outer/inner``."""
+    is_flat = jax.tree_util.all_leaves(metrics.values())  # paths are slow to build in every step
+    named = metrics.items() if is_flat else leaves_with_paths(metrics)
+    return {name: x.tolist() for name, x in named}

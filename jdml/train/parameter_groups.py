@@ -1,0 +1,107 @@
+"""Tells the kinds of parameters apart by their names, for weight decay and for Muon.
+
+The number of dims cannot tell them apart: stacked over layers, a norm's scale has two dims like a
+matrix, and a matrix has three or more. The names are those of jdml's models, NNX and Linen.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+from optax.contrib import MuonDimensionNumbers
+
+from jdml._typing import PyTree
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.unmatched_patterns import warn_of_unmatched
+
+ParameterKind = Literal["matrix", "embedding", "head", "router", "norm", "bias", "other"]
+
+_KIND_PATTERNS: tuple[tuple[ParameterKind, str], ...] = (
+    ("norm", r"(^|/)scale$|norm[^/]*/[^/]+$"),
+    ("bias", r"(^|/)bias$"),
+    ("embedding", r"(^|/)(embedding|pos_embedding|positions/table)$"),
+    ("head", r"(^|/)(head|lm_head)/"),
+    ("router", r"(^|/)(router|shared_gate)(/kernel)?$"),
+    ("other", r"(^|/)(query|key|value)_filter$"),  # the channels of a convolution are independent
+)
+"""The first pattern that is found in a parameter's path gives its kind."""
+
+_HEAD_PROJECTION_PATTERN = r"(^|/)(query|key|value|output_gate)/(kernel|lora/b)$"
+_EXPERT_PATTERN = r"(^|/)mlp/(gate|up|down)$"
+
+
+def parameter_kinds(params: PyTree, stack: str = "layers") -> PyTree:
+    """The kind of every parameter, as labels for ``optax.partition``.
+
+    | kind | the path |
+    |---|---|
+    | ``"norm"`` | ends in ``scale``, or in a parameter of a module named ``…norm…`` |
+    | ``"bias"`` | ends in ``bias`` |
+    | ``"embedding"`` | ends in ``embedding``, ``pos_embedding`` or ``positions/table`` |
+    | ``"head"`` | goes through ``head`` or ``lm_head`` |
+    | ``"router"`` | ends in the ``router`` or ``shared_gate`` of a mixture of experts |
+    | ``"matrix"`` | any other with at least two dims in each layer: kernels, experts, adapters |
+    | ``"other"`` | the rest, and the convolutions of a delta-rule layer |
+
+    Args:
+      params: Arrays or shapes: a dict, an NNX state or Linen's variables.
+      stack: The name of the entry whose leaves are stacked over layers, also after a pipeline's
+        ``arrange``. A list of layers under this name (``layers/0/…``) is not a stack.
+    """
+    return _map_parameters(lambda kind, *_: kind, params, stack)
+
+
+def decay_mask(params: PyTree, stack: str = "layers") -> PyTree:
+    """True for matrices, embeddings, heads and routers: ``optax.adamw(..., mask=decay_mask)``.
+
+    Args:
+      params, stack: As for :func:`parameter_kinds`.
+    """
+    return _map_parameters(lambda kind, *_: kind not in ("norm", "bias", "other"), params, stack)
+
+
+def muon_dimensions(params: PyTree, stack: str = "layers") -> PyTree:
+    """The dims of the hidden matrices, for Muon; None for the others, which it leaves to Adam.
+
+    ``optax.contrib.muon(..., muon_weight_dimension_numbers=muon_dimensions)`` orthogonalizes the
+    matrix of each layer and each expert by itself. The heads of an attention's projection form one
+    matrix, and a convolution's window belongs to its inputs.
+
+    Args:
+      params, stack: As for :func:`parameter_kinds`.
+
+    Reference: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024.
+    """
+
+    def dimensions(kind: ParameterKind, path: str, num_dims: int) -> MuonDimensionNumbers | None:
+        if kind != "matrix":
+            return None
+        dims = tuple(range(-2 if re.search(_EXPERT_PATTERN, path) else -num_dims, 0))
+        num_inputs = 1 if re.search(_HEAD_PROJECTION_PATTERN, path) else len(dims) - 1
+        return MuonDimensionNumbers(dims[:num_inputs], dims[num_inputs:])
+
+    return _map_parameters(dimensions, params, stack)
+
+
+def _map_parameters(
+    function: Callable[[ParameterKind, str, int], Any], params: PyTree, stack: str
+) -> PyTree:
+    """Calls the function with each parameter's kind, path, and number of dims in one layer."""
+    ndims = [(path, len(x.shape)) for path, x in leaves_with_paths(params)]
+    if stack != "layers":  # a model need not have the default
+        warn_of_unmatched("stack", [f"{re.escape(stack)}/"], [path for path, _ in ndims])
+    in_stack = re.compile(rf"(^|/){re.escape(stack)}/(?!\d+(/|$))")
+    stacked = {path: ndim for path, ndim in ndims if in_stack.search(path)}
+    # A pipeline stacks over three dims. In a layer, only scales and biases have fewer than two.
+    spare = [n - (1 if path.endswith(("scale", "bias")) else 2) for path, n in stacked.items()]
+    num_stack_dims = 3 if min(spare, default=1) >= 3 else 1
+
+    def result(path: str, ndim: int) -> Any:
+        own = ndim - num_stack_dims if path in stacked else ndim
+        named = [
+            kind for kind, pattern in _KIND_PATTERNS if re.search(pattern, path, re.IGNORECASE)
+        ]
+        return function(named[0] if named else "matrix" if own > 1 else "other", path, own)
+
+    return jax.tree.unflatten(jax.tree.structure(params), [result(*x) for x in ndims])

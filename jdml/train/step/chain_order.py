@@ -1,0 +1,179 @@
+"""Warns if a method stands in the wrong place of an Optax chain.
+
+The chain is traced with a marker in place of each described method. Labels then follow the
+gradients through that trace, and show what has happened to them before a method, and after it.
+"""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import JaxprEqn, Literal
+
+from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, standing_in
+from jdml.runtime.warn import warn_once_per_job
+from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, name_of
+from jdml.tracing.walk import Atom
+
+_GRADIENT = "it is computed from the gradients"
+_NOT_LINEAR = "it is no linear function of them, so it does not commute with their mean"
+_DESCENDS = "it has been multiplied by a learning rate, which Optax negates"
+_NEGATIVE = "it is a negative factor"
+_USES_PARAMS = "it has read the parameters since the last method"
+
+_MARKER = "jdml.method."
+_NOT_LINEAR_NAMES = ("abs", "clamp", "integer_pow", "max", "min", "pow", "sign", "square", "tanh")
+_PRODUCTS = ("mul", "dot_general")
+_KEEP_SIGN = ("broadcast_in_dim", "convert_element_type", "copy", "pvary")
+
+
+@dataclasses.dataclass(frozen=True)
+class _AfterMethod:
+    """The label of what the method with this number has returned."""
+
+    method: int
+
+
+@dataclasses.dataclass(frozen=True)
+class _RateAfterMethod:
+    """The label of what was multiplied by a learning rate after that method."""
+
+    method: int
+
+
+@dataclasses.dataclass(frozen=True)
+class _ClippedAfterMethod:
+    """The label of a nonlinear function of that method's updates alone.
+
+    A projection or a proximal step also reads the parameters, and may follow a method.
+    """
+
+    method: int
+
+
+def warn_of_wrong_order(
+    caller: str,
+    chain: Callable[[PyTree, PyTree], PyTree],
+    gradients: PyTree,
+    params: PyTree,
+    num_workers: int,
+) -> None:
+    """Warns of each method that ``chain(gradients, params)`` runs out of order."""
+    methods: list[MethodDescription] = []
+
+    def marked(description: MethodDescription, updates: PyTree) -> PyTree:
+        methods.append(description)
+        return jax.tree.map(lambda x: checkpoint_name(x, f"{_MARKER}{len(methods) - 1}"), updates)
+
+    with standing_in(marked):
+        jaxpr = jax.make_jaxpr(chain)(gradients, params)
+    flow = _GradientFlow(methods)
+    arguments = [frozenset({_GRADIENT})] * len(jax.tree.leaves(gradients))
+    arguments += [frozenset({_USES_PARAMS})] * len(jax.tree.leaves(params))
+    at_end = NO_LABELS.union(*propagate_labels(jaxpr, arguments, flow))
+    commuting = {_NOT_LINEAR} if num_workers == 1 else set()  # with the mean of one gradient
+    faults = (
+        _describe_order_error(
+            method,
+            flow.input_labels[number] - commuting,
+            has_rate_after=_RateAfterMethod(number) in at_end,
+            is_clipped_after=_ClippedAfterMethod(number) in at_end,
+        )
+        for number, method in enumerate(methods)
+    )
+    for fault in dict.fromkeys(filter(None, faults)):
+        warn_once_per_job(f"{caller}: {fault}")
+
+
+def _describe_order_error(
+    method: MethodDescription, input_labels: Labels, has_rate_after: bool, is_clipped_after: bool
+) -> str | None:
+    name = method.name
+    if method.is_optimizer and (has_rate_after or _DESCENDS in input_labels):
+        return (
+            f"{name} is a whole optimizer, but the chain has a second one, so the two together "
+            f"raise the loss. Pass {name}(...) alone, or with that optimizer as its argument."
+        )
+    if method.exchanges == "weights":
+        if has_rate_after and _DESCENDS not in input_labels:
+            return (
+                f"{name} exchanges weights, but stands before the optimizer, which then takes its "
+                f"result for a gradient. The right order is optax.chain(optimizer, {name}(...))."
+            )
+        if is_clipped_after:
+            return (
+                f"the chain clips the updates after {name}, so the workers do not reach the "
+                f"weights that they have exchanged. Put {name} last in the chain."
+            )
+        return None
+    if _NOT_LINEAR not in input_labels:
+        return None
+    if "clip_norm" in method.settings:
+        remedy = f"Put {name} first; to clip, pass {name}(..., clip_norm=)."
+    elif method.is_optimizer:  # it takes the mean itself, so no order clips the mean gradient
+        return None
+    else:
+        remedy = f"The right order is optax.chain({name}(...), clipping, optimizer)."
+    return (
+        f"before {name}, the chain clips each worker's own gradient or normalizes it, as Adam "
+        f"does, so a step differs from one device's. {remedy}"
+    )
+
+
+class _GradientFlow:
+    """A rule for ``follow``.
+
+    Attributes:
+      before: For each method, the labels of the updates that it gets.
+    """
+
+    def __init__(self, methods: Sequence[MethodDescription]) -> None:
+        self._methods = methods
+        self.input_labels = [NO_LABELS] * len(methods)
+
+    def __call__(self, equation: JaxprEqn, operands: list[Labels]) -> Sequence[Labels] | None:
+        if get_op_kind(equation) in CONTROL_FLOW:
+            return None
+        operands = [
+            frozenset({_NEGATIVE}) if _is_negative(x) else labels
+            for x, labels in zip(equation.invars, operands, strict=True)
+        ]
+        return [self._label_outputs(equation, operands)] * len(equation.outvars)
+
+    def _label_outputs(self, equation: JaxprEqn, operands: list[Labels]) -> Labels:
+        name, labels = name_of(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
+        if name == "name" and equation.params["name"].startswith(_MARKER):
+            return self._label_method_outputs(
+                int(equation.params["name"].removeprefix(_MARKER)), labels
+            )
+        # Skipping what is not finite, as a loss scale does, changes no other step.
+        if name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
+            return NO_LABELS
+        num_negative = sum(_NEGATIVE in x for x in operands) + (name == "neg")
+        is_negated = name in ("mul", "div", "neg", *_KEEP_SIGN) and num_negative % 2 == 1
+        if _GRADIENT not in labels:
+            return labels | {_NEGATIVE} if is_negated else labels
+        earlier = [x.method for x in labels if isinstance(x, _AfterMethod)]
+        if is_negated:
+            labels |= {_DESCENDS, *map(_RateAfterMethod, earlier)}
+        is_square = name in _PRODUCTS and all(_GRADIENT in x for x in operands)
+        if not is_square and name not in _NOT_LINEAR_NAMES:
+            return labels
+        return labels | {
+            _NOT_LINEAR,
+            *map(_ClippedAfterMethod, [] if _USES_PARAMS in labels else earlier),
+        }
+
+    def _label_method_outputs(self, number: int, labels: Labels) -> Labels:
+        self.input_labels[number] |= labels
+        descends: set[Any] = {_DESCENDS} if self._methods[number].is_optimizer else set()
+        return labels - {_NOT_LINEAR, _USES_PARAMS} | descends | {_AfterMethod(number)}
+
+
+def _is_negative(x: Atom) -> bool:
+    return isinstance(x, Literal) and bool(np.all(np.asarray(x.val) < 0))

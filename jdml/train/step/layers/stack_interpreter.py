@@ -1,0 +1,171 @@
+"""Evaluates a step that was traced for separate layers on stacks of these layers.
+
+The step keeps its meaning, whatever its optimizer does, because each traced operation keeps its
+own. An operation on the arrays of one layer is mapped over the stacks that hold them. The other
+layers usually ask for the same operation, and find its result. So a decay mask sees the model's own
+paths and ranks, and LAMB or Muon work layer by layer, but nothing leaves its stage. Only an
+operation that combines several layers takes their rows out of the stacks, as the scalars of a
+global norm do.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Collection, Hashable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.sharding import PartitionSpec as P
+
+from jdml.partition.pipeline.stacked_weights import StackedWeight, stack_p, unstack_p
+from jdml.tracing.interpret import bind, interpret
+from jdml.tracing.primitives import OpKind, get_op_kind, has_effects, name_of
+from jdml.tracing.signature import digest_constant, equation_signature
+from jdml.tracing.walk import get_bodies, get_shape
+
+
+class LayerSlice(NamedTuple):
+    """The value of one layer in an array ``[chunks, stages, layers of a part, ...]``."""
+
+    array: jax.Array
+    stack: StackedWeight
+    layer: int
+
+
+class StackInterpreter:
+    """Evaluates jaxprs on arrays and rows.
+
+    Args:
+      stacks: The stacks of parameters that stay stacked, and whose gradients therefore do too.
+    """
+
+    def __init__(self, stacks: Collection[StackedWeight]) -> None:
+        self._stacks = stacks
+        # An entry keeps its operands alive, so that their ids stay unique.
+        self._cache: dict[Hashable, tuple[Any, list[Any]]] = {}
+        self._unstacked: dict[int, Any] = {}
+        self._signatures: dict[int, Hashable] = {}
+
+    def evaluate(self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
+        """The jaxpr's results, each an array or a ``StackRow``."""
+        return interpret(jaxpr, arguments, self._apply, lambda constant: constant)
+
+    def to_stack(self, stack: StackedWeight, values: Sequence[Any]) -> jax.Array:
+        """The stack with these values for its layers, and zeros as padding."""
+        division = stack.division
+        if not all(
+            isinstance(x, LayerSlice) and (x.stack.division, x.layer) == (division, layer)
+            for layer, x in enumerate(values)
+        ):
+            return stack.join(*map(self.to_array, values))
+        arrays = {id(x.array): x.array for x in values}
+        if len(arrays) == 1 and division.equal:
+            return values[0].array
+        # Layers have taken different operations, as with a learning rate for each.
+        result = jnp.zeros_like(values[0].array)
+        for array in arrays.values():
+            mask = division.arrange(np.array([x.array is array for x in values]))
+            result = jnp.where(mask.reshape(mask.shape + (1,) * (array.ndim - 3)), array, result)
+        return result
+
+    def to_array(self, value: Any) -> Any:
+        """The value as an array, outside of any stack."""
+        if not isinstance(value, LayerSlice):
+            return value
+        array, stack, layer = value
+        is_like_weight = array.ndim - 3 == len(stack.unstacked_spec) and 1 not in array.shape[3:]
+        stack = stack if is_like_weight else dataclasses.replace(stack, unstacked_spec=P())
+        row = self._memoize("split", [array], lambda: stack.split(array))[layer]
+        self._unstacked[id(row)] = row
+        return row
+
+    def _apply(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        kind = get_op_kind(equation)
+        if equation.primitive is stack_p:
+            first, stack = operands[0], equation.params["stack"]
+            is_stored = stack in self._stacks and all(
+                isinstance(x, LayerSlice) and x.array is first.array and x.layer == layer
+                for layer, x in enumerate(operands)
+            )
+            return [first.array if is_stored else self.to_stack(stack, operands)]
+        if equation.primitive is unstack_p and (stack := equation.params["stack"]) in self._stacks:
+            return [LayerSlice(operands[0], stack, i) for i in range(stack.division.num_layers)]
+        rows = [x for x in operands if isinstance(x, LayerSlice)]
+        if not rows:
+            return self._apply_to_arrays(equation, operands)
+        if name_of(equation) == "sharding_constraint":  # its spec is that of a spread array
+            return operands
+        if kind is OpKind.CALL:  # the step has been differentiated, so a call is just its body
+            return self.evaluate(get_bodies(equation)[0].jaxpr, operands)
+        if (
+            kind is OpKind.COND
+            and not has_effects(equation)
+            and not isinstance(operands[0], LayerSlice)
+        ):
+            branches = [self.evaluate(x, operands[1:]) for x in equation.params["branches"]]
+            cases = zip(equation.outvars, *branches, strict=True)
+            return [self._select(operands[0], result.aval, values) for result, *values in cases]
+        is_one_layer = len({(x.stack.division, x.layer) for x in rows}) == 1
+        # A sum over all layers goes on outside the stacks, once it has left them.
+        is_scalar = not any(map(get_shape, equation.outvars))
+        is_pooled = is_scalar and any(id(x) in self._unstacked for x in operands)
+        if (
+            not is_one_layer
+            or is_pooled
+            or kind in (OpKind.SHARD_MAP, OpKind.OPAQUE)
+            or equation.effects
+        ):
+            return self._apply_to_arrays(equation, [self.to_array(x) for x in operands])
+        return self._apply_to_stacks(equation, operands, rows[0])
+
+    def _apply_to_arrays(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        """Equal operations get the same arrays, so that layers which use them are seen as equal."""
+        if get_op_kind(equation) is OpKind.SHARD_MAP or equation.effects:
+            return bind(equation, operands)
+        results = self._memoize(
+            self._get_signature(equation), operands, lambda: bind(equation, operands)
+        )
+        if any(id(x) in self._unstacked for x in operands):
+            self._unstacked |= {id(x): x for x in results}
+        return results
+
+    def _apply_to_stacks(
+        self, equation: JaxprEqn, operands: list[Any], like: LayerSlice
+    ) -> list[LayerSlice]:
+        in_axes = tuple(0 if isinstance(x, LayerSlice) else None for x in operands)
+        arrays = [x.array if isinstance(x, LayerSlice) else x for x in operands]
+
+        def compute() -> list[Any]:
+            function = lambda *xs: bind(equation, xs)  # noqa: E731
+            for _ in like.stack.leading_shape:
+                function = jax.vmap(function, in_axes)
+            return function(*arrays)
+
+        results = self._memoize((self._get_signature(equation), in_axes), arrays, compute)
+        return [like._replace(array=x) for x in results]
+
+    def _select(self, index: Any, aval: Any, cases: Sequence[Any]) -> Any:
+        (selected,) = self.evaluate(
+            _make_select_jaxpr(jax.typeof(index), aval, len(cases)), [index, *cases]
+        )
+        return selected
+
+    def _get_signature(self, equation: JaxprEqn) -> Hashable:
+        if id(equation) not in self._signatures:
+            self._signatures[id(equation)] = equation_signature(equation)
+        return self._signatures[id(equation)]
+
+    def _memoize(
+        self, operation: Hashable, operands: Sequence[Any], compute: Callable[[], list[Any]]
+    ) -> list[Any]:
+        key = operation, *(id(x) if np.ndim(x) else digest_constant(x) for x in operands)
+        if key not in self._cache:
+            self._cache[key] = operands, compute()
+        return self._cache[key][1]
+
+
+@functools.cache
+def _make_select_jaxpr(index: Any, case: Any, num_cases: int) -> ClosedJaxpr:
+    return jax.make_jaxpr(jax.lax.select_n)(index, *[case] * num_cases)

@@ -1,0 +1,197 @@
+"""Builds the step of a task from its plan. It can be lowered and compiled without any array."""
+
+import contextlib
+import dataclasses
+from typing import Any, Literal
+
+import jax
+from jax.sharding import Mesh
+
+from jdml._typing import PyTree
+from jdml.partition.pipeline.staged_loss import StagedLoss
+from jdml.plan.step_plan import NO_REMAT, StepPlan
+from jdml.rewrite import remat_options
+from jdml.rewrite.quantize import with_quantization_marks
+from jdml.sharding import WITHOUT_GPUS, Rules, compiling_without_gpus, overlap_options
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.platforms import platform
+from jdml.train.state import TrainState
+from jdml.train.step.assembly import WORKERS, get_step_axes, lower_for_shapes
+from jdml.train.step.compiled import TrainStep
+from jdml.train.step.config import StepConfig
+from jdml.train.step.make import make_step_from_config
+from jdml.train.step.validate import check_batch
+from jdml.trainer.compilation.rewrites import apply_plan_rewrites
+from jdml.trainer.task.loss import PureLoss
+from jdml.trainer.task.task import Task
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class BuiltStep:
+    """The result of :func:`build_step`. A call reuses the program that :meth:`lower` has compiled.
+
+    Attributes:
+      task, plan: What it was built from.
+      step: The step. It holds no arrays; a training state runs a ``fork`` of it.
+      abstract: The shapes and shardings of the training state.
+      gathered: The numbers of the weights that its traces have sent through FSDP's codec.
+    """
+
+    task: Task
+    plan: StepPlan
+    step: TrainStep
+    abstract: TrainState
+    gathered: set[int]
+
+    @property
+    def mesh(self) -> Mesh:
+        """The plan's mesh."""
+        return self.plan.mesh.value
+
+    @property
+    def num_sharing_workers(self) -> int:
+        """The number of workers that compute one loss together; 1 also without workers."""
+        return self.mesh.shape.get(WORKERS, 1) if self.task.workers_share_loss else 1
+
+    @property
+    def sends_one_message(self) -> bool:
+        """Whether jdml has chosen one message, in place of two phases, for two workers' codec."""
+        one_message = self.step.program.chain.one_message
+        return one_message is not None and one_message.is_used
+
+    def lower(self) -> jax.stages.Lowered:
+        """The lowered step, for the task's batch.
+
+        Raises:
+          InexactMicroBatchesError: jdml has chosen micro-batches that would change the result.
+        """
+        batch, is_placed = self.task.batch, self.task.is_batch_placed
+        with self.compile_context():
+            return lower_for_shapes(self.step, self.abstract, batch, is_placed=is_placed)
+
+    def with_explanations(self, **entries: Any) -> "BuiltStep":
+        """The same step, whose plan has these entries; they add reasons, and change no value."""
+        plan = dataclasses.replace(self.plan, **entries)
+        assert plan.policy == self.plan.policy
+        return dataclasses.replace(self, plan=plan)
+
+    def check_hosts(self) -> None:
+        """Raises ``ValueError`` in every process unless all would compile this step."""
+        self.step.jitted.check_hosts("Trainer", self.lower)
+
+    def compile_context(self) -> contextlib.AbstractContextManager[None]:
+        """The context in which the compiler is called, also for GPUs that are only described."""
+        return compiling_without_gpus() if _has_absent_gpus(self.mesh) else contextlib.nullcontext()
+
+
+def build_step(task: Task, plan: StepPlan) -> BuiltStep:
+    """The only place where a Trainer's step is made; nothing changes it afterwards.
+
+    Raises:
+      ValueError: options do not work together, or the parts of the batch do not divide it.
+    """
+    options, mesh, gathered = task.options, plan.mesh.value, set[int]()
+    workers, batch_axes = get_step_axes(mesh, task.has_workers)
+    maps_own_pipeline = task.has_custom_pipeline and task.loss_per_worker
+    config = StepConfig(
+        loss_fn=_make_step_loss(task, plan, gathered),
+        tx=task.optimizer,
+        given_mesh=mesh,
+        workers=workers or (),
+        partial_axes=(WORKERS,) if task.workers_share_loss else (),
+        batch_axes=batch_axes,
+        specs=plan.specs.value,
+        accumulate=plan.accumulate.value,
+        whole_batch=task.whole_batch and not task.has_custom_pipeline,
+        must_be_exact=plan.has_chosen_micro_batches,
+        given_mapping=StagedLoss.mapping if maps_own_pipeline else None,
+        model_state=_state_mode(task),
+        passes_empty_state=not _has_pipeline(task, plan),
+        before_step=None if task.average is None else task.average.update,
+        in_backward=None,
+        diagnostics=True,
+        caller="Trainer",
+        rules_version=task.rules_version,
+        warns_of_uneven_batch=task.is_for_example,
+        frozen=options.frozen,
+        privacy=options.privacy,
+        sample_dims=options.sample_dims,
+        loss_per_part=options.loss_per_part,
+        rules=_get_sharding_rules(task),
+        zero=options.zero,
+        optimizer_memory=options.optimizer_memory,
+        skip_not_finite=options.skip_not_finite,
+        local_steps=task.local_steps,
+        shares_keys=task.has_auto_local_steps and task.average is None,
+        constrain_activations=options.constrain_activations,
+    )
+    init_state, step = make_step_from_config(
+        config, 1, _compiler_options(task, plan), options.host_batch
+    )
+    abstract = init_state.abstract(task.params, jax.eval_shape(jax.random.key, 0), task.model_state)
+    if task.loss_per_worker or task.accumulate > 1 or options.privacy:
+        dims = step.placer.get_sample_dims(task.batch)
+        check_batch(task.batch, mesh, step.workers, task.accumulate, batch_axes, dims)
+    return BuiltStep(task, plan, step, abstract, gathered)
+
+
+def _make_step_loss(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
+    has_state = bool(jax.tree.leaves(task.model_state))
+    loss: Any = apply_plan_rewrites(task, plan)
+    if _has_pipeline(task, plan) and not has_state:
+        loss = _without_state(loss)
+    if (pipeline := plan.stages.value) is not None:
+        loss = dataclasses.replace(pipeline, loss_fn=loss)
+    elif task.custom_pipeline is not None and task.has_custom_pipeline and not has_state:
+        # The step constrains and checks a pipeline only if no other function hides it.
+        loss = task.custom_pipeline
+    if (request := plan.fsdp_exchange.value) is None:
+        return loss
+    return with_quantization_marks(loss, dataclasses.replace(request, report=gathered.update))
+
+
+def _get_sharding_rules(task: Task) -> Rules | None:
+    """The user's rules; if they are written for one worker's part, ``batch`` gets ``data`` too.
+
+    Otherwise the constraints of a loss that workers share would give each of them all samples.
+    """
+    if (rules := task.options.rules) is None or not task.workers_share_loss:
+        return rules
+    table = rules.activations.table
+    if any(WORKERS in entry_to_axes(axis) for _, axis in table):
+        return rules
+    within = next((entry_to_axes(axis) for name, axis in table if name == "batch"), ())
+    return rules.for_activations(batch=(WORKERS, *within))
+
+
+def _has_pipeline(task: Task, plan: StepPlan) -> bool:
+    return plan.stages.value is not None or task.has_custom_pipeline
+
+
+def _without_state(loss: PureLoss) -> Any:
+    def stateless(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, Any]:
+        value, (metrics, _) = loss(params, (), batch, key)
+        return value, metrics
+
+    return stateless
+
+
+def _state_mode(task: Task) -> Literal["mean", "local"] | None:
+    if not jax.tree.leaves(task.model_state):
+        return None
+    # To average a moving average of the parameters in every step would cost an all-reduce of the
+    # whole model. Local states are averaged when they are read.
+    is_local = task.average is not None or task.local_steps
+    return "local" if task.loss_per_worker and is_local else "mean"
+
+
+def _compiler_options(task: Task, plan: StepPlan) -> dict[str, Any]:
+    """Those for overlap and recomputation, unless the user has set or removed them."""
+    mesh = plan.mesh.value
+    absent = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
+    recomputing = remat_options(mesh) if plan.remat.value != NO_REMAT else {}
+    return overlap_options(mesh) | absent | recomputing | (task.options.compiler_options or {})
+
+
+def _has_absent_gpus(mesh: Mesh) -> bool:
+    return platform(mesh) == "gpu" and mesh.devices.flat[0] not in jax.devices()

@@ -1,0 +1,65 @@
+"""Reads batches that must come to an end, as those of an evaluation."""
+
+import itertools
+import math
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.plan.chips.device_memory import host_memory
+from jdml.runtime.warn import warn
+from jdml.runtime.wording import format_bytes
+from jdml.train.running.loaders import get_epoch_length
+
+WARN_AFTER_BATCHES = 1_000
+"""So many batches from a source without a length get a warning."""
+
+MAX_VALIDATION_BATCHES = 100_000
+"""More batches from such a source are refused as a run's validation."""
+
+_REMEDY = "leave out its repeat(), or pass itertools.islice(batches, 100)"
+
+
+def check_finite(caller: str, batches: Iterable[PyTree]) -> None:
+    """Raises ``ValueError`` for a source that is known to have no end."""
+    # Grain gives an endless dataset the largest length.
+    is_endless = isinstance(batches, itertools.cycle) or get_epoch_length(batches) == sys.maxsize
+    if is_endless:
+        name = type(batches).__name__
+        raise ValueError(f"{caller}: the {name} is endless, but every batch is read; {_REMEDY}.")
+
+
+def iterate_with_limit(
+    caller: str, batches: Iterable[PyTree], limit: float = math.inf
+) -> Iterator[PyTree]:
+    """The batches; if they have no length and do not end, with a warning and then an error."""
+    name, has_length = type(batches).__name__, get_epoch_length(batches) is not None
+    for number, batch in enumerate(batches):
+        if not has_length and number in (WARN_AFTER_BATCHES, limit):
+            message = (
+                f"{caller}: the {name} has not ended after {number:,} batches. If it is endless, "
+                f"{_REMEDY}; if not, pass a list or a loader with a length."
+            )
+            if number == limit:
+                raise ValueError(message)
+            warn(message)
+        yield batch
+
+
+def cache_batches(
+    caller: str, batches: Iterator[Any], read: Callable[[Any], PyTree]
+) -> list[PyTree]:
+    """Copies of an iterator's batches, which it may all have written to the same buffer."""
+    copies, size, room = [], 0, host_memory() / 2
+    for batch in iterate_with_limit(caller, batches, MAX_VALIDATION_BATCHES):
+        copies.append(jax.tree.map(lambda x: x.copy(), read(batch)))
+        size += sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(copies[-1]))
+        if size > room:
+            raise ValueError(
+                f"{caller}: an iterator's batches are kept in memory, and these take over "
+                f"{format_bytes(room)}. If it is endless, {_REMEDY}; if not, pass its loader."
+            )
+    return copies

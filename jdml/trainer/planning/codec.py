@@ -1,0 +1,146 @@
+"""Decides how FSDP sends weights and gradients; ``fsdp_codec`` also changes mesh and specs."""
+
+import dataclasses
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.communicate.fsdp import fsdp_request
+from jdml.plan.step_plan import Decision, StepPlan
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.wording import without_defaults
+from jdml.sharding import infer_specs
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.explicit import get_array_spec
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import platform
+from jdml.sharding.quantized.marks import QuantizationRequest, mark_p
+from jdml.tracing.walk import walk_equations
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.compilation.step import BuiltStep, build_step
+from jdml.trainer.planning.mesh import build_mesh, describe_mesh
+from jdml.trainer.task.task import Task
+
+MIN_SIZE = 2**12
+"""With a codec, FSDP shards weights from this size on. The exact all-reduce of a replicated
+weight's gradient sends up to four times the bytes of a gather and a reduction in int8."""
+
+
+def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
+    """With a codec, ``fsdp`` gets the devices that the planner has given to ``data``."""
+    if task.options.fsdp_codec is None or task.has_workers:
+        return planned
+    mesh = planned.value
+    devices = sorted(mesh.devices.flat, key=lambda device: device.id)
+    slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
+    data = max(len(slices), 1)
+    if mesh.shape[WORKERS] <= data:
+        return planned
+    mesh = build_mesh({**mesh.shape, WORKERS: data, "fsdp": -1}, devices)
+    return Decision(mesh, "jdml", "FSDP in place of data parallelism, for fsdp_codec")
+
+
+def specs_for_codec(task: Task, mesh: Mesh) -> PyTree:
+    """Inferred specs that also shard small weights."""
+    keywords = task.loss_keywords
+    return infer_specs(task.loss, task.params, task.batch, mesh, min_size=MIN_SIZE, **keywords)
+
+
+def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest | None]:
+    """The collectives of FSDP, for a plan that has its mesh and specs.
+
+    Raises:
+      ValueError: the task has another codec, or FSDP shards no weight over several devices.
+    """
+    mesh, codec = plan.mesh.value, task.options.fsdp_codec
+    if codec is None:
+        return _choose_exact_exchange(task, plan)
+    if _has_user_codec(task):
+        raise ValueError(
+            "Trainer: the rules or the loss have a codec already; leave out fsdp_codec=."
+        )
+    if mesh.size == 1:  # the same program should also run on a laptop
+        line = "fsdp_codec is unused, because one device sends nothing"
+        warn_once_per_job(f"Trainer: {line}.")
+        return Decision(None, "user", effects=(line,))
+    if mesh.shape.get("fsdp", 1) == 1:
+        sizes = {WORKERS: 2, "fsdp": -1} if task.has_workers else {"fsdp": -1}
+        raise ValueError(
+            f"Trainer: fsdp_codec= needs an axis 'fsdp' of several devices, but the mesh is "
+            f"{describe_mesh(mesh)}. Pass one such as mesh={sizes}, or leave the codec out."
+        )
+    if not _find_sharded_weights(task, plan):
+        raise ValueError(
+            "Trainer: fsdp_codec= has nothing to send, because no weight is sharded over "
+            f"'fsdp'. By default a weight needs at least {MIN_SIZE:,} elements, and a dim "
+            f"that {mesh.shape['fsdp']} divides. Pass other specs=, or leave the codec out."
+        )
+    return Decision(fsdp_request("fsdp", codec, codec), "user")
+
+
+def with_codec_report(built: BuiltStep) -> BuiltStep:
+    """The step, whose plan says which weights go through the user's codec."""
+    exchange, task = built.plan.fsdp_exchange, built.task
+    codec = task.options.fsdp_codec
+    if exchange.chosen_by == "jdml" or exchange.value is None:
+        return built
+    built.lower()  # which reports them; the step reuses this trace
+    weights, gathered = leaves_with_paths(task.params), built.gathered
+    share = sum(weights[i][1].size for i in gathered) / sum(x.size for _, x in weights)
+    line = (
+        f"FSDP sends {len(gathered)} of {len(weights)} weights through "
+        f"{without_defaults(codec)}, which hold {share:.1%} of the parameters"
+    )
+    if exact := [
+        weights[i][0] for i in _find_sharded_weights(task, built.plan) if i not in gathered
+    ]:
+        line += f"; sharded but exact, as no matmul gathers them: {abridged(exact, 4)}"
+    return built.with_explanations(fsdp_exchange=dataclasses.replace(exchange, effects=(line,)))
+
+
+def exact_request() -> QuantizationRequest:
+    """The gathers and reductions of a codec, but of exact values."""
+    return dataclasses.replace(fsdp_request("fsdp", None, None), is_optional=True)
+
+
+def _choose_exact_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest | None]:
+    """Between CPU processes, jdml's collectives are faster than XLA's even without a codec.
+
+    XLA sums a gradient by an all-reduce, which sends twice the bytes of their all-to-all.
+    """
+    mesh, by_compiler = plan.mesh.value, Decision(None, "jdml")
+    if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
+        return by_compiler
+    processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
+    if not np.ptp(processes, axis=mesh.axis_names.index("fsdp")).any():
+        return by_compiler
+    # A private step sums its gradients itself, and the collectives would sum float64 in float32.
+    if task.options.privacy is not None or jax.config.values["jax_enable_x64"]:
+        return by_compiler
+    if _has_user_codec(task) or not _find_sharded_weights(task, plan):
+        return by_compiler
+    line = "FSDP spans CPU processes, so it sums gradients by an all-to-all, not by an all-reduce"
+    return Decision(exact_request(), "jdml", effects=(line,))
+
+
+def _has_user_codec(task: Task) -> bool:
+    """Whether the user has called ``compress_fsdp`` or ``quantize_fsdp``."""
+    rules = task.options.rules
+    is_marked = any(equation.primitive is mark_p for equation in walk_equations(task.jaxpr))
+    return is_marked or (rules is not None and rules.fsdp_codec is not None)
+
+
+def _find_sharded_weights(task: Task, plan: StepPlan) -> list[int]:
+    """The numbers of the weights that FSDP shards."""
+    specs = dict(leaves_with_paths(plan.specs.value))
+    if task.options.zero == 3:  # the step adds to the specs
+        stored = leaves_with_paths(build_step(task, plan).abstract.params)
+        specs |= {path: get_array_spec(x) for path, x in stored}
+    return [
+        number
+        for number, (path, _) in enumerate(leaves_with_paths(task.params))
+        if any("fsdp" in entry_to_axes(entry) for entry in specs[path])
+    ]

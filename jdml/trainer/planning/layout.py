@@ -1,0 +1,184 @@
+"""The first part of a plan, which the Trainer's constructor makes: where the training state lies.
+
+It follows from the trace and from formulas. Nothing is compiled here.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from jax.sharding import Mesh, PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
+from jdml.plan.traced.analysis import get_loss_analysis
+from jdml.runtime.wording import counted
+from jdml.sharding import specs as specs_by_rules
+from jdml.sharding.paths import broadcast_specs
+from jdml.sharding.platforms import first_device
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.compilation.rewrites import apply_attention_fusion
+from jdml.trainer.compilation.step import BuiltStep, build_step
+from jdml.trainer.planning import attention, codec
+from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.local_steps import with_local_steps
+from jdml.trainer.planning.memory import compute_available_budget, find_unestimated_operation
+from jdml.trainer.planning.mesh import mesh_to_layout, plan_mesh, resolve_mesh
+from jdml.trainer.planning.pipeline import describe_pipeline, with_stages
+from jdml.trainer.planning.sequence import choose_sequence
+from jdml.trainer.task.make import describe_loss, with_optimizer_paths
+from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
+from jdml.trainer.task.precision import describe_dtype_costs, describe_precision
+from jdml.trainer.task.ragged import apply_grouped_matmuls
+from jdml.trainer.task.task import Task
+
+
+def choose_layout(
+    task: Task, trainer_arrays: PyTree, mesh: Decision[Mesh] | None = None
+) -> tuple[BuiltStep, TaskCosts]:
+    """The step that saves memory only as the user has asked, and the cost model of its loss.
+
+    Args:
+      task: What is trained.
+      own: The arrays that the Trainer has on the devices already.
+      mesh: The mesh, if it has been chosen before.
+    """
+    options = task.options
+    if mesh is None and not options.plans_mesh:
+        mesh = _resolve_user_mesh(task)
+    given = None if mesh is None else mesh.value
+    devices = list(options.devices or jax.devices() if given is None else given.devices.flat)
+    device = devices[0] if given is None else first_device(given)
+
+    # 1. The kernels of these devices, because the costs of every mesh depend on them.
+    on_precision = describe_precision(task)
+    task, on_groups = apply_grouped_matmuls(task, device)
+    task, fusion = attention.with_shardable_cudnn(
+        task, attention.choose_fusion(task, device), given
+    )
+    costs = TaskCosts(
+        task.replace(loss=apply_attention_fusion(task, fusion.value, device)),
+        devices,
+        options.remat,
+    )
+
+    # 2. The mesh. With it, the task is complete.
+    mesh = mesh or _choose_mesh(task, costs, trainer_arrays, attention.memory_advice(fusion.value))
+    task = with_optimizer_paths(
+        task.with_notes(*describe_loss(task)), mesh.value.shape.get(WORKERS, 1)
+    )
+    task = task.with_notes(*on_precision, *_describe_dtype_costs(costs, mesh.value), *on_groups)
+
+    # 3. The specs of the weights, and the axis of the positions.
+    specs = _choose_specs(task, mesh.value)
+    sequence = choose_sequence(task, mesh.value, specs.value)
+    if sequence.value:
+        fusion = attention.fuse_for_sequence_sharding(task, fusion, mesh.value)
+        fused = apply_attention_fusion(task, fusion.value, device)
+        costs = TaskCosts(task.replace(loss=fused), devices, options.remat)
+    plan = StepPlan(
+        mesh=mesh,
+        specs=specs,
+        sequence=sequence,
+        attention=fusion,
+        stages=Decision(None, mesh.chosen_by),
+        fsdp_exchange=Decision(None, get_decision_source(options.fsdp_codec)),
+        accumulate=Decision(task.accumulate, get_decision_source(options.accumulate != "auto")),
+        remat=Decision(NO_REMAT, get_decision_source(options.remat != "auto")),
+        pieces=Decision(1, "jdml"),
+    )
+
+    # 4. How FSDP sends the weights, and the stages.
+    plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
+    built = build_step(task, with_stages(task, plan))
+
+    # 5. Whether the workers can share a loss, and whether they wait for each other between rounds.
+    if (reason := _find_per_worker_reason(built)) is not None:
+        task = task.replace(per_worker_reason=reason)
+        costs = TaskCosts(costs.task.replace(per_worker_reason=reason), devices, options.remat)
+    if (task := with_local_steps(task, built)) is not built.task:
+        built = build_step(task, built.plan)  # which reuses the first step's traces
+    stages = dataclasses.replace(built.plan.stages, effects=describe_pipeline(built))
+    return built.with_explanations(stages=stages), costs
+
+
+def _find_per_worker_reason(built: BuiltStep) -> PerWorkerLossReason | None:
+    """A reason for own losses that only the step shows."""
+    if not built.task.workers_share_loss:
+        return None
+    if any(jax.tree.leaves(built.step.per_worker.params)):
+        return PerWorkerLossReason.WEIGHTS_DIFFER
+    is_hidden = built.task.has_custom_pipeline and not built.step.program.config.is_pipeline
+    return PerWorkerLossReason.CALLS_PIPELINE if is_hidden else None
+
+
+def _resolve_user_mesh(task: Task) -> Decision[Mesh]:
+    options = task.options
+    mesh = resolve_mesh(options.mesh, options.devices)
+    idle = len(options.devices or jax.devices()) - mesh.size
+    may_be_unmeant = idle > 0 and not isinstance(options.mesh, Mesh)
+    reason = f"this leaves {counted(idle, 'device')} idle" if may_be_unmeant else ""
+    return Decision(mesh, "user", reason)
+
+
+def _choose_mesh(
+    task: Task, costs: TaskCosts, trainer_arrays: PyTree, advice: str
+) -> Decision[Mesh]:
+    options = task.options
+    if task.has_custom_pipeline:
+        raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
+    budget = compute_available_budget(options, costs.devices, trainer_arrays)
+    allows_stages = options.fsdp_codec is None and options.specs is None and not task.scales_loss
+    # Only the step shows whether the workers' weights differ, and it needs the mesh.
+    if task.workers_share_loss and costs.exchanges_weights():
+        own_task = costs.task.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
+        costs = TaskCosts(own_task, costs.devices, options.remat)
+    mesh, reason = plan_mesh(costs, budget, advice, allows_stages, find_unestimated_operation(task))
+    planned = Decision(mesh, "jdml", reason)
+    return planned if options.mesh else codec.mesh_for_codec(task, planned)
+
+
+def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
+    task = costs.task
+    if not task.checks_memory or costs.devices[0].platform == "cpu":  # whose speed is not known
+        return []
+    return describe_dtype_costs(
+        costs.model.case(mesh_to_layout(mesh), task.options.budget(costs.devices).usable)
+    )
+
+
+def _choose_specs(task: Task, mesh: Mesh) -> Decision[PyTree]:
+    """The specs are given, follow from rules, or are inferred."""
+    options = task.options
+    specs: Any
+    if options.specs is not None:
+        specs, reason = options.specs, "as given"
+    elif options.rules is not None:
+        specs, reason = specs_by_rules(task.params, mesh, options.rules), "by the given rules"
+    else:
+        specs, reason = _infer_param_specs(task, mesh), "inferred from the loss"
+    flat = [x or PartitionSpec() for x in broadcast_specs(specs, task.params)]
+    is_given = options.specs is not None or options.rules is not None
+    return Decision(
+        jax.tree.unflatten(jax.tree.structure(task.params), flat),
+        get_decision_source(is_given),
+        reason,
+    )
+
+
+def _infer_param_specs(task: Task, mesh: Mesh) -> PyTree:
+    if task.options.fsdp_codec is not None and mesh.shape.get("fsdp", 1) > 1:
+        return codec.specs_for_codec(task, mesh)
+    if mesh.shape.get("expert", 1) > 1 or task.has_custom_pipeline:
+        cause = "a pipeline of your own" if task.has_custom_pipeline else "the axis 'expert'"
+        example = "pipe.specs(...)" if task.has_custom_pipeline else "presets.expert_parallel()"
+        raise ValueError(
+            f"Trainer: the specs for {cause} are not inferred. Pass rules= or specs=, such as "
+            f"{example}."
+        )
+    if mesh.shape.get("fsdp", 1) == mesh.shape.get("model", 1) == 1:
+        return PartitionSpec()
+    # The estimate of the memory uses the same trace.
+    analysis = get_loss_analysis(task.loss, task.params, task.batch, **task.loss_keywords)
+    return analysis.specs(mesh.shape)

@@ -1,0 +1,43 @@
+"""Chooses whether workers exchange nothing between the rounds of their method."""
+
+from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
+from jdml.tracing.walk import walk_equations
+from jdml.train.running.rounds import find_method_with_rounds
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.compilation.step import BuiltStep
+from jdml.trainer.task.local_state import find_state_sync_reason
+from jdml.trainer.task.sync_reason import SyncReason
+from jdml.trainer.task.task import Task
+
+
+def with_local_steps(task: Task, built: BuiltStep) -> Task:
+    """The task with local steps, or with the reason against them, if they are left to jdml.
+
+    Args:
+      task: What is trained.
+      built: Any step with its chain and its mesh.
+    """
+    num_workers = built.mesh.shape.get(WORKERS, 1)
+    if num_workers == 1 or find_method_with_rounds(built.step) is None:
+        return task
+    if task.options.local_steps != "auto":
+        return task.replace(has_rounds=True)
+    reason = _find_sync_reason(task, num_workers)
+    return task.replace(has_rounds=True, has_auto_local_steps=reason is None, sync_reason=reason)
+
+
+def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
+    given = {
+        SyncReason.OLD_RUN: task.rules_version < 3,
+        SyncReason.PRIVACY: task.options.privacy is not None,
+        SyncReason.LOSS_SCALE: task.scales_loss,
+        SyncReason.SKIPS: task.options.skip_not_finite,
+    }
+    if reason := next((reason for reason, holds in given.items() if holds), None):
+        return reason
+    collectives = (x for x in walk_equations(task.jaxpr) if get_op_kind(x) is OpKind.COLLECTIVE)
+    if any(WORKERS in get_named_axes(x) for x in collectives):
+        return SyncReason.LOSS_EXCHANGES
+    if task.masks.used.reads_loss(task.optimized, num_workers):
+        return SyncReason.CHAIN_READS_LOSS
+    return find_state_sync_reason(task)

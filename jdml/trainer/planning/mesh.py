@@ -1,0 +1,187 @@
+"""The mesh of a ``Trainer``: from sizes, as given, or planned for the devices at hand."""
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+from jax.sharding import Mesh
+
+from jdml._checks import is_int, refuse
+from jdml.partition.pipeline import gpipe, zero_bubble
+from jdml.plan.chips.device_memory import MemoryBudget
+from jdml.plan.layout import AXES as _ALL_AXES
+from jdml.plan.layout import Layout
+from jdml.plan.search.mesh import MeshGoal, MeshPreference, search_mesh
+from jdml.plan.step_plan import StepPlan
+from jdml.plan.traced.costs import TIME_TOLERANCE
+from jdml.plan.traced.mesh_costs import TracedMeshCosts
+from jdml.runtime.wording import format_bytes
+from jdml.sharding import make_mesh
+from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.memory_errors import make_no_mesh_error
+
+AXES = ("data", "fsdp", "model")
+"""The axes that every mesh from sizes has."""
+
+_MAX_WORK_RATIO = 1.25
+"""A layout is left out if it computes more than so many times what another does."""
+
+_REASONS: dict[MeshGoal, str] = {
+    "time": "the fastest mesh that fits",
+    "data parallelism": "the most data parallelism that fits",
+    "least recomputation": "the mesh that recomputes the least",
+}
+
+
+def resolve_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
+    """The mesh of the argument ``mesh``, which is a ``Mesh`` or has sizes."""
+    if isinstance(mesh, Mesh):
+        if devices is not None:
+            raise ValueError("Trainer: a Mesh has its devices; leave out devices=, or give sizes.")
+        _check_axes(mesh.shape)
+        return mesh
+    if not isinstance(mesh, Mapping):
+        refuse("Trainer", "mesh", mesh, "sizes such as {'data': 2, 'fsdp': 4}, a Mesh, or None")
+    _check_axes(mesh)
+    sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES}
+    if not all(is_int(size) and (size > 0 or size == -1) for size in sizes.values()):
+        refuse("Trainer", "mesh", mesh, "positive sizes, -1 for all remaining devices, or 'auto'")
+    used, devices = math.prod(sizes.values()), list(devices or jax.devices())
+    # Every process needs devices, so only a single one can leave some out.
+    if -1 not in sizes.values() and used <= len(devices) and jax.process_count() == 1:
+        devices = devices[:used]
+    unused = (1, -1) if used == -len(devices) else (1,)  # -1 is 1 if no devices remain
+    return build_mesh({a: n for a, n in sizes.items() if a in AXES or n not in unused}, devices)
+
+
+def _check_axes(sizes: Mapping[str, Any]) -> None:
+    for axis in sizes:
+        if axis not in _ALL_AXES:
+            raise ValueError(
+                f"Trainer: the mesh has the axis {axis!r}, which a Trainer cannot use. Its axes "
+                f"are {', '.join(map(repr, _ALL_AXES))}."
+            )
+
+
+def _fixed_sizes(mesh: Any) -> dict[str, int]:
+    """The sizes that the user has fixed in a mesh that is planned; a missing axis has size 1."""
+    if mesh is None:
+        return {}
+    _check_axes(mesh)
+    sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES if mesh.get(axis) not in ("auto", -1)}
+    if not all(is_int(size) and size > 0 for size in sizes.values()):
+        refuse("Trainer", "mesh", mesh, "positive sizes, or 'auto' for a size that is planned")
+    return sizes
+
+
+def mesh_to_layout(mesh: Mesh, **pipeline: Any) -> Layout:
+    """The mesh for the planner; ``pipeline`` has further fields, such as ``micro_batches``."""
+    fields: dict[str, Any] = {axis: mesh.shape.get(axis, 1) for axis in _ALL_AXES}
+    fields["fsdp"] *= fields.pop("expert")  # which also divides the samples and the weights
+    return Layout(**fields, **pipeline)
+
+
+def plan_to_layout(step_plan: StepPlan) -> Layout:
+    """The plan's mesh and pipeline, for the planner; any other schedule counts as 1F1B."""
+    if (pipeline := step_plan.stages.value) is None:
+        return mesh_to_layout(step_plan.mesh.value)
+    schedule = pipeline.schedule
+    name = {gpipe(): "gpipe", zero_bubble(): "zero_bubble"}.get(schedule, "1f1b")
+    if schedule.chunks > 1:
+        name = f"interleaved:{schedule.chunks}"
+    return mesh_to_layout(step_plan.mesh.value, micro_batches=pipeline.micro_batches, schedule=name)
+
+
+def build_mesh(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
+    """A mesh on which ``data``, or else ``stage``, spans the network between slices of TPUs."""
+    slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
+    if len(slices) < 2:
+        return make_mesh(sizes, None, devices)
+    can_span = sizes["data"] == -1 or sizes["data"] % len(slices) == 0
+    across = "data" if can_span or "stage" not in sizes else "stage"
+    return make_mesh(sizes, {across: len(slices)}, devices)
+
+
+def plan_mesh(
+    costs: TaskCosts,
+    budget: MemoryBudget,
+    advice: str = "",
+    allows_stages: bool = True,
+    unknown: str = "",
+) -> tuple[Mesh, str]:
+    """The best mesh by the planner's formulas, and the reason for it; nothing is compiled.
+
+    The reason names the ``unknown`` operation, if the loss has one whose memory is not estimated.
+
+    Raises:
+      ValueError: no mesh fits; ``advice`` ends the message.
+    """
+    task, devices = costs.task, costs.devices
+    fixed = _fixed_sizes(task.options.mesh)
+    if len(devices) == 1 and math.prod(fixed.values()) == 1:
+        return build_mesh(dict.fromkeys(AXES, 1), devices), ""
+    allows_stages &= task.options.privacy is None and task.auto_shards_activations
+    allows_stages &= not get_fp8_scales(task.model_state) and fixed.get("stage") != 1
+    plain = TracedMeshCosts(
+        costs.model,
+        budget.limit,
+        is_allowed=lambda x: _with_experts(x, fixed).has_sizes(fixed),
+        accumulates=False,
+        allows_stages=allows_stages,
+    )
+    layouts = plain.layouts()
+    if not layouts and not ((layouts := plain.pipeline_layouts()) and plain.has_exact_pipelines):
+        raise ValueError(
+            f"Trainer: the planner knows no mesh of {len(devices)} devices that has the sizes of "
+            f"mesh={task.options.mesh} and suits this model and batch. Change them, or give all."
+        )
+    goal = _choose_goal(costs)
+    preference = MeshPreference(goal, tolerance=TIME_TOLERANCE, max_flops_ratio=_MAX_WORK_RATIO)
+    found = search_mesh(_iter_cost_models(plain, costs, budget, goal), preference)
+    if (best := found.best) is None:
+        raise make_no_mesh_error(costs, layouts, budget.limit, advice)
+
+    reason = "the most workers that fit" if task.has_workers else _REASONS[found.decided_by]
+    if task.batch_size % len(devices):  # which rules out the usual meshes
+        reason += f" for the example's batch size of {task.batch_size}"
+    reason += f", with an estimated {format_bytes(best.memory.total)}"
+    reason += f" of the {format_bytes(best.capacity)} on a device"
+    reason += f", unless the {unknown} needs more" if unknown else ""
+    return build_mesh(_with_experts(best.layout, fixed).sizes, devices), reason
+
+
+def _choose_goal(costs: TaskCosts) -> MeshGoal:
+    if costs.task.has_workers:  # the user has chosen a method for them, so their number comes first
+        return "data parallelism"
+    return "time" if costs.model.knows_speed else "least recomputation"
+
+
+def _iter_cost_models(
+    baseline: TracedMeshCosts, costs: TaskCosts, budget: MemoryBudget, goal: MeshGoal
+) -> Iterator[TracedMeshCosts]:
+    """What the search may resort to, in turn: micro-batches, the margin, and ever more pieces."""
+    for pieces in itertools.chain([1], costs.chunk_counts()):
+        for memory in dict.fromkeys((budget.usable, budget.limit)):
+            model = dataclasses.replace(baseline, model=costs.chunked_model(pieces), memory=memory)
+            if goal == "time":  # micro-batches then compete with the other ways from the start
+                yield dataclasses.replace(model, accumulates=True)
+            else:
+                yield model
+                yield dataclasses.replace(model, accumulates=True, allows_stages=False)
+
+
+def _with_experts(layout: Layout, fixed: Mapping[str, int]) -> Layout:
+    """The planner counts the axis of experts as part of ``fsdp``; see :func:`layout_of`."""
+    parts = math.gcd(layout.fsdp, fixed.get("expert", 1))
+    return dataclasses.replace(layout, fsdp=layout.fsdp // parts, expert=parts)
+
+
+def describe_mesh(mesh: Mesh) -> str:
+    """Such as ``data=2 × fsdp=4 on 8 devices (cpu)``."""
+    axes = " × ".join(f"{axis}={size}" for axis, size in mesh.shape.items() if size > 1)
+    kind = f"({mesh.devices.flat[0].device_kind})"
+    return f"{axes} on {mesh.size} devices {kind}" if axes else f"one device {kind}"

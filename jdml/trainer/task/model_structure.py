@@ -1,0 +1,180 @@
+"""Splits a model of NNX, Linen or Equinox, or a plain pytree, into parameters and state.
+
+| model | parameters | state |
+|---|---|---|
+| NNX | every ``nnx.Param`` | all other variables and arrays |
+| a mapping with ``"params"``, as Linen's variables are | that entry | the other entries |
+| any other pytree | its arrays | those inside an ``equinox.nn.State`` |
+"""
+
+import abc
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+
+from jdml._typing import PyTree
+from jdml.sharding.paths import holds_modules, path_str
+
+
+class ModelStructure(abc.ABC):
+    """What a model is apart from its arrays.
+
+    Attributes:
+      shared: The paths of each module or variable that the model has in several places. Its arrays
+        go by the first of them.
+      adapters: The ``rank`` and ``alpha`` of each layer that has an adapter of ``add_lora``.
+    """
+
+    shared: Sequence[Sequence[str]] = ()
+    adapters: Mapping[str, Mapping[str, float]] = {}
+
+    @abc.abstractmethod
+    def merge(self, params: PyTree, state: PyTree) -> Any:
+        """A new model of the user's class with these arrays."""
+
+    def in_evaluation_mode(self, model: Any) -> Any:
+        """A result of :meth:`merge` without dropout, and with its running statistics."""
+        return model
+
+    @abc.abstractmethod
+    def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
+        """The key below which it lies, or None, and the tree that a plain loop's optimizer gets."""
+
+
+def split_model(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
+    """``(form, parameters, state)``; both trees hold only arrays or their shapes."""
+    if holds_modules(model):
+        graphdef, *states = nnx.split(model, nnx.Param, ...)
+        params, state = jax.tree.map(_number_as_array, states)
+        shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
+        return _NnxStructure(graphdef, shared, _find_adapters(model)), params, state
+    if isinstance(model, Mapping) and "params" in model:
+        form, params, _ = _split_tree({"params": model["params"]})
+        state = {name: x for name, x in model.items() if name != "params"}
+        return _LinenStructure(type(model), form), params, jax.tree.map(_number_as_array, state)
+    return _split_tree(model)
+
+
+def _find_adapters(model: nnx.Module) -> dict[str, dict[str, float]]:
+    if "jdml.models.adapters" not in sys.modules:  # then no model has an adapter
+        return {}
+    from jdml.models.adapters.own_model import settings_of
+
+    return settings_of(model)
+
+
+class _NnxStructure(ModelStructure):
+    def __init__(self, graphdef: Any, shared: Sequence[Sequence[str]], adapters: Any) -> None:
+        self._graphdef, self.shared, self.adapters = graphdef, shared, adapters
+
+    def merge(self, params: PyTree, state: PyTree) -> Any:
+        with nnx.use_eager_sharding(False):
+            return nnx.merge(self._graphdef, params, state, copy=True)
+
+    def in_evaluation_mode(self, model: Any) -> Any:
+        for node in jax.tree.leaves(model, is_leaf=lambda x: isinstance(x, nnx.Module)):
+            if isinstance(node, nnx.Module):
+                node.eval()
+        return model
+
+    def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
+        return None, nnx.as_pure(params)
+
+
+class _LinenStructure(ModelStructure):
+    def __init__(self, mapping_type: Any, params_structure: ModelStructure) -> None:
+        self._mapping_type = mapping_type
+        self._params_structure = params_structure
+
+    def merge(self, params: PyTree, state: PyTree) -> Any:
+        state = jax.tree.map(lambda x: x, state)  # new containers, which the loss may change
+        return self._mapping_type({**self._params_structure.merge(params, ()), **state})
+
+    def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
+        if isinstance(params["params"], Mapping):
+            return jax.tree_util.DictKey("params"), params["params"]
+        return None, params
+
+
+class _PytreeStructure(ModelStructure):
+    """``roles`` says of each leaf whether it is a parameter, state, or one of the ``constants``."""
+
+    def __init__(self, structure: Any, roles: list[str], constants: list[Any]) -> None:
+        self._structure = structure
+        self._roles = roles
+        self._constants = constants
+
+    def merge(self, params: PyTree, state: PyTree) -> Any:
+        leaves = {
+            "params": iter(jax.tree.leaves(params)),
+            "state": iter(jax.tree.leaves(state)),
+            "constant": iter(self._constants),
+        }
+        return self._structure.unflatten(next(leaves[role]) for role in self._roles)
+
+    def in_evaluation_mode(self, model: Any) -> Any:
+        def switched(node: Any) -> Any:
+            return _equinox().nn.inference_mode(node) if _is_equinox_module(node) else node
+
+        return jax.tree.map(switched, model, is_leaf=_is_equinox_module)
+
+    def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
+        match params:
+            case (module, state) if _is_equinox_module(module) and _is_equinox_state(state):
+                return jax.tree_util.SequenceKey(0), module
+        return None, params
+
+
+def _split_tree(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
+    def roles_of(path: Any, node: Any) -> list[str]:
+        if _is_equinox_state(node):
+            return ["state"] * len(jax.tree.leaves(node))
+        if not is_array(node) and hasattr(node, "shape"):
+            raise ValueError(
+                f"Trainer: the model's leaf {path_str(path)!r} is a {type(node).__name__}; convert "
+                "it to an array of NumPy or JAX."
+            )
+        return ["params" if is_array(node) else "constant"]
+
+    # A Python float is trained, except in an Equinox module, where it is a setting.
+    model = jax.tree.map(_float_as_array, model, is_leaf=_is_equinox_module)
+    nodes = jax.tree_util.tree_leaves_with_path(model, is_leaf=_is_equinox_state)
+    roles = [role for path, node in nodes for role in roles_of(path, node)]
+    leaves, structure = jax.tree.flatten(model)
+
+    def only(kept: str) -> PyTree:
+        pairs = zip(leaves, roles, strict=True)
+        return jax.tree.unflatten(structure, [x if role == kept else None for x, role in pairs])
+
+    constants = [x for x, role in zip(leaves, roles, strict=True) if role == "constant"]
+    return _PytreeStructure(structure, roles, constants), only("params"), only("state")
+
+
+def is_array(x: Any) -> bool:
+    """Whether this is an array of JAX or NumPy, or the shape of one."""
+    return isinstance(x, jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct)
+
+
+def _number_as_array(x: Any) -> Any:
+    return np.asarray(x) if isinstance(x, int | float) else x
+
+
+def _float_as_array(x: Any) -> Any:
+    return np.asarray(x) if isinstance(x, float) else x
+
+
+def _equinox() -> Any:
+    """The package, if the program has imported it; jdml does not depend on it."""
+    return sys.modules.get("equinox")
+
+
+def _is_equinox_module(x: Any) -> bool:
+    return _equinox() is not None and isinstance(x, _equinox().Module)
+
+
+def _is_equinox_state(x: Any) -> bool:
+    return _equinox() is not None and isinstance(x, _equinox().nn.State)

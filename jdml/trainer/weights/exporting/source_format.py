@@ -1,0 +1,281 @@
+"""The inverse of a load: a model's arrays under a source's names, in its layouts and dtypes.
+
+| the weight is | the export has |
+|---|---|
+| in the model and in the source | the model's values, also if the load has skipped it |
+| only in the source | the source's values |
+| only in the model | the model's values and dtype, under the name that ``new_names`` gives |
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding
+
+from jdml._checks import abridged
+from jdml.models.stored import Stored
+from jdml.sharding.explicit import with_auto_axes
+from jdml.train.saving.digest import digest_inputs
+from jdml.trainer.weights.conversion import convert_dtype, is_lossless
+from jdml.trainer.weights.exporting.options import ExportOptions
+from jdml.trainer.weights.loading.files import SliceableSource
+from jdml.trainer.weights.loading.matching import TensorMatch, get_dtype_category
+from jdml.trainer.weights.loading.source import TensorRequest
+from jdml.trainer.weights.names import NamedLeaf
+from jdml.trainer.weights.translation import (
+    Rename,
+    apply_rename,
+    apply_substitutions,
+    check_used,
+    selects,
+)
+from jdml.weight_files.write_arrays import Tensor, block_bounds, blocks_of, storable
+
+_NUM_COMPARED_VALUES = 4096  # values that are compared to find a duplicate
+
+
+class _ModelTensor(NamedTuple):
+    """An array of the model, and the tensor that is to store it."""
+
+    name: str
+    array: jax.Array
+    stored: Stored
+    dtype: np.dtype
+
+
+class SourceFormatExport:
+    """Decides what goes under each name of the file. Every process makes the same calls.
+
+    Args:
+      source, match, leaves: The source, and how a load would assign it to the model's leaves.
+      arrays: The model's arrays by name; a leaf without one is left out.
+      options: The arguments of the export.
+
+    Attributes:
+      overflowed: In process 0, the tensors whose conversion has overflowed while they were written.
+
+    Raises:
+      ValueError: two weights would get one name, or a tensor cannot be written.
+    """
+
+    def __init__(
+        self,
+        source: SliceableSource,
+        match: TensorMatch,
+        leaves: Sequence[NamedLeaf],
+        arrays: Mapping[str, jax.Array],
+        options: ExportOptions,
+    ) -> None:
+        self._source, self._options = source, options
+        self._from_model: dict[str, _ModelTensor] = {}
+        self._untied: list[str] = []
+        self.overflowed: set[str] = set()
+        present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
+        pairs = [(leaf, *x) for n, leaf in present.items() for x in match.matches[n].items()]
+        # A weight that has a tensor's own name comes before one that has a further name of it.
+        pairs.sort(key=lambda pair: options.translation.translate_name(pair[1]) != pair[2])
+        for leaf, old, name in pairs:
+            self._add_known(old, name, arrays[leaf.name])
+        self._replaced = [x for x, y in self._from_model.items() if y.name in match.skipped]
+        new = {x.name: arrays[x.name] for n, x in present.items() if not match.matches[n]}
+        self._add_new(new)
+
+        names = list(dict.fromkeys([*source.tensors, *self._from_model]))
+        check_used("export", "drop", options.drop, names)
+        self._names = [name for name in names if not selects(options.drop, [name])]
+        self._new = [name for name, entry in self._from_model.items() if entry.name in new]
+        self._copied = [name for name in self._names if name not in self._from_model]
+        if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
+            raise ValueError(
+                f"export: jdml cannot copy {abridged(unknown, 3)} from {source.description}, because the "
+                "dtype is unknown; leave that out with drop=."
+            )
+
+    def _get_model_name(self, name: str) -> str:
+        return self._from_model[name].name
+
+    def _add_known(self, old: str, name: str, x: jax.Array) -> None:
+        """Adds an array for which the source has the tensor ``old``."""
+        translation, info = self._options.translation, self._source.tensors[old]
+        # Only a skipped weight, such as a head for other classes, can have another shape or kind.
+        stored = translation.find_layout(old, info.shape, name, x.shape) or self._new_layout(
+            name, x
+        )
+        keeps_dtype = info.dtype is not None and get_dtype_category(
+            info.dtype
+        ) == get_dtype_category(x.dtype)
+        is_loaded = not translation.skips([name])
+        dtype = info.dtype if info.dtype is not None and (keeps_dtype or is_loaded) else x.dtype
+        if old in self._from_model:  # the source ties two weights that the model keeps apart
+            if _are_equal(self._from_model[old].array, x):
+                return
+            old = next(a for a in self._source.aliases if translation.translate_name(a) == name)
+            self._untied.append(old)
+        self._from_model[old] = _ModelTensor(name, x, stored, dtype)
+
+    def _add_new(self, arrays: Mapping[str, jax.Array]) -> None:
+        """Adds the arrays that the source lacks. They may replace tensors that the model lacks."""
+        new_names = self._options.new_names
+        names = {name: apply_rename("export", new_names, name) for name in arrays}
+        if new_names and (unused := _find_unused_pattern(new_names, names)) is not None:
+            raise ValueError(
+                f"export: new_names={unused} changes no name. It sees the weights that the source "
+                f"lacks, which are: {abridged(names, 6) or 'none'}."
+            )
+        for name, new in names.items():
+            if new in self._from_model:
+                raise ValueError(
+                    f"export: both {self._get_model_name(new)} and {name} would be written as {new}; "
+                    f"give {name} another name with new_names=."
+                )
+            if new is not None:
+                x = arrays[name]
+                self._from_model[new] = _ModelTensor(name, x, self._new_layout(name, x), x.dtype)
+
+    def _new_layout(self, name: str, x: jax.Array) -> Stored:
+        """The layout from which ``transpose`` leads to the array; no dims are merged."""
+        order = self._options.translation.get_order(name, x.ndim)
+        if len(order) != x.ndim:
+            raise ValueError(
+                f"export: transpose= has the axes {order} for {name}, which is {list(x.shape)} and "
+                "fits no tensor of the source; give it axes of its own."
+            )
+        return Stored(name, tuple(x.shape[dim] for dim in np.argsort(order)), order)
+
+    def tensors(self) -> dict[str, Tensor]:
+        """The tensors of the file, whose values are fetched while they are written."""
+        tensors = {}
+        for name in self._names:
+            entry = self._from_model.get(name)
+            if entry is None or self._is_only_rounded(name, entry):
+                shape, dtype, _ = self._source.tensors[name]
+                assert dtype is not None
+                tensors[name] = Tensor(shape, storable(name, dtype), self._copy(name, dtype))
+            else:
+                dtype = storable(name, entry.dtype)
+                tensors[name] = Tensor(entry.stored.shape, dtype, self._convert(name, entry))
+        # Wide dtypes come first, so that each tensor is aligned for readers that map the file.
+        return dict(sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize))
+
+    def _is_only_rounded(self, name: str, entry: _ModelTensor) -> bool:
+        """Whether the array is the source's tensor, of which a narrower dtype has lost bits."""
+        x, info = entry.array, self._source.tensors.get(name)
+        if info is None or entry.stored.name != name or info.shape != entry.stored.shape:
+            return False
+        if info.dtype != entry.dtype or is_lossless(entry.dtype, x.dtype):
+            return False
+        if self._options.translation.skips([entry.name]):
+            return False
+        sharding = x.sharding
+        if isinstance(sharding, NamedSharding):  # on the devices, even if x is offloaded
+            sharding = NamedSharding(with_auto_axes(sharding.mesh), sharding.spec)
+        like = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+        with jax.set_mesh(None):
+            [loaded] = self._source.read([TensorRequest(entry.stored, like)])
+        return _are_equal(loaded, x)
+
+    def _copy(self, name: str, dtype: np.dtype) -> Iterator[np.ndarray]:
+        size = math.prod(self._source.tensors[name].shape)
+        if jax.process_index() == 0:
+            for start, stop in block_bounds(size, size * dtype.itemsize):
+                yield self._source.read_slice(name, (size,), (slice(start, stop),))
+
+    def _convert(self, name: str, entry: _ModelTensor) -> Iterator[np.ndarray]:
+        # Merging dims does not move any value, so the blocks keep the model's dims.
+        for block in blocks_of(entry.array, np.argsort(entry.stored.places).tolist()):
+            values, overflows = convert_dtype(block, entry.dtype)
+            if overflows:
+                self.overflowed.add(f"{name} ({entry.dtype})")
+            yield values
+
+    def metadata(self) -> dict[str, str]:
+        """The source's metadata, without the ties that no longer hold."""
+        source, names = self._source, set(self._names)
+        broken = {x for x, old in source.aliases.items() if x in names or old not in names}
+        kept = {key: text for key, text in source.metadata.items() if key not in broken}
+        return {"format": "pt"} | kept  # transformers 4 refuses a file without a format
+
+    @property
+    def formatted_count(self) -> str:
+        """The number of tensors, in words."""
+        return f"{len(self._names)} tensor{'s' * (len(self._names) != 1)}"
+
+    def get_messages(self) -> list[str]:
+        """Messages that name all tensors that are not simply the loaded ones."""
+        unnamed = [name for name in self._new if name == self._get_model_name(name)]
+        groups = {
+            "copied from the source, because the model lacks them": self._copied,
+            "skipped by load, and written with the model's values": self._replaced,
+            "new, under the model's names (see new_names= and drop=)": unnamed,
+            "new, under the given names": [name for name in self._new if name not in unnamed],
+            "tied in the source, but no longer equal and written apart": self._untied,
+        }
+        lines, written = [], set(self._names)
+        for what, group in groups.items():
+            if shown := [self._format_with_shape(name) for name in group if name in written]:
+                lines.append(f"{what}: {abridged(shown, 4)}")
+        if (resized := self._find_resized()) and self._source.folder and not self._options.config:
+            lines.append(f"the shape of {abridged(resized, 4)} has changed; see config=")
+        return lines
+
+    def get_layout_warnings(self) -> list[str]:
+        """Warnings of a resized matrix, such as a new head, that seems to lie the other way."""
+        return [
+            f"{name} is written as {list(new)}, but the source has {list(old)}. If only one of its "
+            f"sizes has changed, check whether transpose= selects {self._get_model_name(name)}."
+            for name, (old, new) in self._find_resized().items()
+            if len(old) == len(new) == 2 and all(np.not_equal(old, new)) and set(old) & set(new)
+        ]
+
+    def _find_resized(self) -> dict[str, tuple[tuple[int, ...], tuple[int, ...]]]:
+        """The old and the new shape of each tensor that is written with another shape."""
+        tensors = self._source.tensors
+        known = (x for x in self._names if x in tensors and x in self._from_model)
+        shapes = {x: (tensors[x].shape, self._from_model[x].stored.shape) for x in known}
+        return {name: (old, new) for name, (old, new) in shapes.items() if old != new}
+
+    def _format_with_shape(self, name: str) -> str:
+        """The shape shows whether ``transpose`` has reached a head that the source lacks."""
+        entry = self._from_model.get(name)
+        return name if entry is None else f"{name} {list(entry.stored.shape)}"
+
+    def get_duplicate_messages(self) -> list[str]:
+        """Messages on copied matrices that the source seems to tie to one of the model's."""
+        tensors, lines = self._source.tensors, []
+        loaded = [name for name in self._from_model if name in tensors and name not in self._new]
+        for name in (x for x in self._copied if len(tensors[x].shape) == 2):
+            # A tied table is the only one of its shape, unlike the kernels of skipped layers.
+            same = [other for other in loaded if tensors[other] == tensors[name]]
+            if 0 < len(same) <= 2 and (
+                twins := [x for x in same if self._have_equal_prefix(x, name)]
+            ):
+                lines.append(
+                    f"{name} begins like {twins[0]} in the source, but is copied without the "
+                    "training; if the two are tied, leave it out with drop="
+                )
+        return lines
+
+    def _have_equal_prefix(self, first: str, second: str) -> bool:
+        size = math.prod(self._source.tensors[first].shape)
+        index = (slice(0, min(size, _NUM_COMPARED_VALUES)),)
+        one, other = (self._source.read_slice(x, (size,), index) for x in (first, second))
+        return np.array_equal(one, other)
+
+
+def _find_unused_pattern(new_names: Rename, names: Mapping[str, str | None]) -> str | None:
+    """The first pattern that matches no name, quoted; "" for a function that changes none."""
+    if callable(new_names):
+        return "" if all(name == new for name, new in names.items()) else None
+    current = list(names)
+    for pattern, replacement in new_names.items():
+        if not selects(pattern, current):
+            return repr(pattern)
+        current = [apply_substitutions({pattern: replacement}, name) for name in current]
+    return None
+
+
+def _are_equal(first: jax.Array, second: jax.Array) -> bool:
+    return len(set(digest_inputs({"first": first, "second": second}).values())) == 1

@@ -1,0 +1,12 @@
+"""Reads and writes files of weights, independently of any model architecture.
+
+Both the Trainer's ``load`` and ``export`` and ``jdml.models.pretrained`` build on these modules:
+
+- ``safetensors``: the file format, read and written in slices.
+- ``folder``: a folder in Hugging Face's layout, with one or several ``safetensors`` files.
+- ``hub``: downloads such a folder by the model's name.
+- ``write_arrays``: writes sharded arrays without gathering all of them on one host.
+- ``staging``: replaces an earlier export only after the new one is complete.
+- ``blocks``: combines the slices that are read from a bucket into few requests.
+- ``progress``: the progress bar for loading and saving.
+"""

@@ -1,0 +1,18 @@
+"""A progress bar for loading and saving, which take minutes for a large model."""
+
+from collections.abc import Collection, Iterable
+from typing import TypeVar
+
+import jax
+from rich.console import Console
+from rich.progress import track
+
+T = TypeVar("T")
+
+
+def with_progress_bar(items: Collection[T], description: str) -> Iterable[T]:
+    """The items; the first process shows a bar while they are used, if it has a terminal."""
+    console = Console(stderr=True)
+    if not console.is_terminal or jax.process_index() != 0:
+        return items
+    return track(items, description, console=console, transient=True)

@@ -1,0 +1,134 @@
+"""Replaces the files of an earlier export, once the new ones are complete.
+
+New files are written to a hidden folder inside the destination, and then moved. The file that
+describes the export (``config.json``) is removed first and moved last, so that a mixture of old and
+new weights can never be loaded.
+"""
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from etils import epath
+
+from jdml.models.pretrained.companions import parse_json
+from jdml.sharding import barrier
+from jdml.weight_files import safetensors
+from jdml.weight_files.progress import with_progress_bar
+
+PARTIAL = ".jdml-partial"
+
+
+class Tensor(NamedTuple):
+    """A tensor that is fetched when it is written.
+
+    ``is_gathered``: whether all processes take part; otherwise only the first knows of the tensor.
+    """
+
+    shape: tuple[int, ...]
+    dtype: Any
+    fetch: Callable[[], np.ndarray]
+    is_gathered: bool = True
+
+    @property
+    def nbytes(self) -> int:
+        """Its size in the file."""
+        return math.prod(self.shape) * np.dtype(self.dtype).itemsize
+
+
+class Contents(NamedTuple):
+    """The new files of a folder.
+
+    Attributes:
+      folder: the destination.
+      description: the name of the small file that is moved last.
+      small: name → content of the small files.
+      weights: name → tensors of each ``.safetensors`` file.
+      metadata: texts for the header of these files.
+      earlier: files of the earlier export; those that the new one does not have are removed.
+    """
+
+    folder: epath.Path
+    description: str
+    small: Mapping[str, bytes]
+    weights: Mapping[str, Mapping[str, Tensor]] = {}
+    metadata: Mapping[str, str] = {}
+    earlier: Iterable[str] = ()
+
+
+def destination(path: Any, caller: str, description: str, field: str) -> epath.Path:
+    """The folder of an export, after checking that it may be written to.
+
+    Args:
+      path: the folder, on a disk or in a bucket.
+      caller: the function, for error messages.
+      description: the JSON file that describes an export.
+      field: a field that every such file has.
+
+    Raises:
+      ValueError: ``path`` is a file, or holds another kind of file named ``description``.
+    """
+    folder = epath.Path(path)
+    if folder.exists() and not folder.is_dir():
+        raise ValueError(f"{caller}: {folder} is a file; expected the path of a folder")
+    if (file := folder / description).exists() and field not in parse_json(file.read_bytes()):
+        raise ValueError(
+            f"{caller}: {file} has no {field}, so it is not part of an earlier export and is not "
+            "replaced; move it, or choose another folder"
+        )
+    return folder
+
+
+def write_folders(*folders: Contents, before_moving: Callable[[], object] = lambda: None) -> None:
+    """Writes all new files, and then moves them into place; an error leaves the earlier files.
+
+    Call it on every process. Only the first one writes and calls ``before_moving``; all return when
+    the files are in place, however long that takes.
+    """
+    is_first = jax.process_index() == 0
+    with contextlib.ExitStack() as stack:
+        for contents in folders:
+            partial = stack.enter_context(_moved_at_exit(contents)) if is_first else None
+            barrier("export/begun", timeout=None)
+            _write(contents, partial)
+        if is_first:
+            before_moving()
+    barrier("export/moved", timeout=None)
+
+
+def _write(contents: Contents, partial: epath.Path | None) -> None:
+    for file, tensors in contents.weights.items():
+        shapes = {name: x.shape for name, x in tensors.items()}
+        dtypes = {name: x.dtype for name, x in tensors.items()}
+        values = (x.fetch() for x in with_progress_bar(tensors.values(), f"saving {file}"))
+        # All processes must call this from the same line. Compiled programs contain the location of
+        # their call, and on CPU a collective deadlocks if the programs differ.
+        safetensors.write(partial and partial / file, shapes, dtypes, values, contents.metadata)
+        if any(x.is_gathered for x in tensors.values()):
+            barrier("export/file", timeout=None)  # an upload may outlast a collective's time limit
+    if partial is not None:
+        for name, data in contents.small.items():
+            (partial / name).write_bytes(data)
+
+
+@contextlib.contextmanager
+def _moved_at_exit(contents: Contents) -> Iterator[epath.Path]:
+    folder, description = contents.folder, contents.description
+    partial = folder / PARTIAL
+    partial.rmtree(missing_ok=True)  # of an export that was killed
+    partial.mkdir(parents=True, exist_ok=True)
+    try:
+        yield partial
+    except BaseException:
+        partial.rmtree(missing_ok=True)
+        raise
+    names = {*contents.weights, *contents.small} - {description}
+    (folder / description).unlink(missing_ok=True)
+    for name in [*names, description]:
+        (partial / name).replace(folder / name)
+    for name in set(contents.earlier) - names:
+        (folder / name).unlink(missing_ok=True)
+    partial.rmtree(missing_ok=True)

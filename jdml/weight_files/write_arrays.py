@@ -1,0 +1,136 @@
+"""Writes named arrays to one file, a block of rows at a time, so that no host holds them all.
+
+Every process calls these functions, and process 0 writes. An older file stays until the new one is
+complete. A dtype that the format lacks is widened without loss: int4 to int8, floats to float32.
+"""
+
+import collections
+import contextlib
+import os
+import zipfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jdml.runtime import storage
+from jdml.runtime.messages import run_on_rank0
+from jdml.sharding.host_arrays import broadcast_bytes, is_global, to_host
+from jdml.weight_files import safetensors
+
+Array = jax.Array | np.ndarray
+
+_BLOCK = 32 * 2**20  # bytes
+
+
+class Tensor(NamedTuple):
+    """A tensor of a file; ``blocks`` gives its values in row-major order while it is written."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    blocks: Iterable[np.ndarray]
+
+
+def tensor_of(name: str, x: Array) -> Tensor:
+    """An array as it is; raises ``ValueError`` as :func:`storable` does."""
+    return Tensor(x.shape, storable(name, x.dtype), blocks_of(x, range(x.ndim)))
+
+
+def storable(name: str, dtype: np.dtype) -> np.dtype:
+    """The dtype in a ``safetensors`` file; raises ``ValueError`` if none holds the values."""
+    return dtype if dtype in map(np.dtype, safetensors.DTYPES.values()) else _wider(name, dtype)
+
+
+def write_safetensors(
+    path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]
+) -> None:
+    """Writes a ``safetensors`` file."""
+    shapes = {name: x.shape for name, x in tensors.items()}
+    dtypes = {name: x.dtype for name, x in tensors.items()}
+    with _replacing(path) as file:
+        file.write(safetensors.header_of(shapes, dtypes, metadata))
+        for x in tensors.values():
+            _write_values(file, x.blocks, x.dtype)
+
+
+def write_npz(path: Path, arrays: Mapping[str, Array]) -> None:
+    """Writes a file for ``numpy.load``."""
+    with _replacing(path) as file, zipfile.ZipFile(file, "w") as archive:
+        for name, x in arrays.items():
+            is_numpys = x.dtype.type.__module__ == "numpy"
+            dtype = x.dtype if is_numpys else _wider(name, x.dtype)
+            header = {"descr": dtype.str, "fortran_order": False, "shape": x.shape}
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                np.lib.format.write_array_header_1_0(member, header)
+                _write_values(member, blocks_of(x, range(x.ndim)), dtype)
+
+
+def _wider(name: str, dtype: np.dtype) -> np.dtype:
+    if dtype.itemsize > 2:
+        raise ValueError(f"export: the format has no dtype for {name!r}, a {dtype}; convert it.")
+    return np.dtype(np.int8 if jnp.issubdtype(dtype, jnp.integer) else np.float32)
+
+
+@contextlib.contextmanager
+def _replacing(path: Path) -> Iterator[IO[bytes]]:
+    def prepare() -> None:
+        storage.check_writable(path.parent)
+        path.parent.mkdir(parents=True, exist_ok=True)
+
+    run_on_rank0(prepare)
+    with storage.replacing(path if jax.process_index() == 0 else os.devnull, "wb") as file:
+        yield file
+    run_on_rank0(lambda: None)  # no process returns before the file is complete
+
+
+def _write_values(file: IO[bytes], blocks: Iterable[np.ndarray], dtype: np.dtype) -> None:
+    with jax.set_mesh(None):
+        for block in blocks:
+            file.write(np.ascontiguousarray(block, dtype).reshape(-1).view(np.uint8).data)
+
+
+def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
+    """``x.transpose(axes)`` in blocks of rows, for process 0; the others must iterate too."""
+    if not isinstance(x, jax.Array):
+        yield x.transpose(axes)
+    elif x.nbytes <= _BLOCK:
+        # JAX keeps the host's copy as long as the array object, so a new one shares the buffers.
+        buffers = [shard.data for shard in x.addressable_shards]
+        same = jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
+        yield to_host(same).transpose(axes)
+    else:
+        for start, stop in block_bounds(x.shape[axes[0]], x.nbytes):
+            yield _slice(x, axes[0], start, stop).transpose(axes)
+
+
+def block_bounds(num_rows: int, nbytes: int) -> Iterator[tuple[int, int]]:
+    """The first and the end row of each block of a tensor."""
+    step = max(1, _BLOCK * num_rows // max(nbytes, 1))
+    return ((start, min(start + step, num_rows)) for start in range(0, num_rows, step))
+
+
+def _slice(x: jax.Array, dim: int, start: int, stop: int) -> np.ndarray:
+    """A slice of one dim, in process 0. If that dim is sharded, XLA would gather all of ``x``."""
+    block = np.zeros((*x.shape[:dim], stop - start, *x.shape[dim + 1 :]), x.dtype)
+    own = {shard.device: shard.data for shard in x.addressable_shards}
+    indices: Any = x.sharding.devices_indices_map(x.shape)
+    parts_of, seen = collections.defaultdict(list), set()
+    for device in sorted(indices, key=lambda device: (device.process_index, device.id)):
+        index = indices[device]
+        first, last, _ = index[dim].indices(x.shape[dim])
+        low, high, corner = max(first, start), min(last, stop), tuple(s.start for s in index)
+        if low < high and corner not in seen:
+            seen.add(corner)
+            part = block[*index[:dim], low - start : high - start, *index[dim + 1 :]]
+            if device in own:
+                part[...] = jax.lax.dynamic_slice_in_dim(own[device], low - first, high - low, dim)
+            parts_of[device.process_index].append(part)
+    for process, parts in parts_of.items():
+        if process != 0 and is_global(x):
+            received = broadcast_bytes(parts, [part.nbytes for part in parts], process)
+            for part, data in zip(parts, received, strict=True):
+                part[...] = data.view(x.dtype).reshape(part.shape)
+    return block

@@ -1,0 +1,70 @@
+"""A model with masks from the batch has fused attention in every kind of step."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from rich.console import Console
+
+import jdml
+from jdml.aggregate import mean_gradients
+from jdml.rewrite import fuse_attention
+from jdml.train.step.loss.exact_accumulation import plan_accumulation
+from tests.support.random_weights import normal
+from tests.support.sharded import assert_trainer_split
+
+LAYERS = [list(0.2 * np.asarray(normal(i, (4, 16, 4, 4)))) for i in range(2)]
+BATCH = {
+    "x": np.asarray(normal(9, (8, 12, 16))),
+    "ids": np.random.default_rng(0).integers(3, size=(8, 12), dtype=np.int32),
+}
+BATCH["ids"][:4] += 1  # only some devices have queries that see no key
+
+
+def loss_with(hide):
+    def loss_fn(layers, batch):
+        x, ids = batch["x"], batch["ids"][:, None, None]
+        mask = jnp.tri(12, dtype=bool) & (ids != 0) & (ids.mT == ids)
+        for *inward, outward in layers:
+            q, k, v = (jnp.einsum("btw,whd->bthd", x, w) for w in inward)
+            weights = jax.nn.softmax(hide(jnp.einsum("bthd,bshd->bhts", q, k), mask))
+            x += jnp.einsum("bthd,whd->btw", jnp.einsum("bhts,bshd->bthd", weights, v), outward)
+        return jnp.mean(x**2)
+
+    return loss_fn
+
+
+LOSSES = {
+    "selected": loss_with(lambda x, mask: jnp.where(mask, x, -1e9)),
+    "added": loss_with(lambda x, mask: x + (1 - mask) * -1e30),
+}
+STEPS = {
+    "seq": {"mesh": {"data": 2, "seq": 2, "model": 2}, "remat": "full", "accumulate": 2},
+    "stages": {"mesh": {"stage": 2, "fsdp": 2}},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "step"), [("added", "seq"), ("selected", "stages")])
+def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sharded):
+    monkeypatch.setattr("jdml.trainer.planning.attention.MIN_LENGTH", 0)
+    workers = [mean_gradients("data")] if step == "seq" else []
+    optimizer, quiet = optax.chain(*workers, optax.sgd(1.0)), Console(quiet=True)
+    trainer = jdml.Trainer(LAYERS, LOSSES[name], optimizer, BATCH, console=quiet, **STEPS[step])
+    assert "jdml_kernel" in trainer.lower().as_text(debug_info=True)
+    loss, gradients = jax.jit(jax.value_and_grad(LOSSES[name]))(LAYERS, BATCH)
+    np.testing.assert_allclose(trainer.step(BATCH)["loss"], loss, rtol=1e-5)
+    # Some tens of roundings of float32 numbers below 1.
+    np.testing.assert_allclose(trainer.model, np.subtract(LAYERS, gradients), atol=3e-6)
+    assert_trainer_split(trainer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LOSSES)
+def test_accumulation_stays_exact_in_one_pass(name):
+    fused = fuse_attention(
+        lambda layers, state, batch, key: (LOSSES[name](layers, batch), ({}, state))
+    )
+    cut = plan_accumulation(fused, LAYERS, {}, BATCH, 0, 2)
+    assert (cut.is_exact, cut.passes) == (True, 1)
