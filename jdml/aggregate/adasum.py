@@ -89,7 +89,7 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
         if resume.saved_workers != resume.num_workers:
             resume.say(
                 f"adasum now combines {resume.num_workers} gradients, not {resume.saved_workers}; "
-                "where they are orthogonal it sums them, so its steps change their length"
+                "where they are orthogonal it sums them, so the step size changes"
             )
         return state
 

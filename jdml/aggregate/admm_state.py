@@ -60,7 +60,7 @@ def resume_admm(
         if not ("rho" in resume.changed_settings if adaptive else np.float32(rho) != before):
             return state
         if "rho" not in resume.changed_settings:  # otherwise a line has named the change
-            resume.say(f"consensus_admm goes on with rho={rho:g} instead of {before:g}")
+            resume.say(f"consensus_admm resumes with rho={rho:g} instead of {before:g}")
         return _with_rho(state, rho)
     chosen = state.chosen
     assert chosen is not None
@@ -69,8 +69,9 @@ def resume_admm(
         chosen = chosen._replace(is_used=jnp.zeros((), bool))
     if not chosen.is_used:
         resume.say(
-            f"consensus_admm keeps rho={before:g} and the starts of its rounds, because this run "
-            "began before jdml chose them; a run in a new folder gets the new defaults"
+            f"consensus_admm keeps rho={before:g} and its old starting point for each round, "
+            "because this run was started before jdml chose them automatically; a run in a new "
+            "folder gets the new defaults"
         )
         return state._replace(chosen=chosen)
     if before and saved.get("every", every) != every:

@@ -75,8 +75,8 @@ def bmuf(
             and before != now
         ):
             resume.say(
-                f"bmuf's momentum follows the number of workers, from {before:.3g} to {now:.3g}; "
-                f"block_momentum={before:.3g} would keep it"
+                f"bmuf's momentum changes with the number of workers, from {before:.3g} to "
+                f"{now:.3g}; block_momentum={before:.3g} would keep it"
             )
         return align_rounds(every, state, resume)
 

@@ -84,7 +84,7 @@ class MethodDescription:
         check_choice("MethodDescription", "exchanges", self.exchanges, ("gradients", "weights"))
         for name in ("period", "first_exchange"):
             if (steps := getattr(self, name)) is not None:
-                check_int("MethodDescription", name, steps, hint="it counts steps, or is None")
+                check_int("MethodDescription", name, steps, hint="it is a number of steps, or None")
         for name in ("notes", "sliced"):
             if isinstance(text := getattr(self, name), str):  # it would be read letter by letter
                 object.__setattr__(self, name, (text,))

@@ -111,7 +111,7 @@ def dgc(
     check_number("dgc", "sparsity", sparsity, below=1, hint="0.999 sends one element in 1000")
     check_number("dgc", "momentum", momentum, below=1, hint="0.9 is usual")
     check_number("dgc", "clip_norm", clip_norm, above=0, optional=True)
-    check_int("dgc", "warmup_steps", warmup_steps, 0, hint="the paper takes four epochs")
+    check_int("dgc", "warmup_steps", warmup_steps, 0, hint="the paper uses four epochs")
     check_values("dgc", values)
     parts = densities(sparsity, warmup_steps)
     bounds = [math.ceil(warmup_steps * i / (len(parts) - 1)) for i in range(1, len(parts))]

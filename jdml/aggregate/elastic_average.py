@@ -99,8 +99,8 @@ def elastic_average(
         if alpha * num_workers >= 2:
             raise ValueError(
                 f"elastic_average: alpha={alpha} with {num_workers} workers on axis {axis!r}; the "
-                f"center is unstable from alpha = 2 / {num_workers} on. The paper takes "
-                f"0.9 / {num_workers} = {0.9 / num_workers:.3g}."
+                f"center is unstable for alpha >= 2 / {num_workers}. The paper uses 0.9 / "
+                f"{num_workers} = {0.9 / num_workers:.3g}."
             )
 
         behind, velocity = params, state.velocity

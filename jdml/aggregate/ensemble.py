@@ -107,8 +107,8 @@ class Models(NamedTuple):
         """Raises ``ValueError`` unless ``values`` has a last dim for the classes."""
         if self.values.ndim < (2 if self.axis is None else 1):
             raise ValueError(
-                f"{caller}: outputs of shape {self.values.shape} have no dim of classes; expected "
-                "the classes in the last dim, after the dim of the models."
+                f"{caller}: outputs of shape {self.values.shape} have no class dim; expected the "
+                "classes in the last dim, after the dim of the models."
             )
 
     def weights(self, weights: jax.Array, like: jax.Array, caller: str) -> jax.Array:

@@ -67,7 +67,7 @@ def independent_subnets(
     if axis not in mesh.shape or others:
         raise ValueError(
             f"independent_subnets: expected a mesh whose only axis longer than 1 is {axis!r}, got "
-            f"{dict(mesh.shape)}. A subnet lies on one device: make_mesh({{{axis!r}: -1}})."
+            f"{dict(mesh.shape)}. Each subnet is placed on one device: make_mesh({{{axis!r}: -1}})."
         )
     num_workers = mesh.shape[axis]
     draw_subnets(jax.random.key(0), sizes, num_workers, backbone)  # checks arguments early

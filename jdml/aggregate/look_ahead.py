@@ -52,8 +52,9 @@ def with_look_ahead(
         return tx  # none, or several for different parameters
     (decay,) = decays
     warn_once_per_job(
-        f"elastic_average follows an optimizer with Nesterov's momentum {decay}, which is taken "
-        f"for EAMSGD's. State it instead: optax.sgd(lr), elastic_average(..., momentum={decay})."
+        f"elastic_average follows an optimizer with Nesterov's momentum {decay}, which is treated "
+        "as EAMSGD's momentum. Pass it explicitly instead: optax.sgd(lr), elastic_average(..., "
+        f"momentum={decay})."
     )
 
     def with_decay(function: Callable[..., Any], *args: Any, **extra: Any) -> Any:

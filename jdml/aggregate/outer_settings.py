@@ -83,7 +83,7 @@ def outer_advice(
     # Momentum remembers 1 / (1 - momentum) rounds, and needs several such spans to settle.
     if gain > 1.2 and rounds * (1 - momentum) < 7:
         yield (
-            f"{prefix}outer-momentum {momentum:g} with {prefix}outer-rate {rate:g} moves up to "
-            f"{gain:.2g} times as far as the workers, and overshoots in a run of {rounds} rounds; "
-            "leave both out."
+            f"{prefix}outer-momentum {momentum:g} with {prefix}outer-rate {rate:g} moves the model "
+            f"up to {gain:.2g} times as far as the workers, and overshoots in a run of {rounds} "
+            "rounds; leave both out."
         )

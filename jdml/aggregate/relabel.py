@@ -143,7 +143,7 @@ class Relabel:
                 raise ValueError(
                     f"distill_ensemble: params leaf {path!r} of shape {x.shape} and spec {spec} is "
                     f"not stored per worker; expected a dim 0 of size {self.num_workers} that is "
-                    f"divided over axis {self.workers!r}. Remove transformations that make the "
+                    f"sharded over axis {self.workers!r}. Remove transformations that make the "
                     "workers' models equal after every step from the chain, because distillation "
                     "needs different models."
                 )
@@ -172,7 +172,7 @@ class Relabel:
             of_dim_0 = set(entry_to_axes(next(iter(spec), None)))
             if self.common_inputs and of_dim_0 & set(entry_to_axes(self.workers)):
                 raise ValueError(
-                    f"distill_ensemble(common_inputs=True): inputs leaf {path!r} is divided over "
+                    f"distill_ensemble(common_inputs=True): inputs leaf {path!r} is sharded over "
                     f"the workers ({spec}). Replicate it (PartitionSpec()), or leave out "
                     "common_inputs."
                 )
@@ -196,8 +196,8 @@ class Relabel:
             )
         if self.of != "outputs" and len(shape.shape) < 2:
             raise ValueError(
-                f"distill_ensemble(of={self.of!r}): outputs of shape {shape.shape} have no dim of "
-                "classes after that of the samples."
+                f"distill_ensemble(of={self.of!r}): outputs of shape {shape.shape} have no class "
+                "dim after the batch dim."
             )
         return shape
 

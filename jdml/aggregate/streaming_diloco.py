@@ -90,7 +90,14 @@ def streaming_diloco(
     Reference: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025.
     """
     check_every("streaming_diloco", every, schedules=False)
-    check_int("streaming_diloco", "num_fragments", num_fragments, 1, every, "every is the limit")
+    check_int(
+        "streaming_diloco",
+        "num_fragments",
+        num_fragments,
+        1,
+        every,
+        "it cannot exceed the argument every",
+    )
     hint = "a round must end before the fragment's next one: delay < every, or <= with carry=True"
     check_int("streaming_diloco", "delay", delay, 0, every + carry - 1, hint)
     hint = "at 1 the workers would ignore each other's parameters"

@@ -139,7 +139,12 @@ def zero_one_adam(
     check_int(name, "freeze_step", freeze_step, hint="it is the first step with a fixed variance")
     check_int(name, "kappa", kappa, hint="it is the number of updates until their interval doubles")
     check_int(name, "double_every", double_every, hint="it is the number of steps until H doubles")
-    check_int(name, "max_interval", max_interval, hint="it is the most steps between two exchanges")
+    check_int(
+        name,
+        "max_interval",
+        max_interval,
+        hint="it is the maximum number of steps between two exchanges",
+    )
     check_adam(name, b1, b2, eps, weight_decay)
     check_exchange(name, axis, codec, topology)
     local = max_interval > 1

@@ -45,7 +45,7 @@ CODECS: dict[str, tuple[Any, float]] = {
 
 _REMEDY = (
     "If the exact all-reduce fails too, look at the links: NCCL_DEBUG=INFO shows what GPUs use, "
-    "and NCCL_P2P_DISABLE=1 avoids direct copies between them. Otherwise take another --codec."
+    "and NCCL_P2P_DISABLE=1 avoids direct copies between them. Otherwise use another --codec."
 )
 
 

@@ -103,7 +103,7 @@ def machine_checks(devices: Sequence[Any]) -> list[Check]:
         if jax.config.values["jax_platforms"] != "cpu" and (gpus := nvidia_gpus()):
             return CheckResult("FAILED", f"the driver has {len(gpus)} GPUs, but JAX uses the CPU")
         return CheckResult(
-            "skipped", f"JAX has none; {len(devices)} devices are simulated on the CPU"
+            "skipped", f"JAX found no accelerator; {len(devices)} devices are simulated on the CPU"
         )
 
     remedy = f"{install_command('cuda')}, which needs NVIDIA's driver 580 or later."

@@ -77,7 +77,7 @@ def _product(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
 
     def run() -> CheckResult:
         rate = 2 * sizes.side**3 / _seconds(functools.partial(program, _random(x)))
-        text = f"{rate / 1e12:.3g} TFLOP/s a device"
+        text = f"{rate / 1e12:.3g} TFLOP/s per device"
         if peak is None:
             return CheckResult("ok", text)
         status: Any = "ok" if rate >= SLOW_PRODUCT * peak else "slow"
@@ -97,7 +97,7 @@ def _links(mesh: Mesh, sizes: Sizes) -> Check:
     def run() -> CheckResult:
         size, seconds = 4 * sizes.elements, _seconds(functools.partial(program, _random(x)))
         sent = 2 * (mesh.size - 1) / mesh.size * size  # the least that a device must send
-        bandwidth = f"{format_bytes(sent / seconds)}/s a device (bus bandwidth)"
+        bandwidth = f"{format_bytes(sent / seconds)}/s per device (bus bandwidth)"
         return CheckResult("ok", f"{format_bytes(size)} in {1e3 * seconds:.3g} ms, {bandwidth}")
 
     remedy = "NCCL_DEBUG=INFO shows which links GPUs use."

@@ -60,9 +60,9 @@ def _computing_seconds(run: MeasuredRun, bandwidth: float | None) -> Assumption:
     """A step's time, less that of its bytes if the Gbit/s of the run's own link are known."""
     sent = format_bytes(run.step_bytes)
     if bandwidth is None:
-        source = "from the run, with its batch for each worker"
+        source = "from the run, with its per-worker batch size"
         if run.step_bytes:
-            source = f"from the run, including the exchange of {sent} a step"
+            source = f"from the run, including the exchange of {sent} per step"
             source += "; --run-bandwidth subtracts it" if run.processes > 1 else ""
         return Assumption(run.step_seconds, source)
     exchange = 8 * run.step_bytes / (bandwidth * 1e9)
@@ -71,5 +71,5 @@ def _computing_seconds(run: MeasuredRun, bandwidth: float | None) -> Assumption:
             f"--run-bandwidth {bandwidth:g} would take {exchange:.3g} s for the {sent} of a step, "
             f"but the run's steps took {run.step_seconds:.3g} s; give the Gbit/s that the run had."
         )
-    source = f"from the run, less {exchange:.3g} s for sending {sent} a step"
+    source = f"from the run, minus {exchange:.3g} s for sending {sent} per step"
     return Assumption(run.step_seconds - exchange, source)

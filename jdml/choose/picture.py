@@ -40,7 +40,7 @@ def draw(setting: Setting, max_loss_gap: float, file: Path) -> None:
     figure = Figure(figsize=(6.4, 7.6), layout="constrained")
     figure.suptitle(
         f"{setting.task}: {setting.workers} workers, {setting.parameters:,} parameters, "
-        f"{setting.step_seconds:.3g} s a step\nNumbers: speed-up over exact training",
+        f"{setting.step_seconds:.3g} s per step\nNumbers: speed-up over exact training",
         fontsize=11,
     )
     shown: set[int] = set()

@@ -89,7 +89,7 @@ class Verify:
                 with warnings.catch_warnings():
                     warnings.simplefilter("ignore")
                     saved.restore(None, step)
-                print(f"{step}: every array is what was saved")
+                print(f"{step}: every array matches what was saved")
             except OSError as error:
                 damaged = True
                 print(f"{step}: {' '.join(str(error.strerror or error).split())}")
@@ -116,7 +116,7 @@ class Diff:
             *(f"config.{line}" for line in settings),
             *record.leaf_differences(a["leaves"], b["leaves"]),
             *(
-                f"leaf {path!r}: other values"
+                f"leaf {path!r}: different values"
                 for path, leaf in a["leaves"].items()
                 if b["leaves"].get(path) == leaf and a["digests"][path] != b["digests"][path]
             ),

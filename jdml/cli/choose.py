@@ -99,21 +99,23 @@ def main(options: Options) -> None:
 
 def _notes(setting: Setting, chosen: Estimate, run: MeasuredRun | None) -> list[str]:
     """What the table leaves out."""
-    lines = ["The losses are those of other models, so compare a short run with exact training."]
+    lines = [
+        "The losses were measured on other models, so compare a short run with exact training."
+    ]
     if setting.codec_rate is None:
         lines.append("The times leave out encoding, unless you give --codec-rate.")
     if chosen.method.every > 1:
         lines.append(
-            "The times assume local_steps=True; the Trainer takes it, or says why it cannot."
+            "The times assume local_steps=True; the Trainer enables it, or reports why it cannot."
         )
     if chosen.exchange_seconds and chosen.method.kind == "synchronous":
         size = run.state_bytes if run else _BYTES_WITH_ADAM * setting.parameters
         seconds = size / setting.link.bandwidth
         state = "a worker's state" if chosen.method.every > 1 else "the state"
         lines.append(
-            f"Checkpoints come on top: on this link {state} of {format_bytes(size)}"
-            f"{'' if run else ', with Adam,'} takes as long as the exchanges of "
-            f"{seconds / chosen.exchange_seconds:.0f} steps."
+            f"Checkpoints are not included: on this link, sending {state} of "
+            f"{format_bytes(size)}{'' if run else ', with Adam,'} takes as long as the exchanges "
+            f"of {seconds / chosen.exchange_seconds:.0f} steps."
         )
     return lines
 

@@ -159,7 +159,9 @@ def _scaled(
 def _check_workers(name: str, workers: Iterable[int], num_workers: int) -> None:
     beyond = sorted(worker for worker in workers if worker >= num_workers)
     if beyond:
-        raise ValueError(f"{name} names workers {beyond}, beyond the {num_workers} there are.")
+        raise ValueError(
+            f"{name} names workers {beyond}, but there are only {num_workers} workers."
+        )
 
 
 class Durations:

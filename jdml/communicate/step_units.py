@@ -63,7 +63,7 @@ def in_step_units(
     Momentum SGD with Error-Feedback", NeurIPS 2019, whose ``e eta_{t-1} / eta_t`` is the same.
     """
     if not callable(learning_rate):
-        hint = "a schedule is taken too"
+        hint = "a schedule is also accepted"
         check_number("in_step_units", "learning_rate", learning_rate, above=0, hint=hint)
     inner = optax.with_extra_args_support(exchange)
 

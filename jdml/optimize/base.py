@@ -278,6 +278,6 @@ def divided_refusal(problem: Problem, way: str) -> str | None:
     if other > 1:
         return (
             f"the problem is divided by sample and feature ({num_samples} × {num_features}); "
-            f"expected a division by {way} only"
+            f"expected a partition by {way} only"
         )
     return None

@@ -63,8 +63,8 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
         read_group(root, ())
     elif root is not None:
         raise ValueError(
-            f"{file}:{yaml_nodes.line_of(root)}: expected options such as steps: 100, one a line, "
-            "with a space after the colon."
+            f"{file}:{yaml_nodes.line_of(root)}: expected options such as steps: 100, one per "
+            "line, with a space after the colon."
         )
     return upgrade.config_entries(found, file)
 

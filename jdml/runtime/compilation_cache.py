@@ -101,7 +101,7 @@ def is_usable(
             (own / name).unlink()
         if not is_shared:
             print(
-                f"Compiled programs are not kept, because the hosts do not share {own}; set "
+                f"Compiled programs are not cached, because the hosts do not share {own}; set "
                 "JAX_COMPILATION_CACHE_DIR to a shared folder or a bucket.",
                 file=sys.stderr,
             )

@@ -29,8 +29,8 @@ _NO_TEXT = {
     b"%PDF": "a PDF document; extract its text",
     b"GGUF": "a GGUF model",
     b"SQLite format 3": "an SQLite database; write its text to a file",
-    b"\x89PNG": "a picture",
-    b"\xff\xd8\xff": "a picture",
+    b"\x89PNG": "an image",
+    b"\xff\xd8\xff": "an image",
     b"\x7fELF": "a program",
 }
 _MARKS = {  # UTF-32 first, because its mark begins with that of UTF-16

@@ -33,7 +33,7 @@ class TolerantStream:
             self._drop_buffer()
             if (descriptor := self._stream.fileno()) not in _reported:
                 _reported.add(descriptor)
-                _log.warning("printed lines are lost, but the run goes on: %s", error.strerror)
+                _log.warning("printed lines are lost, but the run continues: %s", error.strerror)
         return len(text)
 
     def flush(self) -> None:

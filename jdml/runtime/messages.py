@@ -263,7 +263,7 @@ def _wait_for(key: str, deadline: float = math.inf) -> Any:
         order.note_waiting()
         message = receive(coordinator(), key, min(deadline - time.monotonic(), LONGEST_WAIT))
     if message is None:
-        raise TimeoutError(f"process {this_host().process_id} waited in vain for the others")
+        raise TimeoutError(f"process {this_host().process_id} timed out waiting for the others")
     return json.loads(message)
 
 

@@ -42,7 +42,7 @@ def plugin_faults() -> list[str]:
     for extra, name in stale.items():
         install = pip_command("install", f"jax[{extra}]=={jax}")
         found = installed_version(name) or "missing"
-        faults.append(f"{name} is {found}, which does not suit jax {jax}: {install}")
+        faults.append(f"{name} is {found}, which is incompatible with jax {jax}: {install}")
     return faults
 
 

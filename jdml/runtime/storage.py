@@ -265,10 +265,10 @@ def _refusal(error: Exception, text: str, missing: str) -> str | None:
     if "credentials" in text.lower() or "401" in status or "Anonymous" in text:
         return (
             "no credentials were found; log in (gcloud auth application-default login, aws "
-            f"configure), or run where an account is given ({text})"
+            f"configure), or run on a machine with a service account ({text})"
         )
     if isinstance(error, PermissionError) or "403" in status:
-        return f"this account may not do that ({text})"
+        return f"this account does not have permission ({text})"
     return None
 
 

@@ -130,7 +130,7 @@ class _Trial:
         encoded, decoded = jax.jit(there_and_back)(x, self.key(7))
         self.expect(
             (decoded.shape, decoded.dtype) == (x.shape, x.dtype) and jnp.isfinite(decoded).all(),
-            "an array that fills no whole block must decode to finite numbers of its own shape",
+            "an array that does not fill a block must decode to finite numbers of its own shape",
         )
         length = codec.padded_length(x.size)
         stated = codec.payload_bytes(length)

@@ -161,7 +161,10 @@ class _MethodTrial:
             field = f"{kept.name}'s result, {kept.result!r},"
             self.expect(self.train_step.results, f"{field} must have the tree of the parameters")
             loss, _ = _loss(self.train_step.consensus(state)[0], self.batch, state.key)
-            self.expect(loss < rows[0]["loss"], f"{field} must have a lower loss than at first")
+            self.expect(
+                loss < rows[0]["loss"],
+                f"{field} must have a lower loss than the initial parameters",
+            )
         # Of several methods, the bytes do not tell which one has sent them.
         if len(methods) != 1 or (method := methods[0]).period in (None, 1):
             return
@@ -170,8 +173,8 @@ class _MethodTrial:
         seen = [number for number, x in enumerate(sent, 1) if x > min(sent)]
         self.expect(
             seen == named,
-            f"{method.name} is described to exchange in the steps {named}, but does in "
-            f"{seen or 'all or none'}. Correct its period, or branch with choose",
+            f"{method.name} should exchange in the steps {named} according to its description, but "
+            f"does in {seen or 'all or none'}. Correct its period, or branch with choose",
         )
 
     def exchange(self) -> None:
@@ -183,8 +186,8 @@ class _MethodTrial:
         y[:-32] *= -1  # the samples of all workers but the last
         self.expect(
             (last_model(self.batch) != last_model({**self.batch, "y": y})).any(),
-            f"the samples of the others did not change a worker's model in {self.num_steps} steps. "
-            "Add an exchange, or raise num_steps",
+            f"the other workers' examples did not change a worker's model in {self.num_steps} "
+            "steps. Add an exchange, or raise num_steps",
         )
 
     def resumes(self) -> None:
@@ -196,7 +199,8 @@ class _MethodTrial:
         for path, x in _arrays(self.train(self.num_steps)[0]).items():
             self.expect(
                 np.array_equal(x, resumed[path]),
-                f"{path} differs after resuming; the state must hold all that is remembered",
+                f"{path} differs after resuming; the state must hold everything that is carried "
+                "between steps",
             )
 
     def per_worker(self) -> tuple[str, ...]:

@@ -104,9 +104,9 @@ class StoppedRun:
             # This line is printed for every method, so it does not explain a jump.
             if not goes_on and all(x.startswith("the number of workers changes") for x in lines):
                 raise AssertionError(
-                    f"Resumed on {num_workers} workers of {self._num_workers}: the loss must go on "
-                    "falling without a jump. Give the method's description a convert, which adapts "
-                    "its state or says what has changed."
+                    f"Resumed on {num_workers} workers of {self._num_workers}: the loss must keep "
+                    "falling without a jump. Give the method's description a convert function, "
+                    "which adapts its state or reports what has changed."
                 )
 
     def _made(self, tx: optax.GradientTransformation, num_workers: int) -> Step:

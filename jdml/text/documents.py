@@ -182,7 +182,7 @@ class Documents(Iterator[Document]):
             rows = _from_disk(os.path.expanduser(name))
         elif isinstance(rows, Mapping) and self.split is None:
             raise ValueError(
-                f"the dataset has several parts, {', '.join(map(str, rows))}; give one of them, "
+                f"the dataset has several splits, {', '.join(map(str, rows))}; give one of them, "
                 f"such as dataset[{next(iter(rows), 'train')!r}]."
             )
         if (subset := self.subset) is not None:
@@ -276,7 +276,7 @@ class RowSource:
             stamp = getattr(rows, "_fingerprint", None)
             if stamp is None and not isinstance(rows, Sequence):
                 raise ValueError(
-                    f"{self._name} is a {type(rows).__name__}, whose changes a later start cannot "
+                    f"{self._name} is a {type(rows).__name__}, whose changes a resumed run cannot "
                     "detect; pass files, a Dataset or a list, or use encode_documents."
                 )
             for row in rows if stamp is None else [stamp]:
@@ -323,7 +323,7 @@ def _is_hub_name(name: str) -> bool:
 @functools.lru_cache(maxsize=4)  # training and validation must come from the same commit
 def _from_hub(name: str, subset: str | None) -> Any:
     datasets = import_optional(
-        "datasets", f"{name}: there is no such folder here, and a dataset of a hub"
+        "datasets", f"{name}: there is no such folder here, and downloading a dataset"
     )
     path, _, revision = name.partition("@")
     try:

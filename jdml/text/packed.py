@@ -251,7 +251,7 @@ class PackedBatches(Iterator[Batch]):
             warnings.warn(
                 f"{names}: the tokens differ from those with which an earlier jdml began this run. "
                 "Either the files have changed, or this version reads them differently, for "
-                "example more of their fields and marks. The run goes on after the same number of "
+                "example more of their fields and marks. The run resumes after the same number of "
                 "documents.",
                 DataWarning,
                 stacklevel=2,

@@ -182,7 +182,7 @@ def open_prepared(folder: str | os.PathLike[str]) -> PreparedDocuments:
     place = as_path(folder)
     record = shards.read_record(place, shards.INDEX)
     if record is None:
-        raise ValueError(f"{place} has no {shards.INDEX}; run prepare_documents to its end.")
+        raise ValueError(f"{place} has no {shards.INDEX}; run prepare_documents to completion.")
     read = [shards.read_index(place, n, sizes) for n, sizes in enumerate(record["shards"])]
     parts, continued = zip(*read, strict=True)
     index, is_continued = np.concatenate(parts), np.concatenate(continued)
@@ -208,7 +208,7 @@ def _check_outside(folder: Path, source: Any) -> None:
     )
     if inner.is_relative_to(outer) and "/." not in f"/{'/'.join(inner.relative_to(outer).parts)}":
         raise ValueError(
-            f"{folder} lies within {source}, so its files would be read as text; prepare the text "
+            f"{folder} is inside {source}, so its files would be read as text; prepare the text "
             "into another folder (--prepared)."
         )
 
@@ -233,7 +233,7 @@ def _write(
         windows.rest, windows.has_piece = np.array(state["rest"], np.uint32), state["has_piece"]
         windows.summary = Summary.from_json(state["summary"])
         if progress is not None:
-            progress(f"{name}: the preparation goes on after {num_tokens:,} tokens")
+            progress(f"{name}: the preparation resumes after {num_tokens:,} tokens")
     chunks: list[Chunk] = []
 
     def write_shard() -> None:

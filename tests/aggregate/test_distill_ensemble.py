@@ -472,5 +472,5 @@ def test_other_batches_and_outputs_are_refused():
         asked(lambda p, x, key: (apply_fn(p, x, key), x))
     with pytest.raises(ValueError, match="dtype int32; expected floats"):
         asked(lambda p, x, key: jnp.argmax(apply_fn(p, x, key), axis=-1))
-    with pytest.raises(ValueError, match="no dim of classes"):
+    with pytest.raises(ValueError, match="no class dim"):
         asked(lambda p, x, key: apply_fn(p, x, key).mean(axis=-1))

@@ -115,7 +115,7 @@ def test_refuses_what_cannot_work():
             elastic_average("data", 1, alpha)
     with pytest.raises(ValueError, match=">= 0 and < 1"):
         elastic_average("data", 1, 0.1, momentum=1.0)
-    with pytest.raises(ValueError, match="unstable from alpha = 2 / 4"):
+    with pytest.raises(ValueError, match="unstable for alpha >= 2 / 4"):
         run(elastic_average("data", 1, 0.5), 1)
 
 

@@ -165,7 +165,7 @@ def test_a_broken_model_shows_unless_it_has_no_weight(bad):
         (lambda: ensemble(LOGITS, ()), r"axis=\(\)"),
         (lambda: ensemble(LOGITS, "data"), "axis 'data' is not bound"),
         (lambda: ensemble(LOGITS, 0, "logits"), "of='logits'.: expected one of"),
-        (lambda: ensemble(LOGITS[:, 0, 0], 0, "probabilities"), "no dim of classes"),
+        (lambda: ensemble(LOGITS[:, 0, 0], 0, "probabilities"), "no class dim"),
         (lambda: ensemble(LOGITS.astype(np.int32), 0), "combined by vote"),
         (lambda: ensemble(LOGITS, 0, weights=np.ones(3)), r"shape \(3,\); expected \(4,\)"),
         (lambda: ensemble(LOGITS, 0, weights=np.zeros(4)), "not all zero"),

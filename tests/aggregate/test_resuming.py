@@ -184,7 +184,7 @@ def test_rounds_end_at_multiples_of_a_new_period_and_bmuf_names_its_momentum(sto
     run = stopped(after(aggregate.bmuf)(every=4))
     _, state, lines = run.restore(after(aggregate.bmuf)(every=3), num_workers=2)
     assert state.opt_state[1].last == 6
-    assert "momentum follows the number of workers, from 0.75 to 0.5" in lines[-1]
+    assert "momentum changes with the number of workers, from 0.75 to 0.5" in lines[-1]
 
 
 def test_another_rank_keeps_what_was_not_sent(stopped):

@@ -137,7 +137,7 @@ def test_bytes(ties, times):
         (lambda: vote(np.zeros((4, 6), int), 0, 0), "num_classes=0"),
         (lambda: vote(np.zeros((4, 6, 3)), 0, 4), "the logits have 3"),
         (lambda: vote(np.zeros((4, 6), bool), 0, 2), "dtype bool"),
-        (lambda: vote(np.zeros(4, np.float32), 0), "no dim of classes"),
+        (lambda: vote(np.zeros(4, np.float32), 0), "no class dim"),
         (lambda: vote(np.zeros((4, 6), int), 0, 3, ties="first"), "ties='first'.: expected one of"),
         (lambda: vote(np.zeros((4, 6), int), 0, 3, ties="random"), "pass key="),
         (lambda: vote(np.zeros((4, 6), int), 0, 3, ties="outputs"), "needs the models' logits"),

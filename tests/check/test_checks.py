@@ -127,7 +127,7 @@ def test_the_speeds_follow_from_the_time(monkeypatch):
     clock = iter(np.arange(0, 1, 0.01))
     monkeypatch.setattr(speed, "time", types.SimpleNamespace(perf_counter=lambda: next(clock)))
     product, links, step = (check.run() for check in speed.checks(TWO, "float16"))
-    assert product == ("slow", "0.0002 TFLOP/s a device, 20% of the peak")
+    assert product == ("slow", "0.0002 TFLOP/s per device, 20% of the peak")
     assert links.text.startswith("4.00 MB in 10 ms, 400.00 MB/s")
     assert step.text.startswith("20,000 tokens/s")
 

@@ -50,7 +50,7 @@ def test_what_it_says(capsys, folder, tmp_path):
     ]
     assert said(capsys, f"diff {folder} {folder}", 0) == ["the same, bit for bit"]
     differing = said(capsys, f"diff {folder} {folder} --other-step 1", 1)
-    assert differing == ["leaf 'params/a': other values"]
+    assert differing == ["leaf 'params/a': different values"]
     assert said(capsys, f"export {folder} {tmp_path}/x.npz")[0].startswith("2 arrays written")
     with np.load(tmp_path / "x.npz") as exported:
         assert sorted(exported) == ["params/a", "params/b"]
@@ -64,7 +64,7 @@ def test_damage_has_a_status(capsys, folder, tmp_path):
     file = max(files, key=lambda f: f.stat().st_size)
     file.write_bytes(bytes(file.stat().st_size))
     whole, damaged = said(capsys, f"verify {folder}", 1)
-    assert whole == "1: every array is what was saved"
+    assert whole == "1: every array matches what was saved"
     assert damaged.startswith("2: no checkpoint could be restored")
 
 

@@ -78,7 +78,7 @@ def test_a_checkpoint_or_its_adapters_give_the_model_that_the_run_saved(
         assert content(tmp_path) == content(run / "model")
         assert content(tmp_path / "adapters") == content(run / "adapters")
         other = ("--model", run / "model")
-        assert "other weights" in refusal(capsys, "export", source, *other, "--out", tmp_path)
+        assert "different weights" in refusal(capsys, "export", source, *other, "--out", tmp_path)
     assert jdml(capsys, "generate", run / "adapters", *base, *ASK).out == answer.out
 
     assert "step 2 of 3" in jdml(capsys, "export", run, *base, "--step", 2, "--out", tmp_path).err
@@ -102,7 +102,7 @@ def test_a_run_that_recorded_no_step_and_kept_no_tokenizer(fine_tuning, tmp_path
     for source, said in ((run, "step 3 of 3"), (run / "adapters", "may be older")):
         assert said in jdml(capsys, "export", source, *base, "--out", out).err
         assert content(out) == content(run / "model")
-        assert "other weights" in refusal(capsys, "export", source, *other, "--out", out)
+        assert "different weights" in refusal(capsys, "export", source, *other, "--out", out)
     assert "may be older" in jdml(capsys, "generate", run, *ASK).err
 
 
@@ -169,9 +169,9 @@ def test_no_command_replaces_what_another_run_began_from(tmp_path_factory, tmp_p
     before = content(out), content(run / "model")
     jdml(capsys, "export", run, "--out", out)  # a script may repeat the same export
     other = ("export", run / "exact", "--out", os.path.relpath(out))
-    assert f"{user} began from" in refusal(capsys, *other)
+    assert f"{user} started from" in refusal(capsys, *other)
     longer = trained_runs.train_line(shared).replace("--steps 8", "--steps 9").split()
-    assert f"{user} began from" in refusal(capsys, "train", *longer, "--out", run)
+    assert f"{user} started from" in refusal(capsys, "train", *longer, "--out", run)
     assert (content(out), content(run / "model")) == before
     user.rmdir()
     jdml(capsys, *other)

@@ -37,7 +37,7 @@ def test_the_commands_read_a_store_and_leave_it_as_it_is(tmp_path, capsys):
     islands("status", store, "--json")
     assert [x["share"] for x in json.loads(capsys.readouterr().out)["islands"]] == [0.75, 0.25]
     islands("verify", store)
-    assert capsys.readouterr().out.startswith("The store is sound: 5 records checked; 5 rounds")
+    assert capsys.readouterr().out.startswith("The store is intact: 5 records checked; 5 rounds")
     islands("export", store, "--out", tmp_path / "out")
     assert "after round 5 of 8" in capsys.readouterr().out
     with np.load(tmp_path / "out/weights.npz") as saved:
@@ -124,10 +124,10 @@ def test_the_export_of_a_fine_tuning_is_the_model_that_its_island_saved(
 
     moved = base.rename(tmp_path / "moved")
     assert "give the path on this machine" in refusal(capsys, "export", store, "--out", out)
-    assert "began from" in refusal(capsys, "export", store, *copy, "--out", moved)
+    assert "started from" in refusal(capsys, "export", store, *copy, "--out", moved)
     trained_runs.jdml("export", own, *copy, "--out", out)
     islands("export", store, "--out", out, "--model", moved)
-    assert "has other weights" in refusal(capsys, "export", store, "--out", out, "--model", out)
+    assert "has different weights" in refusal(capsys, "export", store, "--out", out, "--model", out)
     found, expected, first = weights_of(out), weights_of(own / "model"), weights_of(moved)
     assert max(np.abs(found[path] - first[path]).max() for path in first) > 1e-4
     for path, x in expected.items():  # the adapters are merged by other programs

@@ -309,7 +309,7 @@ def test_a_newcomer_that_finds_all_silent_is_not_told_that_it_falls_behind(new_w
     world.start("late", link_seconds=0.5)
     world.finish()
     assert steps_of(check(world))["late"]
-    assert not any("does not catch up" in line for line in world.lines)
+    assert not any("cannot catch up" in line for line in world.lines)
 
 
 def test_islands_warn_when_their_links_leave_too_few_rounds(new_world):
@@ -424,7 +424,7 @@ def test_a_newcomer_on_a_slow_link_catches_up_or_is_told(link, catches_up, new_w
     far = world.start("far", link_seconds=link)
     world.run(1000, lambda: far.scheduler.accepted)
     assert bool(far.scheduler.accepted) == catches_up
-    assert any("far: does not catch up" in line for line in world.lines) != catches_up
+    assert any("far: cannot catch up" in line for line in world.lines) != catches_up
     assert fast.waited < 0.1 * fast.scheduler.count
 
 
@@ -445,7 +445,7 @@ def test_below_the_minimum_islands_wait_and_say_for_whom(new_world):
     world = new_world(min=2)
     a = world.start("a")
     world.run(30)
-    assert a.member.waiting_for == "1 more of at least 2 islands: no other has joined"
+    assert a.member.waiting_for == "1 more of at least 2 islands: no other island has joined"
     b = world.start("b")
     world.run(15)
     b.is_alive = False
@@ -453,7 +453,7 @@ def test_below_the_minimum_islands_wait_and_say_for_whom(new_world):
     rounds, requests = len(world.job().records()), a.store.requests
     world.run(600)
     assert 0 < rounds == len(world.job().records())
-    assert world.job().member("a").note == "waits for 1 more of at least 2 islands: b (silent)"
+    assert world.job().member("a").note == "waiting for 1 more of at least 2 islands: b (silent)"
     assert a.store.requests - requests < 6 * 600 / a.island.beat
     world.start("b")
     world.finish()

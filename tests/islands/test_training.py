@@ -136,7 +136,7 @@ def test_only_trained_weights_travel_also_with_several_steps_a_call(tmp_path):
     np.testing.assert_array_equal(result.params["in"], first_weights()["in"])
     np.testing.assert_array_equal(result.params["out"], job.arrays(job.newest())["out"])
     other = first_weights() | {"in": first_weights()["in"] * 2}
-    with pytest.raises(ValueError, match="which a began, has other frozen weights"):
+    with pytest.raises(ValueError, match="which a created, has different frozen weights"):
         train(tmp_path, "b", Data(1), tx=tx, step=step, params=other)
 
 
@@ -145,10 +145,13 @@ def test_other_settings_or_weights_are_refused_but_rounding_is_accepted(tmp_path
     result, _ = train(tmp_path, "a", Data(0), run={"config": {"lr": 1}})
     weights, same = first_weights(), {"run": {"config": {"lr": 1}}}
     for changes, message in [
-        ({"run": {"config": {"lr": 2}}}, "another configuration: lr is 1 there and 2 here"),
+        ({"run": {"config": {"lr": 2}}}, "a different configuration: lr is 1 there and 2 here"),
         ({"every": 4}, "islands.every is 3 there and 4 here"),
         ({"rule": dense("int8")}, "islands.codec is int4 there and int8 here"),
-        ({"params": weights | {"out": -weights["out"]}}, r"other first weights \(out differs\)"),
+        (
+            {"params": weights | {"out": -weights["out"]}},
+            r"different initial weights \(out differs\)",
+        ),
         ({"params": weights | {"more": np.ones(2, "f")}}, "more is None there and float32"),
         ({"tx": optax.MultiSteps(optax.sgd(RATE), 2).gradient_transformation()}, "accumulate"),
     ]:

@@ -33,7 +33,7 @@ DAMAGE = {
     "anchors/00000000 is damaged": lambda job: flip(job, anchor_key(0, 0)),
     "anchors/00000003 is damaged": lambda job: flip(job, anchor_key(3, 0)),
     "round 2: its changes give the model": lambda job: rewrite(job, 2, digest="0"),
-    "round 2: the change of fast has its step 4 again": lambda job: rewrite(
+    "round 2: the change of fast repeats its step 4": lambda job: rewrite(
         job, 2, {"parts": [(0, 4)]}
     ),
     "fast has the weight 1.5": lambda job: rewrite(job, 2, {"weight": 1.5}),
@@ -55,7 +55,7 @@ def test_damage_is_named_and_later_rounds_are_still_replayed(tmp_path, said):
     verdict = verify(job)
     assert said in verdict.problems[0]
     assert verdict.replayed[-2:] == [4, 5]
-    assert "sound" not in str(verdict)
+    assert "intact" not in str(verdict)
 
 
 def test_a_job_that_keeps_all_has_the_changes_before_its_oldest_model(tmp_path):

@@ -35,9 +35,9 @@ def refusals(case):
     if division.has("stage") and division.has("data") and division.mapping == "vmap":
         found.append("mapping='vmap' does not work with a pipeline")
     if division.has("seq") and case.config.capacity_factor:
-        found.append("capacity_factor needs whole sequences")
+        found.append("capacity_factor needs unsharded sequences")
     if division.has("seq") and case.config.delta:
-        found.append("delta-rule layers .* need whole sequences")
+        found.append("delta-rule layers .* need unsharded sequences")
     return found
 
 

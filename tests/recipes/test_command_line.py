@@ -94,7 +94,7 @@ def test_usual_names_work_on_the_line_and_in_files(tmp_path):
     [
         ("--lr 1 --schedule.peak 2", "same option"),
         ("--config twice.yaml", "twice.yaml:2: batch 1 and batch-size 2"),
-        ("--per_device_train_batch_size 2", "--batch, the rows of a whole step"),
+        ("--per_device_train_batch_size 2", "--batch, the global batch size"),
         ("--warmup_steps 2", "meant --schedule.warmup-steps"),
         ("--learning-rat 2", "meant --learning-rate"),
         ("--max-length 2", "not an option"),

@@ -70,7 +70,7 @@ def test_docstrings_of_one_sentence_are_answers():
         ("--validation a --holdout 0.1", "--validation replaces --holdout"),
         ("--frozen-dtype int8 --rank 0", "--rank 0 trains all of them"),
         ("--dropout 0.1 --rank 0", "--dropout is for adapters"),
-        ("--adapter a --alpha 3", "--adapter brings its own alpha"),
+        ("--adapter a --alpha 3", "--adapter already determines the alpha"),
         ("--epochs 2 --steps 5", "--epochs replaces --steps 5"),
         ("--best --eval-every 0", "give --eval-every"),
     ],
@@ -202,7 +202,7 @@ def test_own_columns_and_template_on_narrow_weights(tmp_path, capsys, monkeypatc
     capsys.readouterr()
     run_here(tmp_path, *again, "--show", 1)
     assert "⟦Yes~⟧" in capsys.readouterr().out  # by the adapters' template
-    with pytest.raises(ValueError, match="other weights"):
+    with pytest.raises(ValueError, match="different weights"):
         run_here(tmp_path, *again, "--model", out / "model")
     transformers = pytest.importorskip("transformers")
     assert transformers.GenerationConfig.from_pretrained(out / "model").eos_token_id == [256, turn]

@@ -230,7 +230,7 @@ def test_a_published_shape_with_its_tokenizer_and_more_steps_from_the_runs_file(
     options += ["--seq-len", "16", "--batch", "8", "--mesh.model", "1", "--sample-tokens", "4"]
     jdml(*options, "--codec", "none", "--steps", "2", "--out", "run", cwd=tmp_path)
     said = jdml("--config", str(tmp_path / "run/config.yaml"), "--steps", "4", cwd=corpus.parent)
-    assert "goes on to 4 steps instead of 2" in said
+    assert "continues to 4 steps instead of 2" in said
     assert [row["step"] for row in rows(tmp_path / "run", "exact")] == [1, 2, 3, 4]
     model, base = tmp_path / "run/model", tmp_path / "base"
     assert pretrained_config(model) == pretrained_config(base)

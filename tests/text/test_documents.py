@@ -110,7 +110,7 @@ def test_what_is_not_there(tmp_path):
         contents(tmp_path / "gone.txt")
     with pytest.raises(ValueError, match=r"no text in .*looked for files ending in \.txt"):
         contents(tmp_path)
-    with pytest.raises(ValueError, match=r"several parts, train, test; .*dataset\['train'\]"):
+    with pytest.raises(ValueError, match=r"several splits, train, test; .*dataset\['train'\]"):
         contents({"train": [], "test": []})
 
 

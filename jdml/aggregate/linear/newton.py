@@ -133,7 +133,7 @@ class MeanDirection(DescentMethod):
             return reason
         strength = problem.penalty.strong_convexity
         if not isinstance(strength, jax.core.Tracer) and not np.all(np.asarray(strength) > 0):
-            return "without a penalty l2(strength > 0) a worker's own Hessian may be singular"
+            return "without a penalty l2(strength > 0) a worker's local Hessian may be singular"
         return divided_refusal(problem, "sample")
 
     def step(self, problem, state):

@@ -192,7 +192,12 @@ class PartsOfLargest(BlockCodes):
 
 def check_block(name: str, block: Any, multiple_of: int = 1) -> None:
     """Raises ``ValueError`` unless ``block`` is a valid number of elements per scale."""
-    check_int(name, "block", block, hint="so many consecutive elements share a scale, often 256")
+    check_int(
+        name,
+        "block",
+        block,
+        hint="it is the number of consecutive elements that share a scale, often 256",
+    )
     if block % multiple_of:
         raise ValueError(
             f"{name}(block={block}): expected a multiple of {multiple_of}, such as "

@@ -269,7 +269,7 @@ class PowerSgd(Reducer):
         """The initial right factors of a round, the same on every worker."""
         if kept is not None:
             key = jax.random.fold_in(jax.random.key(0), steps)
-        assert key is not None, "all_reduce_mean asks for it"
+        assert key is not None, "all_reduce_mean requires a key"
         shapes = [view.right_shape(self.rank) for view in views]
         sizes = [math.prod(shape) for shape in shapes]
         drawn = jax.lax.split(jax.random.normal(key, (sum(sizes),)), sizes)

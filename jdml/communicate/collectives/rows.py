@@ -94,7 +94,7 @@ def _check_dims(
             raise ValueError(f"{name}: leaf {path!r} of shape {shape} has no dim {dim}; {instead}.")
     if cut is not None and shape[cut] % num_workers:
         raise ValueError(
-            f"{name}: leaf {path!r} of shape {shape} cannot be divided along dim {cut} into "
+            f"{name}: leaf {path!r} of shape {shape} cannot be split along dim {cut} into "
             f"{num_workers} equal parts, one for each worker. Pad it to a multiple of "
             f"{num_workers}."
         )

@@ -310,7 +310,7 @@ class Server(Membership):
         if not isinstance(state, dict):
             raise ValueError(
                 f"restore: the state was saved by {len(state)} servers, but this is a single one; "
-                "restore it with a ShardedServer of as many."
+                "restore it with a ShardedServer that has the same number of servers."
             )
         leaves, apply = self.push_format.checked(state["leaves"]), self._rule.apply
         before = Book(state["num_workers"], self.push_format, Members())

@@ -92,7 +92,7 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
             outside = (x, y - 0.22) if len(graph.shape) > 1 else (1.2 * x, 1.2 * y)
             label(*outside, f"{own[i]:.2g}")
     told = [f"weight of an edge {weights[0]:.3g}"] if equal else []
-    told += [f"own weight {own[0]:.3g}"] if one_own else []
+    told += [f"self-weight {own[0]:.3g}"] if one_own else []
     label(0.5, 0.0, ", ".join(told), fontsize=FONT - 1, va="top", transform=panel.transAxes)
     panel.set_aspect("equal")
     low, high = np.min(places, axis=0) - _MARGIN, np.max(places, axis=0) + _MARGIN

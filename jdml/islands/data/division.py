@@ -262,12 +262,15 @@ class DividedBatches:
         """A line on the passes over the data, if the island takes so many further steps."""
         further = num_steps * self._batches.samples_per_batch()
         passes = self._passes() + further / self.order.num_samples
-        line = f"expects its data to be read {_times(passes)}; islands with the same data divide it"
+        line = (
+            f"expects its data to be read {_times(passes)}; islands with the same data split it "
+            "between them"
+        )
         if passes > MOST_PASSES and not self._has_weight:
             line += (
-                f". Beside islands with more data its tokens count {MOST_PASSES / passes:.2g} times"
-                " as much, so that the model does not learn it by heart; --islands.weight replaces "
-                "this factor"
+                ". Relative to islands with more data, its tokens count "
+                f"{MOST_PASSES / passes:.2g} times as much, so that the model does not memorize "
+                "its data; --islands.weight replaces this factor"
             )
         return line
 
@@ -275,7 +278,8 @@ class DividedBatches:
         """A line on the passes that the job has made."""
         here = self._samples / self.order.num_samples
         return (
-            f"the job has read its data {_times(self._passes())}; this start read it {_times(here)}"
+            f"the job has read its data {_times(self._passes())}; since this launch, the island "
+            f"has read it {_times(here)}"
         )
 
     def _passes(self) -> float:

@@ -82,7 +82,7 @@ class Patchwork:
         return values
 
     def __setitem__(self, where: slice, values: Floats, /) -> None:
-        raise TypeError("A patchwork is never modified.")
+        raise TypeError("A patched vector is read-only.")
 
 
 def patched(old: Vector, new: Vector, spans: Iterable[slice]) -> Vector:
@@ -223,6 +223,6 @@ def _explained(folder: Path, size: int) -> Iterator[None]:
     except OSError as error:
         raise OSError(
             f"An island keeps copies of the trained weights, here {format_bytes(4 * size)}, in "
-            f"{folder}: {error.strerror or error}. Make room there, or give the run a folder on "
-            "a larger disk."
+            f"{folder}: {error.strerror or error}. Free up space there, or give the run a folder "
+            "on a larger disk."
         ) from error

@@ -85,7 +85,8 @@ def cost_lines(
     table = ["".join(f"{x:>11}" for x in row[:-1]) + f"{row[-1]:>16}".rstrip() for row in rows]
     disk, model = island_disk(job), 4 * job.rule.num_vectors * job.layout.size
     notes = [
-        f"A stored model has up to {format_bytes(model)}; a newcomer downloads one.",
+        f"A stored model has up to {format_bytes(model)}; an island that joins later downloads "
+        "one.",
         f"This island needs up to {format_bytes(disk)} of disk beside its checkpoints"
         f"{', on its hosts together' * (jax.process_count() > 1)}."
         if disk
@@ -94,10 +95,10 @@ def cost_lines(
     if link is not None:
         notes.append(
             f"Its link: {8e-6 * link.up:,.1f} Mbit/s up, {8e-6 * link.down:,.1f} down, "
-            f"{1e3 * link.latency:,.0f} ms a request."
+            f"{1e3 * link.latency:,.0f} ms per request."
         )
     return [
-        "What it costs each island to exchange all weights once, and the size of the store:",
+        "Cost per island of exchanging all weights once, and the size of the store:",
         *table,
         " ".join(notes),
     ]

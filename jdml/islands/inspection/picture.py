@@ -24,12 +24,14 @@ def draw(job: Job, path: str | os.PathLike[str]) -> "Figure":
       ValueError: no round is committed yet.
       ImportError: matplotlib is missing.
     """
-    extras.require("The picture", ["matplotlib"], "plots")
+    extras.require("The plot", ["matplotlib"], "plots")
     from matplotlib.figure import Figure
 
     records, lives = job.records(digests=False), job.lives()
     if not records:
-        raise ValueError(f"{job.store.name} has no committed round yet, so there is no picture.")
+        raise ValueError(
+            f"{job.store.name} has no committed round yet, so there is nothing to plot."
+        )
     lives.sort(key=lambda life: life["time"])
     start = job.spec["time"]
     units = [x for x in [("hours", 3600), ("minutes", 60)] if records[-1].time - start > 5 * x[1]]
@@ -51,7 +53,7 @@ def draw(job: Job, path: str | os.PathLike[str]) -> "Figure":
         panel.spines[["top", "right"]].set_visible(False)
         panel.grid(alpha=0.25, axis="x" if panel is work else "both")
         panel.set_axisbelow(True)
-    title = f"Step {records[-1].step} of {job.num_steps}, round {len(records)}: who worked when"
+    title = f"Step {records[-1].step} of {job.num_steps}, round {len(records)}: activity per island"
     figure.suptitle(title, fontsize=FONT + 1)
     write_figure(figure, path, dpi=130)
     return figure

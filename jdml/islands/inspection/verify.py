@@ -34,7 +34,7 @@ class Verdict:
         )
         if self.problems:
             return "\n".join([*self.problems, f"Problems: {len(self.problems)}. {counts}"])
-        lines = [f"The store is sound: {counts}"]
+        lines = [f"The store is intact: {counts}"]
         if self.anchors and self.anchors[0]:
             lines.append(
                 f"The replay began after round {self.anchors[0]}, the oldest stored model; "
@@ -143,7 +143,7 @@ def _check_changes(job: Job, changes: Sequence[PseudoGradient]) -> None:
         digest = digest_of(digest_of([job.change_part(x, part)]).encode() for part in x.numbers)
         if x.digest not in ("", digest):
             folder = f"changes/{x.round:08d}/{x.name}.{x.life}"
-            raise DamagedError(f"{job.store.name}/{folder} is damaged (it has another digest)")
+            raise DamagedError(f"{job.store.name}/{folder} is damaged (its digest does not match)")
 
 
 def _check_merge(job: Job, record: Record) -> None:
@@ -176,7 +176,9 @@ def contradictions(records: Sequence[Record]) -> Iterator[str]:
             where = f"round {round}: the change of {x.name}"
             earlier = [(p, *latest.get((x.name, x.life, p.number), (0, 0))) for p in x.parts]
             if again := [(p.first, before) for p, last, before in earlier if p.first <= last]:
-                yield f"{where} has its step {again[0][0]} again, after round {again[0][1]}"
+                yield (
+                    f"{where} repeats its step {again[0][0]}, already merged in round {again[0][1]}"
+                )
             elif x.round > round or (x.is_fragment and x.round < round):
                 yield f"{where} was made for round {x.round}"
             elif not 0 <= x.weight <= 1:

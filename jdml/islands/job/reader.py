@@ -268,8 +268,8 @@ class Job:
         listed = {"version": 1, "files": sorted(files)}
         if not is_same or create(self.store, keys.ADDED_FILES, listed, dict) != listed:
             raise ValueError(
-                f"Another island has just stored other {' and '.join(sorted(files))} in "
-                f"{self.store.name}; start this island again."
+                "Another island has just stored a different version of "
+                f"{' and '.join(sorted(files))} in {self.store.name}; start this island again."
             )
 
     def numbers(self, folder: str) -> list[int]:
@@ -462,7 +462,7 @@ class Job:
             except DamagedError as error:  # an older model may still lead there
                 damage.append(error)
         if damage:
-            way = f"; --round {max(sound)} gives the last sound model" if sound else ""
+            way = f"; --round {max(sound)} gives the last intact model" if sound else ""
             raise type(damage[0])(f"{damage[0]}{way}")
         why = "yet; the islands upload one as they train"
         if round is not None and (stored := self.anchors()):
@@ -493,7 +493,7 @@ class Job:
             raise self._damaged(key, "size") from None
 
     def _damaged(self, key: str, other: str) -> DamagedError:
-        return DamagedError(f"{self.store.name}/{key} is damaged (it has another {other})")
+        return DamagedError(f"{self.store.name}/{key} is damaged (its {other} does not match)")
 
 
 def _numbers(names: Sequence[str]) -> list[int]:

@@ -153,7 +153,7 @@ class RoundCommitter:
         """The islands that the round waits for, in words; empty if this island may commit it."""
         island, last, now = self._island, self._last, self._clock.now()
         if island.name not in offered:
-            return "its own change, which the store does not show"
+            return "its own change, which the store does not list"
         # Only a full change that is in time proves that the round's work is done. It then waits
         # for the others no longer than the training can go on meanwhile.
         is_patient = island.delay is not None or not own.change.is_full
@@ -188,7 +188,7 @@ class RoundCommitter:
             for x in self._peers.all()
             if x.name not in present
         ]
-        who = ", ".join(absent) or "no other has joined"
+        who = ", ".join(absent) or "no other island has joined"
         return f"{island.min - len(present)} more of at least {island.min} islands: {who}"
 
     def _commit(self, offers: list[ChangeKey]) -> Record | None:

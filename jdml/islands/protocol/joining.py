@@ -64,7 +64,7 @@ def retry(request: Callable[[], T], island: Island, clock: Clock, log: Log) -> T
                 raise OSError(f"The store has not answered for {waited:.0f} s: {error}") from error
             if not has_logged:
                 has_logged = True
-                log(f"waits up to {island.patience:g} s for the store: {error}")
+                log(f"waiting up to {island.patience:g} s for the store: {error}")
             clock.sleep(min(island.beat, 0.1 + waited / 4))
 
 
@@ -134,16 +134,16 @@ def check_length(
         others = {name: x for name, x in others.items() if not is_early or _is_recent(x, clock)}
         beat = max((x.beat for x in others.values()), default=0.0)
         if others:
-            log(f"waits up to {BEATS_OF_A_CLAIM * beat:g} s for heartbeats of other islands")
+            log(f"waiting up to {BEATS_OF_A_CLAIM * beat:g} s for heartbeats of other islands")
         running = _still_running(job, others, beat, clock)
         if not running and job.read_record(1) is not None:
             return True
         why = "A job can be extended after its first round, while no other island is running"
         why += f" ({', '.join(running)} is)" if running else ""
     raise ValueError(
-        f"The job in {job.store.name}, which {job.spec['creator']} began, has another length: "
-        f"num_steps is {length} there and {num_steps} here. {why}; start this island like the "
-        "others, or give it another store."
+        f"The job in {job.store.name}, which {job.spec['creator']} created, has a different "
+        f"length: num_steps is {length} there and {num_steps} here. {why}; start this island like "
+        "the others, or give it another store."
     )
 
 
@@ -169,12 +169,12 @@ def check_settings(job: Job, expected: dict[str, Any]) -> None:
         return {**of["shared"], "islands": common}
 
     if lines := list(_differences(settings(job.spec), settings(json.loads(to_json(expected))))):
-        _refuse(job, f"another configuration: {abridged(lines, 3, '; ')}")
+        _refuse(job, f"a different configuration: {abridged(lines, 3, '; ')}")
 
 
 def _refuse(job: Job, what: str) -> NoReturn:
     raise ValueError(
-        f"The job in {job.store.name}, which {job.spec['creator']} began, has {what}. Start this "
+        f"The job in {job.store.name}, which {job.spec['creator']} created, has {what}. Start this "
         "island like the others, or give it another store."
     )
 
@@ -187,16 +187,16 @@ def _check_same_job(job: Job, expected: dict[str, Any]) -> None:
         return {path: f"{dtype}{shape}" for path, shape, dtype in of["leaves"]}
 
     if lines := list(_differences(leaves(spec), leaves(expected))):
-        _refuse(job, f"other trained weights: {abridged(lines, 3, '; ')}")
+        _refuse(job, f"different trained weights: {abridged(lines, 3, '; ')}")
     if spec["leaves"] != expected["leaves"]:
-        _refuse(job, "the trained weights in another order")
+        _refuse(job, "the trained weights in a different order")
     if spec["frozen"] != expected["frozen"]:
-        _refuse(job, "other frozen weights")
+        _refuse(job, "different frozen weights")
     for (path, *_), there, here in zip(
         spec["leaves"], spec["sketch"], expected["sketch"], strict=True
     ):
         if not np.allclose(there, here, rtol=0, atol=ROUNDING * there[1]):
-            _refuse(job, f"other first weights ({path} differs)")
+            _refuse(job, f"different initial weights ({path} differs)")
 
 
 def _differences(there: Any, here: Any, path: str = "") -> Iterator[str]:
@@ -311,7 +311,10 @@ def _check_free(
     has_left = last is not None and last.life == number and last.gone
     if not has_left and not has_ended(holder["pid"], holder["machine"]):
         beat = max(holder["beat"], last.beat if last else 0)
-        log(f"waits {BEATS_OF_A_CLAIM * beat:g} s for a heartbeat of the last island of this name")
+        log(
+            f"waiting {BEATS_OF_A_CLAIM * beat:g} s for a heartbeat of the previous island with "
+            "this name"
+        )
         if _still_running(job, {name: last}, beat, clock):
             raise _in_use(job, name, holder)
     _check_privacy(f"{name} in {job.store.name}", holder.get("privacy"), privacy)
@@ -355,7 +358,7 @@ def claim_data_rank(
         while len(orders := {x["name"]: x.get("order") for x in job.lives()}) < island.min:
             if not has_logged and clock.now() - began > island.beat:
                 has_logged = True
-                log(f"waits for at least {island.min} islands, to divide the data in lockstep")
+                log(f"waiting for at least {island.min} islands, to split the data in lockstep")
             clock.sleep(min(island.beat, 0.02 + (clock.now() - began) / 4))
         first = sum(other == order and name < island.name for name, other in orders.items())
     name, ranks, salt = island.name.encode(), itertools.count(first), job.spec.get("seat_salt")
@@ -366,18 +369,19 @@ def _check_privacy(who: str, before: dict[str, Any] | None, now: Mapping[str, An
     """All starts of a name are private or none is, and each counts the steps of the one before."""
     if before and not now:
         raise ValueError(
-            f"The island {who} is private, and one step without noise would end its guarantee; "
+            f"The island {who} is private, and one step without noise would void its guarantee; "
             f"give --privacy.epsilon {before['epsilon']:g}."
         )
     if now and not before:
         raise ValueError(
-            f"The island {who} has begun without privacy, which later steps cannot restore; begin "
-            "a new job."
+            f"The island {who} was started without privacy, which later steps cannot restore; "
+            "start a new job."
         )
     if before and now and before["start"] not in now["earlier"]:
         raise ValueError(
-            f"This --out cannot know how much ε the island {who} has spent; give the folder of its "
-            "last start, or restore privacy/ from there. Under a new name the two ε would add up."
+            f"This --out has no record of how much ε the island {who} has spent; give the folder "
+            "of its previous launch, or restore privacy/ from there. Under a new name the two ε "
+            "would add up."
         )
 
 

@@ -159,7 +159,7 @@ class Member:
             old,
             beat=max(self.island.beat, rounds.round_seconds / 4),
             state=state,
-            note=f"waits for {self.waiting_for}" if state == "waiting" else "",
+            note=f"waiting for {self.waiting_for}" if state == "waiting" else "",
             round=rounds.round,
             step=scheduler.step,
             tokens=scheduler.count * scheduler.steps.tokens,

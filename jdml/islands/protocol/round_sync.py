@@ -120,7 +120,7 @@ class RoundSync:
                 self._move_to(CommittedModel(loaded, self._job.committed(loaded.round)), "loaded")
             self._has_tried_loading = True
         if self._applied is None:
-            self._need(0, "this island's first weights differ by rounding")
+            self._need(0, "this island's initial weights differ by rounding")
         if self._applied is None or self._failures >= ATTEMPTS:
             return self._pause(self._opened)
         if self._merge is None:
@@ -140,7 +140,7 @@ class RoundSync:
             done = self._job.store.get_lenient(anchor_key(round))
             if done is None or done in self._damaged:
                 continue
-            self._context.log(f"loads the global model of round {round}")
+            self._context.log(f"loading the global model of round {round}")
             self.is_loading = True
             try:
                 return self._job.load(round)
@@ -233,7 +233,7 @@ class RoundSync:
             )
             if not was_logged:
                 self._context.log(
-                    f"does not catch up, and trains nothing: {self.falls_behind}. It needs a "
+                    f"cannot catch up, so it is not training: {self.falls_behind}. It needs a "
                     "faster link, or a job with a larger --islands.every or a smaller codec."
                 )
 

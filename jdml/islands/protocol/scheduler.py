@@ -121,7 +121,7 @@ class _CarriedBase:
         return values
 
     def __setitem__(self, where: slice, values: Floats, /) -> None:
-        raise TypeError("A base is never modified.")
+        raise TypeError("The base weights are read-only.")
 
 
 class SyncScheduler:

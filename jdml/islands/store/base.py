@@ -208,12 +208,14 @@ class Store(abc.ABC):
                     raise
                 reason = error.strerror or error.__cause__
         else:
-            return f"cannot create an object only once ({' '.join(str(reason).split())[:200]})"
+            return (
+                f"does not support create-if-absent writes ({' '.join(str(reason).split())[:200]})"
+            )
         # Not create(), which would take any failure for a sign that the condition was heeded.
         with contextlib.suppress(FileExistsError):
             self._write(key, b"second", once=True)
         if self.get(key) != b"first":
-            return "overwrites an object that is to be created only once"
+            return "overwrites an existing object on a create-if-absent write"
         return None
 
     def _write(self, key: str, data: bytes, once: bool) -> None:

@@ -55,7 +55,9 @@ class BucketStore(Store):
                 self._files.pipe_file(path, data, mode=mode, timeout=seconds_left())
         except OSError as error:
             if once and _status(error) in (409, 412):
-                raise FileExistsError(f"{self.name}/{key}: another writer was first") from error
+                raise FileExistsError(
+                    f"{self.name}/{key}: another writer created it first"
+                ) from error
             raise
 
     def _names(self, folder: str) -> list[str]:

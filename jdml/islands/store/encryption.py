@@ -119,8 +119,8 @@ def with_key(store: Store, file: KeyFile | None, *, create: bool = False) -> Sto
     # Another island may have begun the job between the two requests.
     if header is None and store.names("") and (header := store.get(HEADER)) is None:
         raise ValueError(
-            f"{store.name} is not empty, and was not begun with a key; leave out the key, or give "
-            "the job an empty store."
+            f"{store.name} is not empty, and was not created with a key; leave out the key, or "
+            "give the job an empty store."
         )
     encrypted = copy.copy(store)
     if header is None:
@@ -142,7 +142,7 @@ def with_key(store: Store, file: KeyFile | None, *, create: bool = False) -> Sto
         encrypted.cipher.decrypt(HEADER, bytes.fromhex(fields["check"]))
     except DamagedError:
         raise ValueError(
-            f"{file} is not the key of the job in {store.name}; give the one it was begun with."
+            f"{file} is not the key of the job in {store.name}; give the one it was created with."
         ) from None
     except (ValueError, TypeError, KeyError):
         raise ValueError(

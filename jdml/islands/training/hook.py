@@ -122,7 +122,10 @@ class IslandHook:
             try:
                 self._batches.restore(position)
             except ValueError:
-                self._log("has other data than at its last change, and does not go on from there")
+                self._log(
+                    "its data has changed since it last sent an update, so the data position is "
+                    "not restored"
+                )
 
     def _next_action(self) -> tuple[str, int, bool, dict[str, float]]:
         action = self.runner.next_action()

@@ -30,7 +30,10 @@ class ProgressLog:
     def on_model(self, record: Record, source: str) -> None:
         """Reports on a round."""
         if source == "mismatch":
-            self._log(f"its model of round {record.round} differs from the others'; it loads one")
+            self._log(
+                f"its model of round {record.round} differs from the others'; loading a stored "
+                "model"
+            )
             return
         for x in record.left_out:
             self._log(f"round {record.round} left out the change of {x.name}: it is {x.reason}")
@@ -84,7 +87,7 @@ class ProgressLog:
             self._log(
                 f"a round arrives {delay} steps late, which leaves the job about {rounds} rounds. "
                 "With so few, islands may end no better than one machine; send fewer bytes "
-                "(--islands.codec int2), or take larger batches or more steps."
+                "(--islands.codec int2), or use larger batches or more steps."
             )
 
     def on_reset(self) -> None:
@@ -96,7 +99,7 @@ class ProgressLog:
             sent = scheduler.sent
             is_refused = sent is not None and record.outcome(sent) != "accepted"
             dropped = scheduler.unsent + (sent.steps if sent and is_refused else 0)
-            what = "goes on" if scheduler.count else "begins"
+            what = "continues" if scheduler.count else "begins"
             if dropped:
                 what = f"drops its last {dropped} steps, which no round has accepted, and {what}"
             self._log(f"{what} after round {record.round}, at step {record.step}")
@@ -105,7 +108,7 @@ class ProgressLog:
         """Reports the work that a stop loses."""
         if unsent := self._member.scheduler.unsent:
             self._log(
-                f"loses its last {unsent} steps, which it has not sent; a new start takes the "
+                f"loses its last {unsent} steps, which it has not sent; a restart loads the "
                 "weights from the store, not from the checkpoint"
             )
 
@@ -114,11 +117,11 @@ class ProgressLog:
         scheduler = self._member.scheduler
         if scheduler.adopted is not None and scheduler.count and not scheduler.accepted:
             self._log(
-                "the job has finished without any step of this start, so its model may not have "
+                "the job has finished without any step from this launch, so its model may not have "
                 "seen this island's data; --islands.min makes the others wait for an island"
             )
         elif scheduler.adopted is not None:
             self._log(
-                f"the job is finished; it has {scheduler.accepted} of {scheduler.count} steps "
+                f"the job is finished; it accepted {scheduler.accepted} of {scheduler.count} steps "
                 "taken here"
             )

@@ -121,7 +121,9 @@ def run(
       OSError: the store cannot be used, or has failed for ``island.patience`` seconds.
     """
     if options.pop("between", None) is not None:
-        raise ValueError("islands.run: leave out between; a job of islands uses it itself.")
+        raise ValueError(
+            "islands.run: leave out between; an island needs that hook for its own use."
+        )
     grouped = group_options("islands.run", options)
     grouped |= {"island": island, "shared": shared, "about": about, "files": files}
     return run_with(made, params, batches, folder, num_steps, **grouped)

@@ -93,19 +93,22 @@ def join(island: Island, start: Start, weights: Vector, log: Log) -> Joined:
         claim, where = joining.claim_name(job, island, me, clock, log), job.store.name
         if extends:
             log(
-                f"extends the job in {where} from {job.num_steps} to {total} steps, at the "
-                "learning rates that the longer schedule has there"
+                f"extends the job in {where} from {job.num_steps} to {total} steps, continuing "
+                "with the learning rates of the longer schedule"
             )
             store.put(f"lengths/{total}", b"")
         elif job.spec["id"] == spec["id"]:
             log(f"creates a new job of {total} steps in {where}; no other island has joined")
         elif last.step >= total:
-            log(f"trains nothing: the job in {where} is finished; it takes that model")
+            log(f"nothing to train: the job in {where} is finished; loading its final model")
         else:
             progress = f"at step {last.step} of {total}"
-            log(f"joins the job that {job.spec['creator']} began in {where}, {progress}")
+            log(f"joins the job that {job.spec['creator']} created in {where}, {progress}")
         if lost:
-            log(f"has lost the steps {lost[0]} to {lost[-1]}, which its last start had not sent")
+            log(
+                f"has lost the steps {lost[0]} to {lost[-1]}, which its previous launch had not "
+                "sent"
+            )
         lives = job.lives()
         if 0 < len(plain := [x["name"] for x in lives if not x.get("privacy")]) < len(lives):
             log(
@@ -119,7 +122,10 @@ def join(island: Island, start: Start, weights: Vector, log: Log) -> Joined:
     if job.spec["id"] != spec["id"]:  # the digest follows the job's format and parts
         digest = digest_of_model(first_values(island, weights), job.layout, first.format)
     if digest != first.digest and not start.has_trained:
-        log(f"its first weights differ by rounding from {first.author}'s; it takes those")
+        log(
+            f"its initial weights differ by rounding from {first.author}'s; using that island's "
+            "weights instead"
+        )
     claim = claim._replace(heartbeat=dataclasses.replace(claim.heartbeat, stream=start.stream))
     return Joined(job, claim, digest == first.digest)
 
@@ -192,7 +198,7 @@ def _specification(island: Island, start: Start, weights: Vector) -> dict[str, A
     """The ``run.json`` of a job that this island creates."""
     sketch = joining.sketch(start.layout, weights, len(start.spec["leaves"]))
     if not np.isfinite(sketch).all():
-        raise ValueError("Some of the first weights are not finite; no island can train them.")
+        raise ValueError("Some of the initial weights are not finite; no island can train them.")
     part_bytes = usual_part_bytes(start.layout, link := _link_of_new_job(island, start.layout))
     layout = FlatLayout(start.layout.shapes, island.rule, part_bytes=part_bytes)
     rounds = None if island.every == "auto" else math.ceil(start.num_steps / island.every)
@@ -241,7 +247,7 @@ def share_work(
         if job is None:
             store = with_key(_connection(island), island.key)
             if (job := find_job(store, scratch)) is None or job.spec.get("id") != identity:
-                raise ValueError(f"{store.name} is another folder there")
+                raise ValueError(f"{store.name} is not the same folder on every host")
             store.prepare()
 
     try:

@@ -40,7 +40,7 @@ def contents(
     if file.parent.exists() and not file.parent.is_dir():
         raise ValueError(f"save_adapters: {file.parent} is a file; expected the path of a folder")
     if file.exists() and "adapters" not in safetensors.read_metadata(file):
-        raise ValueError(f"save_adapters: {file} is no file of adapters; choose another path")
+        raise ValueError(f"save_adapters: {file} is not an adapter file; choose another path")
     lora.check_factors(model, "save_adapters")
     check_names(files, "save_adapters")
     header = _header(model, metadata)
@@ -71,8 +71,8 @@ def _header(model: nnx.Module, metadata: Mapping[str, str]) -> dict[str, str]:
     for name, value in metadata.items():
         if name in own or not isinstance(value, str):
             raise ValueError(
-                f"save_adapters: metadata has {name}={value!r}; expected strings, under other "
-                f"names than {', '.join(own)}"
+                f"save_adapters: metadata has {name}={value!r}; expected strings, with keys other "
+                f"than {', '.join(own)}"
             )
     return {**metadata, **own}
 
@@ -88,7 +88,9 @@ def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Va
     try:
         included = set() if include is None else {x for x in variables if re.search(include, x)}
     except (re.error, TypeError):
-        raise ValueError(f"save_adapters: include={include!r} is no regular expression") from None
+        raise ValueError(
+            f"save_adapters: include={include!r} is not a valid regular expression"
+        ) from None
     if include is not None and not included:
         raise ValueError(
             f"save_adapters: include={include!r} matches none of {abridged(list(variables), 8)}"
@@ -130,7 +132,7 @@ def _read_adapters(file: epath.Path) -> dict[str, Any]:
     metadata = safetensors.read_metadata(file)
     if "adapters" not in metadata:
         raise ValueError(
-            f"load_adapters: save_adapters has not written {file}; read an export with jdml.load"
+            f"load_adapters: {file} was not written by save_adapters; read an export with jdml.load"
         )
     if metadata.get("version") != VERSION:
         raise ValueError(
@@ -149,8 +151,8 @@ def _check_shapes(file: epath.Path, saved: dict[str, Any], wanted: dict[str, Any
     ]
     if differences:
         raise ValueError(
-            f"load_adapters: {file} does not fit: {abridged(differences, 3)}; pass the model for "
-            "which the adapters were trained"
+            f"load_adapters: {file} does not match the model: {abridged(differences, 3)}; pass the "
+            "model for which the adapters were trained"
         )
 
 

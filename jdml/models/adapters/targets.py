@@ -46,7 +46,7 @@ def targeted_layers(model: nnx.Module, targets: str, only_linear: bool) -> dict[
         warn_once_per_job(
             f"add_lora: no adapter for {abridged(skipped, 5)}; only the matrices of nnx.Linear, "
             "LinearGeneral and Einsum get one, stacked along leading dims at most. To train these "
-            "weights, leave them out of frozen=; a narrower targets= ends this warning"
+            "weights, leave them out of frozen=; a narrower targets= silences this warning"
         )
     return {path: layer for path, layer in layers.items() if _matches(path, patterns)}
 
@@ -89,7 +89,9 @@ def _patterns(paths: Collection[str], targets: str, known: dict[str, str]) -> li
         try:
             is_found = any(re.search(pattern, path) for path in paths)
         except re.error as error:
-            raise ValueError(f"targets {name!r} is no regular expression: {error}") from None
+            raise ValueError(
+                f"targets {name!r} is not a valid regular expression: {error}"
+            ) from None
         if not is_found:
             raise ValueError(
                 f"no linear layer has a path with {name!r} (--targets); there are "

@@ -125,7 +125,7 @@ def specs_of(
     whole = entry_to_axes(here.rules.spec((SEQ,), here.mesh.axis_names)[0])
     if held := [a for a in whole if a in here.mapped and here.mesh.shape[a] > 1]:
         raise ValueError(
-            f"{where}: seq is divided over {held}, which a surrounding shard_map or vmap maps, so "
+            f"{where}: seq is sharded over {held}, which a surrounding shard_map or vmap maps, so "
             "each device would see only its own positions; call attention_on_shards there"
         )
     try:
@@ -137,7 +137,7 @@ def specs_of(
     key_spec = fit_spec(f"{where}: key", key.shape, key_spec, here.mesh, policy)
     if key_spec[1] not in (spec[1], None):
         raise ValueError(
-            f"{where}: heads are divided over {spec[1]!r} and kv_heads over {key_spec[1]!r}; map "
+            f"{where}: heads are sharded over {spec[1]!r} and kv_heads over {key_spec[1]!r}; map "
             "kv_heads to the same axes, or to None"
         )
     return spec, key_spec, axis

@@ -101,7 +101,7 @@ def check_divides(length: int, axis_size: int, order: Order) -> None:
         why = f"2 × {axis_size} chunks" if parts > axis_size else f"{axis_size} parts"
         raise ValueError(
             f"a sequence of {length} positions in {order} order over an axis of size {axis_size} "
-            f"cannot be divided into {why} of equal length; the nearest lengths are {nearest}"
+            f"cannot be split into {why} of equal length; the nearest lengths are {nearest}"
         )
 
 

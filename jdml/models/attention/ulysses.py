@@ -107,10 +107,10 @@ class Ulysses(InPieces):
         if heads % k:
             below, above = heads // k * k, -(-heads // k) * k
             raise ValueError(
-                f"attention='ulysses' divides the query heads of a device over axis {self.axis!r} "
+                f"attention='ulysses' shards the query heads of a device over axis {self.axis!r} "
                 f"of size {k}, which does not divide {heads}; the nearest numbers of heads are "
                 f"{f'{below} and {above}' if below else above}, or use attention='ring', which "
-                "does not divide heads"
+                "does not shard heads"
             )
 
     def _repeats(self, kv_heads: int) -> int:

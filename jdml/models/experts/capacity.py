@@ -119,8 +119,8 @@ def evaluate_with_capacity(
     layout = expert_axes(kernels.up.shape[0])
     if sequence := get_activation_axes(TOKENS[1]):
         raise ValueError(
-            f"capacity_factor needs whole sequences, but mesh axes {sequence} divide them; use "
-            "capacity_factor=None (dropless), or do not divide seq"
+            f"capacity_factor needs unsharded sequences, but mesh axes {sequence} shard them; use "
+            "capacity_factor=None (dropless), or do not shard seq"
         )
 
     def on_device(own: Kernels, x: jax.Array, *choices: jax.Array) -> jax.Array:

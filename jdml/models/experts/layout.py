@@ -60,15 +60,15 @@ def expert_axes(num_experts: int) -> ExpertAxes:
         nearest = f"{below} or {above}" if below else str(above)
         divisors = [n for n in range(1, num_experts + 1) if num_experts % n == 0]
         raise ValueError(
-            f"{num_experts} experts are to be divided over mesh axis {over} of size {parts}; the "
-            f"nearest numbers of experts that it divides: {nearest}; sizes of the axis that divide "
-            f"{num_experts}: {', '.join(map(str, divisors))}"
+            f"{num_experts} experts cannot be sharded evenly over mesh axis {over} of size "
+            f"{parts}; the nearest numbers of experts that it divides: {nearest}; sizes of the "
+            f"axis that divide {num_experts}: {', '.join(map(str, divisors))}"
         )
     tokens = (*get_activation_axes("batch"), *get_activation_axes(TOKENS[1]))
     if not set(axes) <= set(tokens):
         raise ValueError(
-            f"mesh axis {over} divides the experts but not the tokens (batch and seq are divided "
-            f"over {tokens}), so all its devices would compute the same; divide the batch over it "
+            f"mesh axis {over} shards the experts but not the tokens (batch and seq are sharded "
+            f"over {tokens}), so all its devices would compute the same; shard the batch over it "
             "too, as jdml.sharding.presets.expert_parallel does"
         )
     return ExpertAxes(num_experts, axes, parts, get_activation_axes("mlp"))

@@ -320,9 +320,9 @@ class Multinomial(Loss):
         found = np.unique(_numbers(self.name, y))
         if not (np.isin(found, np.arange(self.num_classes))).all():
             raise ValueError(
-                f"multinomial({self.num_classes}): labels {abridged(found, 5, spec='g')}; "
-                f"expected the whole numbers 0 to {self.num_classes - 1}. Convert other labels "
-                "with np.unique(y, return_inverse=True)[1]."
+                f"multinomial({self.num_classes}): labels {abridged(found, 5, spec='g')}; expected "
+                f"the integers 0 to {self.num_classes - 1}. Convert other labels with np.unique(y, "
+                "return_inverse=True)[1]."
             )
 
 

@@ -62,7 +62,7 @@ def shard_problem(
     if idle:
         # Replicas of workers are not supported: L-BFGS deadlocked on 4 × 2 simulated devices.
         raise ValueError(
-            f"shard_problem: the mesh's axes {idle} divide neither samples nor features; expected "
+            f"shard_problem: the mesh's axes {idle} shard neither samples nor features; expected "
             "a mesh without other axes, such as make_mesh({'data': 4}, devices=jax.devices()[:4])."
         )
     places, columns = _layout("shard_problem", problem, grid, None, None)

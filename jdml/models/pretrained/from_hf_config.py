@@ -44,7 +44,7 @@ def read_config(
     if raw.get("quantization_config") and not (ignore is None or "quantization_config" in ignore):
         raise ValueError(
             f"{where}: jdml cannot read weights that were published quantized "
-            "(quantization_config). Take the unquantized model; --frozen-dtype nf4 or int8 "
+            "(quantization_config). Use the unquantized model; --frozen-dtype nf4 or int8 "
             "quantizes it while it loads."
         )
     fields = Fields(raw, where, FAMILIES[family].defaults)

@@ -160,7 +160,7 @@ def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> 
     if (free := shutil.disk_usage(nearest).free) < size:
         raise OSError(
             f"{folder}: the model takes {format_bytes(size)} in {dtype or 'float32'}, but the disk "
-            f"has {format_bytes(free)} free; make room, or choose another folder or dtype"
+            f"has {format_bytes(free)} free; free up space, or choose another folder or dtype"
         )
 
 
@@ -218,7 +218,7 @@ def _as_published(
             return update_config(source.config, model.config), _named_as_in(source, tensors)
     except (OSError, ValueError) as error:
         notes.append(
-            f"The form of the source cannot be kept ({error}). The export is a new "
+            f"The format of the source model cannot be preserved ({error}). The export is a new "
             f"{FAMILIES[family].architecture}, with the decoder's tensors alone, and with a "
             "tokenizer only if the source still has one."
         )

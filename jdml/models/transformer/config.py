@@ -223,7 +223,7 @@ class TransformerConfig:
             )
         if self.attention in DIVIDED and self.flatten_tokens:
             raise ValueError(
-                f"attention={self.attention!r} is for a divided sequence, which flatten_tokens "
+                f"attention={self.attention!r} is for a sharded sequence, which flatten_tokens "
                 "would gather; set flatten_tokens=False"
             )
 
@@ -265,8 +265,8 @@ class TransformerConfig:
             return
         if self.attention in DIVIDED:
             raise ValueError(
-                f"attention={self.attention!r} is for a divided sequence, but gated delta-rule "
-                "layers (delta) need whole ones; use attention='auto'"
+                f"attention={self.attention!r} is for a sharded sequence, but gated delta-rule "
+                "layers (delta) need unsharded ones; use attention='auto'"
             )
         if not self.causal or self.global_heads or self.shared_keys:
             raise ValueError(

@@ -117,8 +117,8 @@ class GatedDeltaNet(nnx.Module):
         """
         if (parts := attention_axis_size()) > 1:
             raise ValueError(
-                f"the rules divide 'seq' into {parts} parts, but gated delta-rule layers "
-                "(config.delta) need whole sequences; map 'seq' to None, and divide 'heads'"
+                f"the rules split 'seq' into {parts} shards, but gated delta-rule layers "
+                "(config.delta) need unsharded sequences; map 'seq' to None, and shard 'heads'"
             )
         x = constrain(x, "batch", None, "embed")
         if first is not None:  # zeros leave an empty state as it is

@@ -44,9 +44,9 @@ def check_no_worker_dim(model: nnx.Module, caller: str) -> None:
 def worker_dim_error(caller: str, path: str, shape: tuple[int, ...], ndim: int) -> ValueError:
     """The error for a parameter that should have ``ndim`` dims."""
     return ValueError(
-        f"{caller}: {path} has shape {shape}; expected {shape[-ndim:]}. If its first dim is that "
-        "of the workers, average them first: params, _ = step.consensus(state). The layout "
-        "of a pipeline is undone by pipe.restore(params)"
+        f"{caller}: {path} has shape {shape}; expected {shape[-ndim:]}. If its first dim is the "
+        "worker dim, average them first: params, _ = step.consensus(state). The layout of a "
+        "pipeline is undone by pipe.restore(params)"
     )
 
 

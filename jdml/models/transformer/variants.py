@@ -9,7 +9,7 @@ def check_count(name: str, value: object, least: int = 1) -> None:
     """As ``check_int``, but refuses NumPy's integers: a configuration is stored as JSON."""
     check_int("", name, value, least)
     if not isinstance(value, int):
-        refuse("", name, value, "an int of Python")
+        refuse("", name, value, "a Python int")
 
 
 @dataclass(frozen=True)

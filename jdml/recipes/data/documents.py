@@ -385,4 +385,4 @@ def _on_first_day(tokenizer: Tokenizer, options: TextOptions, may_write: bool) -
     try:
         return tokenizer.on(datetime.date.fromisoformat(file.read_text().strip()))
     except ValueError:
-        raise ValueError(f"{file}: expected the run's first day, such as 2026-01-31.") from None
+        raise ValueError(f"{file}: expected the run's start date, such as 2026-01-31.") from None

@@ -146,14 +146,16 @@ def open_trained(
     path, loader = as_path(path), _Loader(choice, mesh, rules, frozen_dtype)
     if any((path / x).exists() for x in ("run.json", HEADER)) and not (path / CONFIG).exists():
         return loader.of_store(Job.open(path, key=choice.key))
-    choice.refuse(f"{path} is no store of islands", "key", "round")
+    choice.refuse(f"{path} is not an island store", "key", "round")
     if not path.is_dir() or (path / CONFIG).exists():
         return loader.saved(path)
     if (path / ADAPTER_CONFIG).exists():
         return loader.adapters(path)
     if run := find_run(path):
         trained = loader.of_run(run, prefer_checkpoint)
-        others = [f"Other methods, to give instead: {', '.join(map(str, run.others))}."]
+        others = [
+            f"To use the run of another method, give one of: {', '.join(map(str, run.others))}."
+        ]
         return dataclasses.replace(trained, notes=(*trained.notes, *(others if run.others else ())))
     if (path / "model" / CONFIG).exists():
         return loader.saved(path / "model")
@@ -174,7 +176,9 @@ class _Loader:
     frozen_dtype: FrozenDtype | None
 
     def saved(self, path: Path) -> Trained:
-        self.choice.refuse(f"{path} is no run with checkpoints", "step", "best", "model", "adapter")
+        self.choice.refuse(
+            f"{path} is not a run with checkpoints", "step", "best", "model", "adapter"
+        )
         record = read_record(path)
         notes = _notes_on(path, record, run_around(path))
         return self._merged(path, record, {}, notes)
@@ -229,8 +233,8 @@ class _Loader:
         name = job.store.name
         if not describes_model(job):
             raise ValueError(
-                f"{name} is no job of jdml train or jdml finetune; jdml islands export writes its "
-                "arrays."
+                f"{name} is not a job of jdml train or jdml finetune; jdml islands export writes "
+                "its arrays."
             )
         self.choice.refuse(f"{name} gives the model of its last round", "step", "best")
         about, trained = job.spec["about"], {path for path, _, _ in job.spec["leaves"]}
@@ -277,7 +281,9 @@ class _Loader:
         files = run.tokenizer_files(model)
         notes = [f"Using {checkpoint}, from {checkpoint.saved.folder}."]
         if "island" in config and checkpoint.step != config.get("steps"):
-            notes.append("It is this island's own model; give the store for that of the job.")
+            notes.append(
+                "This is the island's local model; give the store to get the job's global model."
+            )
         model = checkpoint.restore_into(model)
         return Trained(model, files, checkpoint.record, run.options, (*notes, *placed.notes))
 
@@ -298,7 +304,7 @@ class _Loader:
         if choice.adapter and began.get("model") and not began.get("adapter"):
             raise ValueError("The training began without --adapter; leave it out.")
         if not (path := choice.model or began.get("model")):
-            raise ValueError("No file says with which model the training began; give --model.")
+            raise ValueError("No file records which model the training started from; give --model.")
         try:
             base, placed = self._pretrained(path, dtype, shape)
             adapter = choice.adapter or began.get("adapter")
@@ -370,8 +376,8 @@ def _with_adapters(
 def _other_weights(model: Transformer, where: str | Path) -> ValueError:
     assert model.origin is not None
     return ValueError(
-        f"{model.origin.path} has other weights than those with which the training of {where} "
-        "began; give --model, and --adapter if it had one, as they were then."
+        f"{model.origin.path} has different weights from those that {where} started from; give "
+        "--model, and --adapter if it had one, as they were then."
     )
 
 
@@ -380,6 +386,6 @@ def _notes_on(folder: Path, record: Record | None, run: Run | None) -> tuple[str
     is_known = record is not None and record.step is not None
     notes = [f"Using step {record.step}, from {folder}."] if record and is_known else []
     if run and not (current := run.checkpoint()).is_held_by(record):
-        holds = "holds other parameters than" if is_known else "may be older than"
+        holds = "holds different parameters from" if is_known else "may be older than"
         notes.append(f"{folder} {holds} the run's {current}; to use that, give {run.folder}.")
     return tuple(notes)

@@ -64,8 +64,8 @@ class Placement:
         number = self._fewest(shape, stored) or self._numbers(shape)[-1]
         chosen = {
             f"--dtype {dtype}, because {reason}": reason and dtype != "bfloat16",
-            f"--frozen-dtype {stored}, because wider weights do not fit": stored != possible[0],
-            f"--devices {number}, because fewer do not hold it": number != (self.num_devices or 1),
+            f"--frozen-dtype {stored}, because wider dtypes do not fit": stored != possible[0],
+            f"--devices {number}, because fewer lack the memory": number != (self.num_devices or 1),
         }
         mesh = make_mesh({"data": 1, "fsdp": 1, "model": number}, devices=self.devices[:number])
         notes = tuple(f"Using {note}." for note, holds in chosen.items() if holds)

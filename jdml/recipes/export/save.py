@@ -195,7 +195,7 @@ def why_needed(folder: Path, inputs: Iterable[Location] = ()) -> str | None:
         user = parse_json(file.read_bytes()).get(_BASE_OF)
         # A bucket counts as existing, because this machine may have no access to it.
         if user and (scheme_of(user) or Path(user).exists()):
-            return f"{folder} holds the weights that {user} began from, as {file.name} records"
+            return f"{folder} holds the weights that {user} started from, as {file.name} records"
     return None
 
 
@@ -209,7 +209,7 @@ def dtype_to_save(model: Transformer, given: str | None) -> str | None:
     if name != "base":
         return name
     if model.origin is None:
-        raise ValueError("--dtype base is that of a pretrained model, but there is none.")
+        raise ValueError("--dtype base means the dtype of a pretrained model, but there is none.")
     return model.origin.dtype
 
 

@@ -43,12 +43,12 @@ def check_base(model: Transformer, adapters: Path, log: Callable[[str], object])
         return
     if record.frozen_dtype != frozen_dtype_of(model):
         log(
-            f"{adapters} was trained with --frozen-dtype {record.frozen_dtype}; only with that can "
-            "the run check that --model has the same weights."
+            f"{adapters} was trained with --frozen-dtype {record.frozen_dtype}; give the same "
+            "value, so that the run can check that --model has the same weights."
         )
     elif record.base != sum_of_bits(model, adapters=False):
         raise ValueError(
-            f"--model has other weights than those for which {adapters} was trained; give the "
+            f"--model has different weights from those for which {adapters} was trained; give the "
             "--model of that run, and not its merged model."
         )
 

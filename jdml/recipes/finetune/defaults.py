@@ -144,9 +144,9 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         block = 32 if self.devices[0].platform == "cpu" else 128
         multiple = math.lcm(block, 2 * max(options.mesh.seq, 1))
         seq_len = min(round_up(text.longest - 1, multiple), text.seq_len)
-        reason = f"holds the {text.longest - 1:,} inputs of the longest document"
+        reason = f"fits the {text.longest - 1:,} input tokens of the longest document"
         if options.long != "refuse" and text.longest > text.seq_len:
-            reason = f"the most by default; --long {options.long} applies beyond it"
+            reason = f"the default limit; --long {options.long} applies beyond it"
         self.resolver.choose("seq_len", seq_len, reason)
 
     def choose_batch(self) -> None:
@@ -154,7 +154,7 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         text = self.data
         if len(text.trained) > 1:
             sizes = [float(len(part)) for part in text.trained]
-            resolver.choose("mix", sizes, "every document equally often")
+            resolver.choose("mix", sizes, "samples every document equally often")
         if self.given.data and resolver.is_unset("batch"):
             rows = _documents_per_step(text) / text.documents_per_row(1, resolver.options.mix)
             reason = f"for {text.num_documents:,} documents"

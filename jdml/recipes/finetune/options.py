@@ -90,7 +90,7 @@ class FinetuneOptions(JobOptions, TextOptions):
             if getattr(self, name) == getattr(FinetuneOptions, name):
                 continue
             if self.adapter is not None and name in ("rank", "targets", "alpha"):
-                raise ValueError(f"--adapter brings its own {name}; leave out --{name}.")
+                raise ValueError(f"--adapter already determines the {name}; leave out --{name}.")
             if not self.rank and name != "rank":
                 raise ValueError(
                     f"--{name} is for adapters, but --rank 0 trains all weights; leave out one."

@@ -137,7 +137,7 @@ class IslandExtension(Extension):
             if num_steps != own:
                 notes.append(
                     f"--epochs {epochs:g} would be {own:,} steps here, but the job that {creator} "
-                    f"began has {num_steps:,}."
+                    f"created has {num_steps:,}."
                 )
         if pooled:
             notes.append(
@@ -181,7 +181,7 @@ class IslandExtension(Extension):
         else:
             return
         raise ValueError(
-            f"{folder} holds {what}; give the options with which it began, or another --out."
+            f"{folder} holds {what}; give the options it was started with, or another --out."
         )
 
     def check(self, job: Job[Any]) -> None:
@@ -235,7 +235,8 @@ class IslandExtension(Extension):
                 if has_joined or not self._is_overtaken():
                     raise
                 job.console.print(
-                    "Another island has just begun the job; this one plans its run anew."
+                    "Another island has just created the job; this island is planning its run "
+                    "again."
                 )
                 raise OvertakenError(str(error)) from None
 
@@ -347,4 +348,4 @@ def _of_rule(given: IslandOptions, rule: Rule) -> dict[str, Any]:
 
 
 def _at_least(fewest: float) -> str:
-    return f", but each takes about {fewest} at least" * (fewest > 1)
+    return f", but each takes at least about {fewest}" * (fewest > 1)

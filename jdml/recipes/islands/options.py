@@ -75,7 +75,8 @@ class IslandOptions:
             return
         if self.name is None:
             raise ValueError(
-                "--islands.store needs --islands.name, another one on each machine, such as home."
+                "--islands.store needs --islands.name, a different one on each machine, such as "
+                "home."
             )
         others = {
             "auto": ["density", "outer_momentum"],

@@ -94,7 +94,9 @@ def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, 
     if not isinstance(about, dict) or about.get("recipe") not in ("train", "finetune"):
         return given, []  # a program has created the job; the comparison names what differs
     if about["recipe"] != command_of(given):
-        raise ValueError(f"{where} is one of jdml {about['recipe']}; use that, or another store.")
+        raise ValueError(
+            f"{where} was created by jdml {about['recipe']}; use that command, or another store."
+        )
     there = about["options"]
     values = _left_out(given, there, (*_TAKEN, *_TAKEN_BY_FINETUNE * given.fine_tuning))
     if spec["keep_all"] and not given.islands.keep_all:
@@ -107,7 +109,9 @@ def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, 
     try:
         options = with_values(given, values)
     except ValueError as error:
-        raise ValueError(f"{where} has {' '.join(words)}, and with that: {error}") from None
+        raise ValueError(
+            f"{where} has {' '.join(words)}, which causes an error here: {error}"
+        ) from None
     if (dtype := there.get("frozen_dtype", options.dtype_of_frozen)) != options.dtype_of_frozen:
         raise ValueError(
             f"{where} has --frozen-dtype {dtype}, not {options.dtype_of_frozen}; leave it out."

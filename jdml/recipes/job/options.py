@@ -90,7 +90,7 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
         if self.best or self.early_stopping:
             name = "--best" if self.best else "--early-stopping"
             if self.islands.store is not None:
-                raise ValueError(f"{name} would give each island another model; leave it out.")
+                raise ValueError(f"{name} would give each island a different model; leave it out.")
             if self.eval_every == 0:
                 raise ValueError(f"{name} compares evaluations; give --eval-every, such as 50.")
             if self.holdout == 0:
@@ -165,7 +165,7 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
         """A line for each option that was given and has no effect."""
         for name, other in self.replaced().items():
             if not is_unset(value := getattr(self, name)):
-                yield f"--{name} {value} has no effect beside --{other}."
+                yield f"--{name} {value} has no effect together with --{other}."
 
 
 OptionsT = TypeVar("OptionsT", bound=JobOptions)

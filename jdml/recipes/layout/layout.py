@@ -125,8 +125,8 @@ class DeviceLayout:
         """The two figures behind :attr:`fits`, as a clause."""
         needed, usable = format_bytes(self.needed), format_bytes(self.memory_budget.usable)
         if math.isinf(self.needed):
-            return f"the compiler refuses it for a device that has {usable} for it"
-        return f"it needs about {needed} on a device that has {usable} for it"
+            return f"the compiler rejects it for a device that has {usable} available"
+        return f"it needs about {needed} on a device that has {usable} available"
 
     @property
     def remedy(self) -> str:
@@ -188,7 +188,8 @@ class DeviceLayout:
             sizes.pipeline: sizes.stage > 1,
             f"{self.changes.get('attention')} attention": sizes.seq > 1,
             f"FSDP in {self.options.fsdp_codec}": self.options.fsdp_codec != "none",
-            f"remat {self.changes.get('remat')}, to gather again": "remat" in self.changes,
+            f"remat {self.changes.get('remat')}, to re-gather weights in the backward pass": "remat"
+            in self.changes,
             f"ZeRO-{self.options.zero}": self.options.zero > 0,
             "chosen by the planner": self.options.mesh.auto,
         }

@@ -224,8 +224,8 @@ def _sequence(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     shape, option, changes = work.shape, f"--mesh.seq {sizes.seq}", work.changes(sizes)
     if any(shape.has_delta):
         yield (
-            f"{option} does not work with this model's gated delta-rule layers, which need whole "
-            "sequences; --mesh.model shards their heads."
+            f"{option} does not work with this model's gated delta-rule layers, which need "
+            "unsharded sequences; --mesh.model shards their heads."
         )
     if shape.attention not in ("auto", changes["attention"]):
         yield (
@@ -235,7 +235,7 @@ def _sequence(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     if shape.capacity_factor is not None:
         yield (
             f"{option} does not work with capacity_factor {shape.capacity_factor}, which needs "
-            "whole sequences; leave it out, so that no token is dropped."
+            "unsharded sequences; leave it out, so that no token is dropped."
         )
     heads = shape.num_heads // sizes.model
     if changes["attention"] == "ulysses" and heads % sizes.seq:
@@ -260,6 +260,6 @@ def _batch(work: Workload, sizes: plan.Layout) -> Iterator[str]:
         yield (
             f"--batch {work.batch} must be a multiple of {parts}: the mesh has {over},{pipeline} "
             f"and --accumulate is {work.options.accumulate}. Give --batch "
-            f"{work.batch + -work.batch % parts}; a run that resumes keeps its batch, and needs "
-            "fewer of these parts."
+            f"{work.batch + -work.batch % parts}; a run that resumes keeps its batch, so reduce "
+            "these factors instead."
         )

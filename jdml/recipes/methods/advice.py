@@ -124,7 +124,9 @@ def _of_optimizer(options: MethodOptions) -> Iterator[str]:
     peak, decay = options.schedule.peak, options.weight_decay
     if peak < 0.01 or peak * decay > 2e-3:
         fault = (
-            "learns slowly" if peak < 0.01 else f"shrinks the weights by {peak * decay:.1%} a step"
+            "learns slowly"
+            if peak < 0.01
+            else f"shrinks the weights by {peak * decay:.1%} per step"
         )
         yield (
             f"--optimizer sgd with --schedule.peak {peak:g} and --weight-decay {decay:g} {fault}; "

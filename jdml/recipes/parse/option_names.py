@@ -34,9 +34,12 @@ _ELSEWHERE = {
     ),
     "per_device_train_batch_size per_device_eval_batch_size micro_batch_size": (
         "batch",
-        "the rows of a whole step: the rows of a device × devices × accumulation steps",
+        "the global batch size: the per-device batch size × devices × accumulation steps",
     ),
-    "gradient_accumulation_steps": ("accumulate", "which splits --batch into that many parts"),
+    "gradient_accumulation_steps": (
+        "accumulate",
+        "which splits --batch into that many micro-batches",
+    ),
     "num_train_epochs num_epochs": ("epochs", ""),
     "max_steps": ("steps", ""),
     "warmup_ratio": ("schedule.warmup-steps", "a number of steps"),

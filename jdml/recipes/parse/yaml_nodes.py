@@ -99,7 +99,7 @@ def text_of(node: Any, *, is_path: bool) -> str:
     is_in_file = node.start_mark is not None
     if is_path and is_in_file and not os.path.exists(text):
         if os.name != "nt" and re.match(r"[A-Za-z]:[\\/]|\\\\", text):
-            raise ValueError(f"{text} is a path of Windows; give the path on this machine.")
+            raise ValueError(f"{text} is a Windows path; give the path on this machine.")
         text = os.path.expanduser(os.path.expandvars(text.replace("\\", "/")))
         if unset := re.search(r"\$\{\w+\}|\$[A-Z_]+", text):
             raise ValueError(f"the environment variable {unset[0]} is not set.")
@@ -118,5 +118,7 @@ def _unescaped(node: Any, is_path: bool) -> str:
     if is_path and not (text is not None and text.isprintable()):
         return node.value.replace("\\\\", "\\")
     if text is None:
-        raise ValueError(f"{source} has a backslash that is no escape of YAML; use single quotes.")
+        raise ValueError(
+            f"{source} has a backslash that is not a valid YAML escape; use single quotes."
+        )
     return text

@@ -80,7 +80,7 @@ def _warnings(job: Job[Any]) -> Iterator[str]:
     yield from options.warnings()
     if job.num_steps > planned:
         yield (
-            f"{job.name}: goes on to {job.num_steps} steps instead of {planned}, with the "
+            f"{job.name}: continues to {job.num_steps} steps instead of {planned}, with the "
             "learning rate of the longer schedule"
         )
     if (warmup := options.schedule.warmup_steps) >= job.num_steps:

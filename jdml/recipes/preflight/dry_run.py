@@ -23,7 +23,7 @@ def dry_run(profile: MemoryProfile) -> list[str]:
       ValueError: the compiler refuses the step, because it does not fit in a device's memory.
     """
     if profile.compiled is None:
-        raise ValueError(f"The compiler refuses the step for its size; {profile.layout.remedy}.")
+        raise ValueError(f"The compiler rejects the step as too large; {profile.layout.remedy}.")
     return [_memory(profile), _traffic(profile.compiled, profile.state, profile.layout)]
 
 

@@ -70,7 +70,9 @@ def fit_to_memory(
         )
     if layout.fits and max_over_processes(profile.samples) > budget.usable:
         options = with_values(options, {options.samples_option: 0})
-        notes.append("Samples are left out, because they do not fit; use jdml generate.")
+        notes.append(
+            "No sample text is generated, because that does not fit in memory; use jdml generate."
+        )
     return dataclasses.replace(fitted, options=options, layout=layout, notes=notes), profile
 
 

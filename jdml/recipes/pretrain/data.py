@@ -82,8 +82,8 @@ def _read_stream(options: PretrainOptions, tokenizer: Any, vocab_size: int) -> T
             raise ValueError(f"--{name} is for text with a --tokenizer; leave it out.")
     if options.holdout_from == "random":
         raise ValueError(
-            "--holdout-from random is for documents with a --tokenizer; of bytes and token "
-            "files the end is held out. Leave it out."
+            "--holdout-from random is for documents with a --tokenizer; for bytes and token files, "
+            "the end is held out. Leave it out."
         )
 
     def read(path: Any) -> Any:

@@ -84,7 +84,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
             if options.data is not None and (options.preset or options.published):
                 longest = min(options.model.max_seq_len, _LONGEST_ROW)
                 resolver.choose(
-                    "seq_len", longest, f"the model's positions, at most {_LONGEST_ROW:,}"
+                    "seq_len", longest, f"the model's context length, at most {_LONGEST_ROW:,}"
                 )
 
     def read_data(self, scratch: Path | None) -> None:
@@ -136,11 +136,11 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         """That of two runs on the built-in data, as ``make train`` makes them."""
         options = self.resolver.options
         if baseline := read_metadata(options.out / "exact", options):
-            self.resolver.choose("batch", baseline.options["batch"], "that of the exact run")
+            self.resolver.choose("batch", baseline.options["batch"], "the same as in the exact run")
         elif self.devices[0].platform == "cpu":
             multiple = batch_multiple(options, self.devices, shape=self.model_config)
             rows = defaults.round_up(_COMPARED_BATCH, multiple)
-            self.resolver.choose("batch", rows, "so that two runs on CPUs end soon")
+            self.resolver.choose("batch", rows, "so that two runs on CPUs finish quickly")
 
     def _choose_batch_of_short_text(self, name: str) -> None:
         """The largest batch that a stream of tokens fills, if it is too short for the usual one."""
@@ -195,7 +195,8 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
                 notes.append("One device exchanges nothing; --no-compare saves the second run.")
         if job.results != options.out:
             notes.append(
-                f"{options.out} has another method's run; this one's model is in its folder."
+                f"{options.out} has another method's run; this run's model is saved in its own "
+                "subfolder."
             )
         return [_with_options(job, options, notes=notes), *baselines]
 
@@ -205,8 +206,9 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         """The run with exact exchanges that ``--compare`` adds."""
         if job.name == "exact":
             raise ValueError(
-                "--compare keeps its baseline in the folder exact, which is also that of a run "
-                "with --codec none; leave out --codec none, or make two runs with different --out."
+                "--compare keeps its baseline in the folder exact, which is also the folder of a "
+                "run with --codec none; leave out --codec none, or make two runs with different "
+                "--out."
             )
         folder = options.out / "exact"
         results = options.out if self._owner == "exact" else folder

@@ -103,7 +103,9 @@ class PrivacyExtension(Extension):
     ) -> int:
         # A kill loses two intervals if a checkpoint is being written, and an entry of the ledger.
         every = min(max(1, num_steps // 25), defaults.RAREST_SAVE)
-        resolver.choose("save_every", every, "so that a kill costs little of the budget")
+        resolver.choose(
+            "save_every", every, "so that a killed run wastes little of the privacy budget"
+        )
         return num_steps
 
     def adapt(self, job: Job[OptionsT]) -> Job[OptionsT]:
@@ -166,7 +168,7 @@ class PrivacyExtension(Extension):
                 job.console.print(
                     f"The privacy budget is spent, so the run ends at step {result.step} of "
                     f"{job.num_steps}; only a larger --privacy.epsilon allows further steps."
-                    + " Its model is this island's own; jdml export STORE writes the job's."
+                    + " This is the island's local model; jdml export STORE writes the job's."
                     * self._is_island
                 )
             return result
@@ -244,8 +246,9 @@ def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPC
     ]:
         if then != now:
             raise ValueError(
-                f"{job.folder} has taken private steps with {name} {then:g}, not {now:g}; go on as "
-                "it began, or with a larger ε. A run in another --out adds its ε to this one's."
+                f"{job.folder} has taken private steps with {name} {then:g}, not {now:g}; resume "
+                "with the original settings, or with a larger ε. A run in another --out adds its ε "
+                "to this one's."
             )
     return dataclasses.replace(old, epsilon=epsilon)
 
@@ -270,7 +273,7 @@ def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
 def needed_for(terms: DPConfig, steps: int) -> str:
     """The option that allows so many steps, for a message."""
     epsilon = terms.epsilon_after(steps)
-    limit = f", but at most {MOST_EPSILON} is taken; give fewer --steps and the ε that they need"
+    limit = f", but at most {MOST_EPSILON} is allowed; give fewer --steps and the ε that they need"
     beyond = limit * (epsilon > MOST_EPSILON)
     if math.isinf(epsilon):  # at such an ε, the cut samples alone exceed δ
         epsilon = dataclasses.replace(terms, cut_probability=0).epsilon_after(steps)
@@ -305,11 +308,13 @@ def _lines(
         f"micro-batches of {layout.eval_batch}."
     ]
     if budget.spent:
-        lines.append(f"Earlier starts have spent ε = {budget.epsilon:.3g} in {budget.spent} steps.")
+        lines.append(
+            f"Earlier launches have spent ε = {budget.epsilon:.3g} in {budget.spent} steps."
+        )
     if budget.steps_left < remaining and not is_island:
         lines.append(
-            f"The budget allows {budget.steps_left} of the remaining {remaining} steps, because steps "
-            "that are repeated after a kill count again."
+            f"The budget allows {budget.steps_left} of the remaining {remaining} steps, because "
+            "steps that are repeated after a kill count again."
         )
     if is_island and job.options.fine_tuning:
         lines.append(
@@ -320,7 +325,8 @@ def _lines(
         lines.append("With this δ the guarantee allows revealing whole documents; lower it.")
     if layout.privacy and layout.privacy.per_worker and layout.num_workers > 1:
         lines.append(
-            f"With this --method or --codec each worker adds the whole noise, so their mean has "
-            f"{math.sqrt(layout.num_workers):.2g} times as much as with --method sync --codec none."
+            "With this --method or --codec each worker adds the full noise, so their mean has "
+            f"{math.sqrt(layout.num_workers):.2g} times as much as with --method sync --codec "
+            "none."
         )
     return lines

@@ -30,13 +30,13 @@ class PrivacyOptions:
 _SUMMED = "it sums the gradients of documents before they are clipped; use plain --mesh.fsdp"
 _NOT_FINITE = "it acts on a loss without noise; a document that is not finite adds nothing anyway"
 _UNCOVERED = {
-    "long split": "it makes several rows of one document; use --long cut or drop",
+    "long split": "it turns one document into several examples; use --long cut or drop",
     "mix": "it draws some documents more often than others; leave it out",
-    "holdout-from end": "one document more would move others into the training; use random",
+    "holdout-from end": "adding one document would move others into the training set; use random",
     "best": "it chooses the model by a loss without noise; leave it out",
     "early-stopping": "it ends the run by a loss without noise; leave it out",
     "compare": "each of its two runs would spend the budget; leave it out",
-    "wandb": "it sends away losses without noise; use --tensorboard",
+    "wandb": "it uploads losses without noise; use --tensorboard",
     "if-not-finite skip": _NOT_FINITE,
     "if-not-finite back": _NOT_FINITE,
     "mesh.stage": _SUMMED,

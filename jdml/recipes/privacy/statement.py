@@ -18,10 +18,10 @@ CARD, _TITLE = "PRIVACY.md", "# Differential privacy of this model\n"
 _TERMS = ("noise_multiplier", "sampling_rate", "steps")  # version 0.2 did not record these
 
 LIMITS = (
-    "ε is the whole budget, and so an upper bound also for a model from before the end. It was "
-    "computed by dp-accounting, from privacy loss distributions for Poisson samples.",
+    "ε is the whole budget, and so an upper bound also for an intermediate model. It was computed "
+    "by dp-accounting, from privacy loss distributions for Poisson samples.",
     "Taken as public: the options and the number of training documents.",
-    "Not covered: what the first weights and the tokenizer already knew; other runs on the same "
+    "Not covered: what the initial weights and the tokenizer already knew; other runs on the same "
     "documents, whose ε and δ add to these; a person or secret in several documents, who is "
     "protected less; the duration of steps.",
     "Not covered, and to be kept as safe as the data: all of the run's folder except model/ and "
@@ -56,8 +56,8 @@ def promise(guarantee: Mapping[str, Any]) -> list[str]:
         first = of("The model is", total) + " That holds even if every island has the document."
     else:
         first = (
-            f"No privacy is promised for this model. It has the work of {', '.join(others)}, for "
-            "which the store shows no budget, perhaps on the same documents."
+            f"No privacy is promised for this model. It includes updates from {', '.join(others)}, "
+            "for which the store shows no budget, perhaps on the same documents."
             if others
             else "No privacy is promised for this model, because other islands may have trained on "
             "the same documents without it. An export of the job's store states what holds."

@@ -109,7 +109,7 @@ def choose_holdout(
     if resolver.options.holdout_from == "end" or hides_data:
         resolver.choose("holdout", HOLDOUT)
     elif num_documents < FEWEST_TO_HOLD_OUT and not needs_one:
-        resolver.choose("holdout", 0.0, f"{num_documents} documents are too few to spare any")
+        resolver.choose("holdout", 0.0, f"{num_documents} documents are too few to hold any out")
     else:
         fraction = float(f"{min(HOLDOUT, MOST_HELD_OUT / num_documents):.2g}")
         resolver.choose("holdout", fraction, f"a twentieth, and at most about {MOST_HELD_OUT}")
@@ -126,7 +126,7 @@ def choose_batch(
     multiple = batch_multiple(resolver.options, devices, shape=model_config)
     times = 2 ** max(0, round(math.log2(rows / multiple)))
     if rows < 0.75 * multiple:  # more than rounding has raised the batch
-        reason = "the fewest rows that the mesh divides"
+        reason = "the smallest batch that can be sharded over the mesh"
     resolver.choose("batch", times * multiple, reason)
 
 
@@ -249,7 +249,7 @@ def choose_schedule(
     usual = options.schedule.warmup_steps
     warmup = min(max(usual, num_steps // 20), _LONGEST_WARMUP, num_steps // 2)
     resolver.choose(
-        "schedule.warmup_steps", int(warmup), "a short part of the run" * (warmup != usual)
+        "schedule.warmup_steps", int(warmup), "a small fraction of the run" * (warmup != usual)
     )
     # Within a round, workers with local steps should not wait for each other.
     every = options.interval if layout.num_workers > 1 else 1

@@ -126,8 +126,8 @@ def _check_privacy(options: JobOptions, folder: Path) -> None:
     config = newest_record(folder).get("config") or {}
     if "privacy" in config and not options.is_private:
         raise ValueError(
-            f"{folder} holds a private run, whose guarantee one step without noise would end; give "
-            f"--privacy.epsilon {config['privacy']['epsilon']:g}, or another --out."
+            f"{folder} holds a private run, whose guarantee one step without noise would void; "
+            f"give --privacy.epsilon {config['privacy']['epsilon']:g}, or another --out."
         )
     if config and "privacy" not in config and options.is_private:
         raise ValueError(

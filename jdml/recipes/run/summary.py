@@ -24,7 +24,7 @@ def closing_lines(job: Job[Any], rows: Sequence[Row], saved: Row) -> Iterator[st
     if job.options.early_stopping and last["step"] < job.num_steps:
         yield (
             f"The run ended at step {last['step']} of {job.num_steps}, because the validation loss "
-            "had risen; --early-stopping 0 goes on."
+            "had risen; --early-stopping 0 continues it."
         )
     epoch = next(
         (f" (epoch {x['epoch']:.2f})" for x in rows if x["step"] == step and "epoch" in x), ""

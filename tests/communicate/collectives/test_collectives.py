@@ -241,7 +241,7 @@ def test_refuses_what_cannot_work(name):
 
 def test_refuses_dims_and_roots_that_are_not_there():
     with pytest.raises(
-        ValueError, match=r"shape \(6,\) cannot be divided along dim 0 .* 4 equal parts"
+        ValueError, match=r"shape \(6,\) cannot be split along dim 0 .* 4 equal parts"
     ):
         run(lambda x, _: reduce_scatter_mean(x, "data"), np.ones((K, 6), np.float32))
     with pytest.raises(ValueError, match=r"no dim 2; choose one below 2"):

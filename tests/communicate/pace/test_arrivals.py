@@ -37,9 +37,9 @@ def test_refuses_what_cannot_work():
         pausing(constant(), {0: 0.5}, 0.0)
     with pytest.raises(ValueError, match="probability"):
         pausing(constant(), {0: 1.5}, 1.0)
-    with pytest.raises(ValueError, match=r"workers \[4\], beyond the 2"):
+    with pytest.raises(ValueError, match=r"workers \[4\], but there are only 2"):
         pausing(constant(), {4: 0.5}, 1.0)(KEY, 0, 2)
-    with pytest.raises(ValueError, match="beyond"):
+    with pytest.raises(ValueError, match="but there are only"):
         by_worker(constant(), {2: constant()})(KEY, 0, 2)
     with pytest.raises(ValueError, match="times >= 0"):
         recorded(-np.ones((1, 1)))

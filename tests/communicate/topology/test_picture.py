@@ -46,7 +46,7 @@ def test_workers_lines_and_title(tmp_path, graph, num_lines):
 
 def test_weights_are_said_once_if_equal_and_at_their_lines_if_not():
     (panel,) = draw(ring(6)).axes
-    assert "weight of an edge 0.333, own weight 0.333" in texts(panel)
+    assert "weight of an edge 0.333, self-weight 0.333" in texts(panel)
     uneven = from_edges(3, [(0, 1), (1, 2)], [0.5, 0.25])
     (panel,) = draw(uneven).axes
     assert sorted(texts(panel)) == sorted(["0", "1", "2", "0.5", "0.25", "0.5", "0.25", "0.75"])

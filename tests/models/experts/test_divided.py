@@ -156,5 +156,5 @@ def test_refuses_experts_that_the_axis_does_not_divide():
 
 def test_refuses_tokens_that_the_axis_does_not_divide():
     mesh = mesh_of(data=2, expert=4)
-    with pytest.raises(ValueError, match="divides the experts but not the tokens"):
+    with pytest.raises(ValueError, match="shards the experts but not the tokens"):
         layer(mesh, presets.data_parallel().replace(experts="expert"))

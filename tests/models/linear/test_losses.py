@@ -179,8 +179,8 @@ def test_those_without_a_dual_name_those_with_one():
         (squared_hinge(), ["a", "b"], "expected numbers"),
         (squared(), [0.0, np.nan, np.inf], "rows 1, 2 are not finite"),
         (poisson(), [2, -3], "smallest label is -3"),
-        (multinomial(3), [0, 3], "whole numbers 0 to 2"),
-        (multinomial(3), [0.5, 1], "whole numbers 0 to 2"),
+        (multinomial(3), [0, 3], "integers 0 to 2"),
+        (multinomial(3), [0.5, 1], "integers 0 to 2"),
     ],
 )
 def test_labels_that_a_loss_does_not_take(loss, labels, message):

@@ -124,7 +124,7 @@ def test_an_export_has_the_form_and_the_other_parts_of_its_source(with_vision, t
         assert json.loads((out / name).read_text()) == json.loads((source / name).read_text())
 
     shutil.rmtree(source)
-    with pytest.warns(UserWarning, match="source cannot be kept.*new Gemma3ForCausalLM"):
+    with pytest.warns(UserWarning, match="source model cannot be preserved.*new Gemma3ForCausalLM"):
         save_pretrained(with_vision, out, dtype="float32")
     assert tensors((out / "model.safetensors").read_bytes()).keys() == set(
         CASES["gemma3"]["tensors"]

@@ -124,7 +124,7 @@ def test_the_planner_divides_heads_but_no_sequence():
 def test_rules_that_divide_the_sequence_are_refused(tmp_path):
     mesh, rules = devices(seq=2), RULES.replace(seq="seq")
     model = load_pretrained(write_folder(tmp_path, DENSE), mesh, rules)
-    with use_rules(mesh, rules), pytest.raises(ValueError, match="whole sequences"):
+    with use_rules(mesh, rules), pytest.raises(ValueError, match="unsharded sequences"):
         jax.eval_shape(model, jnp.zeros((1, 8), jnp.int32))
 
 

@@ -116,7 +116,7 @@ def test_options_without_a_use_are_refused(words, said, capsys):
         ("--mesh.seq 4", {"seq_len": 100}, "--seq-len 100 .* 96 or 104"),
         ("--mesh.seq 8 --seq-attention ulysses", {}, "the 4 heads of a device"),
         ("--mesh.seq 2", {"attention": "full"}, "the model asks for full"),
-        ("--mesh.seq 2", {"num_experts": 4, "capacity_factor": 1.0}, "needs whole sequences"),
+        ("--mesh.seq 2", {"num_experts": 4, "capacity_factor": 1.0}, "needs unsharded sequences"),
         ("--mesh.fsdp 8 --mesh.slices 2", {}, "a multiple of the 2 slices"),
         ("--mesh.data 4 --mesh.fsdp -1 --zero 1", {}, "--mesh.fsdp -1 is left with one device"),
         ("--mesh.data 8 --mesh.fsdp -1 --fsdp-codec int8", {}, "is left with one device"),

@@ -28,7 +28,7 @@ def test_the_defaults_of_both_recipes_need_no_advice(method):
         ({"codec": "none", "topology": "ring"}, "--topology ring has no effect"),
         ({"method": "one-bit-adam", "freeze_step": 200}, "never fixed"),
         ({"optimizer": "sgd"}, "learns slowly"),
-        ({"optimizer": "sgd", "schedule": ScheduleConfig(peak=0.1)}, "weights by 1.0% a step"),
+        ({"optimizer": "sgd", "schedule": ScheduleConfig(peak=0.1)}, "weights by 1.0% per step"),
     ],
 )
 def test_a_setting_that_fails_or_has_no_effect_is_named(given, line):

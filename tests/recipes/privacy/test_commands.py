@@ -224,7 +224,7 @@ def test_store_and_export_know_the_data_only_by_the_gradients(base, tmp_path, mo
     assert losses[0] != losses[1]
     assert "The model is differentially" in (place / "public/export/PRIVACY.md").read_text()
     assert "No privacy is promised" in (place / "public/model/PRIVACY.md").read_text()
-    for given, refusal in [("--privacy.epsilon 1", "cannot know"), ("", "require-privacy; give")]:
+    for given, refusal in [("--privacy.epsilon 1", "no record of"), ("", "require-privacy; give")]:
         with pytest.raises(ValueError, match=refusal):
             tune(plain, given, "--out", place / "new")
 

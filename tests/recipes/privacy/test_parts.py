@@ -106,7 +106,9 @@ def test_a_job_is_called_private_only_if_every_start_is_known_to_be(second_start
     if second_start == "private":
         assert "model is differentially private with ε = 9 and δ = 2e-05" in first
     else:
-        assert first.startswith("No privacy is promised for this model. It has the work of slow")
+        assert first.startswith(
+            "No privacy is promised for this model. It includes updates from slow"
+        )
         assert len(of_islands) == 1
 
 

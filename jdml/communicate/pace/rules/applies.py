@@ -76,7 +76,7 @@ class ElasticCentre(Add):
         if self.scale * num_workers >= 2:
             raise ValueError(
                 f"elastic_center({self.scale}) with {num_workers} workers: the center is unstable "
-                f"from alpha = 2 / {num_workers} on. The paper takes 0.9 / {num_workers} = "
+                f"for alpha >= 2 / {num_workers}. The paper uses 0.9 / {num_workers} = "
                 f"{0.9 / num_workers:.3g}."
             )
 

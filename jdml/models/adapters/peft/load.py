@@ -92,8 +92,8 @@ def _load_peft(model: Transformer, path: Any) -> Transformer:
     # Either would untie the head, or give it two adapters.
     if tokens and (whole or (HEAD in found and (model.head is None or HEAD in tokens))):
         raise ValueError(
-            f"{file.where}: trainable_token_indices beside a saved or adapted head or embedding is "
-            "not supported; merge the adapters in PEFT (merge_and_unload)"
+            f"{file.where}: trainable_token_indices together with a saved or adapted head or "
+            "embedding is not supported; merge the adapters in PEFT (merge_and_unload)"
         )
     _replace_ends(model, file, stored, whole, needs_head=HEAD in found)
     for where, (a, b, scale) in found.items():

@@ -210,5 +210,5 @@ GEMMA4_UNIFIED = Family(
     defaults=_DEFAULTS | {"max_position_embeddings": 262_144, "sliding_window": 1024},
     part_of="gemma4_unified",
     unused=_unused,
-    needs="llama.cpp's converter only knows this family with its other parts.",
+    needs="llama.cpp's converter supports this family only as the full multimodal model.",
 )
