@@ -8,8 +8,9 @@ import pickle
 import numpy as np
 import pytest
 
+from jdml._behavior import CommandBehavior
 from jdml.models.pretrained import Tokenizer, fragments
-from jdml.recipes.resolve.run_metadata import RECIPE_VERSION, RunMetadata, text_rules_of
+from jdml.recipes.resolve.run_metadata import RunMetadata, text_rules_of
 from jdml.runtime import decoding
 from jdml.text import (
     DataWarning,
@@ -307,7 +308,10 @@ def test_shards_of_earlier_rules_are_taken_only_on_request(data, monkeypatch):
 
 def test_only_a_run_that_began_with_the_spaces_of_a_csv_file_keeps_them(tmp_path):
     (file := tmp_path / "a.csv").write_text("question, answer\nQ, a\n")
-    earlier, now = (text_rules_of(RunMetadata({}, rules=x)).reading for x in (3, RECIPE_VERSION))
+    earlier, now = (
+        text_rules_of(RunMetadata({}, rules=x)).reading
+        for x in (3, CommandBehavior.latest().version)
+    )
     new = prepare(file, preferred_rules=now)
     with pytest.warns(DataWarning, match="kept as text"):
         old = prepare(file, preferred_rules=earlier)

@@ -11,6 +11,7 @@ import pytest
 from rich.console import Console
 
 import jdml
+from jdml._behavior import TrainerBehavior
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
 from jdml.communicate import delayed, error_feedback
 from jdml.communicate.codecs import int4, int8, power_sgd, top_k
@@ -161,7 +162,7 @@ def test_a_run_of_local_steps_that_has_begun_keeps_two_phases(tmp_path, monkeypa
     with monkeypatch.context() as patch:  # a run of 0.5
         patch.setattr(
             "jdml.trainer.planning.layout.build_step",
-            lambda task, plan: build_step(task.replace(rules_version=2), plan),
+            lambda task, plan: build_step(task.replace(behavior=TrainerBehavior(2)), plan),
         )
         fit(None, "old", 1)
     for steps in (3, 4):  # the second start reads a checkpoint of this version

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 from etils import epath
 
+from jdml._behavior import ChatBehavior
 from jdml.models.pretrained import tokenizer_files
 from jdml.models.pretrained.chat_template import Message, Span, TemplateError
 from jdml.models.pretrained.companions import GENERATION, TEMPLATE, ids_of
@@ -27,7 +28,7 @@ from jdml.weight_files.hub import local_path
 
 Ids = npt.NDArray[np.int32]
 
-CHAT_VERSION = 2
+CHAT_VERSION = ChatBehavior.latest().version
 """Version of the rules that turn conversations into tokens; see ``Tokenizer.chat_version``."""
 
 _AT_ONCE = 1 << 18  # characters; the tokenizer needs hundreds of bytes for each of their tokens
@@ -118,7 +119,8 @@ class Tokenizer:
         """Hash of everything that determines the ids of a document, as 16 hex digits."""
         date = str(self.date) if self.writes_date else None
         parts = [self.model.to_str(), self.template, self.tool_template, self.tokens, self.stop]
-        version = [self.chat_version] if self.chat_version > 1 else []  # as in stored hashes
+        behavior = ChatBehavior(self.chat_version)
+        version = [behavior.version] if behavior.version_in_fingerprint else []
         text = json.dumps([*parts, date, *version], sort_keys=True)
         return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
@@ -286,7 +288,8 @@ class Tokenizer:
         ids, mask = encoding.ids, _in_spans(encoding, part, spans)
         # At inference the newline that ends a prompt is tokenized without the answer. Here it may
         # share a token with a newline of the answer, as in the empty thinking block of Qwen3.5.
-        starts = [start - part.start for start, _ in spans] if self.chat_version > 1 else []
+        splits_at_answers = ChatBehavior(self.chat_version).answers_follow_prompts
+        starts = [start - part.start for start, _ in spans] if splits_at_answers else []
         for at in reversed(starts):
             if at < 1 or part.text[at - 1 : at] != "\n":
                 continue

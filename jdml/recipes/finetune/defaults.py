@@ -97,7 +97,8 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         if begun and (is_unset(self.given.seq_len) or not begun.max_length):
             self.max_length = begun.max_length
         template = None
-        if options.adapter and options.template is None and (begun is None or begun.rules >= 2):
+        uses_adapter_template = begun is None or begun.behavior.adapter_chat_template
+        if options.adapter and options.template is None and uses_adapter_template:
             template = template_of(options.adapter)
         of_job = next((x.chat_template for x in self.extensions if x.chat_template), None)
         # A run that began without the job's template may have joined its pairs without any.

@@ -116,7 +116,7 @@ class Job(Generic[OptionsT]):
     def optimizer(self) -> optax.GradientTransformation:
         """The chain of the method and the optimizer; in float16, inside a dynamic loss scale."""
         workers, number = self.layout.workers, self.layout.num_workers
-        log_norm = self.metadata.rules >= 2
+        log_norm = self.metadata.behavior.logs_gradient_norm
         chain = build_optimizer(self.options, self.num_steps, workers, number, log_norm=log_norm)
         return with_loss_scale(chain, workers) if self._scales_loss else chain
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Generic
 
+from jdml._behavior import CommandBehavior
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset, passes_per_step, validation_fingerprint
@@ -18,7 +19,6 @@ from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve import defaults
 from jdml.recipes.resolve.run_metadata import (
-    RECIPE_VERSION,
     RunMetadata,
     check_folder,
     read_metadata,
@@ -109,7 +109,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
             RunMetadata.of_options(options, num_steps, resolver.reasons),
             max_length=self.max_length,
             chat_version=text_rules_of(self.begun).chat,
-            rules=self.begun.rules if self.begun else RECIPE_VERSION,
+            rules=self.begun.rules if self.begun else CommandBehavior.latest().version,
             validation=validation_fingerprint(data),
             before=self.begun.before if self.begun else None,
         )
@@ -136,8 +136,8 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
 
     def _packed_data(self) -> Dataset:
         """Earlier runs and the built-in data keep their rows; a private run packs none."""
-        is_earlier = self.begun is not None and self.begun.rules < 3
-        may_change = self.has_own_data() and not is_earlier and not self.hides_data
+        packs_tightly = self.begun is None or self.begun.behavior.tight_packing
+        may_change = self.has_own_data() and packs_tightly and not self.hides_data
         if may_change and isinstance(self.data, TokenizedDataset):
             return self.data.packed_tightly()
         return self.data

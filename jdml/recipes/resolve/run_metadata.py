@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from jdml._behavior import CommandBehavior
 from jdml.recipes.config_file import read_config, write_config
 from jdml.recipes.data.documents import TextRules
 from jdml.recipes.job.options import JobOptions
@@ -29,12 +30,6 @@ KEPT = (
 METADATA_KEY = "begun"
 """The key of :class:`RunMetadata` in the configuration of a checkpoint."""
 
-RECIPE_VERSION = 4
-"""The version of what the commands do that no option sets; a run keeps the one that it began with.
-From 2 on, the state of the optimizer holds the gradient's norm, and ``--adapter`` brings its chat
-template. From 3 on, documents are packed tightly. From 4 on, a CSV file may have a space after each
-delimiter."""
-
 _HEADER = b"# All options of a run"
 
 
@@ -47,7 +42,7 @@ class RunMetadata:
       chosen: The options that the command chose.
       max_length: The length for which the text was tokenized; 0 for a run of version 0.1.
       chat_version: The version of the rules by which conversations were tokenized.
-      rules: The value of :data:`RECIPE_VERSION` when the run began.
+      rules: The behavior version with which the run was started; see :attr:`behavior`.
       best, early_stopping: These options at the last start.
       validation: The fingerprint of the validation data at the last start.
       before: The evaluation of a pretrained model before the first step, and its answers unless
@@ -63,6 +58,11 @@ class RunMetadata:
     early_stopping: int = 0
     validation: str = ""
     before: Mapping[str, Any] | None = None
+
+    @property
+    def behavior(self) -> CommandBehavior:
+        """The flags of the release that started the run."""
+        return CommandBehavior(self.rules)
 
     @classmethod
     def of_options(
@@ -102,9 +102,9 @@ def text_rules_of(begun: RunMetadata | None) -> TextRules:
     """A run keeps its rules for conversations, and those by which it has read its files."""
     if begun is None:
         return TextRules()
-    if begun.rules >= 4:
+    if begun.behavior.skips_csv_spaces:
         return TextRules(begun.chat_version)
-    return TextRules(begun.chat_version, 2 if begun.rules == 1 else 3)
+    return TextRules(begun.chat_version, 3 if begun.behavior.tokenization_3 else 2)
 
 
 def check_folder(options: JobOptions, folder: Path, results: Path) -> None:

@@ -158,7 +158,8 @@ class TrainStep:
     @property
     def rules_version(self) -> int | None:
         """For the step of a ``Trainer``, a number that its checkpoints record."""
-        return self._config.rules_version
+        behavior = self._config.behavior
+        return None if behavior is None else behavior.version
 
     @property
     def mesh(self) -> Mesh:

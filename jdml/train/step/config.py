@@ -9,6 +9,7 @@ import jax
 import optax
 from jax.sharding import Mesh
 
+from jdml._behavior import TrainerBehavior
 from jdml._checks import check_choice, check_int
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Pipeline
@@ -43,7 +44,7 @@ class StepConfig:
       passes_empty_state: Whether the loss takes and returns ``()`` for a state that it lacks.
       shares_keys: Whether a local model state has the random keys that an averaged one would have.
       caller: The name with which the step's warnings begin.
-      rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
+      behavior: The flags of a ``Trainer``'s run; None for ``make_step``.
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
@@ -76,7 +77,7 @@ class StepConfig:
     passes_empty_state: bool = False
     shares_keys: bool = False
     caller: str = "make_step"
-    rules_version: int | None = None
+    behavior: TrainerBehavior | None = None
 
     def __post_init__(self) -> None:
         check_axes(self.mesh, self.workers, self.batch_axes, self.zero)
@@ -146,7 +147,7 @@ class StepConfig:
     @property
     def allows_one_message(self) -> bool:
         """See ``OneMessage``; ``make_step`` has no rules, and cannot tell a run that has begun."""
-        return self.rules_version is not None and self.rules_version >= 3
+        return self.behavior is not None and self.behavior.one_message_exchange
 
     @property
     def piggybacks_metrics(self) -> bool:

@@ -111,7 +111,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         in_backward=None,
         diagnostics=True,
         caller="Trainer",
-        rules_version=task.rules_version,
+        behavior=task.behavior,
         warns_of_uneven_batch=task.is_for_example,
         frozen=options.frozen,
         privacy=options.privacy,

@@ -14,7 +14,7 @@ from jdml.trainer.fit.evaluations import EvaluationCallback
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.lineage import checkpoint_folder, num_checkpoints_to_keep
 from jdml.trainer.state.trainer_state import TrainerState
-from jdml.trainer.task.task import rules_of
+from jdml.trainer.task.task import get_run_behavior
 
 if TYPE_CHECKING:
     from jdml.islands import Island, JobInfo
@@ -107,7 +107,7 @@ class FitRequest:
         """Lets the evaluations and checkpoints that are left to ``fit`` wait for a round's end."""
         # A private run pays for the steps that it repeats, and an island has rounds of its own.
         is_free = planner.task.options.privacy is None and self.island is None
-        default = "wait" if is_free and planner.task.rules_version >= 3 else "take"
+        default = "wait" if is_free and planner.task.behavior.waits_for_round_end else "take"
         return groups | {
             name: dataclasses.replace(groups[name], in_round="say" if is_given else default)
             for name, is_given in (
@@ -122,13 +122,15 @@ class FitRequest:
         They can if a run goes back after a NaN, pays for repeated steps with its privacy budget, or
         has uploaded them as an island. A run of 0.4 keeps its hundred steps too.
         """
-        return not (
+        if (
             "save_every" in self.options
             or self.options.get("if_not_finite") == "back"
             or planner.task.options.privacy is not None
             or self.island is not None
-            or rules_of(newest_record(checkpoint_folder(self.settings_folder))) == 1
-        )
+        ):
+            return False
+        record = newest_record(checkpoint_folder(self.settings_folder))
+        return get_run_behavior(record).saves_by_clock
 
     def _step_metrics(self, step: int) -> Mapping[str, float]:
         assert self.length.epochs is not None

@@ -28,7 +28,7 @@ def with_local_steps(task: Task, built: BuiltStep) -> Task:
 
 def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
     given = {
-        SyncReason.OLD_RUN: task.rules_version < 3,
+        SyncReason.OLD_RUN: not task.behavior.auto_local_steps,
         SyncReason.PRIVACY: task.options.privacy is not None,
         SyncReason.LOSS_SCALE: task.scales_loss,
         SyncReason.SKIPS: task.options.skip_not_finite,

@@ -37,7 +37,7 @@ def fingerprint(built: BuiltStep) -> str:
     """A digest of the shapes, operations, options and devices; every process must call it."""
     task, options, mesh = built.task, built.task.options, built.mesh
     parts = (
-        (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.rules_version),
+        (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.behavior.version),
         (first_device(mesh).device_kind, mesh.shape_tuple, options.budget([*mesh.devices.flat])),
         {name: x for name, x in vars(options).items() if name not in _UNHASHED_OPTIONS},
         (options.privacy is None, task.has_workers, task.loss_per_worker),

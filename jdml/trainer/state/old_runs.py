@@ -6,6 +6,7 @@ from pathlib import Path
 
 import jax
 
+from jdml._behavior import TrainerBehavior
 from jdml._checks import abridged
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.reading import newest_record
@@ -13,8 +14,8 @@ from jdml.train.saving.record import Json
 from jdml.trainer.planning.pipeline import check_stage_boundaries
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.lineage import checkpoint_folder
-from jdml.trainer.task.make import as_in_0_4, as_in_0_5, find_unsaved_adapters
-from jdml.trainer.task.task import STEP_RULES, Task, rules_of
+from jdml.trainer.task.make import find_unsaved_adapters, with_behavior
+from jdml.trainer.task.task import Task, get_run_behavior
 
 
 class RunPlanners:
@@ -22,8 +23,7 @@ class RunPlanners:
 
     def __init__(self, new: StepPlanner, log: Callable[[str], None]) -> None:
         self.new, self._log = new, log
-        self._of_0_4 = functools.cache(self._as_in_0_4)
-        self._of_0_5 = functools.cache(self._as_in_0_5)
+        self._get_old_planner = functools.cache(self._make_old_planner)
 
     def for_folder(self, folder: Path) -> StepPlanner:
         """The planner for the run in a folder, or for a new run there.
@@ -33,60 +33,78 @@ class RunPlanners:
         """
         record, task = newest_record(checkpoint_folder(folder)), self.new.task
         _check_compatible(task, record, folder)
-        if (version := rules_of(record)) > STEP_RULES:
+        if (behavior := get_run_behavior(record)) > TrainerBehavior.latest():
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
         task.model_loss.check_resumable(record.get("leaves", ()))
-        # The add_lora of 0.4 reached fewer layers. A new adapter adds nothing while it is frozen.
-        adapters = find_unsaved_adapters(task, record.get("leaves", ()))
-        if version == 1 and (adapters or self._differs_from_0_4):
-            planner = self._of_0_4(adapters)
-        elif version <= 2 and self._kept_from_0_5:
-            planner = self._of_0_5()
-        else:
-            planner = self.new
+        adapters: frozenset[str] = frozenset()
+        if not behavior.adapts_all_layers:
+            # A new adapter does not change the model's output while it is frozen.
+            adapters = find_unsaved_adapters(task, record.get("leaves", ()))
+        if not adapters:
+            behavior = self._upgrade(behavior)
+        is_latest = behavior == TrainerBehavior.latest()
+        planner = self.new if is_latest else self._get_old_planner(behavior, adapters)
         planner.use_saved_plan(record.get("plan", {}))
         return planner
 
-    @property
-    def _differs_from_0_4(self) -> bool:
+    def _upgrade(self, behavior: TrainerBehavior) -> TrainerBehavior:
+        """Returns the newest behavior that treats this task in the same way as ``behavior``."""
+
+        def differences(x: TrainerBehavior) -> tuple[list[bool], list[str]]:
+            return self._compare_updates(x), self._describe_worker_differences(x)
+
+        latest = TrainerBehavior.latest()
+        while behavior < latest and differences(behavior) == differences(behavior.successor()):
+            behavior = behavior.successor()
+        return behavior
+
+    def _compare_updates(self, behavior: TrainerBehavior) -> list[bool]:
+        """For each flag on the loss or the optimizer, returns whether it is needed but missing."""
         task, effects = self.new.task, self.new.task.effects
-        has_other_loss = task.options.ema or effects.written or effects.widened
-        return bool(has_other_loss or self._has_given_parts or task.masks.depends_on_short_paths)
+        return [
+            not behavior.ema_warmup and bool(task.options.ema),
+            not behavior.keeps_model_writes and bool(effects.written or effects.widened),
+            not behavior.exact_accumulation and self._has_user_micro_batches,
+            not behavior.short_optimizer_paths and task.masks.depends_on_short_paths,
+        ]
 
     @property
-    def _has_given_parts(self) -> bool:
+    def _has_user_micro_batches(self) -> bool:
         """Whether the user has asked for micro-batches; jdml's own never change a result."""
         task, pipeline = self.new.task, self.new.current.plan.stages.value
         has_stages = pipeline is not None and task.options.mesh is not None
         return (has_stages or task.accumulate > 1) and not task.options.loss_per_part
 
-    @property
-    def _kept_from_0_5(self) -> list[str]:
-        """What a new run of this task would do differently, in words."""
-        task, kept = self.new.task, []
-        if task.workers_share_loss:
-            kept.append("each worker has a loss of its own, on its part of the batch")
-        if self.new.current.sends_one_message:
-            kept.append("the exchange has two phases")
-        if task.has_auto_local_steps:
-            kept.append(
+    def _describe_worker_differences(self, behavior: TrainerBehavior) -> list[str]:
+        """Returns a phrase for each way in which the workers differ from those of a new run."""
+        task, phrases = self.new.task, []
+        if not behavior.shared_loss and task.workers_share_loss:
+            phrases.append("each worker has a loss of its own, on its part of the batch")
+        if not behavior.one_message_exchange and self.new.current.sends_one_message:
+            phrases.append("the exchange has two phases")
+        if not behavior.auto_local_steps and task.has_auto_local_steps:
+            phrases.append(
                 "the workers wait for each other in every step, unless you pass local_steps=True"
             )
-        if task.has_rounds:
-            kept.append("evaluations and checkpoints do not wait for the end of a round")
-        return kept
+        if not behavior.waits_for_round_end and task.has_rounds:
+            phrases.append("evaluations and checkpoints do not wait for the end of a round")
+        return phrases
 
-    def _as_in_0_5(self) -> StepPlanner:
-        self._log(f"this run goes on as it has begun: {'; '.join(self._kept_from_0_5)}")
-        return StepPlanner(as_in_0_5(self.new.task), (), self._log, self.new.current.plan.mesh)
-
-    def _as_in_0_4(self, new_adapters: frozenset[str]) -> StepPlanner:
-        self._log("this run goes on by the rules of jdml 0.4, under which it has begun")
+    def _make_old_planner(
+        self, behavior: TrainerBehavior, new_adapters: frozenset[str]
+    ) -> StepPlanner:
+        """Creates the planner for an earlier behavior, and tells the user that it applies."""
+        if new_adapters or any(self._compare_updates(behavior)):
+            self._log("this run goes on by the rules of jdml 0.4, under which it has begun")
+        else:
+            phrases = self._describe_worker_differences(behavior)
+            self._log(f"this run goes on as it has begun: {'; '.join(phrases)}")
         if new_adapters:
             self._log(
                 f"it has begun without {abridged(sorted(new_adapters), 3)}, which stay frozen"
             )
-        task = as_in_0_4(self.new.task, new_adapters, whole_batch=not self._has_given_parts)
+        whole_batch = behavior.exact_accumulation or not self._has_user_micro_batches
+        task = with_behavior(self.new.task, behavior, new_adapters, whole_batch)
         return StepPlanner(task, (), self._log, self.new.current.plan.mesh)
 
 

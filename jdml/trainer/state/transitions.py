@@ -41,7 +41,7 @@ def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> 
         return weights
     # The planner of a changed loss has the same rules, and usually the same state.
     tasks = planner.task, held.planner.task
-    new, old = ((x.rules_version, jax.tree.flatten(x.model_state)) for x in tasks)
+    new, old = ((x.behavior, jax.tree.flatten(x.model_state)) for x in tasks)
     if new == old:
         return weights
     params, model_state = weights

@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 
+from jdml._behavior import TrainerBehavior
 from jdml._checks import abridged
 from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
@@ -28,7 +29,7 @@ from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.optimizer import OptimizerCall, PathStyle, find_optimizer_call
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
-from jdml.trainer.task.task import STEP_RULES, Task
+from jdml.trainer.task.task import Task
 from jdml.trainer.weights.initial import InitialWeights
 
 
@@ -99,7 +100,7 @@ def _trace_task(
             effects, own_losses = _find_worker_effects(effects_with, options)
         else:
             effects, own_losses = effects_with([]), None
-    loss = _make_model_loss(call, params, optimized, effects, options, STEP_RULES)
+    loss = _make_model_loss(call, params, optimized, effects, options, TrainerBehavior.latest())
     return Task(
         **_derive_task_fields(loss, params, state, frozen, chain, options),
         params=params,
@@ -133,39 +134,38 @@ def _find_worker_effects(
     return effects_with([WORKERS]), PerWorkerLossReason.NAMES_AXIS
 
 
-def as_in_0_5(task: Task) -> Task:
-    """The task of a run with workers that has begun under the second rules."""
-    chain = task.masks.used
-    return task.replace(
-        **_derive_task_fields(
-            task.model_loss, task.params, task.initial_state, task.frozen, chain, task.options
-        ),
-        per_worker_reason=task.per_worker_reason or PerWorkerLossReason.OLD_RUN,
-        has_auto_local_steps=False,
-        rules_version=2,
-        notes=(),
-    )
+def with_behavior(
+    task: Task, behavior: TrainerBehavior, new_adapters: frozenset[str], whole_batch: bool
+) -> Task:
+    """Returns the task with which a run of an earlier release resumes.
 
-
-def as_in_0_4(task: Task, new_adapters: frozenset[str], whole_batch: bool) -> Task:
-    """The task of a run that has begun under the first rules, and without these adapters."""
-    effects, params, chain = task.effects, task.params, task.masks.used
-    remedy = "a run of 0.4 goes on as it began. Start a new run in another folder"
-    _warn_of_dropped_writes((*effects.written, *effects.widened), remedy)
-    effects = dataclasses.replace(effects, state=task.initial_state, written=(), statistics=())
-    optimized = _freeze_all_but(params, _leaf_paths(task.optimized) - new_adapters).trained(params)
+    Args:
+      task: The task of a new run.
+      behavior: The flags of the earlier release.
+      new_adapters: Paths of adapters that the run was started without; they are frozen.
+      whole_batch: Whether micro-batches give the result of the global batch.
+    """
+    params, chain, optimized, loss = task.params, task.masks.used, task.optimized, task.model_loss
     if new_adapters:
+        optimized = _freeze_all_but(params, _leaf_paths(optimized) - new_adapters).trained(params)
         chain = dataclasses.replace(chain, full_paths_jaxpr=None)
-    loss = _make_model_loss(task.model_loss.call, params, optimized, effects, task.options, 1)
+    if not behavior.keeps_model_writes:
+        remedy = "a run of 0.4 goes on as it began. Start a new run in another folder"
+        _warn_of_dropped_writes((*task.effects.written, *task.effects.widened), remedy)
+        effects = dataclasses.replace(
+            task.effects, state=task.initial_state, written=(), statistics=()
+        )
+        loss = _make_model_loss(loss.call, params, optimized, effects, task.options, behavior)
+    per_worker_reason = task.per_worker_reason
+    if task.has_workers and not behavior.shared_loss:
+        per_worker_reason = per_worker_reason or PerWorkerLossReason.OLD_RUN
     frozen = task.frozen | new_adapters
-    return dataclasses.replace(
-        task,
+    return task.replace(
         **_derive_task_fields(loss, params, task.initial_state, frozen, chain, task.options),
         optimized=optimized,
-        per_worker_reason=task.per_worker_reason
-        or (PerWorkerLossReason.OLD_RUN if task.has_workers else None),
-        has_auto_local_steps=False,
-        rules_version=1,
+        per_worker_reason=per_worker_reason,
+        has_auto_local_steps=False,  # the planner decides this again
+        behavior=behavior,
         whole_batch=whole_batch,
         notes=(),
     )
@@ -180,7 +180,7 @@ def with_optimizer_paths(task: Task, num_workers: int) -> Task:
         return task
     first = task.masks.used
     masks = choose_paths(first, task.optimized, num_workers if task.has_workers else None)
-    masks = masks if task.rules_version > 1 else masks.as_in_0_4()
+    masks = masks if task.behavior.short_optimizer_paths else masks.with_full_paths()
     masks.warn()
     optimizer = masks.used.for_step(task.frozen & _leaf_paths(task.trained))
     return task.replace(masks=masks, optimizer=optimizer).with_notes(*masks.messages)
@@ -199,7 +199,7 @@ def _make_model_loss(
     optimized: PyTree,
     effects: LossEffects,
     options: TrainerOptions,
-    rules_version: int,
+    behavior: TrainerBehavior,
 ) -> ModelLoss:
     written, is_private, average = effects.written, options.privacy is not None, None
     if is_private:
@@ -212,7 +212,7 @@ def _make_model_loss(
             _freeze_all_but(params, _leaf_paths(optimized)),
             _freeze_all_but(effects.state, effects.statistics),
         )
-        average = MovingAverage(options.ema, *averaged, warms_up=rules_version > 1)
+        average = MovingAverage(options.ema, *averaged, warms_up=behavior.ema_warmup)
     return ModelLoss(call, effects.trace, effects.state, written, average, is_private)
 
 

@@ -40,7 +40,7 @@ class MaskChoice(NamedTuple):
         """Whether 0.4, which always gave the full paths, has trained otherwise."""
         return bool(self.differing) and self.used.paths == "short"
 
-    def as_in_0_4(self) -> "MaskChoice":
+    def with_full_paths(self) -> "MaskChoice":
         """The same with the full paths, if the chain takes them."""
         full = dataclasses.replace(self.used, paths="full")
         return self._replace(used=full) if self.depends_on_short_paths else self

@@ -10,6 +10,7 @@ import jax
 import optax
 from jax.extend.core import ClosedJaxpr
 
+from jdml._behavior import TrainerBehavior
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Pipeline
 from jdml.sharding.samples import batch_size_gcd
@@ -25,20 +26,12 @@ from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.trainer.task.sync_reason import SyncReason
 
-STEP_RULES = 3
-"""The version of what a step computes. Checkpoints record it, and a run keeps its own.
 
-Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
-are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
-the micro-batches that the user asks for are averaged. Up to version 2, that of jdml 0.5, every
-worker has a loss of its own, steps are local only if the user asks for it, evaluations do not wait
-for the end of a round, and two workers send a codec's payloads in two phases.
-"""
-
-
-def rules_of(record: Json) -> int:
-    """The version under which the run with this newest checkpoint has begun, or a new one does."""
-    return record.get("inputs", {}).get("rules", 1) if record else STEP_RULES
+def get_run_behavior(record: Json) -> TrainerBehavior:
+    """Returns the behavior stored in a checkpoint's record, or the latest for an empty record."""
+    if not record:
+        return TrainerBehavior.latest()
+    return TrainerBehavior(record.get("inputs", {}).get("rules", 1))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -62,7 +55,7 @@ class Task:
       is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
       given_pipeline: The user's loss, if that is a result of ``pipeline`` itself.
       options: The user's options; ``frozen`` names the parameters that ``trained`` lacks.
-      rules_version: The rules under which the run has begun; see :data:`STEP_RULES`.
+      behavior: The flags of the release that started the run.
       whole_batch: Whether micro-batches give the result of the whole batch, where they can.
       has_rounds: Whether several workers with their own weights exchange only in some steps.
       has_chosen_local_steps: Whether ``local_steps="auto"`` has found that they change no result.
@@ -89,7 +82,7 @@ class Task:
     is_batch_placed: bool
     custom_pipeline: Pipeline | None
     options: TrainerOptions
-    rules_version: int = STEP_RULES
+    behavior: TrainerBehavior = dataclasses.field(default_factory=TrainerBehavior.latest)
     whole_batch: bool = True
     has_rounds: bool = False
     has_auto_local_steps: bool = False
