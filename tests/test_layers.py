@@ -11,15 +11,16 @@ from jdml._moved import MOVED, MOVED_PACKAGES
 
 ROOT = Path(__file__).resolve().parent.parent
 
-_SHARED = {"_checks", "_deprecation", "_internals", "_moved", "_on_demand", "_typing"}
+_SHARED = {"_behavior", "_checks", "_deprecation", "_internals", "_moved", "_on_demand", "_typing"}
 _BASE = {"runtime", "tracing", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _TRAINING = _BASE | _MODULES | {"aggregate", "train"}
-_FRONT = _TRAINING | {"models", "rewrite", "plan", "islands"}
+_FRONT = _TRAINING | {"weight_files", "models", "rewrite", "plan", "islands"}
 _JOBS = _FRONT | {"text", "choose", "trainer"}
 # The parts that each part may import besides itself and _SHARED. "" is jdml/__init__.py, which
 # imports its parts only when they are used.
 ALLOWED: dict[str, set[str]] = {
+    "_behavior": set(),
     "_checks": set(),
     "_deprecation": set(),
     "_internals": set(),
@@ -30,7 +31,8 @@ ALLOWED: dict[str, set[str]] = {
     "runtime": set(),
     "tracing": set(),
     "sharding": {"runtime", "tracing"},
-    "models": _BASE,
+    "weight_files": _BASE,
+    "models": _BASE | {"weight_files"},
     "partition": _BASE | {"communicate"},
     "optimize": _BASE,
     "communicate": _BASE,

@@ -2,35 +2,28 @@
 
 import json
 import math
-import re
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
-from etils import epath
 
 from jdml.runtime.storage import scheme_of
-from jdml.weight_files.safetensors import FLOATS, Entry, fetch_slice, read_header, read_slice
+from jdml.weight_files.safetensors import Entry, fetch_slice, read_slice
 
 CONFIG, ONE_FILE, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
-HEAD = "lm_head.weight"
 PYTORCH_SUFFIXES = (".bin", ".pt", ".pth")
 
-# Prefixes of tensor names, for a decoder on its own or as a part of a larger model.
-_PREFIXES: tuple[tuple[str, str], ...] = (
-    ("", ""),
-    ("model.", ""),
-    ("transformer.", ""),
-    ("", "language_model."),
-    ("model.", "model.language_model."),
+MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"
+TEMPLATE, GENERATION = "chat_template.jinja", "generation_config.json"
+CHAT_FILES = (MODEL, ABOUT, SPECIAL, TEMPLATE, GENERATION)
+# Only an export needs these. llama.cpp converts Gemma and Mistral from the first; the others belong
+# to a vision or audio part.
+EXPORTED_FILES = (
+    "tokenizer.model",
+    "chat_template.json",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
 )
-OTHER_MEDIA = re.compile(
-    r"\b(vision_tower|multi_modal_projector|audio_tower|embed_vision|embed_audio|vision_embedder"
-    r"|visual|mtp)\."
-)
-"""The modules of a larger model that are not its text part; ``mtp`` is for speculative decoding."""
-_CONSTANTS = re.compile(r"rotary_emb\.inv_freq$|\.attn\.(masked_)?bias$")  # in old files
 
 
 class Place(NamedTuple):
@@ -52,74 +45,6 @@ class Place(NamedTuple):
             return read_slice(file, self.entry, shape, index)
 
 
-@dataclass(frozen=True)
-class Folder:
-    """Tensors under the names that ``transformers`` gives them; create it with ``open_folder``.
-
-    ``config`` has the fields of ``config.json``, and ``where`` names that file in error messages.
-    """
-
-    config: dict[str, Any]
-    where: str
-    places: dict[str, Place]
-    stored_name: Callable[[str], str]
-
-    @property
-    def is_in_bucket(self) -> bool:
-        """Whether each ``read`` is a request."""
-        return scheme_of(self.where) is not None
-
-    def shape(self, name: str) -> tuple[int, ...] | None:
-        """The shape of a tensor; None if there is no tensor with this name."""
-        place = self.places.get(self.stored_name(name))
-        if place is not None and place.entry.dtype not in FLOATS:
-            raise ValueError(
-                f"{place.path}: {name} is of dtype {place.entry.dtype}; expected one of "
-                f"{', '.join(FLOATS)}: quantized weights are not supported"
-            )
-        return None if place is None else place.entry.shape
-
-    def dtype(self, name: str) -> str:
-        """The dtype of ``save_pretrained`` that is nearest to that of a tensor."""
-        narrow = {"BF16": "bfloat16", "F16": "float16"}
-        return narrow.get(self.places[self.stored_name(name)].entry.dtype, "float32")
-
-    def read(self, name: str, split: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
-        """Reads a part of a tensor after reshaping it to ``split``."""
-        return self.places[self.stored_name(name)].read_part(split, index)
-
-    def rest(self, used: set[str]) -> list[str]:
-        """Names of all parameters that are not in ``used``."""
-        stored = {self.stored_name(name) for name in used}
-        return [
-            name
-            for name in sorted(self.places)
-            if name not in stored and not _CONSTANTS.search(name)
-        ]
-
-
-def open_folder(path: Any) -> Folder:
-    """Opens a folder: reads its configuration, and finds the file of each tensor.
-
-    Args:
-      path: the folder, on a disk or in a bucket (``gs://…``).
-
-    Raises:
-      ValueError: a file is missing, truncated or in another format; names the file.
-    """
-    folder = epath.Path(path)
-    if not folder.is_dir():
-        raise ValueError(f"{folder}: there is no such folder; expected one with {CONFIG}")
-    if not (folder / CONFIG).exists():
-        raise ValueError(f"{folder}: there is no {CONFIG}, which describes the model")
-    config = read_json(folder / CONFIG)
-    places: dict[str, Place] = {}
-    for file in weight_files(folder):
-        for name, entry in read_header(file).items():
-            places[name] = Place(file, entry)
-    return Folder(config, str(folder / CONFIG), places, _naming(places))
-
-
 def read_json(path: Any) -> dict[str, Any]:
     """Reads a JSON object from a file.
 
@@ -133,6 +58,15 @@ def read_json(path: Any) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise ValueError(f"{path}: expected a JSON object, got {type(found).__name__}")
     return found
+
+
+def parse_json(data: bytes) -> dict[str, Any]:
+    """The fields of a JSON object; none if the data is anything else."""
+    try:
+        fields = json.loads(data)
+    except ValueError:
+        return {}
+    return fields if isinstance(fields, dict) else {}
 
 
 def weight_files(folder: Any) -> list[Any]:
@@ -158,18 +92,3 @@ def weight_files(folder: Any) -> list[Any]:
         if not (folder / name).exists():
             raise ValueError(f"{index}: it names {name}, which is not in the folder; copy it too")
     return [folder / name for name in names]
-
-
-def _naming(places: dict[str, Place]) -> Callable[[str], str]:
-    """Returns a function from the usual tensor names to those in these files."""
-    tables = ("model.embed_tokens.weight", "transformer.wte.weight")
-    for old, new in _PREFIXES:
-        if any(name.startswith(old) and new + name[len(old) :] in places for name in tables):
-            break
-    else:
-        old = new = ""
-
-    def stored_name(name: str) -> str:
-        return new + name[len(old) :] if name.startswith(old) else name
-
-    return stored_name

@@ -12,13 +12,12 @@ from urllib.parse import urlsplit
 
 from etils import epath
 
-from jdml.models.pretrained import companions
 from jdml.runtime.extras import import_optional
-from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, read_json
+from jdml.weight_files.folder import CHAT_FILES, CONFIG, EXPORTED_FILES, INDEX, ONE_FILE, read_json
 
 _NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
 # Configuration, tokenizer, and the index of models with several weight files.
-_SMALL_FILES = (INDEX, *companions.CHAT_FILES)
+_SMALL_FILES = (INDEX, *CHAT_FILES)
 
 
 class HubName(NamedTuple):
@@ -53,7 +52,7 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
         return path
     folder, there = _small_files(model)
     if weights:
-        for file in there.intersection(companions.EXPORTED_FILES):
+        for file in there.intersection(EXPORTED_FILES):
             _download(model, file, folder.name)
         index = folder / INDEX
         named = read_json(index).get("weight_map", {}).values() if index.exists() else ()

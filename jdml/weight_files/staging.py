@@ -14,9 +14,9 @@ import jax
 import numpy as np
 from etils import epath
 
-from jdml.models.pretrained.companions import parse_json
 from jdml.sharding import barrier
 from jdml.weight_files import safetensors
+from jdml.weight_files.folder import parse_json
 from jdml.weight_files.progress import with_progress_bar
 
 PARTIAL = ".jdml-partial"

@@ -53,7 +53,7 @@ def cache_writes(compiled, num_layers, capacity):
     def last_of(this):
         if this.opcode != "fusion":
             return this.opcode
-        inner = module.computations[this.refers("calls")[0]].instructions.values()
+        inner = module.computations[this.get_references("calls")[0]].instructions.values()
         return [one.opcode for one in inner if one.opcode not in _FREE][-1]
 
     whole = re.compile(rf"\[{num_layers},(\d+,){{2}}{capacity},")

@@ -3,7 +3,7 @@
 
 def plan_of(trainer):
     """The ``StepPlan`` for the example batch."""
-    return trainer._state.chosen.plan
+    return trainer._state.planned_step.plan
 
 
 def step_of(trainer, batch):

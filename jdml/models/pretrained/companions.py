@@ -19,19 +19,17 @@ from jdml.models.pretrained.gguf_file import read_tokenizer
 from jdml.models.transformer.decoder import Origin
 from jdml.runtime.warn import warn
 from jdml.weight_files import safetensors
-
-MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"
-TEMPLATE, GENERATION = "chat_template.jinja", "generation_config.json"
-CHAT_FILES = (MODEL, ABOUT, SPECIAL, TEMPLATE, GENERATION)
-# Only an export needs these. llama.cpp converts Gemma and Mistral from the first; the others belong
-# to a vision or audio part.
-EXPORTED_FILES = (
-    "tokenizer.model",
-    "chat_template.json",
-    "preprocessor_config.json",
-    "processor_config.json",
-    "video_preprocessor_config.json",
+from jdml.weight_files.folder import (
+    ABOUT,
+    CHAT_FILES,
+    EXPORTED_FILES,
+    GENERATION,
+    MODEL,
+    SPECIAL,
+    TEMPLATE,
+    parse_json,
 )
+
 _NAMES = (*CHAT_FILES, *EXPORTED_FILES, "added_tokens.json", "vocab.json", "merges.txt")
 _DIGESTS = "jdml.companions.1"
 
@@ -92,15 +90,6 @@ def _template(files: Mapping[str, bytes]) -> str:
 def _fields(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
     # Loading the tokenizer names a damaged file; the weights are saved all the same.
     return parse_json(files.get(name, b""))
-
-
-def parse_json(data: bytes) -> dict[str, Any]:
-    """The fields of a JSON object; none if the data is anything else."""
-    try:
-        fields = json.loads(data)
-    except ValueError:
-        return {}
-    return fields if isinstance(fields, dict) else {}
 
 
 def ids_of(field: Any) -> tuple[int, ...]:

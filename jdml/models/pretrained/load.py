@@ -12,6 +12,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.families.family import FUSED_EXPERTS
+from jdml.models.pretrained.folder import HEAD, OTHER_MEDIA, open_folder
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.gguf_file import open_gguf
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
@@ -24,7 +25,7 @@ from jdml.models.transformer.shapes import check_padding
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import Rules
 from jdml.weight_files.blocks import covering_blocks
-from jdml.weight_files.folder import CONFIG, HEAD, OTHER_MEDIA, open_folder, read_json
+from jdml.weight_files.folder import CONFIG, read_json
 from jdml.weight_files.hub import hub_name, local_path
 from jdml.weight_files.progress import with_progress_bar
 

@@ -8,12 +8,12 @@ from typing import Any, Protocol
 import jax
 import numpy as np
 
+from jdml.models.pretrained.folder import Folder
 from jdml.models.pretrained.gguf_file import GGUFFile
 from jdml.models.stored import Stored, sizes_of
 from jdml.models.transformer.quantised import BLOCK, PER_BYTE, Quantised, encode, resized
 from jdml.sharding.host_arrays import aligned_zeros
 from jdml.weight_files.blocks import Index, common_part, covering_blocks
-from jdml.weight_files.folder import Folder
 
 Checkpoint = Folder | GGUFFile
 Bounds = tuple[tuple[int, int], ...]

@@ -24,6 +24,7 @@ from jdml.models.pretrained.companions import (
     replaceable,
 )
 from jdml.models.pretrained.families import FAMILIES
+from jdml.models.pretrained.folder import HEAD, OTHER_MEDIA, Folder, open_folder
 from jdml.models.pretrained.to_hf_config import set_field, update_config, write_config
 from jdml.models.stored import Path, Stored, at_path
 from jdml.models.transformer.decoder import Transformer
@@ -31,17 +32,7 @@ from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
 from jdml.runtime.warn import warn
 from jdml.runtime.wording import format_bytes
-from jdml.weight_files.folder import (
-    CONFIG,
-    HEAD,
-    INDEX,
-    ONE_FILE,
-    OTHER_MEDIA,
-    Folder,
-    Place,
-    open_folder,
-    weight_files,
-)
+from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, Place, weight_files
 from jdml.weight_files.safetensors import DTYPES
 from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
 

@@ -21,9 +21,10 @@ from etils import epath
 from jdml._behavior import ChatBehavior
 from jdml.models.pretrained import tokenizer_files
 from jdml.models.pretrained.chat_template import Message, Span, TemplateError
-from jdml.models.pretrained.companions import GENERATION, TEMPLATE, ids_of
+from jdml.models.pretrained.companions import ids_of
 from jdml.models.pretrained.conversations import Chat, MarkedText
 from jdml.models.pretrained.fragments import Fragment, fragments
+from jdml.weight_files.folder import GENERATION, TEMPLATE
 from jdml.weight_files.hub import local_path
 
 Ids = npt.NDArray[np.int32]

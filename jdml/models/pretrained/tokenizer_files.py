@@ -10,9 +10,9 @@ from typing import Any
 from etils import epath
 
 from jdml.models.pretrained.chat_template import from_transformers
-from jdml.models.pretrained.companions import ABOUT, GENERATION, MODEL, SPECIAL, TEMPLATE, ids_of
+from jdml.models.pretrained.companions import ids_of
 from jdml.models.pretrained.gguf_file import read_tokenizer
-from jdml.weight_files.folder import CONFIG, read_json
+from jdml.weight_files.folder import ABOUT, CONFIG, GENERATION, MODEL, SPECIAL, TEMPLATE, read_json
 
 _READ = (MODEL, ABOUT, TEMPLATE, CONFIG, SPECIAL, "added_tokens.json")
 

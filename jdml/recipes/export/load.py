@@ -28,7 +28,7 @@ from jdml.models import (
 )
 from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
-from jdml.models.pretrained.companions import MODEL, TEMPLATE, companions_of, read_companions
+from jdml.models.pretrained.companions import companions_of, read_companions
 from jdml.models.pretrained.load import pretrained_config
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
 from jdml.models.transformer.config import config_of
@@ -42,7 +42,7 @@ from jdml.runtime.storage import as_path
 from jdml.sharding import Rules
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_arrays
-from jdml.weight_files.folder import CONFIG, read_json
+from jdml.weight_files.folder import CONFIG, MODEL, TEMPLATE, read_json
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

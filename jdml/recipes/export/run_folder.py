@@ -11,7 +11,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.models import Transformer, load_tokenizer
-from jdml.models.pretrained.companions import GENERATION, TEMPLATE, read_companions
+from jdml.models.pretrained.companions import read_companions
 from jdml.partition.tokens import holds_tokens
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.export.save import Files, Record, kept_tokenizer
@@ -25,6 +25,7 @@ from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_void
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.method_results import find_saved_result_paths
+from jdml.weight_files.folder import GENERATION, TEMPLATE
 from jdml.weight_files.hub import local_path
 
 

@@ -27,7 +27,7 @@ from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
 from jdml.models.adapters.peft.names import TENSORS
 from jdml.models.adapters.peft.save import adapter_contents
-from jdml.models.pretrained.companions import as_json, parse_json, replaceable
+from jdml.models.pretrained.companions import as_json, replaceable
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
 from jdml.models.pretrained.save import model_contents
 from jdml.recipes.parse import upgrade
@@ -36,7 +36,7 @@ from jdml.runtime.storage import as_path, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy import guarantee
-from jdml.weight_files.folder import CONFIG, read_json, weight_files
+from jdml.weight_files.folder import CONFIG, parse_json, read_json, weight_files
 from jdml.weight_files.safetensors import read_metadata
 from jdml.weight_files.staging import Contents, write_folders
 

@@ -8,12 +8,11 @@ import numpy as np
 from jdml.models import Transformer
 from jdml.models.adapters.peft.names import CONFIG
 from jdml.models.adapters.tokens import rows_of
-from jdml.models.pretrained.companions import TEMPLATE
 from jdml.models.pretrained.quantized_shapes import frozen_dtype_of
 from jdml.models.pretrained.save import host_copy
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.export.save import Record, read_record, sum_of_bits
-from jdml.weight_files.folder import read_json
+from jdml.weight_files.folder import TEMPLATE, read_json
 
 _SAMPLE = 2000  # documents of each source, and rows of a table
 _CLOSE = 0.1

@@ -11,7 +11,6 @@ import numpy as np
 
 from jdml.models import TransformerConfig
 from jdml.models.adapters.tokens import check_token_ids
-from jdml.models.pretrained.companions import TEMPLATE
 from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.data.documents import SEQ_LEN, TokenizedDataset, max_length_of, tokenize_dataset
 from jdml.recipes.export.save import kept_tokenizer
@@ -25,6 +24,7 @@ from jdml.recipes.resolve import defaults
 from jdml.recipes.resolve.defaults import MOST_HELD_OUT, finetuning_rate, round_up
 from jdml.recipes.resolve.jobs import CommandDefaults
 from jdml.recipes.resolve.run_metadata import newest_record, saved_options, text_rules_of
+from jdml.weight_files.folder import TEMPLATE
 
 FEWEST_STEPS = 30
 SHORT_RUN = 60

@@ -25,7 +25,6 @@ from jdml.islands.training.run import order_of
 from jdml.islands.training.start import add_files, check_may_join
 from jdml.islands.training.weights import describe_leaves
 from jdml.models import TransformerConfig
-from jdml.models.pretrained.companions import TEMPLATE
 from jdml.recipes.islands.info import job_info
 from jdml.recipes.islands.options import LOCKSTEP_EVERY, IslandOptions
 from jdml.recipes.islands.shared import as_bytes, options_of_job, shared_settings
@@ -38,6 +37,7 @@ from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import RunResult
 from jdml.train.privacy.budget import read_ledger
+from jdml.weight_files.folder import TEMPLATE
 
 PROBE_TIMEOUT = 10.0
 """Seconds for a request that only informs: those of a dry run, and of measuring the link."""
