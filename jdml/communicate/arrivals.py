@@ -141,6 +141,7 @@ def _replay(name: str, times: np.ndarray) -> Arrivals:
 def _scaled(
     draw: Callable[[jax.Array, int], jax.Array], slower: Mapping[int, float] | None
 ) -> Arrivals:
+    """Builds a model from ``draw(key, num_workers)``, with the slowdown factors in ``slower``."""
     slower = dict(slower or {})
     for worker, factor in slower.items():
         if not (worker >= 0 and factor > 0):
@@ -196,6 +197,7 @@ class Durations:
         return sum(self.total(worker, start + i, 1) for i in range(count))
 
     def _draw(self, number: int) -> list[list[float]]:
+        """Returns the times ``[_BLOCK, num_workers]`` for the block of steps with this index."""
         clocks, steps = self._clocks, np.arange(number * _BLOCK, (number + 1) * _BLOCK)
         if callable(clocks):
             with jax.default_device(jax.local_devices()[0]):  # one compiled program for all threads

@@ -26,7 +26,7 @@ def branch(predicate: jax.Array, if_true: Callable[[], T], if_false: Callable[[]
       predicate: bool scalar. It must be the same on every worker; otherwise a collective inside a
         branch would deadlock.
       if_true: A function without arguments that returns a pytree of arrays.
-      if_false: The same, with equal structure, shapes and dtypes.
+      if_false: A function whose result has the same structure, shapes and dtypes.
     """
     return jax.lax.cond(predicate, *_alike([if_true, if_false]))
 
@@ -41,7 +41,7 @@ def choose(
     counts only those that ran.
 
     Args:
-      name: A name that is unique in the chain, of letters, digits, ``_`` and ``.``.
+      name: A name that is unique in the Optax chain, made of letters, digits, ``_`` and ``.``.
       index: bool or int scalar, the same on every worker, as in :func:`branch`.
       branches: As for ``jax.lax.switch``, but the results may vary over different mesh axes; for a
         bool ``(if False, if True)``.

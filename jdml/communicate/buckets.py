@@ -1,4 +1,9 @@
-"""Buckets: small leaves are concatenated, so that they share one collective."""
+"""Buckets: small leaves are concatenated, so that they share one collective.
+
+Every collective has a fixed latency, so sending many small gradients separately is slow. The
+all-reduce, gossip and PowerSGD flatten the leaves of a pytree into a few vectors (buckets),
+exchange each vector, and split the results back into leaves.
+"""
 
 import math
 from collections.abc import Callable, Hashable, Sequence
@@ -90,8 +95,9 @@ def _join(leaves: Sequence[jax.Array], codec: Codec, width: int | None) -> jax.A
     if len(parts) == 1:
         return parts[0]
     joined = jnp.concatenate(parts)
-    # XLA's CPU back end copies whole parts only if it has not fused this with a later padding.
-    # Otherwise it goes element by element, while the links between processes are idle.
+    # XLA's CPU backend concatenates with bulk copies only if it has not fused the concatenation
+    # with a later padding. Otherwise it copies element by element, while the links between
+    # processes are idle.
     return jax.lax.optimization_barrier(joined) if worth_duplex(joined) else joined
 
 

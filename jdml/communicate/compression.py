@@ -35,10 +35,11 @@ def default_topology(compression: Compression) -> str:
 
 
 def suits_one_message(compression: Compression, num_workers: int, sizes: Iterable[int]) -> bool:
-    """Whether an all-gather can replace the default two phases for leaves of these sizes.
+    """Checks whether one all-gather can replace the two-phase all-reduce for these leaf sizes.
 
-    Between two workers it sends no more bytes, and rounds once instead of twice. Sparse codecs are
-    left out, because they would select other elements.
+    The default all-reduce is an all-to-all followed by an all-gather. Between two workers, a single
+    all-gather sends no more bytes and quantizes once instead of twice. Sparse codecs are excluded,
+    because they would select different elements.
     """
     codec, _ = split_feedback(compression)
     if num_workers != 2 or not isinstance(codec, Codec) or codec.is_sparse:

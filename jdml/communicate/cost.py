@@ -95,10 +95,10 @@ def collective_cost(
     """Predicts hops, bytes and seconds of one collective on an f32 vector.
 
     ``seconds = num_hops * latency + bytes / bandwidth + coded / codec_rate``. The bytes are those
-    of the compiled program for a vector of this length. Not included is the padding of each leaf of
-    a pytree to whole blocks, and of a payload of 66 kB or more to whole lines (mostly of 128
-    bytes). The model assumes that each phase of an all-reduce, all-gather or all-to-all sends
-    ``K-1`` messages one after the other, as in a ring.
+    of the compiled program for a vector of this length. They exclude the padding of each leaf of
+    a pytree to whole blocks, and of a payload of 66 kB or more to a multiple of its packing width
+    (usually 128 bytes). The model assumes that each phase of an all-reduce, all-gather or
+    all-to-all sends ``K-1`` messages one after the other, as in a ring.
 
     Args:
       pattern: A topology of ``all_reduce_mean``, or ``"all_gather"``, ``"reduce_scatter"``,

@@ -47,8 +47,8 @@ def error_feedback(codec: Codec, two_sided: bool = True) -> ErrorFeedback:
     the workers' own gradients and partial sums are stored.
 
     The transformation that uses the codec has the residual in its state, one per worker. NaN and
-    infinity reach the mean but are not stored in the residual, because they would stay there for
-    ever.
+    infinity reach the mean but are not stored in the residual, because they would stay there
+    forever.
 
     **Learning rate.** If gradients are exchanged before the learning rate is applied, the residual
     is an error of gradients, as in the algorithms of Seide, Tang and PowerSGD. It is then
@@ -59,7 +59,7 @@ def error_feedback(codec: Codec, two_sided: bool = True) -> ErrorFeedback:
     :func:`~jdml.communicate.in_step_units`. At a constant learning rate there is no difference.
 
     Examples:
-      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. This example uses ``make_step`` directly:
 
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import mean_gradients

@@ -1,9 +1,13 @@
-"""The mean over the workers for Optax transformations, on local shards and with codec state.
+"""Averages pytrees over the workers from inside an Optax transformation.
 
-Gradients are left out of an exchange if the rest of the Optax chain ignores their means. The
-compiler removes an exact mean that nothing uses. It cannot do so with a codec, because leaves share
-messages, and residuals depend on all of them. The chain is therefore traced once with a scalar, a
-probe, added to each mean. A probe on which no result depends marks an ignored leaf.
+:func:`exchange_mean` runs an all-reduce on each device's local shards, and updates the state of the
+codec, such as the residual of error feedback.
+
+:func:`exchange_used` also skips gradients that the rest of the Optax chain ignores, such as those
+of frozen parameters. The compiler removes an unused exact mean, but not a compressed one, because
+leaves share messages and the residuals depend on all of them. :func:`find_ignored` therefore traces
+the chain once with a scalar input, a *probe*, added to each mean. If no output depends on a probe,
+its leaf is ignored.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,9 +26,10 @@ from jdml.communicate.wire import Wire, claim_equal, on_shards
 from jdml.sharding.paths import path_str
 
 ALONE_IN_A_ROUND = 1 << 24
-"""In an exact round between CPU processes, only leaves of so many elements are sent separately.
+"""Minimum number of elements for a leaf to get a separate all-reduce in an infrequent exchange.
 
-Each all-reduce takes two round trips, and the copy into one vector is made once in many steps.
+This applies to uncompressed exchanges between CPU processes; smaller leaves are concatenated. Each
+all-reduce takes two round trips, while the cost of concatenating is spread over many steps.
 """
 
 
@@ -59,8 +64,9 @@ def exchange_mean(
 ) -> tuple[PyTree, PyTree]:
     """Runs ``all_reduce_mean`` on local shards; returns ``(mean, new state)``.
 
-    Reducers get whole leaves instead, because they compress the matrices of the parameters.
-    ``is_round`` says that many steps lie between two exchanges (:data:`ALONE_IN_A_ROUND`).
+    Reducers, such as PowerSGD, get full leaves instead, because they compress the matrices of the
+    parameters. Set ``is_round`` if the exchange runs only once in many steps, as in local SGD (see
+    :data:`ALONE_IN_A_ROUND`).
     """
     wire = wire or Wire(None)
     bucket_elements = wire.bucket_elements
@@ -77,7 +83,8 @@ def exchange_mean(
         mean, residual, exact = mean_carrying(
             x, exact, axis, codec, chosen, key, residual, bucket_elements
         )
-        # After a message that it has shared with shards, its type differs between their devices.
+        # ``exact`` holds the step's metrics. They were sent together with local shards, so JAX
+        # types them as varying over the other mesh axes, although their values are replicated.
         return mean, residual, None if exact is None else claim_equal(exact, wire.other_axes)
 
     def reduce_without_state(x: PyTree, key: jax.Array | None, exact: Any) -> tuple[Any, ...]:
@@ -98,7 +105,7 @@ def exchange_mean(
 
 
 def _chosen_topology(shards: PyTree, axis: Axis, codec: Compression, wire: Wire) -> str | None:
-    """The topology of an exchange for which none is given; None for the codec's default."""
+    """Chooses a topology if the user gave none; returns None for the codec's default."""
     sizes = [x.size for x in jax.tree.leaves(shards)]
     if wire.one_message is None or not suits_one_message(codec, jax.lax.axis_size(axis), sizes):
         return None
@@ -107,7 +114,7 @@ def _chosen_topology(shards: PyTree, axis: Axis, codec: Compression, wire: Wire)
 
 
 def has_masks(opt_state: PyTree) -> bool:
-    """Whether the chain with this state treats some parameters differently from others."""
+    """Checks whether an Optax state contains a transformation that is masked to some leaves."""
 
     def is_mask(x: Any) -> bool:
         return isinstance(x, optax.MaskedState)
@@ -118,7 +125,12 @@ def has_masks(opt_state: PyTree) -> bool:
 def find_ignored(
     update: Callable[[dict[str, jax.Array]], PyTree], paths: Iterable[str]
 ) -> frozenset[str]:
-    """``Wire.ignored`` for ``update(probes)``, which runs the chain with these ``Wire.probes``."""
+    """Returns the paths of the leaves whose mean gradients the Optax chain does not use.
+
+    Args:
+      update: Runs the chain with its argument as ``Wire.probes``. It is traced, not executed.
+      paths: The leaf paths to test.
+    """
     probes = {path: jnp.zeros(()) for path in sorted(paths)}
     jaxpr = jax.make_jaxpr(update)(probes).jaxpr
     _, used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
@@ -128,7 +140,10 @@ def find_ignored(
 def exchange_used(
     tree: PyTree, state: PyTree, axis: Axis, codec: Compression, topology: str | None, wire: Wire
 ) -> tuple[PyTree, PyTree]:
-    """``exchange_mean``; for ignored leaves the mean is zero and the residual does not change."""
+    """Runs :func:`exchange_mean` on the leaves that are not in ``wire.ignored``.
+
+    Ignored leaves get a mean of zero and keep their residual. A reducer always gets all leaves.
+    """
     if isinstance(codec, Reducer) or not (wire.ignored or wire.probes):
         return exchange_mean(tree, state, axis, codec, topology, wire)
     ignored, probes = wire.ignored, wire.probes or {}

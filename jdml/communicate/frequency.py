@@ -12,7 +12,7 @@ from jdml._checks import check_int
 from jdml._typing import PyTree
 
 Every = int | Callable[[jax.Array], jax.Array]
-"""Number of steps between exchanges, or a function from the number of steps taken to it."""
+"""Number of steps between exchanges, or a schedule that maps the step count to that number."""
 
 
 def check_every(name: str, every: Every, *, schedules: bool = True) -> None:
@@ -104,7 +104,9 @@ def delayed(
         updates: PyTree, state: DelayedState, params: PyTree | None = None, **extra: Any
     ) -> tuple[PyTree, DelayedState]:
         oldest, *rest = (*state.waiting, updates)
-        if steps and extra.get("wire"):  # with this step's metrics, the exchange would wait for it
+        # If the exchange also sent this step's metrics, it would have to wait for this step's
+        # computation.
+        if steps and extra.get("wire"):
             extra["wire"] = dataclasses.replace(extra["wire"], cargo=None)
         out, inner_state = inner.update(oldest, state.inner, params, **extra)
         return out, DelayedState(tuple(rest), inner_state)

@@ -25,17 +25,17 @@ Exchange = Callable[[jax.Array], jax.Array]
 def compress_fsdp(
     rules: Rules, codec: Codec, *, gradients: Codec | None = None, axis: str = "fsdp"
 ) -> Rules:
-    """Rules under which FSDP gathers weights, and reduces their gradients, through a codec.
+    """Returns sharding rules that compress FSDP's weight gathers and gradient reductions.
 
     With n devices, of which device k stores the shard ``w_k`` and computes the gradient ``g_k`` of
-    its samples::
+    its examples::
 
         forward and backward pass use   (C(w_1), ..., C(w_n))
         device k receives               g_k[k] + Σ_{j ≠ k} C(g_j[k])
 
     The stored weights, the optimizer and checkpoints stay exact, and there is no further state.
     Pass the rules to ``make_step`` or ``use_rules``. ``jdml.models.Transformer`` follows them, as
-    does :func:`jdml.sharding.call_gathered`. For an unchanged model of your own, use
+    does :func:`jdml.sharding.call_gathered`. For an unmodified custom model, use
     :func:`jdml.rewrite.quantize_fsdp` instead.
 
     Args:
@@ -70,7 +70,10 @@ def compress_fsdp(
 
 
 def check_fsdp_codec(caller: str, codec: object) -> None:
-    """Refuses what cannot encode a weight equally in each gather."""
+    """Raises ``ValueError`` unless the codec is dense, stateless and deterministic.
+
+    Every all-gather of a weight must decode to the same values.
+    """
     if not isinstance(codec, Codec) or codec.needs_key or codec.is_sparse:
         raise ValueError(
             f"{caller}: expected a dense codec without state and random numbers, such as "
@@ -79,7 +82,7 @@ def check_fsdp_codec(caller: str, codec: object) -> None:
 
 
 def fsdp_request(axis: str, weights: Codec | None, gradients: Codec | None) -> QuantizationRequest:
-    """Asks a step for these codecs; None sends the values as they are."""
+    """Builds the request to quantize a step's FSDP collectives; None means no compression."""
 
     def bytes_per_element(codec: Codec | None) -> float:
         length = 2**16
@@ -93,7 +96,10 @@ def fsdp_request(axis: str, weights: Codec | None, gradients: Codec | None) -> Q
 
 @dataclasses.dataclass(frozen=True)
 class _Collectives:
-    """Implements :class:`jdml.sharding.rules.FsdpCodec`. Blocks follow the last dim of a shard."""
+    """Compressed collectives that implement :class:`jdml.sharding.rules.FsdpCodec`.
+
+    Quantization blocks run along the last dim of a shard.
+    """
 
     axis: str
     weights: Codec | None
@@ -104,7 +110,8 @@ class _Collectives:
 
     def gather(self, x: jax.Array, dim: int) -> jax.Array:
         def there(x: jax.Array) -> jax.Array:
-            # If the result were typed as equal on all devices, JAX would sum its gradients exactly.
+            # If the result were typed as replicated, JAX would add an uncompressed all-reduce of
+            # its gradient.
             return mark_varying(all_gather(x, self.axis, self.weights, dim=dim), self.axis)
 
         with jax.named_scope(GATHER_SCOPE):
@@ -125,13 +132,13 @@ class _Collectives:
         return _with_transpose(there, back)(x)
 
     def _parts(self, x: jax.Array, dim: int) -> jax.Array:
-        """Cuts ``dim`` into one part for each device, and stacks the parts in front."""
+        """Splits ``dim`` into one chunk per device, and stacks the chunks on a new leading dim."""
         shape = (*x.shape[:dim], jax.lax.axis_size(self.axis), -1, *x.shape[dim + 1 :])
         return jnp.moveaxis(x.reshape(shape), dim, 0)
 
 
 def _with_transpose(there: Exchange, back: Exchange) -> Exchange:
-    """``there``, whose gradient is sent by ``back``; rounding is treated as the identity."""
+    """Returns the collective ``there`` with ``back`` as its VJP (straight-through for rounding)."""
     both = jax.custom_vjp(there)
     both.defvjp(lambda x: (there(x), None), lambda _, gradient: (back(gradient),))
     return both

@@ -1,7 +1,9 @@
-"""Lets a step's metrics travel, exactly, in the message of its gradients.
+"""Sends a step's metrics, uncompressed, in the same message as its gradients.
 
-Between CPU processes every array of every collective blocks the workers for its own round trips.
-A loss and a norm would therefore make them wait three times in a step that needs one message.
+Between CPU processes, each array in a collective costs separate blocking round trips. Averaging a
+loss and a norm separately from the gradients would make the workers wait three times instead of
+once. The train step therefore passes its metrics to the Optax chain as ``Wire.cargo``, and
+``exchange_mean`` appends them to the gradient all-reduce if it can.
 """
 
 import jax
@@ -11,7 +13,7 @@ from jdml.sharding.divisibility import entry_to_axes
 
 
 class PiggybackedMetrics:
-    """A few numbers of each worker, whose means the first exchange of a chain computes too.
+    """Per-worker metrics to be averaged by the first suitable all-reduce in the Optax chain.
 
     Args:
       values: An f32 vector, inside the workers' ``shard_map``.
@@ -24,17 +26,20 @@ class PiggybackedMetrics:
         self._trace = get_opaque_trace_state()
 
     def offered_to(self, axis: str | tuple[str, ...]) -> jax.Array | None:
-        """The values, if an exchange that begins here is to carry them and call :meth:`deliver`."""
-        # An exchange in a branch, a loop or a jit could not hand its result out of that trace.
+        """Returns the values if the caller's all-reduce over ``axis`` may send them, else None.
+
+        A caller that sends them must pass their means to :meth:`deliver`.
+        """
+        # Inside a nested cond, loop or jit, storing the means here would leak a tracer.
         is_here = get_opaque_trace_state() == self._trace and entry_to_axes(axis) == entry_to_axes(
             self._axis
         )
         return self._values if is_here and self._means is None else None
 
     def deliver(self, means: jax.Array) -> None:
-        """Takes the means from the exchange that has carried the values."""
+        """Stores the means that an all-reduce has computed."""
         self._means = means
 
     def means(self) -> jax.Array:
-        """The means over the workers; they take an all-reduce if no exchange has carried them."""
+        """Returns the means over the workers, with a separate all-reduce if none were delivered."""
         return jax.lax.pmean(self._values, self._axis) if self._means is None else self._means

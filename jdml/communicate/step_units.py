@@ -29,11 +29,12 @@ def in_step_units(
 ) -> optax.GradientTransformationExtraArgs:
     """Runs an exchange on ``learning_rate * gradient``, and divides the result by that rate.
 
-    Some exchanges store values for later steps: the residual of
-    :func:`~jdml.communicate.error_feedback`, or the unsent elements of ``dgc``. If these are
-    gradients, they are multiplied by the learning rate of the later step that sends them, and part
-    of them is lost if the learning rate falls. With this function the stored values already include
-    the learning rate, ``p = gamma_t g + e``, and nothing is lost::
+    An exchange is an Optax transformation that averages gradients over the workers. Some exchanges
+    store values for later steps: the residual of :func:`~jdml.communicate.error_feedback`, or the
+    unsent elements of ``dgc``. If these are gradients, they are multiplied by the learning rate of
+    the later step that sends them, and part of them is lost if the learning rate falls. With this
+    function the stored values already include the learning rate, ``p = gamma_t g + e``, and nothing
+    is lost::
 
         optax.chain(
             in_step_units(mean_gradients("data", error_feedback(top_k(0.01))), schedule),
@@ -49,8 +50,8 @@ def in_step_units(
     Args:
       exchange: A transformation of gradients, such as ``mean_gradients`` or ``dgc``. If a codec has
         an absolute parameter (``threshold``), it applies to ``learning_rate * gradient``.
-      learning_rate: The learning rate of the optimizer that follows in the chain: a number or an
-        Optax schedule. In steps with learning rate 0 the result is zero, and stored values are
+      learning_rate: The learning rate of the optimizer that follows in the Optax chain: a number or
+        an Optax schedule. In steps with learning rate 0 the result is zero, and stored values are
         kept.
 
     State kept: that of ``exchange``.
@@ -75,12 +76,12 @@ def in_step_units(
     ) -> tuple[PyTree, StepUnitsState]:
         rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate
         rate = jnp.asarray(rate, jnp.float32)
-        counts = rate > 0
-        unit = jnp.where(counts, rate, 1)
-        moves = jax.tree.map(lambda g: (g * unit).astype(g.dtype), updates)
-        moves, inner_state = inner.update(moves, state.inner, params, **extra)
-        back = jax.tree.map(lambda u: jnp.where(counts, u / unit, 0).astype(u.dtype), moves)
-        kept = jax.tree.map(lambda new, old: jnp.where(counts, new, old), inner_state, state.inner)
-        return back, StepUnitsState(optax.safe_increment(state.steps), kept)
+        active = rate > 0
+        unit = jnp.where(active, rate, 1)
+        scaled = jax.tree.map(lambda g: (g * unit).astype(g.dtype), updates)
+        scaled, inner_state = inner.update(scaled, state.inner, params, **extra)
+        unscaled = jax.tree.map(lambda u: jnp.where(active, u / unit, 0).astype(u.dtype), scaled)
+        kept = jax.tree.map(lambda new, old: jnp.where(active, new, old), inner_state, state.inner)
+        return unscaled, StepUnitsState(optax.safe_increment(state.steps), kept)
 
     return optax.GradientTransformationExtraArgs(init, update)

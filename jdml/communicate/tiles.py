@@ -1,11 +1,11 @@
 """Represents vectors as matrices of whole TPU tiles, for collectives and codecs.
 
 A TPU stores a matrix in tiles of 8 × 128 elements. A few long rows, one for each worker, therefore
-have another memory layout than the same elements as blocks. Each conversion copies all data, with
-code whose size grows with the data. For a leaf of 67 MB, a two-phase int8 all-reduce over four
-workers was a program of 33 to 84 MB, which took 40 to 60 s to compile (v5e, libtpu 0.0.51). If the
-arrays keep the shape ``[rows, blocks, block]`` throughout, it is 1 MB and takes 2 s. On a CPU both
-layouts are the same.
+have a different memory layout than the same elements arranged as quantization blocks. Each
+conversion copies all data, with code whose size grows with the data. For a leaf of 67 MB, a
+two-phase int8 all-reduce over four workers was a program of 33 to 84 MB, which took 40 to 60 s to
+compile (v5e, libtpu 0.0.51). If the arrays keep the shape ``[rows, blocks, block]`` throughout, it
+is 1 MB and takes 2 s. On a CPU both layouts are the same.
 """
 
 import dataclasses
@@ -28,7 +28,11 @@ Exchange = Callable[..., tuple[jax.Array, jax.Array | None]]
 
 
 def tile_width(codec: Codec) -> int | None:
-    """The row length of the matrix: the codec's block size, if it is a multiple of a tile's row."""
+    """Returns the width of the matrix that represents a vector for this codec.
+
+    This is the codec's block size, or ``LANES`` for an elementwise codec. Returns None if the
+    blocks do not align with the rows of a tile.
+    """
     if codec.elementwise:
         return LANES
     width = getattr(codec, "block", None) or codec.granularity

@@ -1,6 +1,6 @@
-"""JAX's permutation, all-to-all and all-gather, in forms that use both directions of a link.
+"""Permutation, all-to-all and all-gather that keep links between CPU processes full duplex.
 
-On other platforms than CPUs, within one process and for short messages, these are JAX's own.
+On accelerators, within one process and for short messages, the functions call JAX's collectives.
 
 CPU processes communicate with Gloo. It sends a message only after the receiver has announced that
 it is ready, and announcements share one TCP connection with the data. In an all-to-all, all-gather
@@ -24,7 +24,7 @@ from jdml.sharding.platforms import platform
 Axis = str | tuple[str, ...]
 
 BYTES_PER_ROUND_TRIP = 1 << 16
-"""Both methods take more round trips; a message must have this many bytes for each of them."""
+"""Minimum message size in bytes for each extra round trip that a full-duplex method takes."""
 
 _DTYPES = ("uint8", "int8", "bfloat16", "float16", "uint32", "int32", "float32")
 
@@ -61,7 +61,13 @@ def between_processes() -> bool:
 
 
 def worth_duplex(x: jax.Array, num_messages: int = 1, round_trips: int = 1) -> bool:
-    """Whether ``x``, as so many messages, is worth ``round_trips`` additional round trips."""
+    """Checks whether ``x`` is sent through Gloo and is large enough for a full-duplex method.
+
+    Args:
+      x: The array to send. The result is False if its dtype is not supported.
+      num_messages: Number of messages into which ``x`` is split.
+      round_trips: Number of extra round trips that the method takes.
+    """
     return (
         x.dtype.name in _DTYPES
         and x.size * x.dtype.itemsize >= num_messages * round_trips * BYTES_PER_ROUND_TRIP
@@ -70,7 +76,7 @@ def worth_duplex(x: jax.Array, num_messages: int = 1, round_trips: int = 1) -> b
 
 
 def swap(x: jax.Array, axis: Axis) -> jax.Array:
-    """The other worker's ``x``, for an axis of two workers: ``(own + other) - own`` on the bits.
+    """Swaps ``x`` between two workers, by computing ``(local + other) - local`` on its bits.
 
     Sums of unsigned integers wrap around, so the result is exact. An all-reduce between two workers
     sends each half of the array once, which is the size of ``x``.
@@ -91,7 +97,9 @@ def swap(x: jax.Array, axis: Axis) -> jax.Array:
 
 
 def cycles(num_workers: int) -> np.ndarray:
-    """Rounds in which each worker sends to all others; of three or more, no two to each other.
+    """Returns a schedule of permutations in which every worker sends to every other worker.
+
+    With three or more workers, no two workers send to each other in the same round.
 
     For two workers or an odd number K, these are the K-1 shifts. Otherwise the shift by K/2 would
     pair the workers. Walecki's K-1 zigzag cycles are used instead, each in both directions, in
@@ -112,7 +120,7 @@ def cycles(num_workers: int) -> np.ndarray:
 
 
 def scatter_rows(rows: jax.Array, axis: Axis) -> jax.Array:
-    """Sends row k of ``[num_workers, ...]`` to worker k; returns the rows by their senders."""
+    """Sends row k of ``[num_workers, ...]`` to worker k; returns the rows ordered by sender."""
     if len(rows) != jax.lax.axis_size(axis) or not _in_rounds(rows, axis):
         return jax.lax.all_to_all(rows, axis, 0, 0, tiled=True)
     return _along_cycles(rows, axis)
@@ -127,20 +135,20 @@ def scatter_to_others(rows: jax.Array, axis: Axis) -> jax.Array:
 
 
 def with_own_row(rows: jax.Array, axis: Axis) -> jax.Array:
-    """Inserts a row of arbitrary content for the worker among the rows of the others."""
+    """Inserts a placeholder row at this worker's index among the other workers' rows."""
     early, late = jnp.concatenate([rows, rows[:1]]), jnp.concatenate([rows[:1], rows])
     return jnp.where(_before_own(early, axis), early, late)
 
 
 def gather_rows(rows: jax.Array, axis: Axis) -> jax.Array:
     """Concatenates the workers' rows; the result is replicated in JAX's types."""
-    # Rows may be equal on all workers, as a first state of zeros is; JAX refuses to gather those.
+    # JAX rejects an all-gather of replicated values, such as an initial state of zeros.
     rows = mark_varying(rows, axis)
 
     def by_jax(rows: jax.Array) -> jax.Array:
         return jax.lax.all_gather(rows, axis, tiled=True, to="invarying")
 
-    # Gloo's all-gather is a ring, in which more than two workers do not send to each other.
+    # Gloo's all-gather is a ring, so workers send to each other only if there are exactly two.
     if jax.lax.axis_size(axis) != 2 or not worth_duplex(rows):
         return by_jax(rows)
 
@@ -155,6 +163,7 @@ def gather_rows(rows: jax.Array, axis: Axis) -> jax.Array:
 
 
 def _before_own(rows: jax.Array, axis: Axis) -> jax.Array:
+    """Returns a mask of the rows whose index is below this worker's index."""
     return jax.lax.broadcasted_iota(jnp.int32, rows.shape, 0) < jax.lax.axis_index(axis)
 
 
@@ -169,7 +178,7 @@ def _in_rounds(rows: jax.Array, axis: Axis) -> bool:
 
 
 def _along_cycles(rows: jax.Array, axis: Axis) -> jax.Array:
-    """An all-to-all of permutations; ``rows`` may or may not include the worker's own."""
+    """Runs an all-to-all as a series of permutations; ``rows`` may omit the local row."""
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
     if len(rows) == 1:
         return swap(rows, axis)

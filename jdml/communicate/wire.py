@@ -1,9 +1,10 @@
 """Gives Optax transformations access to the mesh and to the local shards of leaves.
 
-The ``update`` of a transformation runs in a region in which the worker axis is manual and all other
-mesh axes are automatic, so it gets whole leaves. A codec, however, must get each device's own
-shard; otherwise XLA's partitioner would first gather the leaf over the other axes.
-:func:`on_shards` opens an inner region for this purpose.
+The ``update`` of a transformation runs in a ``shard_map`` in which the worker (data-parallel) axis
+is manual and all other mesh axes are automatic, so it sees full leaves. A compression codec,
+however, must get each device's local shard; otherwise XLA's partitioner would first gather the leaf
+over the other axes. :func:`on_shards` opens a nested ``shard_map`` for this purpose, using the
+partition specs in :class:`Wire`.
 """
 
 import dataclasses
@@ -28,8 +29,8 @@ class NewParams:
 
     A transformation that knows the new parameters ``y`` must still return the update ``y - x``.
     Adding it to x would read both arrays again and add a rounding error. The transformation
-    therefore also stores ``y`` here, under the identity of the update array. If the chain returns
-    this same array, ``y`` is used, and the compiler removes the difference. If a later
+    therefore also stores ``y`` here, under the identity of the update array. If the Optax chain
+    returns this same array, ``y`` is used, and the compiler removes the difference. If a later
     transformation changes the update, it is applied as usual.
     """
 
@@ -53,10 +54,14 @@ class NewParams:
 
 @dataclasses.dataclass(eq=False)
 class OneMessage:
-    """Lets two workers exchange a codec's payloads in one message, if no topology is given.
+    """Permission to replace a two-phase all-reduce between two workers with one all-gather.
 
-    That rounds differently from two phases, so only a step that knows how its run has begun allows
-    it. ``is_used`` says whether a trace of the chain has found such an exchange.
+    It applies to compressed exchanges without an explicit topology. The two algorithms round
+    differently, so a step allows it only with the behavior flag ``one_message_exchange``. Older
+    runs then resume with unchanged results.
+
+    Attributes:
+      is_used: Whether tracing the Optax chain has made such a replacement.
     """
 
     is_used: bool = False
@@ -65,7 +70,7 @@ class OneMessage:
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Wire:
-    """The optional argument ``wire`` of ``update``, for all transformations that communicate.
+    """Per-step context, passed as ``update(..., wire=...)`` to transformations that communicate.
 
     ``jdml.train.make_step`` passes it. Without it, for example in your own ``shard_map``, leaves
     are treated as local shards.
@@ -78,14 +83,17 @@ class Wire:
       bucket_elements: See :func:`jdml.communicate.all_reduce_mean`.
       ignored: Paths of the leaves whose mean gradients the rest of the chain does not use.
       probes: Scalars to add to the mean gradients, by path, while ``ignored`` is determined.
-      share: f32 scalar, this worker's count relative to the mean count, by which its gradients are
-        already multiplied (``jdml.train.with_count``); ``None`` if workers are not weighed.
-      averaged: Whether the step has taken the mean over the workers itself, as a private one does.
-      has_workers: False in a step that is one program on the whole batch.
-      skip_mean: For a reference on one device. ``mean_gradients`` then calls it with its codec and
-        the gradients, and returns these as they are.
-      one_message: ``None`` keeps the codec's default topology also for two workers.
-      cargo: The step's metrics, for the first exchange to carry.
+      share: f32 scalar, this worker's count (of examples or tokens) relative to the mean count, by
+        which its gradients are already multiplied (``jdml.train.with_count``); ``None`` if workers
+        are not weighted.
+      averaged: Whether the step has already averaged the gradients over the workers, as a
+        differentially private step does.
+      has_workers: False in a step that computes on the global batch, without a manual worker axis.
+      skip_mean: A callback for single-device reference runs. If it is set, ``mean_gradients`` calls
+        it with the codec and the gradients, and returns the gradients unchanged.
+      one_message: Allows two workers to use a single all-gather; ``None`` keeps the codec's default
+        topology.
+      cargo: The step's metrics, to be averaged in the same message as the first exchange.
     """
 
     key: jax.Array | None

@@ -1,11 +1,11 @@
 """The interfaces of codecs, which encode rows of floats to a payload, and of reducers.
 
-A codec is a frozen dataclass without state. It encodes each row of a matrix independently, without
-common scales or indices, because a collective sends each row to another worker. State that is kept
-between rounds, such as the residual of error feedback, belongs to the transformation that uses the
-codec.
+A codec compresses arrays for communication, and a payload is its compressed output. A codec is a
+frozen dataclass without state. It encodes each row of a matrix independently, without common scales
+or indices, because a collective sends each row to another worker. State that is kept between
+rounds, such as the residual of error feedback, belongs to the transformation that uses the codec.
 
-A codec encodes rows, and any collective can send them. A reducer, in contrast, chooses itself what
+A codec encodes rows, and any collective can send them. A reducer, in contrast, decides what
 the workers exchange; PowerSGD, for example, exchanges two thin factors of each matrix. Reducers are
 used in place of a codec. They keep state between rounds and include error feedback.
 """
@@ -183,7 +183,7 @@ class Reducer(abc.ABC):
 
     @abc.abstractmethod
     def init(self, tree: PyTree) -> Any:
-        """The initial state, a ``NamedTuple``, for trees like ``tree`` (whole leaves).
+        """The initial state, a ``NamedTuple``, for trees like ``tree`` (full leaves, not shards).
 
         It has the compression error for error feedback in a field called ``residual``.
         """
@@ -197,7 +197,7 @@ class Reducer(abc.ABC):
         It must be called inside a ``shard_map`` in which ``axis`` is manual.
 
         Args:
-          tree: Float arrays. They are whole leaves, which may be sharded over automatic mesh axes.
+          tree: Float arrays. They are full leaves, which may be sharded over automatic mesh axes.
           state: From :meth:`init` or the last round.
           axis: The worker axis or axes.
           key: Random key, the same on every worker.
@@ -211,13 +211,19 @@ class Reducer(abc.ABC):
         axis: str | tuple[str, ...],
         key: jax.Array | None,
     ) -> tuple[PyTree, Any, jax.Array | None]:
-        """:meth:`reduce_mean`, and the mean of the f32 vector ``exact`` if it can carry that."""
+        """Runs :meth:`reduce_mean`, and also averages the f32 vector ``exact`` if supported.
+
+        A subclass can send ``exact``, such as a step's metrics, uncompressed in the same messages.
+
+        Returns:
+          ``(mean, new state, mean of exact)``. The last item is None if ``exact`` was not sent.
+        """
         del exact
         return *self.reduce_mean(tree, state, axis, key), None
 
     @abc.abstractmethod
     def alone(self, tree: PyTree, state: Any) -> tuple[PyTree, Any]:
-        """As :meth:`reduce_mean`, for a single worker and without collectives.
+        """Replaces :meth:`reduce_mean` for a single worker, without any collective.
 
         Nothing is compressed: the result is ``tree`` plus the residual, and the new residual is
         zero.

@@ -1,8 +1,9 @@
 """Bit masks of rows, packed into 32-bit words, with vectorized operations on them.
 
-XLA has no fast operation on CPU for the indices where a mask is true: it would need a sort, or a
-cumulative sum over all elements. With 32 mask bits to a word, 4 Mi elements need 131,072 words.
-Packing them runs at memory speed, and the cumulative sum only covers the words.
+Sparse codecs, such as top-k, need the indices at which a mask is true. XLA has no fast operation
+for this on CPU: it would need a sort, or a cumulative sum over all elements. With 32 mask bits to a
+word, 4 Mi elements need 131,072 words. Packing them runs at memory speed, and the cumulative sum
+only covers the words.
 """
 
 import dataclasses
@@ -19,8 +20,8 @@ class BitLayout:
 
     A row has ``groups`` groups of ``32 * width`` elements, and a group has ``width`` words. Bit i
     of word w represents element ``i * width + w`` of the group, so that words are packed from 32
-    contiguous runs of elements. The *place* of an element is ``32 * word + bit``. Elements close to
-    each other have places close to each other.
+    contiguous runs of elements. The *place* of an element is its bit position in the packed row,
+    ``32 * word + bit``. Elements close to each other have places close to each other.
     """
 
     groups: int
@@ -51,9 +52,9 @@ class BitLayout:
         four times as long.
         """
         bits = mask.reshape(-1, 32, self.width).astype(jnp.int8)
-        few = jnp.sum(bits, axis=1, dtype=jnp.int8).astype(jnp.int32)
-        few = few.reshape(mask.shape[0], self.groups, self.width)
-        return jnp.sum(jnp.sum(few, axis=1, dtype=jnp.int32), axis=1, dtype=jnp.int32)
+        partial_counts = jnp.sum(bits, axis=1, dtype=jnp.int8).astype(jnp.int32)
+        partial_counts = partial_counts.reshape(mask.shape[0], self.groups, self.width)
+        return jnp.sum(jnp.sum(partial_counts, axis=1, dtype=jnp.int32), axis=1, dtype=jnp.int32)
 
     def elements(self, places: jax.Array) -> jax.Array:
         """Converts places to element indices, int32; a place past the end stays past the end."""
@@ -89,7 +90,7 @@ def first(words: jax.Array, n: jax.Array) -> jax.Array:
 
 
 def places(words: jax.Array, num_slots: int) -> jax.Array:
-    """Places of the first ``num_slots`` set bits of each row, ascending, int32.
+    """Returns the positions of the first ``num_slots`` set bits of each row, ascending, int32.
 
     If a row has fewer set bits, the remaining slots have the place past the end.
     """
@@ -98,8 +99,8 @@ def places(words: jax.Array, num_slots: int) -> jax.Array:
         counts = _counts(words)
         before = jnp.cumsum(counts, dtype=jnp.int32) - counts
         number = jnp.arange(words.size, dtype=jnp.int32)
-        # Each non-empty word writes its number to the first of its slots. The slots up to that of
-        # the next non-empty word also belong to it.
+        # Each nonzero word writes its index to its first output slot. The cumulative maximum then
+        # fills the following slots, up to the first slot of the next nonzero word.
         slot = jnp.where(counts > 0, before, num_slots)
         word = jnp.zeros(num_slots, jnp.int32).at[slot].set(number, mode="drop")
         word = jax.lax.cummax(word)

@@ -1,9 +1,14 @@
 """Base classes of block-wise quantizers: a few scales per block, and a short code per element.
 
+A *row* is one message to be encoded, and a *block* is a group of consecutive elements that share a
+scale. If several codes fit into a byte, the row is split into as many equal segments, called
+*runs*, and each byte holds one code from each run. A *grid* holds the parameters that map between a
+block's codes and values.
+
 Padding to whole blocks enlarges the payload of a small model. 28,768 elements among eight workers
 are rows of 3,596; with blocks of 512 and two codes per byte, they would be padded to 4,096, a
-seventh more. Here such a row is cut into runs of equal length. Each run is padded with zeros only
-for encoding, and the codes of these zeros are not sent.
+seventh more. :class:`ShortRows` instead splits such a row into runs of equal length. Each run is
+padded with zeros only for encoding, and the codes of these zeros are not sent.
 """
 
 import abc
@@ -27,18 +32,18 @@ Grid = Any
 class BlockCodes(Codec):
     """A quantizer with codes of 1, 2, 4 or 8 bits, and a separate grid for each block.
 
-    Several short codes share a byte. With ``p`` codes per byte, a row is cut into ``p`` runs of
+    Several short codes share a byte. With ``p`` codes per byte, a row is split into ``p`` runs of
     whole blocks, and each byte has one code of each run.
 
     XLA compiles encoding and decoding to a single vectorized CPU loop each if two rules hold. Runs
-    must be cut before any computation, so that each is read sequentially, and arrays must keep the
-    shape ``[rows, blocks, block]`` until the end. With a reshape or a late cut the same arithmetic
-    is ten times slower.
+    must be sliced before any computation, so that each is read sequentially, and arrays must keep
+    the shape ``[rows, blocks, block]`` until the end. With a reshape or a later slice the same
+    arithmetic is ten times slower.
     """
 
     block: int
     lines_per_block: ClassVar[int] = 1
-    """Number of lines into which a block is cut; a run consists of whole lines.
+    """Number of equal segments (lines) in a block; a run consists of whole lines.
 
     Codecs with large blocks use more than one line."""
 
@@ -123,7 +128,7 @@ class BlockCodes(Codec):
         num_rows = payload["codes"].shape[0]
         if num_rows > 32:
             return sum_rows(self.decode_rows(payload, length))
-        # Rows are cut before decoding (see the class docstring), and summed run by run.
+        # Rows are sliced before decoding (see the class docstring), and summed run by run.
         rows = [jax.tree.map(lambda x, k=k: x[k : k + 1], payload) for k in range(num_rows)]
         runs = [self._decode_runs(row) for row in rows]
         totals = [sum(run[1:], run[0]) for run in zip(*runs, strict=True)]
@@ -147,13 +152,21 @@ class BlockCodes(Codec):
         return length * self.width // 8 + self.scale_bytes * (length // self.block)
 
     def _root_mean_square(self, blocks: jax.Array, clip: float | None = None) -> jax.Array:
-        """Of each block; with ``clip`` that multiple of it, but at most the largest magnitude."""
+        """Returns the root mean square (RMS) of each block.
+
+        With ``clip``, returns ``min(clip * RMS, absolute maximum)`` instead.
+        """
         top = largest(blocks)
-        by = lift_for(top)
-        lifted = lift_one(top, by)
-        parts = lift(blocks, jax.tree.map(lambda x: x[..., None], by)) * over(1, lifted)[..., None]
-        share = jnp.sqrt(total(parts * parts) / self.block)
-        return lower(lifted * (share if clip is None else jnp.minimum(clip * share, 1)), by)
+        scaling = lift_for(top)
+        lifted = lift_one(top, scaling)
+        normalized = (
+            lift(blocks, jax.tree.map(lambda x: x[..., None], scaling)) * over(1, lifted)[..., None]
+        )
+        relative_rms = jnp.sqrt(total(normalized * normalized) / self.block)
+        return lower(
+            lifted * (relative_rms if clip is None else jnp.minimum(clip * relative_rms, 1)),
+            scaling,
+        )
 
 
 class PartsOfLargest(BlockCodes):
@@ -206,13 +219,15 @@ def check_block(name: str, block: Any, multiple_of: int = 1) -> None:
 
 
 class ShortRows(BlockCodes):
-    """Base class for block codes whose scale is not affected by zeros, such as a maximum.
+    """Base class of quantizers that avoid sending the padding of short rows.
+
+    The scale must be unaffected by added zeros, as a maximum is.
 
     Short blocks need an additional copy of the row. Long rows are therefore padded to whole blocks.
     """
 
     most_fill: ClassVar[float] = 1 / 512
-    """A row is padded to whole blocks if this adds at most this share of its length."""
+    """A row is padded to whole blocks if this adds at most this fraction of its length."""
 
     @property
     def _num_runs(self) -> int:
@@ -250,7 +265,7 @@ class ShortRows(BlockCodes):
         return fill_up(x, x.shape[-1] + -x.shape[-1] % self.block, "zeros")
 
     def _decode_short(self, decode: Any, payload: dict[str, jax.Array], length: int) -> jax.Array:
-        """Decodes whole blocks, with code 0 for the padding, and cuts the padding off each run."""
+        """Decodes whole blocks, with code 0 for the padding, and strips each run's padding."""
         codes = self._whole_blocks(payload["codes"])
         blocks = codes.reshape(len(codes), -1, self.block)
         rows = decode(payload | {"codes": blocks}, self._num_runs * codes.shape[1])
@@ -266,14 +281,14 @@ def round_to_int(x: jax.Array) -> jax.Array:
     because it also handles numbers out of range.
     """
     # jnp.round makes the codes equal on all devices. Without it, a device that fuses the sum with a
-    # preceding product would round once, and others twice.
+    # preceding multiplication would round once, and others twice.
     return bits_of(jnp.round(x) + jnp.float32(12582912.0))
 
 
 def uniform(key: jax.Array, shape: tuple[int, ...], num_runs: int = 1) -> list[jax.Array]:
     """Uniform random numbers in [-1/2, 1/2), f32 multiples of 2^-24.
 
-    Returns an array of ``shape``, cut along dim 1 into ``num_runs`` arrays.
+    Returns an array of ``shape``, split along dim 1 into ``num_runs`` arrays.
 
     This is a counter-based generator (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3",
     SC 2011). It applies the finalizer of MurmurHash3 (Appleby 2011) twice: to the element's

@@ -86,10 +86,10 @@ class BlockInt(BlockCodes):
             unused = 8 - self.bits
             codes = (codes << unused).astype(jnp.int8) >> unused
         # For each possible number of steps, the last level is exactly 1, so the extreme values of a
-        # block are decoded exactly. Blocks with NaN or infinity stay not finite.
+        # block are decoded exactly. Blocks with NaN or infinity stay non-finite.
         part = codes.astype(jnp.float32) * jnp.float32(1 / self.num_steps)
         # The maximum has no effect on the values. It keeps XLA from combining the constants of the
-        # two products (jax 0.10.2 does), which would add a rounding error to the last level.
+        # two multiplications (jax 0.10.2 does), which would add a rounding error to the last level.
         if low is None:
             return lower(jnp.maximum(part, -1) * high, by)
         part = jnp.minimum(part, 1)

@@ -80,9 +80,10 @@ def e3m0(block: int = 512) -> E3M0:
 
     Rows are padded to whole pairs of blocks (two codes share a byte) if this adds at most 1/512.
     Shorter rows end in short blocks, so that the payload of a small model is not padded. A block
-    may then contain the end of one leaf and the beginning of the next. In such a block, elements of
-    2^-8 of their neighbors are only sent with the help of :func:`jdml.communicate.error_feedback`.
-    :func:`e3m0_row` has one scale for a whole message, which takes no extra bytes.
+    may then contain the end of one leaf and the beginning of the next. In such a block, elements
+    that are 2^-8 times as large as their neighbors are sent only through
+    :func:`jdml.communicate.error_feedback`. :func:`e3m0_row` has one scale for a whole message,
+    which takes no extra bytes.
 
     Args:
       block: Number of consecutive elements that share a scale.
@@ -158,7 +159,7 @@ def e3m0_row() -> E3M0Row:
     """:func:`e3m0` with one scale for a whole row, which is sent inside the codes.
 
     A row is one message from one worker to another. In a two-phase all-reduce among K workers, it
-    has a K-th of the model, or of 2^20 elements of it.
+    holds 1/K of the model, or of a bucket of 2^20 elements.
 
     A byte has two codes. The eight bits of the scale are embedded in the first eight bytes of a
     row. Their elements are limited to zero and five powers of two, ``±2^(e-4), ..., ±2^e``, instead

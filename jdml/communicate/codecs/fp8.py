@@ -39,28 +39,30 @@ class Fp8(PartsOfLargest):
         return _FORMATS[self.format].largest
 
     def round(self, x: jax.Array, noise: jax.Array | None) -> jax.Array:
+        """Rounds scaled f32 values to the FP8 format, and returns their bit patterns."""
         mantissa, bias, _ = _FORMATS[self.format]
         bits = bits_of(x)
-        size = bits & ~SIGN
-        cut = 23 - mantissa
+        magnitude = bits & ~SIGN
+        dropped = 23 - mantissa
         # Round to nearest, ties to even: add half a unit of the last remaining bit, minus one bit
         # if the last remaining bit is 0.
-        rounded = (size + ((1 << (cut - 1)) - 1) + ((size >> cut) & 1)) >> cut
+        rounded = (magnitude + ((1 << (dropped - 1)) - 1) + ((magnitude >> dropped) & 1)) >> dropped
         normal = rounded - ((127 - bias) << mantissa)
         # Subnormal numbers of the format are multiples of a fixed step. Adding a float whose last
         # bit has the value of one step gives this multiple.
-        one = jnp.float32(2.0 ** (1 - bias - mantissa + 23))
-        few = bits_of(jnp.abs(x) + one) - bits_of(one)
-        code = jnp.where(jnp.abs(x) < 2.0 ** (1 - bias), few, normal)
+        offset = jnp.float32(2.0 ** (1 - bias - mantissa + 23))
+        subnormal = bits_of(jnp.abs(x) + offset) - bits_of(offset)
+        code = jnp.where(jnp.abs(x) < 2.0 ** (1 - bias), subnormal, normal)
         return code | ((bits >> 24) & 0x80)
 
     def part(self, codes: jax.Array) -> jax.Array:
+        """Decodes FP8 bit patterns to fractions of the block's absolute maximum, in [-1, 1]."""
         mantissa, bias, largest = _FORMATS[self.format]
         code = codes.astype(jnp.int32)
-        size = code & 0x7F
-        normal = float_of((size << (23 - mantissa)) + ((127 - bias) << 23))
-        few = size.astype(jnp.float32) * jnp.float32(2.0 ** (1 - bias - mantissa))
-        value = jnp.where(size < 1 << mantissa, few, normal) * jnp.float32(1 / largest)
+        magnitude = code & 0x7F
+        normal = float_of((magnitude << (23 - mantissa)) + ((127 - bias) << 23))
+        subnormal = magnitude.astype(jnp.float32) * jnp.float32(2.0 ** (1 - bias - mantissa))
+        value = jnp.where(magnitude < 1 << mantissa, subnormal, normal) * jnp.float32(1 / largest)
         return float_of(bits_of(value) | ((code & 0x80) << 24))
 
 

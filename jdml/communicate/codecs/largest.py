@@ -1,11 +1,15 @@
 """Finds the k elements of largest magnitude in each row, exactly and without sorting.
 
+The top-k and threshold codecs use this module. Selected elements are returned as a packed bit mask,
+or as *places*: bit positions in that mask, which ``BitLayout.elements`` converts to indices.
+
 Magnitudes are compared by the integer value of the bits of ``|x|``. This order also includes
 subnormal numbers, which XLA's float arithmetic treats as zero. Infinity is larger than all finite
 numbers, and NaN is larger than infinity, so elements that are not finite are always selected.
 
-On CPUs and TPUs the search ends as soon as it can. On GPUs, where the host would wait in each of
-its turns, it has a fixed number of passes (``_by_digits``). Both select the same elements.
+On CPUs and TPUs the search ends as soon as it can. On GPUs, where the host would wait for the
+device in every loop iteration, the search takes a fixed number of passes (``_by_digits``). Both
+select the same elements.
 """
 
 from collections.abc import Callable
@@ -71,10 +75,11 @@ def largest_words(rows: jax.Array, layout: BitLayout, k: int) -> jax.Array:
 
 
 def _by_digits(rows: jax.Array, layout: BitLayout, k: int, floor: int) -> jax.Array:
-    """``largest_words`` by radix selection: finds the k-th magnitude from its highest bits on."""
+    """Returns the top-k bit mask by radix selection, starting at the most significant bits."""
 
     def bits_with(bound: jax.Array) -> tuple[jax.Array, jax.Array]:
-        # As in ``_by_bisection``. Unsigned, because the last trials can exceed ``_TOP``.
+        # The barrier keeps XLA from hoisting the bits out of the loop. They are unsigned because
+        # the last trial thresholds can exceed ``_TOP``.
         again, bound = jax.lax.optimization_barrier((rows, bound))
         return magnitude_bits(again).astype(jnp.uint32), bound[:, None]
 
@@ -93,6 +98,7 @@ def _by_digits(rows: jax.Array, layout: BitLayout, k: int, floor: int) -> jax.Ar
 
 
 def _by_candidates(rows: jax.Array, layout: BitLayout, k: int, floor: int) -> jax.Array:
+    """Returns the top-k places, first narrowing rows to about 1.5 k candidates if k is small."""
     num_candidates = k + k // 2 + 32
     if 4 * num_candidates > layout.num_places:
         return places(_by_bisection(rows, layout, k, k, floor), k)
@@ -123,7 +129,7 @@ def _by_bisection(rows: jax.Array, layout: BitLayout, k: int, limit: int, floor:
         low, high, num_low = _halve(count_from, like, k, limit, floor, tried)
 
         def cut() -> jax.Array:
-            """Removes elements if there are too many; those between the bounds are equal."""
+            """Drops elements that are tied at the threshold, until at most ``limit`` remain."""
             low_words, above = layout.words(at_least(low)), layout.words(at_least(high))
             some = above | first(low_words & ~above, limit - count_from(high))
             return jnp.where((num_low > limit)[:, None], some, low_words)
@@ -167,7 +173,7 @@ def _sampled_bound(rows: jax.Array, wanted: int, floor: int) -> jax.Array | None
 
 
 def _halve_bits(bits: jax.Array, k: int, limit: int, floor: int) -> Bounds:
-    """:func:`_halve` for a few magnitudes, which are stored as ``bits``."""
+    """Runs :func:`_halve` on a small array of precomputed magnitude bits."""
     return _halve(
         lambda x: jnp.sum(bits >= x[:, None], axis=1, dtype=jnp.int32), bits[:, 0], k, limit, floor
     )

@@ -66,8 +66,8 @@ def lift(x: jax.Array, by: Lift) -> jax.Array:
 
 def lift_one(x: jax.Array, by: Lift) -> jax.Array:
     """:func:`lift` for one number per block, computed as a quotient (see :func:`lift_for`)."""
-    few = _is_subnormal(x)
-    return jnp.where(few, _count(x), x) / jnp.where(few, 1 / by.unit, by.inverse)
+    subnormal = _is_subnormal(x)
+    return jnp.where(subnormal, _count(x), x) / jnp.where(subnormal, 1 / by.unit, by.inverse)
 
 
 def lower(y: jax.Array, by: Lift) -> jax.Array:

@@ -44,10 +44,10 @@ class OneBit(BlockCodes):
         num_negative = total((bits_of(blocks) >> 31) & 1)
         negative = total(jnp.minimum(lifted, 0)) / jnp.maximum(num_negative, 1)
         positive = total(jnp.maximum(lifted, 0)) / jnp.maximum(self.block - num_negative, 1)
-        nothing = top - top  # 0, or NaN if the block has an infinity
+        zero_or_nan = top - top  # 0, or NaN if the block has an infinity
         return {
-            "negative": lower(negative + nothing, by),
-            "positive": lower(positive + nothing, by),
+            "negative": lower(negative + zero_or_nan, by),
+            "positive": lower(positive + zero_or_nan, by),
         }
 
     def grid(self, scales: dict[str, jax.Array]) -> dict[str, jax.Array]:
@@ -89,6 +89,6 @@ def one_bit(block: int = 1024, scale: str = "mean") -> OneBit:
     a mean per sign ``1 + 64 / block`` (0.0332).
 
     Reference: Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019 (scaled sign); Seide et
-    al., "1-bit stochastic gradient descent", Interspeech 2014 (mean per sign, of a column there).
+    al., "1-bit stochastic gradient descent", Interspeech 2014 (mean per sign, computed per column).
     """
     return OneBit(block, scale)

@@ -1,9 +1,9 @@
 """Orthonormalizes the rows of many thin matrices, by Gram-Schmidt on their Gram matrices.
 
-The sequential computation runs on ``r × r`` Gram matrices, which are stacked for all leaves. For
-any rank r, a pass takes two products per matrix, plus one small all-reduce if the long dim is
-sharded. The alternatives communicate more: Householder QR gathers a sharded matrix, and row-by-row
-Gram-Schmidt needs an all-reduce for each row.
+PowerSGD uses this for its low-rank factors. The sequential computation runs on ``r × r`` Gram
+matrices, which are stacked for all leaves. For any rank r, a pass takes two matmuls per matrix,
+plus one small all-reduce if the long dim is sharded. The alternatives communicate more: Householder
+QR gathers a sharded matrix, and row-by-row Gram-Schmidt needs an all-reduce for each row.
 
 The condition number of a Gram matrix is the square of that of the matrix. After one pass, which is
 Cholesky-QR, the rows are therefore not exactly orthogonal. Two passes are enough for condition
@@ -19,11 +19,13 @@ import jax.numpy as jnp
 from jdml.communicate.wire import varying_axes
 
 _UNRESOLVED = 1e-5
+"""Threshold for the squared norm of a unit row after earlier rows are projected out.
+
+Below it, the rounding errors of the f32 Gram matrix are too large, so normalizing the row is left
+to the next pass.
+"""
 _DEAD = 1e-3
-"""Thresholds for the squared length that is left of a unit row after its projections onto earlier
-rows are subtracted. Below the first one, rounding errors of the f32 Gram matrix are too large, and
-the row is not normalized before the next pass. Below the second one, which is for the last pass,
-the rest is only rounding error."""
+"""The threshold for the last pass. A row below it is only rounding error, and is set to zero."""
 
 
 def orthonormal_rows(
@@ -129,9 +131,11 @@ def _gram_schmidt(gram: jax.Array, floor: float, keep: bool) -> jax.Array:
         column = jax.lax.dynamic_index_in_dim(gram, k, 2, keepdims=False)
         overlaps = product(t, column, 1, [2], [1])
         row = (jnp.arange(rank) == k) - product(overlaps, t, 1, [1], [1])
-        left = product(product(row, gram, 1, [1], [1]), row, 1, [1], [1])[:, None]
-        gone = left <= floor
-        row = jnp.where(gone, row if keep else 0, row / jnp.sqrt(jnp.where(gone, 1, left)))
+        norm_sq = product(product(row, gram, 1, [1], [1]), row, 1, [1], [1])[:, None]
+        is_small = norm_sq <= floor
+        row = jnp.where(
+            is_small, row if keep else 0, row / jnp.sqrt(jnp.where(is_small, 1, norm_sq))
+        )
         return jax.lax.dynamic_update_index_in_dim(t, row, k, 1)
 
     t = jax.lax.fori_loop(0, rank, orthogonalise, gram - gram)

@@ -1,10 +1,11 @@
 """Packs the arrays of a payload into one byte buffer per row, so that they need one collective.
 
-The bytes of elements are stored in planes: first the lowest byte of all elements, then the second
-byte of all, and so on. If the bytes of an element were adjacent, they would form a dim of size 4. A
-TPU pads it to tiles of 128 and processes each element separately: for 65,536 scales, this took 5 MB
-of program and 8 s of compilation, twice in each exchange (v5e, libtpu 0.0.51). Planes only need
-shifts. Values with less than 8 bits are packed into bytes in the same way.
+A payload is the output of a codec, such as codes and scales, with one row per message. The bytes of
+elements are stored in planes: first the lowest byte of all elements, then the second byte of all,
+and so on. If the bytes of an element were adjacent, they would form a dim of size 4. A TPU pads it
+to tiles of 128 and processes each element separately: for 65,536 scales, this took 5 MB of program
+and 8 s of compilation, twice in each exchange (v5e, libtpu 0.0.51). Planes only need shifts. Values
+with less than 8 bits are packed into bytes in the same way.
 """
 
 import math
@@ -23,10 +24,10 @@ _LANES = 128
 def pack(payload: Payload) -> jax.Array:
     """Concatenates all arrays of a payload as ``uint8``, ``[num_rows, bytes_per_row]``.
 
-    Rows of 66 kB and more are divided into lines, ``[num_rows, lines, bytes_per_line]``. Arrays
-    that do not fill whole lines share the last lines, which are padded with less than a line of
-    zeros. On TPU, XLA's all-to-all of a 17 MB payload is a program of 9 MB for a few long rows, and
-    of 0.1 MB with lines (v5e, libtpu 0.0.51).
+    Rows of 66 kB and more are split into fixed-length segments, called lines:
+    ``[num_rows, lines, bytes_per_line]``. Arrays that do not fill whole lines share the last lines,
+    which are padded with less than a line of zeros. On TPU, XLA's all-to-all of a 17 MB payload is
+    a program of 9 MB for a few long rows, and of 0.1 MB with lines (v5e, libtpu 0.0.51).
     """
     line = _line(payload)
     in_lines, in_rows = [], []
@@ -97,7 +98,7 @@ def _read(buffer: jax.Array, start: int, size: int, like: jax.Array) -> tuple[ja
 
 
 def cut(tree: PyTree, num_runs: int) -> list[PyTree]:
-    """Cuts arrays ``[rows, n, ...]`` along ``n`` into ``num_runs`` equal runs."""
+    """Splits arrays ``[rows, n, ...]`` along ``n`` into ``num_runs`` equal contiguous slices."""
 
     def run(x: jax.Array, k: int) -> jax.Array:
         n = x.shape[1] // num_runs

@@ -1,7 +1,7 @@
 """PowerSGD: low-rank compression of gradient matrices, by one step of power iteration.
 
 The workers exchange two thin factors of each matrix instead of the matrix. The rank is the first
-dim of a factor, so that the long dim is contiguous. This makes XLA's CPU products up to 30 times
+dim of a factor, so that the long dim is contiguous. This makes XLA's CPU matmuls up to 30 times
 faster, and wastes less memory in the tiles of a TPU. Leaves are not reshaped, so that a leaf that
 is sharded over other mesh axes does not move: only the thin factors are summed over these axes.
 """
@@ -210,7 +210,8 @@ class PowerSgd(Reducer):
     ) -> tuple[PyTree, PowerSgdState, jax.Array | None]:
         if exact is None:
             return *self.reduce_mean(tree, state, axis, key), None
-        # As one more leaf, a vector is sent exactly, together with the left factors.
+        # Vectors are never compressed, so ``exact`` is added as an extra leaf. It is then sent
+        # together with the left factors.
         factors = (state.factors, ()) if self.warm_start else ()
         state = state._replace(residual=(state.residual, ()), factors=factors)
         (mean, exact), state = self.reduce_mean((tree, exact), state, axis, key)

@@ -69,8 +69,8 @@ def qsgd(levels: int, block: int = 512) -> Qsgd:
     paper does. This divides the variance by K, and each worker sends ``(K-1) c(d)`` bytes, where c
     is the payload size. With ``topology="two_phase"`` a worker sends K/2 times less, but the mean
     is quantized once more, which gives about K + 1 times the variance (with 8 workers and 7 levels,
-    1.99 instead of 0.24 times the squared mean). An all-gather sends as much as an exact mean from
-    8, 16 or 32 workers on, for codes of 8, 4 or 2 bits.
+    1.99 instead of 0.24 times the squared mean). An all-gather saves no bytes over an exact mean
+    with at least 8, 16 or 32 workers, for codes of 8, 4 or 2 bits.
 
     The scale that is sent is ``||x|| / sqrt(n)``. The paper uses Elias codes of variable length.
     Here all codes have the same length, because collectives need payloads of a fixed size.

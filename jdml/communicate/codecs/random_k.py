@@ -48,10 +48,10 @@ class RandomK(SparseCodec):
         def draw(seed: jax.Array) -> jax.Array:
             # The generator is fixed, so that the result does not depend on JAX's default.
             key = jax.random.wrap_key_data(seed, impl="threefry2x32")
-            of_strata, of_row = jax.random.split(key)
-            inside = jax.random.randint(of_strata, (slots,), 0, size, jnp.int32)
-            turn = jax.random.randint(of_row, (), 0, length, jnp.int32)
-            return (start + inside + turn) % length
+            strata_key, shift_key = jax.random.split(key)
+            offset = jax.random.randint(strata_key, (slots,), 0, size, jnp.int32)
+            shift = jax.random.randint(shift_key, (), 0, length, jnp.int32)
+            return (start + offset + shift) % length
 
         return jax.vmap(draw)(index)
 
@@ -62,6 +62,7 @@ class RandomK(SparseCodec):
         return length / self.num_slots(length) if self.unbiased else 1.0
 
     def mark(self, rows: jax.Array, kept: jax.Array) -> jax.Array:
+        """Sets the first selected value to NaN for each row that has a non-finite element."""
         broken = jnp.any(magnitude_bits(rows) >= _INFINITY, axis=1)
         return kept.at[:, 0].set(jnp.where(broken, jnp.nan, kept[:, 0]))
 
@@ -69,7 +70,7 @@ class RandomK(SparseCodec):
 def random_k(k: int | float, values: Codec | None = None, unbiased: bool = False) -> RandomK:
     """Sends k random elements of each row; the others decode to zero.
 
-    The row is shifted by a random offset and cut into k strata of ``d / k`` elements (as equal as
+    The row is shifted by a random offset and split into k strata of ``d / k`` elements (as equal as
     possible). One element of each stratum is drawn, so that every element is sent with probability
     ``k / d``. Then ``E ||C(x) - x||^2 = (1 - k/d) ||x||^2``, which is a contraction on average: use
     it with ``error_feedback``.
@@ -81,7 +82,7 @@ def random_k(k: int | float, values: Codec | None = None, unbiased: bool = False
     random elements of the mean once more, which adds the full variance.
 
     Args:
-      k: An int, the number of elements to send of each row; or a float in (0, 1], their share,
+      k: An int, the number of elements to send per row; or a float in (0, 1], the fraction to send,
         rounded up. :func:`jdml.communicate.codecs.top_k` explains what a row is.
       values: Codec for the values that are sent, ``None`` for f32.
       unbiased: Whether decoded values are multiplied by ``d / k``. Results above the largest f32

@@ -1,11 +1,11 @@
 """Maximum, minimum and sum over the elements of a block.
 
-The extremes are computed on the integer bits of the floats, because XLA on CPU and TPU also flushes
-subnormal numbers in float comparisons. XLA's CPU code for an integer reduction handles one element
-at a time. The functions here therefore first combine the halves of 256 elements down to 32 values,
-which gives vector instructions. On one core, with blocks of 256 to 1024 and jax 0.10.2 or 0.12,
-they reach 70 to 100 GB/s. A maximum of absolute floats reaches 28, and a single integer reduction
-6.
+Quantizers use these reductions to compute their scales. The extremes are computed on the integer
+bits of the floats, because XLA on CPU and TPU also flushes subnormal numbers in float comparisons.
+XLA's CPU code for an integer reduction handles one element at a time. The functions here therefore
+first combine the halves of 256 elements down to 32 values, which gives vector instructions. On one
+core, with blocks of 256 to 1024 and jax 0.10.2 or 0.12, they reach 70 to 100 GB/s. A maximum of
+absolute floats reaches 28 GB/s, and a single integer reduction 6 GB/s.
 """
 
 from collections.abc import Callable
@@ -91,6 +91,7 @@ def _reduce(
 
 
 def _halved(join: Callable[[jax.Array, jax.Array], jax.Array], x: jax.Array, to: int) -> jax.Array:
+    """Combines the two halves of the last dim until its length is odd or at most ``to``."""
     while x.shape[-1] > to and x.shape[-1] % 2 == 0:
         half = x.shape[-1] // 2
         x = join(x[..., :half], x[..., half:])

@@ -1,5 +1,8 @@
 """Base class of the sparse codecs, which send the indices and values of some elements.
 
+A *row* is one message to be encoded. Its payload has a fixed number of *slots*, each for one
+element. A *place* is an element's bit position in a packed selection mask (``BitLayout``).
+
 An index of 22 bits would take 4 bytes without compression. Elias-Fano coding stores the lowest 8 or
 16 bits of each index directly. The remaining high bits are ascending, and their differences are
 stored in unary, which takes ``k + n / 2**8`` bits for k of n indices. With k = n / 100 an index
@@ -33,7 +36,10 @@ class SparseCodec(Codec):
     is_sparse = True
 
     def _check(self, name: str, argument: str) -> None:
-        """Checks ``values`` and the field with the number of elements, and sets ``is_part``."""
+        """Checks ``values`` and the field with the number of elements, and sets ``is_part``.
+
+        ``is_part`` is True if the field ``argument`` is a fraction, and False if it is a count.
+        """
         object.__setattr__(self, "is_part", check_amount(name, argument, getattr(self, argument)))
         check_values(name, self.values)
         if self.values is not None and self.values.needs_key:
@@ -41,7 +47,7 @@ class SparseCodec(Codec):
 
     @abc.abstractmethod
     def num_slots(self, length: int) -> int:
-        """Number of elements that are sent of a row of ``length``.
+        """Number of elements that are sent from a row of ``length``.
 
         Raises:
           ValueError: the row has fewer elements.

@@ -1,8 +1,8 @@
-"""The message of SparseLoCo: the largest elements of each tile of an array, with 2-bit values.
+"""SparseLoCo's message format: the top-k elements of each tile of an array, with 2-bit values.
 
-Unlike a ``Codec``, which encodes the rows that a device holds, :class:`SparseTiles` is defined on a
-whole array, and its tiles depend only on the array's shape. Workers with different meshes can
-therefore read each other's messages.
+Unlike a ``Codec``, which encodes the rows that a device holds, :class:`SparseTiles` is defined on
+the full, unsharded array, and its tiles depend only on the array's shape. Workers with different
+meshes can therefore read each other's messages.
 """
 
 import dataclasses
@@ -28,7 +28,7 @@ def tile_shape(shape: Shape) -> Shape:
 
     The two longest dims get up to 64 elements each. If they are shorter, the tile grows along the
     dims in the order of their lengths. The first of three or more dims comes last, because it
-    usually counts layers. A dim is cut into equal parts, and padded if they do not divide it.
+    usually counts layers. A dim is split into equal parts, and padded if they do not divide it.
     """
 
     def part(length: int, limit: int) -> int:
@@ -44,19 +44,20 @@ def tile_shape(shape: Shape) -> Shape:
 
 @dataclasses.dataclass(frozen=True)
 class SparseTiles:
-    """Encodes the share ``density`` of each tile's elements that has the largest magnitudes.
+    """Encodes the largest-magnitude elements of each tile, a fraction ``density`` of the tile.
 
-    Of a tile with n elements, ``k = ceil(density n)`` are chosen; of equal magnitudes, the first
-    in row-major order. Zeros are not sent. A value is its sign and one of the tile's two levels:
-    the mean of the chosen magnitudes that are above their mean, or the mean of the others. NaN and
-    infinity are always chosen, and make the levels of their tile not finite.
+    From a tile with n elements, ``k = ceil(density n)`` are chosen. Ties go to the element that
+    comes first in row-major order. Zeros are not sent. A value is its sign and one of the tile's
+    two levels: the mean of the chosen magnitudes that are above their mean, or the mean of the
+    others. NaN and infinity are always chosen, and make the levels of their tile not finite.
 
     A tile takes ``k + 4 ceil((k + (n-1 >> 6)) / 32) + 8`` bytes: for each element one byte with the
     6 low bits of its index and its 2-bit value, the high bits of the indices in unary (Elias-Fano
-    coding), and two f32 levels. For 128 of 4,096 these are 160 bytes, or 0.3125 bit a weight.
+    coding), and two f32 levels. For 128 of 4,096 elements this is 160 bytes, or 0.3125 bits per
+    weight.
 
     Attributes:
-      density: The share of each tile that is sent, in (0, 1].
+      density: The fraction of each tile that is sent, in (0, 1].
       quantise: With ``False`` the values are sent as f32, in ``4 k`` bytes instead of the levels.
     """
 
@@ -74,11 +75,11 @@ class SparseTiles:
         return math.prod(tile_grid(shape, tile)), sum(x.size * x.dtype.itemsize for x in parts)
 
     def encode(self, x: jax.Array, tile: Shape | None = None) -> jax.Array:
-        """The message for a float array: uint8, one row for each tile, in row-major order.
+        """Encodes a float array as a uint8 message with one row per tile, in row-major order.
 
         Args:
-          x: A whole array, or a part of one that consists of whole tiles.
-          tile: For a part, the :func:`tile_shape` of the whole array.
+          x: A full array, or a shard that consists of whole tiles.
+          tile: For a shard, the :func:`tile_shape` of the full array.
         """
         rows = _to_rows(x.astype(jnp.float32), tile or tile_shape(x.shape))
         code = self._index_code(rows.shape[1])
@@ -95,10 +96,10 @@ class SparseTiles:
         return pack({"high": encoded["upper"], "low": low.astype(jnp.uint8), "values": values})
 
     def decode(self, message: jax.Array, shape: Shape, tile: Shape | None = None) -> jax.Array:
-        """The f32 array of ``shape`` that a message stands for, with zeros where nothing was sent.
+        """Decodes a message to an f32 array of ``shape``, with zeros where nothing was sent.
 
-        It does no floating-point arithmetic, so all hardware gives the same bits. ``tile`` is that
-        of :meth:`encode`.
+        It does no floating-point arithmetic, so all hardware gives the same bits. ``tile`` must
+        match the value passed to :meth:`encode`.
         """
         tile = tile or tile_shape(shape)
         length = math.prod(tile)

@@ -53,8 +53,8 @@ def terngrad(block: int = 512, clip: float | None = None) -> TernGrad:
     paper's server does. This divides the variance by K, and each worker sends ``(K-1) c(d)`` bytes,
     where c is the payload size. With ``topology="two_phase"`` a worker sends K/2 times less, but
     the mean is quantized once more, which gives about K + 1 times the variance (with 8 workers,
-    1.82 instead of 0.23 times the squared mean). An all-gather sends as much as an exact mean from
-    32 workers on.
+    1.82 instead of 0.23 times the squared mean). With 32 or more workers, an all-gather saves no
+    bytes over an exact mean.
 
     Args:
       block: Number of consecutive elements that share ``s``; a whole layer in the paper.

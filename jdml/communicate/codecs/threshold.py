@@ -38,18 +38,19 @@ class Threshold(IndexedCodec):
 def threshold(value: float, capacity: int | float, values: Codec | None = None) -> Threshold:
     """Sends the elements with ``|x| > value``, at most ``capacity`` of each row.
 
-    ``C(x)_i = x_i`` where ``|x_i| > value``, else 0. The payload has a fixed number of slots. If
-    more elements exceed the value, only the largest are sent; ``error_feedback`` keeps the others
-    for a later round. If fewer do, the unused slots are sent as well, and the receiver ignores
-    them. NaN and infinity always exceed the value, and are sent first. If all elements fit,
-    ``max |C(x) - x| <= value``; otherwise C is top-k with k = capacity.
+    A row is one message between workers. ``C(x)_i = x_i`` where ``|x_i| > value``, else 0. The
+    payload has a fixed number of slots. If more elements exceed the value, only the largest are
+    sent; ``error_feedback`` keeps the others for a later round. If fewer do, the unused slots are
+    sent as well, and the receiver ignores them. NaN and infinity always exceed the value, and are
+    sent first. If all elements fit, ``max |C(x) - x| <= value``; otherwise C is top-k with k =
+    capacity.
 
     Args:
       value: Finite number >= 0, in the units of x. The comparison is exact, also for subnormal
         numbers. With 0 all non-zero elements are sent.
-      capacity: An int, the number of slots per row; or a float in (0, 1], their share of a row's
-        elements. Choose about the share that you expect to exceed the value: with fewer slots,
-        elements are delayed to later rounds; more slots waste bytes.
+      capacity: An int, the number of slots per row; or a float in (0, 1], the number of slots as a
+        fraction of a row's elements. Choose about the fraction that you expect to exceed the value:
+        with fewer slots, elements are delayed to later rounds; more slots waste bytes.
       values: Codec for the values that are sent, ``None`` for f32. Unused slots are zeros at the
         end of the row.
 

@@ -68,14 +68,14 @@ def top_k(k: int | float, values: Codec | None = None, block: int | None = None)
       [ 0. -5.  0.  4.]
 
     Args:
-      k: An int, the number of elements to send of each row; or a float in (0, 1], their share,
+      k: An int, the number of elements to send per row; or a float in (0, 1], the fraction to send,
         rounded up. A row is the message from one worker to another. Depending on the topology, it
         has a leaf or bucket of leaves, or one of K chunks of it. A fraction works for rows of any
         length, an int only for rows with at least k elements.
       values: Codec for the values that are sent, ``None`` for f32. ``top_k(0.01, values=int8())``
         sends 1 % of the elements with 8 bits each. Values are in the order of their indices, and
         the last block is padded.
-      block: ``None`` to select from the whole row. Otherwise k elements (or the share k) are
+      block: ``None`` to select from the whole row. Otherwise k elements (or the fraction k) are
         selected from every ``block`` consecutive elements, where ``block`` is a multiple of 32. The
         contraction bound is the same, and every part of the row is represented.
 

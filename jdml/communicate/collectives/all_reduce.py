@@ -29,7 +29,7 @@ TOPOLOGIES: Mapping[str, Exchange] = MappingProxyType(
 )
 
 _END_IN_A_GATHER = ("two_phase", "ring", "all_gather")
-"""These topologies take the function for their last message as the argument ``gather``."""
+"""Topologies that end in an all-gather, which callers can replace with the argument ``gather``."""
 
 SMALL = 1 << 16
 """Leaves with fewer elements are concatenated for an exact mean.
@@ -95,7 +95,8 @@ def all_reduce_mean(
         for a single round.
       bucket_elements: With a codec or a topology, leaves are joined to vectors of at most this many
         elements, each with its own collectives. Longer leaves are sent alone. ``None`` for 2²⁰.
-        Without both, it applies only between CPU processes: all shorter leaves share one vector.
+        With neither a codec nor a topology, it applies only between CPU processes: all shorter
+        leaves share one vector.
 
     Returns:
       The mean, in the dtypes of ``x``, unvarying over ``axis``. With ``residual``: ``(mean,
@@ -130,11 +131,13 @@ def mean_carrying(
     residual: PyTree | None,
     bucket_elements: int | None,
 ) -> tuple[PyTree, PyTree, jax.Array | None]:
-    """:func:`all_reduce_mean`, whose messages also carry the short f32 vector ``exact``, if any.
+    """Runs :func:`all_reduce_mean`, and averages an extra vector in the same messages.
+
+    ``exact`` is a short f32 vector, such as a step's metrics, or None. It is never compressed.
 
     Returns:
-      The mean of ``x``, the new residual, and the mean of ``exact``, which passes no codec. That is
-      None if this topology cannot carry it.
+      ``(mean of x, new residual, mean of exact)``. The last item is None if ``exact`` is None, or
+      if this codec and topology cannot send it.
     """
     check_exchange("all_reduce_mean", axis, codec, topology)
     topology = topology or default_topology(codec)
@@ -157,7 +160,7 @@ def mean_carrying(
         errors = [jnp.zeros_like(e) for e in residuals]
     else:
         encoder = inner or Uncompressed()
-        # Without a codec, the payload would have to be cut into bytes for this purpose alone.
+        # Without a codec, the payload would have to be packed into bytes just to append ``exact``.
         carries = exact is not None and inner is not None and topology in _END_IN_A_GATHER
 
         def gather_with_exact(payload: Payload, axis: Axis) -> Payload:

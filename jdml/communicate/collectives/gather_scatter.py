@@ -1,4 +1,9 @@
-"""The collectives besides all-reduce: all-gather, all-to-all, reduce-scatter and broadcast."""
+"""The collectives besides all-reduce: all-gather, all-to-all, reduce-scatter and broadcast.
+
+Each collective optionally compresses its messages with a codec. In the formulas, K is the number of
+workers and ``C(x)`` is ``x`` after encoding and decoding. Internally, a *row* is the flattened data
+that one worker sends to another.
+"""
 
 from typing import NamedTuple
 
@@ -43,14 +48,14 @@ def all_gather(
     Args:
       x: Float array or pytree of them, each ``[..., n, ...]``, as each device holds them.
       axis: Name of the worker axis, or names of several, bound by the surrounding ``shard_map``.
-      codec: ``None`` for the values as they are, a codec, or ``error_feedback(codec)``.
+      codec: ``None`` for no compression, a codec, or ``error_feedback(codec)``.
       dim: The dim of every leaf along which the arrays are concatenated.
       key: PRNG key, the same on every worker; needed by codecs that draw random numbers.
       residual: With ``error_feedback``: f32, shaped like ``x``, per worker.
 
     Returns:
       Leaves ``[..., K n, ...]`` in the dtypes of ``x``, unvarying over ``axis``. With ``residual``:
-      ``(leaves, residual)``, the residual the compression error of this worker's ``x``.
+      ``(leaves, residual)``, where the residual is the compression error of this worker's ``x``.
 
     Raises:
       ValueError: a leaf is not floating or has no such dim, the axis is not bound, the codec has no
@@ -82,31 +87,31 @@ def all_to_all(
     key: jax.Array | None = None,
     residual: PyTree | None = None,
 ) -> PyTree:
-    """Sends part k of every worker's ``x`` to worker k; for use inside ``shard_map``.
+    """Sends chunk k of every worker's ``x`` to worker k; for use inside ``shard_map``.
 
-    ``y_k = (C(x_1[k]), ..., x_k[k], ..., C(x_K[k]))``, in the order of the workers. The part that a
-    worker keeps is not compressed.
+    ``y_k = (C(x_1[k]), ..., x_k[k], ..., C(x_K[k]))``, in the order of the workers. The chunk that
+    a worker keeps is not compressed.
 
     Args:
-      x: Float array or pytree of them, cut into K parts along ``split_dim``, as each device holds
-        them.
+      x: Float array or pytree of them, split into K chunks along ``split_dim``, as each device
+        holds them.
       axis: Name of the worker axis, or names of several, bound by the surrounding ``shard_map``.
-      codec: ``None`` for the values as they are, a codec, or ``error_feedback(codec)``.
-      split_dim: The dim of every leaf that is cut.
-      join_dim: The dim along which the received parts are concatenated.
+      codec: ``None`` for no compression, a codec, or ``error_feedback(codec)``.
+      split_dim: The dim of every leaf that is split.
+      join_dim: The dim along which the received chunks are concatenated.
       key: PRNG key, the same on every worker; needed by codecs that draw random numbers.
       residual: With ``error_feedback``: f32, shaped like ``x``, per worker.
 
     Returns:
       Leaves in the dtypes of ``x``, varying over ``axis``; with ``residual``: ``(leaves,
-      residual)``, the residual the compression error of this worker's ``x``.
+      residual)``, where the residual is the compression error of this worker's ``x``.
 
     Raises:
-      ValueError: a leaf is not floating or cannot be cut, the axis is not bound, the codec has no
-        payload (a reducer), or an argument is missing.
+      ValueError: a leaf is not floating or cannot be split evenly, the axis is not bound, the codec
+        has no payload (a reducer), or an argument is missing.
 
-    Bytes each of K workers sends: ``(K-1) c``, where c is the payload of one part; without a codec,
-    the size of the part in its own dtype.
+    Bytes each of K workers sends: ``(K-1) c``, where c is the payload of one chunk; without a
+    codec, the size of the chunk in its own dtype.
     """
 
     def exchange(
@@ -134,30 +139,30 @@ def reduce_scatter_mean(
     key: jax.Array | None = None,
     residual: PyTree | None = None,
 ) -> PyTree:
-    """Computes the mean of ``x`` and gives part k of it to worker k; for use inside ``shard_map``.
+    """Averages ``x`` and gives chunk k of the mean to worker k; for use inside ``shard_map``.
 
-    ``y_k = (1/K) sum_j C(x_j)[k]``, where the worker's own share is not compressed; sums are f32.
-    This is the push of a sharded parameter server. An :func:`all_gather` of ``y`` completes a
+    ``y_k = (1/K) sum_j C(x_j)[k]``, where the worker's own contribution is not compressed; sums are
+    f32. This is the push of a sharded parameter server. An :func:`all_gather` of ``y`` completes a
     two-phase all-reduce.
 
     Args:
       x: Float array or pytree of them, each ``[..., K n, ...]``, as each device holds them.
       axis: Name of the worker axis, or names of several, bound by the surrounding ``shard_map``.
       codec: ``None`` for the exact mean, a codec, or ``error_feedback(codec)``.
-      dim: The dim of every leaf that is cut.
+      dim: The dim of every leaf that is split.
       key: PRNG key, the same on every worker; needed by codecs that draw random numbers.
       residual: With ``error_feedback``: f32, shaped like ``x``, per worker.
 
     Returns:
       Leaves ``[..., n, ...]`` in the dtypes of ``x``, varying over ``axis``. With ``residual``:
       ``(means, residual)``. The exact mean of worker k is its result plus the mean over the workers
-      of part k of the residuals.
+      of chunk k of the residuals.
 
     Raises:
-      ValueError: a leaf is not floating or cannot be cut, the axis is not bound, the codec has no
-        payload (a reducer), or an argument is missing.
+      ValueError: a leaf is not floating or cannot be split evenly, the axis is not bound, the codec
+        has no payload (a reducer), or an argument is missing.
 
-    Bytes each of K workers sends: ``(K-1) c``, where c is the payload of one part; without a codec
+    Bytes each of K workers sends: ``(K-1) c``, where c is the payload of one chunk; without a codec
     ``4 n``.
     """
 
@@ -175,7 +180,7 @@ def reduce_scatter_mean(
 
 
 class Sent(NamedTuple):
-    """What a worker sent in :func:`scatter_sum`.
+    """The data that a worker sent in :func:`scatter_sum`, for computing the compression error.
 
     Attributes:
       rows: f32 ``[num_workers, length]``, with zeros in place of the worker's own row.
@@ -196,9 +201,9 @@ class Sent(NamedTuple):
 def scatter_sum(
     rows: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None
 ) -> tuple[jax.Array, Sent]:
-    """Worker k gets the sum of all workers' row k; each worker sends one message to each other.
+    """Reduce-scatters with compression: worker k gets the sum of all workers' row k.
 
-    The worker's own row is added without compression.
+    Each worker sends one message to every other worker. Its own row is added without compression.
 
     Args:
       rows: f32 ``[num_workers, length]``.
@@ -231,9 +236,10 @@ def scatter_sum(
 def _row_by_row(
     rows: jax.Array, axis: Axis, codec: Codec, own: jax.Array
 ) -> tuple[jax.Array, Sent]:
-    """The same sum for CPU processes, whose links are idle while they encode and decode.
+    """Implements :func:`scatter_sum` for CPU processes, encoding one row at a time.
 
-    The rows of the others are encoded in place, which saves a copy of all rows and the work on one.
+    Links are idle while CPU processes encode and decode. Reading the other workers' rows in place
+    avoids copying all rows, and skips the encoding of the local row.
     """
     me, rows = jax.lax.axis_index(axis), jax.lax.optimization_barrier(rows)
 
@@ -249,7 +255,7 @@ def _row_by_row(
 
 
 PIECE_BYTES = 1 << 15
-"""Smallest size of a piece in a pipelined broadcast."""
+"""Smallest size of a chunk in a pipelined broadcast."""
 
 
 def broadcast(
@@ -268,7 +274,7 @@ def broadcast(
     Args:
       x: Float array or pytree of them, as each device holds them; only the root's are read.
       axis: Name of the worker axis, or names of several, bound by the surrounding ``shard_map``.
-      codec: ``None`` for the values as they are, a codec, or ``error_feedback(codec)``.
+      codec: ``None`` for no compression, a codec, or ``error_feedback(codec)``.
       root: The worker that sends, as ``jax.lax.axis_index(axis)`` numbers them.
       key: PRNG key, the same on every worker; needed by codecs that draw random numbers.
       residual: With ``error_feedback``: f32, shaped like ``x``; only the root's is not zero.
@@ -283,9 +289,9 @@ def broadcast(
 
     Bytes for a payload of c bytes (without a codec, the size of ``x``): a short payload is sent
     along a binomial tree. The root sends ``ceil(log2 K) c``, and all workers together ``(K-1) c``.
-    A long payload is sent along a chain of workers, in p pieces of at least 33 kB, with p up to
-    ``8 (K-2)``. No worker then sends more than ``(1 + (K-2) / p) c``. From 3 workers on this is
-    less than an all-reduce of masked arrays, ``2 (K-1)/K c``.
+    A long payload is sent along a chain of workers, in p chunks of at least 33 kB, with p up to
+    ``8 (K-2)``. No worker then sends more than ``(1 + (K-2) / p) c``. With 3 or more workers this
+    is less than an all-reduce of masked arrays, ``2 (K-1)/K c``.
 
     Reference: Watts and van de Geijn, "A Pipelined Broadcast for Multidimensional Meshes", 1995.
     """
@@ -309,7 +315,7 @@ def broadcast(
 
 
 def num_pieces(num_bytes: int, num_workers: int) -> int:
-    """Number of pieces for a broadcast along the chain; 0 if the tree is better."""
+    """Returns the number of chunks for a pipelined broadcast; 0 if a binomial tree is better."""
     pieces = min(8 * (num_workers - 2), num_bytes // PIECE_BYTES)
     if pieces < 1:
         return 0
@@ -318,6 +324,7 @@ def num_pieces(num_bytes: int, num_workers: int) -> int:
 
 
 def _from_root(buffer: jax.Array, axis: Axis, root: int) -> jax.Array:
+    """Broadcasts the root's buffer, along a chain if it is long and otherwise along a tree."""
     num_workers = int(jax.lax.axis_size(axis))
     rank = (jax.lax.axis_index(axis) - root) % num_workers
     buffer = mark_varying(buffer, axis)
@@ -336,7 +343,7 @@ def _from_root(buffer: jax.Array, axis: Axis, root: int) -> jax.Array:
 def _chain(
     buffer: jax.Array, axis: Axis, root: int, rank: jax.Array, num_workers: int, num_pieces: int
 ) -> jax.Array:
-    """Pipelined broadcast: each worker forwards one piece while it receives the next one."""
+    """Pipelined broadcast: each worker forwards one chunk while it receives the next one."""
     pieces = in_chunks(buffer.reshape(-1), num_pieces, Uncompressed())
     pairs = _from(root, [(r, r + 1) for r in range(num_workers - 1)], num_workers)
 
@@ -356,4 +363,5 @@ def _chain(
 
 
 def _from(root: int, pairs: list[tuple[int, int]], num_workers: int) -> list[tuple[int, int]]:
+    """Converts pairs of ranks, counted from ``root``, to pairs of worker indices."""
     return [((a + root) % num_workers, (b + root) % num_workers) for a, b in pairs]

@@ -1,4 +1,8 @@
-"""Sends payloads between workers; all arrays of a payload travel together."""
+"""Building blocks of compressed collectives: sending, chunking and decoding payloads.
+
+A payload is the output of a codec: a pytree of arrays, such as codes and scales, with one row per
+message. Its arrays are packed into one buffer, so that a single collective sends them all.
+"""
 
 import dataclasses
 import math
@@ -40,14 +44,14 @@ def gather(payload: Payload, axis: Axis) -> Payload:
 
 
 def send(payload: Payload, axis: Axis, pairs: Sequence[tuple[int, int]]) -> Payload:
-    """Sends from the source to the target of each pair; workers that are no target get zeros."""
+    """Sends from the source to the target of each pair; all other workers get zeros."""
     return carried(payload, lambda x: permute(x, axis, pairs))
 
 
 def carried(payload: Payload, collective: Callable[[jax.Array], jax.Array]) -> Payload:
     """Packs ``payload`` into one array, applies ``collective``, and unpacks the result.
 
-    The result may have another number of rows.
+    The result may have a different number of rows.
     """
     leaves, treedef = jax.tree.flatten(payload)
     # A single array of 32-bit words needs no packing, because collectives do not widen it.
@@ -76,7 +80,7 @@ def sum_scattered(rows: jax.Array, axis: Axis) -> jax.Array:
 
 
 def in_chunks(vector: jax.Array, num_chunks: int, codec: Codec) -> jax.Array:
-    """Cuts a vector into rows ``[num_chunks, length, ...]``, padded with zeros for the codec."""
+    """Splits a vector into rows ``[num_chunks, length, ...]``, padded with zeros for the codec."""
     fill = num_chunks * codec.padded_length(-(-len(vector) // num_chunks)) - len(vector)
     if fill:
         vector = jnp.concatenate([vector, jnp.zeros((fill, *vector.shape[1:]), vector.dtype)])
@@ -94,7 +98,7 @@ def mask_rows(mask: jax.Array, rows: jax.Array) -> jax.Array:
 
 
 def decoded(codec: Codec, payload: Payload, length: int) -> jax.Array:
-    """``codec.decode_rows``, for a result that may be sliced or computed with.
+    """Calls ``codec.decode_rows``, and prevents slow fusions with the consumers of the result.
 
     Codes below 8 bits decode to a concatenation. If XLA's CPU back end fuses it with a slice, it
     takes five times as long, in which the links between processes are idle.
@@ -127,7 +131,7 @@ def sum_decoded(codec: Codec, payload: Payload, length: int, divisor: int = 1) -
 
 
 def finite(error: jax.Array) -> jax.Array:
-    """Replaces NaN and infinity in ``error`` by 0, because a residual would keep them for ever."""
+    """Replaces NaN and infinity in ``error`` by 0, because a residual would keep them forever."""
     return jnp.where(jnp.isfinite(error), error, 0)
 
 

@@ -1,6 +1,8 @@
-"""Applies an exchange of rows to the leaves of a pytree.
+"""Adapts a collective on matrices to pytrees of arrays of any shape.
 
-Each leaf is cut into one row for each worker that it is sent to; small leaves are joined.
+All-gather, all-to-all, reduce-scatter and broadcast share this code. Each leaf is flattened to a
+matrix with one row per destination worker, or a single row if all workers get the same data. Small
+matrices are concatenated, so that they share one collective.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,7 +45,8 @@ def exchange_rows(
       exchange: Encodes, sends and decodes rows, which are f32 with a codec, and otherwise have the
         dtype of the leaf. With a single worker it is called without a codec, and must return the
         values unchanged.
-      cut: The dim along which each leaf is cut into one row per worker; ``None`` for a single row.
+      cut: The dim along which each leaf is split into one row per worker; ``None`` for a single
+        row.
       join: The dim along which received rows are concatenated; ``None`` if there is a single one
         with the shape of the leaf.
 
@@ -101,7 +104,7 @@ def _check_dims(
 
 
 def _split(x: jax.Array, num_rows: int, dim: int) -> jax.Array:
-    """Cuts x into equal parts along ``dim`` and flattens each, with that dim first.
+    """Splits x into equal chunks along ``dim`` and flattens each, with that dim first.
 
     Returns ``[num_rows, elements]``.
     """

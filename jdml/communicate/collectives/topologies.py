@@ -1,8 +1,8 @@
 """The algorithms of an all-reduce: two-phase, hierarchical, ring, tree and all-gather.
 
 Each is a function ``(f32 vector, axis, codec, key, feedback) -> (mean, residual or None)``. The
-residual, which needs ``feedback``, is the worker's share of the compression error of this round.
-The exact mean equals the returned mean plus the mean of the workers' residuals.
+residual, which is returned only with error feedback, is the worker's share of the compression error
+of this round. The exact mean equals the returned mean plus the mean of the workers' residuals.
 """
 
 from collections.abc import Callable
@@ -61,9 +61,9 @@ def two_phase(
     if feedback is None:
         return in_one(mean, vector), None
     if platform() != "cpu":
-        # Without the barrier, XLA's scheduler would place the computation of the error beside the
-        # all-gather instead of a product (v5e, libtpu 0.0.53; H100, jax 0.12.1). A TPU runs an
-        # all-gather in the background of products only, so everything would wait for it.
+        # Without the barrier, XLA's scheduler would overlap the all-gather with the error
+        # computation instead of a matmul (v5e, libtpu 0.0.53; H100, jax 0.12.1). A TPU overlaps an
+        # all-gather only with matmuls, so the all-gather would block everything else.
         mean, sent = jax.lax.optimization_barrier((mean, sent))
         mean = claim_equal(mean, axis)  # jax 0.10 gives all results of a barrier the same type
     error = own_row(sent.error(codec), own_error, axis)
@@ -114,7 +114,7 @@ def own_row(rows: jax.Array, row: jax.Array, axis: Axis) -> jax.Array:
 def hierarchical(
     vector: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None, feedback: Feedback
 ) -> tuple[jax.Array, jax.Array | None]:
-    """Exact along the fast axis, and two-phase along the slow ones.
+    """Averages without compression along the fast axis, and in two phases along the slow axes.
 
     For ``axis=("slow", "fast")``, with the fast axis last, it has three steps: an exact
     reduce-scatter along ``fast``, a compressed two-phase all-reduce of each worker's chunk along
@@ -155,7 +155,7 @@ def ring(
     feedback: Feedback,
     gather: Gather = gather,
 ) -> tuple[jax.Array, jax.Array | None]:
-    """Partial sums around a ring, encoded again at each hop, and then the means.
+    """Passes partial sums around a ring, re-encoding at each hop, then all-gathers the means.
 
     In each of K-1 hops a worker sends its partial sum of one chunk to the next worker, and adds its
     own values to the partial sum that it receives from the previous one. After the last hop, worker
@@ -181,17 +181,17 @@ def ring(
     length = rows.shape[1]
 
     def hop(
-        turn: int | jax.Array, rows: jax.Array, received: jax.Array | None
+        step: int | jax.Array, rows: jax.Array, received: jax.Array | None
     ) -> tuple[jax.Array, jax.Array]:
         """Sends one partial sum, and replaces it in ``rows`` by its compression error."""
-        chunk = (me - 1 - turn) % num_workers
-        part = jax.lax.dynamic_index_in_dim(rows, chunk)
+        chunk = (me - 1 - step) % num_workers
+        partial = jax.lax.dynamic_index_in_dim(rows, chunk)
         if received is not None:
-            part = part + received
-        part = jax.lax.optimization_barrier(part)
-        payload = jax.lax.optimization_barrier(codec.encode_rows(part, key_of(key, 0, turn, me)))
+            partial = partial + received
+        partial = jax.lax.optimization_barrier(partial)
+        payload = jax.lax.optimization_barrier(codec.encode_rows(partial, key_of(key, 0, step, me)))
         if feedback is not None:
-            error = finite(part - codec.decode_rows(payload, length))
+            error = finite(partial - codec.decode_rows(payload, length))
             rows = jax.lax.dynamic_update_slice_in_dim(rows, error, chunk, 0)
         return rows, codec.decode_rows(send(payload, axis, right), length)
 

@@ -1,4 +1,4 @@
-"""A TPU kernel that encodes blocks in one pass over the data.
+"""A Pallas TPU kernel for block-wise quantization in one pass over the data.
 
 The scale of a block must be known before its first element is encoded. XLA therefore makes two
 passes and reads every element twice, while the kernel keeps the block in the chip's memory. For 16
@@ -42,7 +42,7 @@ def runs_here() -> bool:
     """Whether a Pallas kernel can be called in the function that is being traced.
 
     It can on TPU, inside a ``shard_map`` in which every mesh axis is manual, because XLA's
-    partitioner cannot divide a kernel along an automatic axis.
+    partitioner cannot partition a kernel along an automatic axis.
     """
     mesh = jax.sharding.get_abstract_mesh()
     return platform() == "tpu" and not mesh.empty and mesh.are_all_axes_manual
@@ -117,7 +117,7 @@ def encode_blocks(
 
 
 def _tile(run: int, block: int, num_runs: int) -> int:
-    """Number of blocks of each run in a tile; several runs consist of whole tiles."""
+    """Returns the number of blocks per run in a tile; it divides ``run`` if ``num_runs > 1``."""
     tile = max(_TILE_ELEMENTS // (num_runs * block * LANES), 1) * LANES
     tile = min(tile, -(-run // LANES) * LANES)
     while num_runs > 1 and run % tile:

@@ -1,4 +1,4 @@
-"""Exceptions of a worker's calls to the server."""
+"""Exceptions raised by a worker's calls to the parameter server."""
 
 
 class PaceError(RuntimeError):

@@ -1,4 +1,4 @@
-"""What follows when a worker fails: the run ends, evicts it or restarts it."""
+"""Handles a failed worker in asynchronous training: ends the run, or evicts or restarts it."""
 
 import math
 from collections import Counter
@@ -12,7 +12,7 @@ OnFailure = Literal["end", "evict", "restart"]
 
 
 class FailurePolicy:
-    """Decides what follows the failure of a worker, for threads and for processes.
+    """The policy for failed workers, shared by the thread and Ray backends.
 
     Args:
       caller: The function that runs the workers, for error messages.
@@ -20,8 +20,8 @@ class FailurePolicy:
       max_restarts: Largest number of restarts of each worker; one more failure ends the run.
 
     Attributes:
-      restarts: By worker, number of restarts after failures.
-      gone: By worker, the reason why it does not return; the backend adds the entries.
+      restarts: Number of restarts after failures, by worker id.
+      gone: Maps each permanently removed worker to the reason; the backend adds the entries.
 
     Raises:
       ValueError: the policy is unknown, or the number of restarts is negative.
@@ -36,7 +36,7 @@ class FailurePolicy:
         self.gone: dict[int, str] = {}
 
     def grant_restart(self, worker: int, why: str, cause: BaseException | None) -> bool:
-        """Counts a restart of a failed worker, or returns False if the run goes on without it.
+        """Counts a restart and returns True, or returns False to continue without the worker.
 
         Raises:
           PaceError: the run must end; the message begins with ``why``.

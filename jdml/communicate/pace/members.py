@@ -1,4 +1,7 @@
-"""Records of the registered workers: incarnations, clocks and received pushes.
+"""The parameter server's records of its workers: incarnations, clocks and received pushes.
+
+A *member* is a registered worker that has not been evicted. Its *incarnation* number increases with
+every restart, so that the server can reject calls from a process that was replaced.
 
 Locks and waiting are left to the server. The pushes of a worker are numbered. Its **clock** is the
 number of pushes that have arrived without a gap. With these numbers the server recognizes
@@ -14,7 +17,12 @@ from jdml.communicate.pace.errors import Evicted
 
 
 class Pulled(NamedTuple):
-    """The record of a pull, kept until the update that is based on it has arrived."""
+    """The record of a pull, kept until the update that is based on it has arrived.
+
+    Attributes:
+      min_clock: The slowest member's clock at the time of the pull.
+      leaves: The pulled parameters if the server's rule needs them, else None.
+    """
 
     min_clock: int
     leaves: Any
@@ -26,12 +34,13 @@ class WorkerRecord:
 
     Attributes:
       incarnation: Number of restarts of the worker.
-      clock: Number of pushes that have arrived without a gap, and the number of the next push.
+      clock: Number of pushes that have arrived without a gap, which is also the sequence number of
+        the next push.
       last_seen: Time of its last call, on the server's clock.
-      ahead: Numbers of pushes that arrived before an earlier one.
+      ahead: Sequence numbers of pushes that arrived before an earlier one.
       waiting: Number of its calls that are blocked at the server; meanwhile its lease cannot
         expire.
-      refused: Numbers of pushes that arrived too late and were ignored.
+      refused: Sequence numbers of pushes that arrived too late and were ignored.
       pulled: Its pulls, by version, on which later updates may still be based.
       why: The reason for its eviction, or "" if it is a member.
     """
@@ -67,7 +76,8 @@ class Members:
     def register(self, worker: int, incarnation: int, now: float) -> WorkerRecord:
         """Registers a worker.
 
-        A new worker starts at the smallest clock of the members, and a returning one at its own.
+        A new worker starts at the smallest clock of the members, and a returning worker at its
+        previous clock if that is larger.
         """
         known = self._all.get(worker)
         clock = self.min_clock
@@ -162,6 +172,7 @@ class Members:
             self._advance()
 
     def _advance(self) -> None:
+        """Raises ``min_clock`` to the clock of the slowest member."""
         if self.num_live == 0:
             return
         while not self._at_clock[self.min_clock]:

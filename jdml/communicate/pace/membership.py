@@ -1,4 +1,8 @@
-"""Membership of workers at a server: registration, leases, eviction and barriers."""
+"""Membership of workers at a parameter server: registration, leases, eviction and barriers.
+
+A member that makes no call within its *lease* is evicted, so that other workers stop waiting for
+it. A worker's *clock* counts its pushes, and its *incarnation* number counts its restarts.
+"""
 
 import abc
 import math
@@ -35,11 +39,11 @@ class Membership(abc.ABC):
         """Registers a worker as a member.
 
         A worker that is restarted registers again with a higher incarnation number. Calls of its
-        older incarnations are refused from then on.
+        older incarnations are rejected from then on.
 
         Args:
-          worker: Number of the worker, an int >= 0. Updates for the same version are added in the
-            order of these numbers.
+          worker: Worker id, an int >= 0. Updates for the same version are added in the
+            order of these ids.
           incarnation: Number of restarts of the worker.
 
         Raises:
@@ -192,6 +196,7 @@ class Membership(abc.ABC):
         """Applies all updates that the rule releases."""
 
     def _find(self, worker: int, incarnation: int | None) -> WorkerRecord:
+        """Returns a member's record and renews its lease; raises `Evicted` or `Closed`."""
         self._check_open()
         member = self._book.members.find(worker, incarnation)
         member.last_seen = self.now()
@@ -221,7 +226,7 @@ class Membership(abc.ABC):
             raise Closed(f"the server is closed: {self._closed}")
 
     def _settle(self) -> None:
-        """Updates waiting calls after a change of the members."""
+        """Applies due updates, opens complete barriers, and wakes waiting calls."""
         self._release()
         if self._num_registered >= self.num_workers:
             members = self._book.members

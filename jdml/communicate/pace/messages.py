@@ -1,4 +1,8 @@
-"""The messages between server and workers."""
+"""The messages between the parameter server and its workers.
+
+Workers *pull* parameters and *push* updates. The server's *version* counts changes of the
+parameters. A worker's *clock* counts its pushes, and its *incarnation* number counts its restarts.
+"""
 
 import dataclasses
 from typing import NamedTuple
@@ -66,8 +70,8 @@ class Arrival(NamedTuple):
     """An update that has arrived, as passed to a rule.
 
     Attributes:
-      worker: Number of the worker.
-      clock: Number of the update, counted from 0 for each worker.
+      worker: Worker id.
+      clock: Sequence number of the update, counted from 0 for each worker.
       leaves: The decoded update.
       base_version: The version of the parameters on which it was computed.
       staleness: ``clock`` minus the ``min_clock`` of this version: the number of updates by which
@@ -98,8 +102,8 @@ class Applied(NamedTuple):
     """An update that was applied to the parameters.
 
     Attributes:
-      worker: Number of the worker.
-      clock: Number of the worker's update.
+      worker: Worker id.
+      clock: Sequence number of the worker's update.
       version: The first version that includes it.
       delay: Number of changes of the parameters since the worker read them.
       staleness: As in :class:`Arrival`.
@@ -115,7 +119,7 @@ class Applied(NamedTuple):
 class Traffic(NamedTuple):
     """Bytes of the payloads that the server has received and sent.
 
-    Refused and repeated pushes are included.
+    Rejected and repeated pushes are included.
     """
 
     pushes: int = 0

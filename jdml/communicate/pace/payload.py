@@ -1,6 +1,8 @@
 """Encodes pytrees of NumPy arrays, leaf by leaf, for the exchange between workers and server.
 
-The reported bytes are ``nbytes`` of the arrays that are actually sent.
+In asynchronous training, workers push updates to a parameter server and pull its parameters. Each
+direction has a :class:`Format`, with an optional compression codec. The reported bytes are
+``nbytes`` of the arrays that are actually sent.
 """
 
 import functools
@@ -37,7 +39,13 @@ class Format:
     """The structure, shapes and dtypes of a pytree, with methods to encode and decode it."""
 
     def __init__(self, like: PyTree, compression: Any, where: str = "") -> None:
-        """``compression`` is the server's argument that ``where`` names: "push" or "pull"."""
+        """Records the structure of a pytree and validates the codec.
+
+        Args:
+          like: A pytree with the structure, shapes and dtypes of the parameters.
+          compression: None, a codec, or ``error_feedback(codec)``.
+          where: The direction, ``"push"`` or ``"pull"``. Pulls do not support error feedback.
+        """
         codec, self.feedback = _checked_codec(compression, where)
         named = leaves_with_paths(like)
         self.treedef: Any = jax.tree.structure(like)
@@ -54,7 +62,7 @@ class Format:
                     )
 
     def leaves(self, tree: PyTree, what: str) -> Leaves:
-        """Returns the leaves of a tree, which must have this structure, these shapes and dtypes.
+        """Returns the leaves of a tree, after checking its structure and shapes.
 
         Raises:
           ValueError: the tree differs; names the first leaf that does.
@@ -122,7 +130,7 @@ class Format:
         return Parcel(content, sum(x.nbytes for x in jax.tree.leaves(content)))
 
     def pushed(self, update: PyTree | Parcel) -> Parcel:
-        """The parcel of a push; without a codec, a worker may push the plain pytree."""
+        """Returns a pushed update as a parcel; accepts a plain pytree only without a codec."""
         if isinstance(update, Parcel):
             return update
         if self.codec is not None:

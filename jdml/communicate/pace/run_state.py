@@ -46,7 +46,7 @@ def load_whole_state(
       state: From :func:`whole_state`.
 
     Raises:
-      ValueError: the parameters, the rule or the kind of worker differ; says which.
+      ValueError: the parameters, the rule or the kind of worker differ; the message names which.
     """
     saved: dict[int, dict[str, Any]] = state["workers"]
     server.restore(state["server"])

@@ -1,13 +1,16 @@
-"""Runs a worker in real time, by calling the server for its requests, and measures the run.
+"""Runs a worker of asynchronous training in real time, and measures the run.
+
+A worker is a generator of pull, compute and push requests. :class:`Runner` serves them by calling
+the parameter server.
 
 All backends with a thread or process per worker use this loop; the simulation has its own. If a run
-is stopped, a computation that has begun is finished and its update is sent, so that the counters of
+is stopped, a computation in progress is finished and its update is sent, so that the counters of
 server and workers agree afterwards. Only a waiting pull is interrupted.
 
-A worker's connection to its server holds the worker's incarnation and push counter.
-At the start of a run, :func:`attach` connects all workers: new ones register, and members from an
-earlier run continue. :func:`renew` reconnects a worker that has failed or was evicted. At the end,
-:func:`detach` stores the residual of error feedback in the worker.
+A worker's connection to its server holds the worker's incarnation (restart count) and clock (push
+count). At the start of a run, :func:`attach` connects all workers: new ones register, and members
+from an earlier run continue. :func:`renew` reconnects a worker that has failed or was evicted. At
+the end, :func:`detach` stores the residual of error feedback in the worker.
 """
 
 import contextlib
@@ -38,9 +41,10 @@ class Connection:
 
     Args:
       server: A :class:`Server` or :class:`ShardedServer`.
-      worker: Number of the worker.
+      worker: Worker id.
       incarnation: Number of restarts of the worker.
-      clock: Number of the next push if the worker is a member already; ``None`` registers it.
+      clock: Sequence number of the next push if the worker is a member already; ``None`` registers
+        it.
 
     Raises:
       ValueError, Evicted: as ``Server.register``.
@@ -53,7 +57,7 @@ class Connection:
             clock = server.register(worker, incarnation).clock
         self.server, self.worker, self.incarnation = server, worker, incarnation
         self.clock = clock
-        """Number of the next push."""
+        """Sequence number of the next push."""
         self.sender = server.sender(worker)
 
     def encode(self, update: PyTree) -> tuple[int, Parcel]:
@@ -101,7 +105,7 @@ def attach(server: AnyServer, workers: Sequence[Worker]) -> list[Connection]:
 
 
 def connect(server: AnyServer, worker: Worker, resumed: tuple[int, int] | None) -> Connection:
-    """Continues at ``(incarnation, clock)``; with None, registers the worker's next incarnation."""
+    """Connects a worker at ``resumed = (incarnation, clock)``, or as a new incarnation if None."""
     if resumed is None:
         worker.lose_unsent()
     incarnation, clock = resumed or (server.last_incarnation(worker.number) + 1, None)
@@ -209,7 +213,7 @@ class Runner:
     def run(self) -> None:
         """Runs the worker until ``stop`` is set.
 
-        An eviction (because the worker was slow, or the server was restarted) is no failure: the
+        An eviction (because the worker was slow, or the server was restarted) is not a failure: the
         worker registers again as a new incarnation.
 
         Raises:
@@ -295,10 +299,10 @@ class WallRun:
       pushing_wall_seconds: Time spent in pushes for which the worker waited.
       num_steps: Number of local steps.
       num_pushes: Number of acknowledged pushes.
-      refused: Total number of pushes that the server refused (``accepted=False``).
+      refused: Total number of pushes that the server rejected (``accepted=False``).
       restarts: Number of restarts after failures, by worker number.
       returns: Number of registrations after an eviction, by worker number.
-      gone: Reasons of workers that did not return, by worker number.
+      gone: Maps each permanently removed worker to the reason.
     """
 
     wall_seconds: float
@@ -315,7 +319,7 @@ class WallRun:
 
 
 def columns_of(tallies: Mapping[int, Tally]) -> dict[str, Any]:
-    """The fields of :class:`WallRun` that come from the tallies, which are by worker number."""
+    """Converts tallies, keyed by worker id, to keyword arguments for :class:`WallRun`."""
     columns = {name: np.array([vars(t)[name] for t in tallies.values()]) for name in vars(Tally())}
     returns = {number: tally.returns for number, tally in tallies.items() if tally.returns}
     return columns | {"refused": int(columns["refused"].sum()), "returns": returns}
@@ -329,7 +333,7 @@ def evaluation_times(ended: threading.Event, seconds: float, every: float) -> It
     began, due = time.monotonic(), every
     while not ended.is_set() and (now := time.monotonic() - began) < seconds:
         if now < due:
-            ended.wait(min(seconds - now, due - now, 60.0))  # ``wait`` refuses infinity
+            ended.wait(min(seconds - now, due - now, 60.0))  # ``wait`` rejects infinity
         else:
             yield now
             due = every * ((time.monotonic() - began) // every + 1)

@@ -1,5 +1,9 @@
 """The parameter server for asynchronous training.
 
+Workers *pull* the parameters and *push* updates. The *version* counts changes of the parameters. A
+worker's *clock* counts its pushes, and its *incarnation* number counts its restarts. The rule's
+*pace* decides when workers may read, and its *apply* computes the new parameters.
+
 All backends use this class. It does not compute gradients, and only :meth:`pull` and
 :meth:`barrier` block; :meth:`try_pull` is for callers that cannot wait, such as the simulation.
 """
@@ -41,7 +45,7 @@ class Server(Membership):
       seed: Random seed for codecs.
       on_applied: Called with an :class:`Applied` for every applied update, in order, while the
         server is locked.
-      room: Function that returns the arrays for new versions of large parameters.
+      room: Function that allocates the arrays for new versions of large parameters.
 
     Raises:
       ValueError: the rule does not support this number of workers, a codec needs state that the
@@ -146,7 +150,7 @@ class Server(Membership):
         """Returns the parameters, and waits until the pace allows this worker to read.
 
         Args:
-          worker: Number of the worker.
+          worker: Worker id.
           max_staleness: Also waits until the worker is at most this many pushes ahead of the
             slowest one.
           timeout: Time limit in seconds; ``None`` for no limit.
@@ -214,11 +218,11 @@ class Server(Membership):
         """Receives an update and advances the worker's clock, atomically.
 
         Args:
-          worker: Number of the worker.
+          worker: Worker id.
           incarnation: Incarnation number of the worker.
-          seq: Number of this update. The first one is the clock that ``register`` returned, and it
-            increases by one with each push. A repeated number has no effect and gets the same
-            answer.
+          seq: Sequence number of this update. The first one is the clock that ``register``
+            returned, and it increases by one with each push. A repeated number has no effect and
+            gets the same answer.
           update: The update, encoded by :meth:`sender`, or the plain pytree without a codec. It
             must not be changed afterwards.
           base_version: The version on which it was computed, from a pull of this worker.

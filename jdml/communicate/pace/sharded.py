@@ -1,4 +1,4 @@
-"""A parameter server that consists of several servers with equal shares of the bytes."""
+"""A parameter server that is sharded over several servers, with equal bytes per shard."""
 
 import itertools
 from collections.abc import Callable, Iterable, Sequence
@@ -23,7 +23,7 @@ class LeafSlice(NamedTuple):
 
 
 def equal_shares(leaves: Sequence[np.ndarray], num_shares: int) -> list[list[LeafSlice]]:
-    """Divides the elements of all leaves, in order, into shares of equal size in bytes."""
+    """Splits the elements of all leaves, in order, into shards of equal size in bytes."""
     ends = np.cumsum([0] + [x.nbytes for x in leaves])
     cuts = [int(ends[-1]) * k // num_shares for k in range(num_shares + 1)]
     shares: list[list[LeafSlice]] = []
@@ -69,7 +69,7 @@ class ShardedServer:
     Each server has its own version and lock, and every push and pull involves all servers. With the
     synchronous pace the result is bit-identical to that of a single server. With other paces, a
     pull may include an update in one server that another server has not applied yet; the pace
-    limits this for each server. Rules get flat pieces of leaves and must be elementwise. All rules
+    limits this for each server. Rules get flat slices of leaves and must be elementwise. All rules
     of this package are, except for proximal operators with a mask.
 
     Args:
@@ -110,7 +110,7 @@ class ShardedServer:
         return [call(*each) for each in zip(self.servers, *args, strict=True)]
 
     def split(self, leaves: Leaves) -> list[dict[str, np.ndarray]]:
-        """Divides leaves into each server's pieces, by name, without a copy."""
+        """Splits leaves into each server's slices, by name, without a copy."""
         flat = [x.reshape(-1) for x in leaves]
         return [
             {self._name(i, p): flat[p.leaf][p.start : p.stop] for i, p in enumerate(share)}
@@ -118,7 +118,7 @@ class ShardedServer:
         ]
 
     def join(self, shards: Sequence[Leaves]) -> PyTree:
-        """The inverse of :meth:`split`: combines the servers' pieces to a pytree."""
+        """The inverse of :meth:`split`: combines the servers' slices into a pytree."""
         parts: list[list[np.ndarray]] = [[] for _ in self.format.shapes]
         for share, leaves in zip(self.shares, shards, strict=True):
             for piece, x in zip(share, leaves, strict=True):
@@ -130,13 +130,13 @@ class ShardedServer:
         return self.format.tree(tuple(whole))
 
     def _name(self, number: int, piece: LeafSlice) -> str:
-        # The name begins with the number, so that sorted dict keys keep the order of the pieces.
+        # The name begins with the number, so that sorted dict keys keep the order of the slices.
         return f"{number:06d} {self.format.paths[piece.leaf]}[{piece.start}:{piece.stop}]"
 
     # The methods of Server.
 
     def register(self, worker: int, incarnation: int = 0) -> Registration:
-        """Registers a worker at all servers, and sets its clock to the highest of them.
+        """Registers a worker at all servers, and sets its clock (push count) to their maximum.
 
         The clocks can differ if the worker died after its push had reached only some servers.
         """

@@ -11,6 +11,8 @@ In directed graphs, a worker divides its value equally among its receivers and i
 
 In each round, every worker sends one payload to each neighbor (for directed graphs, to each
 receiver).
+
+The "gap" of a graph is its spectral gap: the larger it is, the faster the workers reach consensus.
 """
 
 from collections.abc import Sequence
@@ -101,7 +103,7 @@ def star(n: int) -> Graph:
 def random_regular(n: int, degree: int, seed: int) -> Graph:
     """A random connected graph in which every worker has ``degree`` neighbors.
 
-    Equal seeds give equal graphs. All weights are ``1 / (1 + degree)``. From degree 3 on such
+    Equal seeds give equal graphs. All weights are ``1 / (1 + degree)``. With degree 3 or more, such
     graphs are expanders: the gap hardly decreases with n.
 
     Raises:
@@ -153,7 +155,7 @@ def random_pairs(n: int, period: int, seed: int) -> Graph:
         rounds are needed.
 
     Reference: Boyd, Ghosh, Prabhakar & Shah, "Randomized Gossip Algorithms", IEEE Transactions on
-    Information Theory 52(6), 2006 (section II: ``E[W^T W]`` rules the speed).
+    Information Theory 52(6), 2006 (section II: ``E[W^T W]`` determines the convergence rate).
     """
     check_int("random_pairs", "n", n)
     name = f"random_pairs({n}, {period}, {seed})"
@@ -184,9 +186,9 @@ def from_edges(
       edges: Pairs of workers; in a directed graph ``(source, target)``. Do not include ``(i, i)``:
         a worker always has a weight for itself.
       weights: ``None`` for Metropolis weights (directed: ``1 / (1 + outdegree)``). Or one weight
-        per edge, which the target gives to the source; the weight for the worker itself is the rest
-        to 1. Or the whole mixing matrix ``[n, n]``, which is positive on ``edges`` and zero
-        elsewhere, except on the diagonal.
+        per edge, which the target gives to the source; the weight for the worker itself is 1 minus
+        the weights of its outgoing edges. Or the whole mixing matrix ``[n, n]``, which is positive
+        on ``edges`` and zero elsewhere, except on the diagonal.
       directed: Whether edges have a direction. The matrix is then in general only
         column-stochastic, which requires push-sum; see ``Graph.doubly_stochastic``.
 

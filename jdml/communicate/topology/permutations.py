@@ -1,4 +1,7 @@
-"""Decomposes a graph into permutations: in each, a worker sends and receives at most once."""
+"""Decomposes a graph into permutations: in each, a worker sends and receives at most once.
+
+Gossip averaging (``mix``) sends along the edges of a graph with one ``ppermute`` per permutation.
+"""
 
 from typing import NamedTuple
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _MOST_LABELS = 40
 """If a graph has more edges than this, their weights are not printed."""
 _MARGIN = 0.4
-"""Room around the workers for bent lines and weights; neighbors in a grid are 1 apart."""
+"""Margin around the workers for curved edges and labels; neighbors in a grid are 1 apart."""
 
 
 def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
@@ -83,17 +83,17 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
             at = (0.5 * (x + u) + 0.25 * bend * 2 * (v - y), 0.5 * (y + v) - 0.5 * bend * (u - x))
             box = {"boxstyle": "round,pad=0.1", "facecolor": "white", "edgecolor": "none"}
             label(*at, f"{weight:.2g}", bbox=box)
-    own = np.diag(matrix)
-    one_own = np.ptp(own) < 1e-9
+    self_weights = np.diag(matrix)
+    equal_self_weights = np.ptp(self_weights) < 1e-9
     for i, (x, y) in enumerate(places):
         panel.scatter([x], [y], s=230, color="white", edgecolors=colour_of(0), zorder=3)
         label(x, y, str(i), fontsize=FONT - 1, zorder=4)
-        if not one_own:
+        if not equal_self_weights:
             outside = (x, y - 0.22) if len(graph.shape) > 1 else (1.2 * x, 1.2 * y)
-            label(*outside, f"{own[i]:.2g}")
-    told = [f"weight of an edge {weights[0]:.3g}"] if equal else []
-    told += [f"self-weight {own[0]:.3g}"] if one_own else []
-    label(0.5, 0.0, ", ".join(told), fontsize=FONT - 1, va="top", transform=panel.transAxes)
+            label(*outside, f"{self_weights[i]:.2g}")
+    captions = [f"weight of an edge {weights[0]:.3g}"] if equal else []
+    captions += [f"self-weight {self_weights[0]:.3g}"] if equal_self_weights else []
+    label(0.5, 0.0, ", ".join(captions), fontsize=FONT - 1, va="top", transform=panel.transAxes)
     panel.set_aspect("equal")
     low, high = np.min(places, axis=0) - _MARGIN, np.max(places, axis=0) + _MARGIN
     panel.set(xlim=(low[0], high[0]), ylim=(low[1], high[1]))

@@ -1,4 +1,4 @@
-"""Runs workers in processes, and replaces failed workers and servers."""
+"""Supervises asynchronous training on Ray, and replaces failed workers and parameter servers."""
 
 import copy
 import dataclasses
@@ -102,7 +102,7 @@ def run_ray(
     Args:
       server: From :func:`ray_server`; it keeps running after the run.
       make_worker: ``number -> Worker`` for 0, 1, …, called in the worker's process.
-      seconds: Time limit of the run; steps that have begun are completed.
+      seconds: Time limit of the run; steps in progress are completed.
       num_versions: The run stops when the server reaches this version, or shortly after.
       num_devices: Number of simulated CPU devices in each worker process; with ``None`` JAX uses
         the available devices.
@@ -119,7 +119,7 @@ def run_ray(
       snapshot_every_seconds: Interval > 0 between two snapshots of the server.
       worker_states: ``worker_states`` of an earlier run, to continue from.
       worker_options: Options for Ray's ``.options``, such as ``{"num_cpus": 4, "num_gpus": 1}``. By
-        default a worker reserves no CPUs, and without ``num_devices`` an equal part of the
+        default a worker reserves no CPUs, and without ``num_devices`` an equal share of the
         cluster's GPUs, if it has any. Workers that share a GPU allocate its memory on demand.
       rehearse: Whether each worker first takes two local steps whose results are discarded, so that
         compilation is not included in the measured time.
@@ -189,6 +189,7 @@ class _Supervisor:
 
     @property
     def present(self) -> list[WorkerHandle]:
+        """The workers that have not been removed from the run."""
         return [worker for worker in self.workers if worker.number not in self.policy.gone]
 
     def start(self, states: dict[int, Any], options: Mapping[str, Any], every: float) -> None:
@@ -299,12 +300,13 @@ class _Supervisor:
         worker.run()
 
     def leave_out(self, worker: WorkerHandle, why: str) -> None:
+        """Kills a worker's process and removes the worker from the run permanently."""
         worker.end()
         self.policy.gone[worker.number] = self.to_evict[worker.number] = why
         self.record("gone", f"worker {worker.number}", why)
 
     def evict_all(self) -> None:
-        """Evicts failed workers at all servers; retried later where one cannot be reached."""
+        """Evicts failed workers; an eviction stays pending while a server is unreachable."""
         for number, why in list(self.to_evict.items()):
             try:
                 self.impatient.evict(number, why)

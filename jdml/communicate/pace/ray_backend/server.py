@@ -1,4 +1,4 @@
-"""The client for a server in another process; it has the methods of :class:`Server`."""
+"""The client for a parameter server in a Ray actor; it has the methods of :class:`Server`."""
 
 import contextlib
 import functools
@@ -33,7 +33,10 @@ from jdml.communicate.pace.server import Server
 from jdml.communicate.pace.sharded import ShardedServer
 
 LEASE_OF_SHARD = 0.75
-"""Share of the user's lease that the server itself uses; the rest covers delays of checks."""
+"""Fraction of the user's lease (a worker's inactivity timeout) that the server enforces.
+
+The remainder allows for the delay until the server next checks the leases.
+"""
 POLL_SECONDS = 1.0
 """Largest time in seconds that a call waits at the server before the client repeats it."""
 START_SECONDS = 120.0
@@ -50,7 +53,7 @@ def _remote_attribute(name: str) -> Any:
 
 
 def _remote_method(method: Callable[..., Any]) -> Any:
-    """A method of :class:`Server`, with its arguments, that runs in the server's process."""
+    """Wraps a method of :class:`Server` as a remote call with the same signature."""
     signature = inspect.signature(method)
 
     @functools.wraps(method)
@@ -132,7 +135,8 @@ class RayServer:
     ) -> Any:
         """Calls a method of the actor, and converts the answer with ``read``.
 
-        ``seconds`` is the time that the call may wait at the server.
+        ``seconds`` is the time that the call may wait at the server. With ``again``, a lost call is
+        retried for up to ``patience`` seconds.
         """
         ray = import_ray()
         errors = ray.exceptions

@@ -1,4 +1,4 @@
-"""Monitors a server process: takes snapshots, and restores the server after a failure."""
+"""Monitors a parameter server's Ray actor: takes snapshots, and restores it after a failure."""
 
 import contextlib
 import dataclasses
@@ -66,7 +66,8 @@ class ServerMonitor:
             self._kill()
         if is_ready(self._snapshot):
             snapshot, self._snapshot = self._snapshot, None
-            with contextlib.suppress(self._ray.exceptions.RayError):  # the next check will tell
+            # If the server has failed, the next ping detects it.
+            with contextlib.suppress(self._ray.exceptions.RayError):
                 self._state = self._ray.get(snapshot, timeout=self.server.call_seconds)
         now = time.monotonic()
         if self._ping is None and now >= self._next_ping:
@@ -95,6 +96,7 @@ class ServerMonitor:
             self._lose(str(error).strip().splitlines()[0])
 
     def _lose(self, why: str) -> None:
+        """Marks the server as lost, and records the event once per failure."""
         if not self.lost:
             self.lost = True
             self.record("lost", self.server.name, why)

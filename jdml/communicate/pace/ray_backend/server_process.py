@@ -1,4 +1,4 @@
-"""The Ray actor of a server process."""
+"""The Ray actor that hosts a parameter server; workers call it through ``RayServer``."""
 
 import ctypes
 import math
@@ -25,7 +25,7 @@ from jdml.communicate.pace.rules.base import Rule
 from jdml.communicate.pace.server import Server
 
 SHARED_FROM = 1 << 20
-"""Size in bytes from which on parameters are sent through shared memory."""
+"""Minimum size in bytes of a payload that is sent through shared memory."""
 CHECKS_PER_LEASE = 16
 GET_SECONDS = 30.0
 """Time limit in seconds for reading data from shared memory or from another node."""
@@ -37,7 +37,7 @@ class ServerProcess:
     No call blocks for long, so that workers that die or hang while waiting are detected. A pull
     that cannot be answered within its time limit raises `StaleTimeout`, and the client repeats it.
 
-    The actor refuses all calls until it receives the initial parameters or, after a restart, a
+    The actor rejects all calls until it receives the initial parameters or, after a restart, a
     saved state. After a restart all workers must register again, because their pushes since the
     saved state are lost.
     """
@@ -159,6 +159,7 @@ class ServerProcess:
         return self._ray.get_runtime_context().get_node_id(), os.getpid()
 
     def _open(self, worker: int = -1, incarnation: int | None = None) -> Server:
+        """Returns the server, unless it has no state yet or the caller must register again."""
         if self._server is None:
             raise NotRestored("its process was restarted, and its state is not restored yet.")
         if incarnation is not None and incarnation <= self._fenced.get(worker, -math.inf):
@@ -169,6 +170,10 @@ class ServerProcess:
         return self._server
 
     def _shared(self, parcel: Parcel, near: bool) -> Any:
+        """Returns a small parcel's content, or stores a large parcel once and returns a reference.
+
+        ``near`` is True if the reader is on this machine.
+        """
         if parcel.nbytes < SHARED_FROM:
             return parcel.content
         with self._publishing:

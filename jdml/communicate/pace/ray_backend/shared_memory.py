@@ -1,13 +1,14 @@
 """Shared memory for payloads between processes of one machine, which read them without a copy.
 
-Ray's object store does the same, but slower: storing 50 MB takes 13 ms. A copy into pages that are
-already mapped takes 8 ms, and no time if the arrays were computed there (Intel Xeon, 2 cores).
-:class:`SharedMemory` keeps its pages, and overwrites payloads that are no longer read.
+A payload is a pytree of parameters or updates that the parameter server exchanges with a worker.
+Ray's object store can also share it, but is slower: storing 50 MB takes 13 ms. A copy into pages
+that are already mapped takes 8 ms, and no time if the arrays were computed there (Intel Xeon, 2
+cores). :class:`SharedMemory` keeps its pages, and overwrites payloads that are no longer read.
 
 Each payload has its own file in shared memory. A reader holds a shared lock on the file (``flock``)
 as long as it uses an array from it, and a writer needs an exclusive lock. The kernel releases the
-locks of a process that ends for any reason. A file contains the number of its payload: a reader
-that finds another number, because the file was overwritten, requests the payload again.
+locks of a process that ends for any reason. A file contains the serial number of its payload: a
+reader that finds a different number, because the file was overwritten, requests the payload again.
 
 Processes can exchange payloads if they see the same ``/dev/shm``. If it does not exist or is full,
 :meth:`SharedMemory.put` returns ``None``, and the payload is sent through Ray.
@@ -45,7 +46,7 @@ class Location(NamedTuple):
     Attributes:
       machine: :func:`machine` of the process that wrote it.
       path: The file.
-      number: Number of the payload, which is also in the first bytes of the file.
+      number: Serial number of the payload, which is also in the first bytes of the file.
       nbytes: Size of the file.
       frame: The pickled content without the data of its arrays.
       places: Offset and number of bytes of each array.
@@ -94,7 +95,7 @@ class SharedMemory:
         self._folder: Path | None = None
 
     def room(self, like: Sequence[np.ndarray]) -> tuple[np.ndarray, ...]:
-        """Uninitialized arrays of these shapes and dtypes, which :meth:`put` need not copy.
+        """Allocates uninitialized arrays like ``like`` in shared memory, for a zero-copy ``put``.
 
         They must not be changed after :meth:`put`. If shared memory is full, these are ordinary
         arrays.
@@ -289,6 +290,7 @@ def _places(sizes: Sequence[int]) -> tuple[list[tuple[int, int]], int]:
 
 
 def _locked(fd: int, how: int) -> bool:
+    """Tries to lock a file without blocking; returns whether it succeeded."""
     try:
         fcntl.flock(fd, how | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -306,6 +308,7 @@ def _folder() -> tuple[Path, int]:
 
 
 def _removed(folder: Path, owner: int, pid: int) -> None:
+    """Removes the folder and releases its lock, if called in the process that created it."""
     if os.getpid() == pid:  # not in a forked process
         shutil.rmtree(folder, ignore_errors=True)
         os.close(owner)

@@ -1,4 +1,8 @@
-"""The Ray actors of workers: reserves their GPUs, and starts, monitors and restarts them."""
+"""The Ray actors of workers: reserves their GPUs, and starts, monitors and restarts them.
+
+:class:`WorkerProcess` is the actor, which trains against the parameter server. The supervisor in
+``run_ray`` controls each actor through a :class:`WorkerHandle`.
+"""
 
 import dataclasses
 import math
@@ -49,7 +53,7 @@ class WorkerProcess:
     """Runs one worker; reporting and stopping use other threads of the process.
 
     Args:
-      number: Number of the worker.
+      number: Worker id.
       server: A :class:`RayServer` or :class:`ShardedRayServer`.
       settings: Settings that all workers share.
       state: Result of ``Worker.state`` from which to continue.
@@ -137,7 +141,7 @@ class WorkerHandle:
     """Handle of one worker, including all its restarted processes; no method blocks.
 
     Attributes:
-      number: Number of the worker.
+      number: Worker id.
       server: The server.
       settings: Settings that all workers share.
       options: Ray options for the processes.
@@ -259,10 +263,10 @@ def _why(error: BaseException) -> str:
 def with_gpus(
     options: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], num_workers: int
 ) -> dict[str, Any]:
-    """Ray's options for a worker, with an equal part of the GPUs unless they name ``num_gpus``.
+    """Returns a worker's Ray options, with an equal share of GPUs unless ``num_gpus`` is set.
 
     Args:
-      options: The user's options. With a placement group they get no ``num_gpus``.
+      options: The user's options. If they use a placement group, ``num_gpus`` is not added.
       nodes: The result of ``ray.nodes()``.
       num_workers: Number of workers.
     """

@@ -1,8 +1,9 @@
-"""Applies, which decide how updates change the parameters.
+"""Update rules of the parameter server, which compute new parameters from workers' updates.
 
-They add the sum or mean of the updates: directly, as an elastic pull, or with an optimizer. Delay
-compensation (DC-ASGD) and delayed Nesterov momentum are for late updates, and consensus ADMM
-computes the model from the workers' last reports.
+Each is an :class:`Apply`, the second half of a ``Rule(pace, apply)``. The basic ones add the sum or
+mean of the updates: directly, as an elastic pull, or with an optimizer. Delay compensation
+(DC-ASGD) and delayed Nesterov momentum are for stale updates, and consensus ADMM computes the model
+from the workers' last reports.
 """
 
 import dataclasses
@@ -288,8 +289,8 @@ def delayed_nesterov(
       learning_rate: Outer learning rate, > 0.
       momentum: β, in [0, 1).
       buffer_size: N >= 1, usually the number of workers.
-      activation: c, in ``[0, 1 / N]``: the share of the momentum that is applied at the updates in
-        between.
+      activation: c, in ``[0, 1 / N]``: the fraction of the momentum that is applied at the updates
+        in between.
 
     Memory at the server: two more copies of the parameters.
 

@@ -1,4 +1,4 @@
-"""Sums of parameters and updates in NumPy.
+"""NumPy arithmetic with which the parameter server adds updates to its parameters.
 
 Results are new arrays, because workers may still be reading the old ones. Large leaves are divided
 among threads, since NumPy releases the interpreter lock while it computes. For 50 MB two cores take
@@ -15,11 +15,11 @@ import numpy as np
 from jdml.communicate.pace.payload import Leaves, empty_like, read_only
 
 _LARGE = 1 << 20
-"""Size in bytes from which on a leaf is divided among threads."""
+"""Approximate size in bytes of the chunks into which large leaves are split for threads."""
 
 
 def moved(leaf: np.ndarray, step: np.ndarray, scale: float = 1.0) -> np.ndarray:
-    """``leaf + scale * step`` in the leaf's dtype (computed in f32 where that is narrower)."""
+    """Returns ``leaf + scale * step`` in the leaf's dtype, computed in at least f32."""
     out = np.empty_like(leaf)
     _move(leaf, step, out, scale)
     return read_only(out)
@@ -31,7 +31,10 @@ def all_moved(
     scale: float = 1.0,
     room: Callable[[Leaves], Leaves] = empty_like,
 ) -> Leaves:
-    """Applies :func:`moved` to all leaves; results of large ones use arrays from ``room``."""
+    """Returns ``leaf + scale * step`` for every leaf.
+
+    If any leaf is large, ``room(leaves)`` allocates the outputs and several threads fill them.
+    """
     if all(x.nbytes < _LARGE for x in leaves):
         return tuple(moved(x, u, scale) for x, u in zip(leaves, steps, strict=True))
     outs = room(leaves)
@@ -40,7 +43,7 @@ def all_moved(
 
 
 def in_threads(function: Callable[..., None], *lists: Sequence[np.ndarray]) -> None:
-    """Calls an elementwise function on corresponding arrays, in parts of about ``_LARGE`` bytes."""
+    """Calls an elementwise function on corresponding arrays, in chunks on a thread pool."""
     parts: list[tuple[np.ndarray, ...]] = []
     for arrays in zip(*lists, strict=True):
         first = np.atleast_1d(arrays[0])
@@ -66,7 +69,7 @@ def _threads() -> ThreadPoolExecutor:
 
 
 def total(many: Sequence[Leaves]) -> Leaves:
-    """The sum, in the order given."""
+    """Sums updates leaf by leaf, in the order given."""
     if len(many) == 1:
         return many[0]
     out = tuple(np.array(x) for x in many[0])

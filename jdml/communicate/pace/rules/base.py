@@ -1,4 +1,4 @@
-"""The interface of rules, which consist of a pace and an apply.
+"""The interface of a parameter server's rule: a *pace* (synchronization) and an *apply* (update).
 
 A pace decides when a worker may read the parameters and when updates are applied. An apply computes
 the new parameters from updates. Both are frozen dataclasses without state: they get the server's
@@ -19,7 +19,7 @@ from jdml.communicate.pace.payload import Format, Leaves, empty_like
 
 @dataclasses.dataclass
 class Book:
-    """The data of a server besides the parameters.
+    """The server's bookkeeping: registered workers, the version, and pending updates.
 
     Attributes:
       num_workers: Number of workers at the start of the run.
@@ -49,7 +49,7 @@ class Pace(abc.ABC):
 
     @abc.abstractmethod
     def may_read(self, book: Book, worker: int, clock: int, max_staleness: float) -> bool:
-        """Whether a worker at this clock may read the current parameters."""
+        """Whether a worker that has pushed ``clock`` updates may read the current parameters."""
 
     def turn(self, book: Book) -> int:
         """A number that changes whenever a waiting worker may have become allowed to read."""
@@ -57,11 +57,11 @@ class Pace(abc.ABC):
 
     @abc.abstractmethod
     def hold(self, book: Book, arrival: Arrival) -> bool:
-        """Stores an update in ``book.held``, or returns ``False`` to refuse it."""
+        """Stores an update in ``book.held``, or returns ``False`` to reject it."""
 
     @abc.abstractmethod
     def due(self, book: Book) -> Sequence[Arrival]:
-        """Removes and returns the updates that form the next version; or nothing."""
+        """Removes and returns the updates that form the next version; empty if none are due."""
 
 
 class Apply(abc.ABC):

@@ -1,4 +1,4 @@
-"""Runs server and workers in one process, with a thread for each worker.
+"""Runs a parameter server and its workers in one process, with a thread for each worker.
 
 Each thread computes on its own device, and waits for others in Python, not inside a compiled
 program. The threads are not daemon threads, because a thread that runs JAX while the interpreter
@@ -68,7 +68,7 @@ def run_threads(
         calls, unless ``heartbeat`` is set.
       workers: The workers, as many as the server expects. A worker can use several devices if its
         task computes on its own mesh.
-      seconds: Time limit of the run; steps that have begun are completed.
+      seconds: Time limit of the run; steps in progress are completed.
       num_versions: The run stops when the server reaches this version. In asynchronous training, it
         may end a few versions later, because updates that are being computed are still applied.
       devices: Worker k computes on ``devices[k % len(devices)]`` by default. An entry ``None``
@@ -227,7 +227,7 @@ class _Threads:
             self._ready.release()  # in case ``start`` still waits for this thread
 
     def _recover(self, runner: Runner, error: Exception) -> None:
-        """Connects the next incarnation of a worker, leaves the worker out, or ends the run."""
+        """Restarts a failed worker, removes it from the run, or raises to end the run."""
         number, why = runner.worker.number, str(error)
         if not isinstance(error, Evicted):  # else another incarnation has replaced it
             why = (

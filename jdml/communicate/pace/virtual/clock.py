@@ -1,4 +1,4 @@
-"""The clock and the event queue of the simulation."""
+"""The clock and the event queue for discrete-event simulation of asynchronous training."""
 
 import heapq
 import math
@@ -10,7 +10,7 @@ VirtualSeconds = NewType("VirtualSeconds", float)
 
 
 class VirtualClock:
-    """The clock (``now``) of a server in a simulation, which advances it."""
+    """A simulated clock: pass it as ``Server(now=...)``, and the simulation advances it."""
 
     def __init__(self) -> None:
         self.virtual_seconds = VirtualSeconds(0.0)

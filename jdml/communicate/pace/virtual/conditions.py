@@ -1,4 +1,4 @@
-"""The conditions of a simulation: the network, and failures of workers."""
+"""Models of the network and of worker failures, for simulations of asynchronous training."""
 
 import dataclasses
 import math
@@ -66,10 +66,10 @@ class Outage:
 
     A killed worker loses its current computation, but messages that it has sent still arrive. It
     returns as a new incarnation. A frozen worker continues where it stopped. If its lease has
-    expired in the meantime, the server refuses its next call, and it registers again.
+    expired in the meantime, the server rejects its next call, and it registers again.
 
     Args:
-      worker: Number of the worker.
+      worker: Worker id.
       virtual_seconds: Time of the failure, > 0.
       kind: ``"killed"`` or ``"frozen"``.
       back_after_virtual_seconds: Duration of the failure; ``inf`` if the worker never returns.

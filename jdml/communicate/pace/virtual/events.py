@@ -1,4 +1,9 @@
-"""The workers of a simulation: their requests, and the times of the answers."""
+"""Event handlers for the discrete-event simulation of asynchronous training.
+
+Each worker is a generator of pull, compute and push requests. :class:`Simulation` serves them with
+a real parameter server, and schedules each reply at its simulated time. ``simulate`` runs the event
+loop. A restarted worker registers with a higher *incarnation* number.
+"""
 
 import contextlib
 import dataclasses
@@ -20,7 +25,15 @@ from jdml.communicate.pace.workers.base import Compute, Pull, Push, Run, Worker
 
 
 class Event(NamedTuple):
-    """One line of a trace."""
+    """One record of a simulation's trace.
+
+    Attributes:
+      virtual_seconds: Simulated time of the event.
+      worker: Worker id.
+      what: Kind of event, such as ``"compute"``, ``"pull"``, ``"push"`` or ``"killed"``.
+      number: The step count of a computation, the version of a pull, the sequence number of a push,
+        or the incarnation at a failure or registration.
+    """
 
     virtual_seconds: VirtualSeconds
     worker: int
@@ -46,7 +59,7 @@ class VirtualRun:
       evaluations: Results of ``evaluate``, in order.
       computing_virtual_seconds: Per worker, time spent on local steps.
       waiting_virtual_seconds: Per worker, time spent in waiting pulls.
-      refused: Number of refused pushes (``accepted=False``).
+      refused: Number of rejected pushes (``accepted=False``).
       trace: All events, if a trace was requested.
     """
 
@@ -85,7 +98,7 @@ class Simulation:
       num_events: Number of computations, received pushes and answered pulls.
       computing: Simulated seconds of local steps, per worker.
       waited: Simulated seconds of waiting pulls, per worker.
-      refused: Number of refused pushes (``accepted=False``).
+      refused: Number of rejected pushes (``accepted=False``).
       trace: All events, or ``None`` without a trace.
     """
 
@@ -204,7 +217,7 @@ class Simulation:
             self.restart(actor)
 
     def pull(self, actor: Actor, request: Pull) -> Any:
-        """Returns a snapshot; or ``None``, and the pull waits at the server."""
+        """Returns a snapshot, or records the pull as waiting and returns ``None``."""
         snapshot, now = actor.connection.try_pull(request.max_staleness), self.clock.virtual_seconds
         if snapshot is None:
             self.waiting.setdefault(actor.index, (request, now))
@@ -265,9 +278,10 @@ class Simulation:
         return ack
 
     def on_push(self, actor: Actor, message: Any, answered: int | None, waits: bool) -> None:
-        """Handles a push that arrives at the server, also if its sender has died.
+        """Handles a push that arrives at the server, even if its sender has died.
 
-        Only the generation ``answered`` of the worker gets an answer.
+        The push is acknowledged only if ``answered`` is still the worker's generation. ``answered``
+        is None for a duplicate.
         """
         try:
             ack = self.push(actor, *message)

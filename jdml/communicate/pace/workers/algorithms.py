@@ -1,4 +1,8 @@
-"""Workers for asynchronous and local SGD, elastic averaging (EASGD) and consensus ADMM."""
+"""Workers for asynchronous and local SGD, elastic averaging (EASGD) and consensus ADMM.
+
+Each worker's ``run()`` is a generator. It yields requests to pull from the parameter server, to
+compute, and to push an update, and a backend (threads, Ray or the simulation) serves them.
+"""
 
 from typing import Any, ClassVar
 
@@ -32,7 +36,7 @@ class SgdWorker(Worker):
     to its own parameters.
 
     Args:
-      number: Number of the worker.
+      number: Worker id.
       task: Computes the local steps.
       push_every: Number n_push >= 1 of local steps between pushes.
       fetch_every: Number n_fetch >= 1 of local steps between pulls; ``None`` for ``push_every``.
@@ -115,7 +119,7 @@ class ElasticWorker(Worker):
     ``x <- x - alpha d`` and pushes ``d``. The server then moves the center by ``+alpha d``.
 
     Args:
-      number: Number of the worker.
+      number: Worker id.
       task: Computes the local steps.
       every: Number tau >= 1 of local steps between exchanges.
       alpha: Elasticity, in (0, 1).
@@ -143,9 +147,9 @@ class ElasticWorker(Worker):
                 centre = snapshot.params
                 if self.params is None:
                     self.params = centre
-                apart = jax.tree.map(lambda x, c: x - c, self.params, centre)
-                yield Push(apart, snapshot.version)
-                self.params = tree_add(self.params, apart, -self.alpha)
+                difference = jax.tree.map(lambda x, c: x - c, self.params, centre)
+                yield Push(difference, snapshot.version)
+                self.params = tree_add(self.params, difference, -self.alpha)
                 self.exchanged = True
             yield Compute(self.every)
             self.params, _ = self._local_steps(self.params, self.every)
@@ -159,7 +163,7 @@ class AdmmWorker(Worker):
     ``f(x) + rho/2 |x - z + u|^2`` from its last x, and pushes ``x + u``. Initially x = z and u = 0.
 
     Args:
-      number: Number of the worker, below the server's number of workers.
+      number: Worker id, below the server's number of workers.
       task: Computes the local steps; its ``step`` gets the penalty as the argument ``towards``.
       every: Number >= 1 of local steps in a round.
       rho: The server's penalty.

@@ -1,4 +1,4 @@
-"""Base class of workers, which are generators of requests so that any backend can run them.
+"""Base class of parameter-server workers, written as generators so that any backend can run them.
 
 The generator ``run()`` yields requests, and the backend sends the answers. The answer to a
 :class:`Pull` is a ``Snapshot``. The answer to a :class:`Compute` is ``None``, after the time of the
@@ -26,7 +26,7 @@ class Pull(NamedTuple):
 
 
 class Compute(NamedTuple):
-    """Requests the time for a number of local steps."""
+    """Announces ``num_steps`` local steps, so that the backend can simulate their duration."""
 
     num_steps: int
 
@@ -81,7 +81,7 @@ class Task(Protocol):
 class StatefulTask(Protocol):
     """A task with state of its own, such as the position of a sampler.
 
-    This state is saved with the worker. It is not needed if samples depend on ``(worker, index)``
+    This state is saved with the worker. It is not needed if batches depend on ``(worker, index)``
     alone.
     """
 
@@ -96,7 +96,7 @@ class Worker(abc.ABC):
     """Base class of workers; the state of a worker is in its attributes.
 
     Attributes:
-      number: Number of the worker, an int >= 0.
+      number: Worker id, an int >= 0.
       task: Computes the local steps.
       num_steps: Number of local steps taken.
       loss: Loss of the last local step.
@@ -122,7 +122,7 @@ class Worker(abc.ABC):
         """Yields requests without end, starting from the state in the attributes."""
 
     def lose_unsent(self) -> None:  # noqa: B027
-        """Discards updates that an older incarnation computed but did not push."""
+        """Discards updates that were computed but not pushed before the worker was restarted."""
 
     def state(self) -> dict[str, Any]:
         """The state of the worker as plain data: containers, numbers and arrays.
@@ -188,7 +188,8 @@ class Worker(abc.ABC):
     ) -> Any:
         """Takes local steps; returns ``(params, sum of the updates)``.
 
-        Without ``goes_on`` the returned parameters do not include the last update.
+        Pass ``goes_on=False`` if the returned parameters will be discarded: the last update is then
+        not added to them.
         """
         if not self._begun:
             self._state, self._begun = self.task.init(self.number, params), True
@@ -257,8 +258,8 @@ class OptaxTask(Task):
         def step(
             params: PyTree, state: Any, batch: PyTree, worker: Any, index: Any, towards: Any
         ) -> tuple[PyTree, Any, jax.Array]:
-            own = jax.random.fold_in(jax.random.fold_in(key, worker), index)
-            (loss, _), gradients = jax.value_and_grad(loss_fn, has_aux=True)(params, batch, own)
+            rng = jax.random.fold_in(jax.random.fold_in(key, worker), index)
+            (loss, _), gradients = jax.value_and_grad(loss_fn, has_aux=True)(params, batch, rng)
             if towards is not None:
                 gradients = jax.tree.map(
                     lambda g, x, c: (g + towards.rho * (x - c)).astype(g.dtype),
