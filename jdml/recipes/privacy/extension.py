@@ -264,8 +264,8 @@ def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
     # Only a lengthened run is refused; one that has lost steps to kills ends early (``_lines``).
     if record and job.num_steps > record["config"]["steps"] and remaining > budget.steps_left:
         raise ValueError(
-            f"{job.num_steps} steps would exceed the privacy budget, ε = {budget.config.epsilon:g}, "
-            f"of which {budget.epsilon:.3g} is spent; they need "
+            f"{job.num_steps} steps would exceed the privacy budget, "
+            f"ε = {budget.config.epsilon:g}, of which {budget.epsilon:.3g} is spent; they need "
             f"{needed_for(budget.config, budget.spent + remaining)}."
         )
 
