@@ -1,7 +1,7 @@
 """Meshes, the sharding of weights, a sharded step, and checks of the resulting layouts.
 
-For a loop of your own, :func:`infer_specs` chooses how each weight is sharded, :func:`init` creates
-the model in shards, and :func:`jit_step` takes the place of ``nnx.jit`` or ``jax.jit``.
+In a custom training loop, :func:`infer_specs` chooses how each weight is sharded, :func:`init`
+creates the model in shards, and :func:`jit_step` takes the place of ``nnx.jit`` or ``jax.jit``.
 :class:`Rules` shards by hand, and :func:`describe` shows the result.
 """
 

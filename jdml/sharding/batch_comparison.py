@@ -1,12 +1,15 @@
-"""Compares the batches of several processes, either before a step or some steps later.
+"""Checks that the processes of a multi-host job pass consistent batches.
 
-The processes compare digests of shapes, dtypes and values in one vote (:mod:`jdml.runtime.vote`),
-which may cover several batches. Only if it fails do they tell each other what they have, through
-the coordinator.
+Mismatched shapes, or a data loader that fails on one host, would otherwise hang the job. Each
+process summarizes its batches (shapes, dtypes, checksums), and the processes compare the summaries
+in a *vote*: a cheap check that all hold the same value (:mod:`jdml.runtime.vote`). One vote may
+cover several batches. Only if it fails do they exchange the full summaries through the coordinator.
+``BatchPlacer`` in :mod:`.host_batches` decides when to compare.
 
-Local steps must not communicate, so their batches are used unchecked, and the next comparison
-covers them too. All comparisons are the same operation. A process whose data fails therefore stops
-training and starts one, and the others join it whenever they next compare.
+Local steps (as in local SGD) must not communicate, so their batches are used unchecked and included
+in the next comparison. All comparisons are the same collective operation. A process whose loader
+fails can therefore stop training and start a comparison, which the others join whenever they next
+compare.
 """
 
 import functools
@@ -25,13 +28,13 @@ from jdml.runtime.vote import vote
 
 
 class BatchSummary(NamedTuple):
-    """What a process tells the others about its batch; all is empty if it has none.
+    """A description of one process's batch, keyed by leaf path; empty if it has no batch.
 
     Attributes:
       types: The dtype and shape of each leaf.
-      shared: The digest of each host array without samples, which must be equal everywhere.
-      rows: The digest of each host array with samples, if these are compared.
-      error: Why the process has no batch, if it has failed.
+      shared: The checksum of each host array without a batch dim, which must be equal everywhere.
+      examples: The checksum of each host array with a batch dim, if these are compared.
+      error: The error message, if the process failed to read the batch.
     """
 
     types: dict[str, str]
@@ -41,16 +44,16 @@ class BatchSummary(NamedTuple):
 
 
 ComparisonResult = Callable[[], list[BatchSummary] | None]
-"""Waits, and returns the summaries of one batch in all processes, or None if they are equal."""
+"""A blocking function that returns each process's summary of a batch, or None if all agree."""
 
 
 class BatchComparison:
-    """Compares the batches of one source. ``caller`` is the function that messages name.
+    """Compares the batches of one data source across processes; ``caller`` prefixes errors.
 
     Attributes:
       unchecked: The batches that this process has used since the last comparison.
-      num_invalid: After a comparison has failed, the number of batches that this process has used
-        from the first faulty one on. Their steps must be undone.
+      num_invalid: After a failed comparison, the number of batches that this process has used,
+        counting from the first mismatch. Their steps must be undone.
     """
 
     def __init__(self, caller: str) -> None:
@@ -72,19 +75,19 @@ class BatchComparison:
         Args:
           upcoming: The batches that no step has used yet.
           error: The exception that the last of these summaries describes, if any.
-          votes: If False, the summaries go through the coordinator at once. If the others never
-            answer, :mod:`jdml.runtime.order` then ends the job.
+          votes: If False, skips the vote and exchanges the summaries through the coordinator. If
+            the others never answer, :mod:`jdml.runtime.order` then ends the job.
           is_early: Whether another step is dispatched before the results are called.
 
         Returns:
           A result for each upcoming batch; call them in order. For a batch that a process failed
           to read, that process raises ``error``, and the others a ``JobError``.
         """
-        gathered = functools.cache(self._start(upcoming, error, votes, is_early))
+        wait = functools.cache(self._start(upcoming, error, votes, is_early))
 
         def result(index: int) -> list[BatchSummary] | None:
-            if (by_process := gathered()) is None:
-                if error is not None and upcoming[index].error:  # the same in all processes
+            if (by_process := wait()) is None:
+                if error is not None and upcoming[index].error:  # all processes failed alike
                     raise error
                 return None
             summaries = [batches[index] for batches in by_process]
@@ -94,25 +97,25 @@ class BatchComparison:
         return [functools.partial(result, index) for index in range(len(upcoming))]
 
     def check_used(self) -> None:
-        """Compares the unchecked batches; raises ``JobError`` if any process has a fault."""
+        """Compares the unchecked batches; raises ``JobError`` on a mismatch or a failed loader."""
         self._start((), None, votes=True, is_early=False)()
 
     def check_types(self, summaries: Sequence[BatchSummary]) -> None:
         """Raises ``JobError`` unless all processes have the same leaves, shapes and dtypes."""
-        if lines := fingerprint.differences(dict(enumerate(x.types for x in summaries))):
+        if differences := fingerprint.differences(dict(enumerate(x.types for x in summaries))):
             raise JobError(
                 f"{self._caller}: the processes' batches differ in shape or dtype "
-                f"({abridged(lines, 3, ' | ')}). Every process must pass the same shapes in a "
-                "step: pad to a common length, and leave out a short last batch."
+                f"({abridged(differences, 3, ' | ')}). Every process must pass the same shapes in "
+                "a step: pad to a common length, and leave out a short last batch."
             )
 
     def check_shared(self, summaries: Sequence[BatchSummary]) -> None:
-        """Raises ``JobError`` unless the arrays without samples are equal in all processes."""
-        present = {number: x.shared for number, x in enumerate(summaries) if x.types}
-        if lines := fingerprint.differences(present):
-            names = abridged([line.partition(": ")[0] for line in lines], 3)
+        """Raises ``JobError`` unless arrays without a batch dim are equal in all processes."""
+        present = {process: x.shared for process, x in enumerate(summaries) if x.types}
+        if differences := fingerprint.differences(present):
+            names = abridged([line.partition(": ")[0] for line in differences], 3)
             first = min(present)
-            other = next(number for number, x in present.items() if x != present[first])
+            other = next(process for process, x in present.items() if x != present[first])
             raise JobError(
                 f"{self._caller}: {names} holds no samples, but differs between the processes "
                 f"{first} and {other}. Pass the same value in all; for random numbers, the same "
@@ -126,24 +129,27 @@ class BatchComparison:
         votes: bool,
         is_early: bool,
     ) -> Callable[[], list[list[BatchSummary]] | None]:
-        """The result returns the upcoming batches of each process, or None if they are equal."""
-        num_used, own, self.unchecked = len(self.unchecked), [*self.unchecked, *upcoming], []
+        """Starts a comparison, and returns a function that waits for it.
+
+        That function returns each process's upcoming summaries, or None if all are equal.
+        """
+        num_used, local, self.unchecked = len(self.unchecked), [*self.unchecked, *upcoming], []
         is_unanimous = (
-            vote((num_used, own), self._description, not is_early) if votes else lambda: False
+            vote((num_used, local), self._description, not is_early) if votes else lambda: False
         )
 
-        def gathered() -> list[list[BatchSummary]] | None:
+        def wait() -> list[list[BatchSummary]] | None:
             if is_unanimous():
                 return None
-            reports = all_gather((socket.gethostname(), num_used, own), self._description)
+            reports = all_gather((socket.gethostname(), num_used, local), self._description)
             self._host_names = [name for name, _, _ in reports]
             by_process = [[BatchSummary(*x) for x in batches] for _, _, batches in reports]
-            are_in_step = all(used == num_used < len(batches) for _, used, batches in reports)
-            if not are_in_step or any(x[:num_used] != own[:num_used] for x in by_process):
+            are_in_sync = all(used == num_used < len(batches) for _, used, batches in reports)
+            if not are_in_sync or any(x[:num_used] != local[:num_used] for x in by_process):
                 self._raise_first_mismatch(by_process, num_used, error)
             return [batches[num_used:] for batches in by_process]
 
-        return gathered
+        return wait
 
     def _raise_first_mismatch(
         self, by_process: list[list[BatchSummary]], num_used: int, error: BaseException | None
@@ -160,7 +166,7 @@ class BatchComparison:
             if any(x.examples != summaries[0].examples for x in summaries):
                 raise JobError(
                     f"{self._caller}: the processes' first batches were equal, but later ones were "
-                    "not, so rows were left out. If each process passes its own rows, say so with "
+                    "not, so examples were left out. If each process passes its own examples, set "
                     "host_batch='local'."
                 )
         counts = [len(batches) for batches in by_process]
@@ -171,20 +177,20 @@ class BatchComparison:
 
     def _check_errors(self, summaries: Sequence[BatchSummary], error: BaseException | None) -> None:
         """Raises an error that names the first process without a batch, if there is one."""
-        failed = [number for number, x in enumerate(summaries) if x.error]
-        # An error of the user's loader keeps its type and its traceback in its own process.
+        failed = [process for process, x in enumerate(summaries) if x.error]
+        # The process whose loader failed raises the original exception, with its traceback.
         if error and not isinstance(error, JobError) and jax.process_index() in failed:
             raise add_host_note(error)
         if failed:
-            number = failed[0]
+            process = failed[0]
             raise JobError(
-                f"The data of process {number} (host {self._host_names[number]}) failed: "
-                f"{summaries[number].error}"
+                f"The data of process {process} (host {self._host_names[process]}) failed: "
+                f"{summaries[process].error}"
             )
 
 
 def add_host_note(error: BaseException) -> BaseException:
-    """Adds a note with this process's number and host name to an error of its data."""
+    """Adds this process's index and host name to a data loading error, and returns the error."""
     error.add_note(
         f"This is the data of process {jax.process_index()} (host {socket.gethostname()})."
     )

@@ -63,8 +63,10 @@ def check_compiled(
     mesh = as_mesh("check_compiled", mesh)
     if inputs is not None:
         leaves = input_leaves(compiled)
-        asked = broadcast_specs(inputs, compiled.args_info[0], "inputs")
-        used = [None if s is None else spec for spec, (_, _, s) in zip(asked, leaves, strict=True)]
+        requested = broadcast_specs(inputs, compiled.args_info[0], "inputs")
+        used = [
+            None if s is None else spec for spec, (_, _, s) in zip(requested, leaves, strict=True)
+        ]
         _compare(leaves, used, mesh, "pass in_shardings=shardings(specs, mesh) to jax.jit")
     if outputs is not None:
         result = compiled.out_info
@@ -74,8 +76,8 @@ def check_compiled(
                 leaves_with_paths(result), jax.tree.leaves(compiled.output_shardings), strict=True
             )
         ]
-        asked = broadcast_specs(outputs, result, "outputs")
-        _compare(leaves, asked, mesh, "pass out_shardings=shardings(specs, mesh) to jax.jit")
+        requested = broadcast_specs(outputs, result, "outputs")
+        _compare(leaves, requested, mesh, "pass out_shardings=shardings(specs, mesh) to jax.jit")
 
 
 def assert_matches_snapshot(
@@ -101,19 +103,19 @@ def assert_matches_snapshot(
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")
         return
-    known = file.read_text(encoding="utf-8")
-    if known != text:
+    snapshot = file.read_text(encoding="utf-8")
+    if snapshot != text:
         diff = difflib.unified_diff(
-            known.splitlines(), text.splitlines(), "snapshot", "now", lineterm="", n=0
+            snapshot.splitlines(), text.splitlines(), "snapshot", "now", lineterm="", n=0
         )
         raise AssertionError(
-            f"the layout differs from {file}; if this is intended, run again with {UPDATE_SNAPSHOTS_VARIABLE}=1:\n"
-            + "\n".join(diff)
+            f"the layout differs from {file}; if this is intended, run again with "
+            f"{UPDATE_SNAPSHOTS_VARIABLE}=1:\n" + "\n".join(diff)
         )
 
 
 def input_leaves(compiled: jax.stages.Compiled) -> list[tuple[str, tuple[int, ...], Any]]:
-    """Path, shape and sharding of each positional argument; an unused one's sharding is None."""
+    """Returns ``(path, shape, sharding)`` of each positional input leaf; no sharding if unused."""
     args, _ = compiled.args_info
     treedef: Any = jax.tree.structure(args)
     pairs = zip(
@@ -123,56 +125,62 @@ def input_leaves(compiled: jax.stages.Compiled) -> list[tuple[str, tuple[int, ..
 
 
 def _compare(
-    leaves: list[tuple[str, tuple[int, ...], Any]], asked: list[Any], mesh: Mesh, remedy: str
+    leaves: list[tuple[str, tuple[int, ...], Any]], requested: list[Any], mesh: Mesh, remedy: str
 ) -> None:
-    wrong: list[str] = []
-    num_asked = 0
-    for (path, shape, obtained), spec in zip(leaves, asked, strict=True):
+    """Raises ``ValueError`` listing the ``(path, shape, sharding)`` leaves that miss their spec."""
+    mismatches: list[str] = []
+    num_checked = 0
+    for (path, shape, obtained), spec in zip(leaves, requested, strict=True):
         if spec is None:
             continue
-        num_asked += 1
+        num_checked += 1
         fit_spec(path, shape, spec, mesh)
         target = NamedSharding(mesh, spec)
         if not isinstance(obtained, Sharding):
-            wrong.append(f"{path}: requested {spec}, but the array is on the host, not on a device")
+            mismatches.append(
+                f"{path}: requested {spec}, but the array is on the host, not on a device"
+            )
         elif obtained != target and not obtained.is_equivalent_to(target, len(shape)):
-            wrong.append(f"{path}: {_describe_difference(shape, target, obtained)}")
-    if wrong:
+            mismatches.append(f"{path}: {_describe_difference(shape, target, obtained)}")
+    if mismatches:
         raise ValueError(
-            f"{len(wrong)} of {num_asked} arrays do not have the requested sharding:\n  "
-            + abridged(wrong, _MAX_LISTED, "\n  ")
+            f"{len(mismatches)} of {num_checked} arrays do not have the requested sharding:\n  "
+            + abridged(mismatches, _MAX_LISTED, "\n  ")
             + f"\nTo correct this, {remedy}; or request the sharding that was obtained."
         )
 
 
-def _describe_difference(shape: tuple[int, ...], asked: NamedSharding, obtained: Sharding) -> str:
+def _describe_difference(
+    shape: tuple[int, ...], requested: NamedSharding, obtained: Sharding
+) -> str:
     """Describes the first dim that differs, and the mesh axes of its requested sharding."""
     have = format_sharding(obtained)
-    want_shard, have_shard = asked.shard_shape(shape), obtained.shard_shape(shape)
-    spec = asked.spec
+    want_shard, have_shard = requested.shard_shape(shape), obtained.shard_shape(shape)
+    spec = requested.spec
     for dim, size in enumerate(shape):
         if want_shard[dim] == have_shard[dim]:
             continue
         axes = entry_to_axes(spec[dim]) if dim < len(spec) else ()
         over = f"over axis {' × '.join(map(repr, axes))} in " if axes else ""
         return (
-            f"dim {dim} of shape {shape}: requested {over}{_describe_shards(size, want_shard[dim])}, "
+            f"dim {dim} of shape {shape}: requested {over}"
+            f"{_describe_shards(size, want_shard[dim])}, "
             f"obtained {_describe_shards(size, have_shard[dim])}; requested {spec}, obtained {have}"
         )
-    if obtained.device_set != asked.device_set:
+    if obtained.device_set != requested.device_set:
         return (
-            f"shape {shape}: requested {spec} on {len(asked.device_set)} devices, obtained {have} "
-            f"on {len(obtained.device_set)}"
+            f"shape {shape}: requested {spec} on {len(requested.device_set)} devices, "
+            f"obtained {have} on {len(obtained.device_set)}"
         )
     return f"shape {shape}: requested {spec}, obtained {have}: same parts, on other devices"
 
 
-def _describe_shards(size: int, part: int) -> str:
-    return "whole" if size == part else f"{-(-size // part)} parts"
+def _describe_shards(size: int, shard_size: int) -> str:
+    return "whole" if size == shard_size else f"{-(-size // shard_size)} parts"
 
 
 def format_sharding(sharding: Any) -> str:
-    """A short description of a sharding."""
+    """Returns a short description of a sharding."""
     if isinstance(sharding, NamedSharding):
         return str(sharding.spec)
     if len(sharding.device_set) == 1:

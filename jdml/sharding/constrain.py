@@ -31,7 +31,7 @@ class RulesContext(NamedTuple):
       mesh: the mesh; None in ``no_mesh``.
       rules: The rules for activations.
       hide: Axes that a surrounding ``vmap`` maps over.
-      stored: The rules for parameters.
+      param_rules: The rules for parameters.
     """
 
     mesh: Mesh | None
@@ -74,7 +74,10 @@ def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Ite
 
 
 def _make_linen_rules(context: RulesContext) -> tuple[tuple[str, Axis], ...]:
-    """The rules for activations, then those that Linen already has, on the axes that are free."""
+    """Returns logical axis rules for Flax Linen, without hidden or unknown mesh axes.
+
+    The activation rules come first, followed by Linen's existing rules for other names.
+    """
     assert context.mesh is not None
     free = set(context.mesh.axis_names) - context.hide
     table = dict(reversed(context.rules.table))
@@ -88,14 +91,16 @@ def _make_linen_rules(context: RulesContext) -> tuple[tuple[str, Axis], ...]:
 def call_in_mesh(function: Callable[..., Any], mesh: Mesh, *args: Any) -> Any:
     """Traces ``function(*args)`` with ``mesh`` as JAX's current mesh, if there is none.
 
-    Constraints with a bare spec need one, and without one Linen ignores its own.
+    Constraints with a bare spec need a current mesh, and Linen ignores its logical constraints
+    without one.
     """
     if jax.sharding.get_abstract_mesh().empty:
         try:
             with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
                 return function(*args)
         except ValueError as error:
-            # Linen now takes the names in a Partitioned box for axes, also if they are logical.
+            # With a current mesh, Linen treats the names in a Partitioned box as mesh axes, even if
+            # they are logical names. In that case, trace again without the mesh.
             if not Failure.AXIS_NOT_FREE.matches(error):
                 raise
     return function(*args)
@@ -128,7 +133,7 @@ def constrain(x: jax.Array, *names: Any) -> jax.Array:
     if len(names) != x.ndim:
         raise ValueError(
             f"{where}: {len(names)} names for an array of shape {x.shape}; give one per dim, None "
-            "for a dim that stays whole"
+            "for an unsharded dim"
         )
     if mesh is None:
         return x
@@ -140,11 +145,11 @@ def constrain(x: jax.Array, *names: Any) -> jax.Array:
     policy: OnIndivisible = "replicate" if rules.on_indivisible == "replicate" else "error"
     spec = fit_spec(where, x.shape, remove_spec_axes(spec, hide | manual), mesh, policy)
     if P.UNCONSTRAINED in spec and manual.issuperset(mesh.axis_names):
-        return x  # no automatic axis is left, and JAX refuses unconstrained dims in this case
+        return x  # no automatic axis is left, and JAX rejects unconstrained dims in this case
     try:
         if is_explicit_mesh_set():
             return jax.sharding.reshard(x, spec)
-        # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
+        # Inside shard_map the constraint must use the surrounding mesh, which needs a bare spec.
         return jax.lax.with_sharding_constraint(x, spec if manual else NamedSharding(mesh, spec))
     except ValueError as error:
         if not Failure.CONSTRAINS_VMAPPED_AXIS.matches(error):
@@ -156,7 +161,7 @@ def constrain(x: jax.Array, *names: Any) -> jax.Array:
 
 
 def current_context(where: str) -> RulesContext:
-    """The current rules; raises a ``ValueError`` that begins with ``where`` if there are none."""
+    """Returns the active rules, or raises a ``ValueError`` prefixed with ``where``."""
     context = _context.value
     if context is None:
         raise ValueError(
@@ -167,17 +172,17 @@ def current_context(where: str) -> RulesContext:
 
 
 def current_param_rules() -> Rules | None:
-    """The current rules for parameters; None if there are none."""
-    return None if _context.value is None else _context.value.stored
+    """Returns the current rules for parameters; None if there are none."""
+    return None if _context.value is None else _context.value.param_rules
 
 
 def manual_axes() -> frozenset[str]:
-    """Mesh axes over which a surrounding ``shard_map`` is manual."""
+    """Returns the mesh axes over which a surrounding ``shard_map`` is manual."""
     return frozenset(jax.sharding.get_abstract_mesh().manual_axes)
 
 
 def automatic_axes() -> tuple[str, ...]:
-    """Axes longer than 1 that a surrounding ``shard_map`` leaves automatic; ``()`` outside one."""
+    """Returns the axes of size > 1 that a surrounding ``shard_map`` leaves automatic, if any."""
     if not manual_axes():
         return ()
     mesh = jax.sharding.get_abstract_mesh()
@@ -185,7 +190,7 @@ def automatic_axes() -> tuple[str, ...]:
 
 
 def remove_spec_axes(spec: P, hidden: frozenset[str]) -> P:
-    """The spec without these axes."""
+    """Returns the spec without these axes."""
     if not hidden:
         return spec
     return P(

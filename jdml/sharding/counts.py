@@ -1,8 +1,8 @@
-"""Lets a loss say how much it counted, so that the means of a batch's parts can be combined.
+"""Lets a loss report its number of tokens or examples, so that mean losses combine correctly.
 
-A loss is a mean over the tokens or samples of a part of the batch: a worker's share, a micro-batch,
-or one batch of an evaluation. If parts count different numbers ``c_k``, the loss of the whole is
-``sum_k c_k loss_k / sum_k c_k``, and not the mean of the parts' losses.
+A loss is a mean over a subset of the data: one worker's shard, one micro-batch, or one evaluation
+batch. If the subsets have different counts ``c_k``, as with padding masks, the overall loss is
+``sum_k c_k loss_k / sum_k c_k`` and not the plain mean of the losses.
 """
 
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ from jdml._typing import PyTree
 
 
 class _CountKey(str):
-    """A key that equals no string. It is a string itself because JAX sorts the keys of a dict."""
+    """A dict key that equals no ordinary string. It subclasses ``str`` so that JAX can sort it."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _CountKey)
@@ -31,7 +31,7 @@ _COUNT = _CountKey("jdml.count")
 
 
 def with_count(metrics: Mapping[str, Any], count: jax.Array | float) -> dict[str, Any]:
-    """Adds to the metrics of a loss how many tokens or samples it is the mean of.
+    """Returns ``metrics`` with the number of tokens or samples that the loss averages over.
 
     ``make_step``, pipelines and ``make_evaluate`` then weigh loss, gradient and metrics of each
     worker, micro-batch and batch by its count, so that every counted token weighs the same::
@@ -47,7 +47,7 @@ def with_count(metrics: Mapping[str, Any], count: jax.Array | float) -> dict[str
     Args:
       metrics: The loss's metrics, means over the same tokens; may be empty.
       count: Scalar >= 0, the sum of the weights by which the loss was divided. It gets no gradient.
-        The loss of a part that counts 0 should be finite.
+        The loss should be finite even if the count is 0.
 
     Raises:
       ValueError: the count is not a scalar.
@@ -61,25 +61,25 @@ def with_count(metrics: Mapping[str, Any], count: jax.Array | float) -> dict[str
 
 
 def split_count(metrics: Any) -> tuple[Any, Any]:
-    """``(metrics without the count, count)``; the count is None if the loss gave none."""
+    """Returns ``(metrics without the count, count)``; the count is None if there is none."""
     if not isinstance(metrics, dict) or _COUNT not in metrics:
         return metrics, None
     return {name: x for name, x in metrics.items() if name != _COUNT}, metrics[_COUNT]
 
 
 def multiply_by_weight(tree: PyTree, weight: jax.Array) -> PyTree:
-    """Multiplies every leaf, in at least float32; where the weight is 0 even NaN becomes 0.
+    """Multiplies every leaf by ``weight`` in at least float32; a weight of 0 also zeroes NaNs.
 
     Args:
       tree: Arrays whose leading dims are those of ``weight``.
-      weight: float32, a scalar or one number for each part.
+      weight: float32, a scalar or one number per worker or micro-batch.
     """
 
-    def one(x: jax.Array) -> jax.Array:
+    def scale(x: jax.Array) -> jax.Array:
         factor = jnp.reshape(weight, jnp.shape(weight) + (1,) * (jnp.ndim(x) - jnp.ndim(weight)))
         return jnp.where(factor == 0, 0.0, x * factor)
 
-    return jax.tree.map(one, tree)
+    return jax.tree.map(scale, tree)
 
 
 def divide_by_count(tree: PyTree, total: jax.Array) -> PyTree:

@@ -1,4 +1,4 @@
-"""A table of a tree's layout: shape, dtype, spec, bytes per device, and number of copies."""
+"""Implements ``describe``: a table of each array's shape, dtype, spec, memory and replication."""
 
 import math
 from dataclasses import dataclass
@@ -24,11 +24,11 @@ from jdml.sharding.rules import OnIndivisible, Rules
 from jdml.sharding.specs import specs_with_notes
 
 _OTHER_COLUMNS_WIDTH = 90
-"""Characters that the other columns of a table get at least."""
+"""The minimum width, in characters, of all columns after the path column together."""
 
 
 class Row(NamedTuple):
-    """One array; sizes in bytes. ``copies`` devices store the same part of it."""
+    """The table row of one array. ``copies`` is the number of devices that store each shard."""
 
     path: str
     shape: tuple[int, ...]
@@ -106,7 +106,7 @@ def describe(
     on_indivisible: OnIndivisible | None = None,
     flag_bytes: int = 2**16,
 ) -> Description:
-    """A printable table of a tree's layout.
+    """Returns a printable table of a tree's layout.
 
     ``describe(tree)`` shows the current layout. ``describe(tree, mesh, rules)`` shows the layout
     that the rules would give, also for abstract arrays, and lists every dim that its axes do not
@@ -126,8 +126,8 @@ def describe(
         raise ValueError("describe takes mesh and rules (or specs) together, or neither")
     if mesh is None:
         rows = [_row_from_array(path, leaf) for path, leaf in leaves_with_paths(tree)]
-        placed = [getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(tree)]
-        counts = [one.num_devices for one in placed if isinstance(one, Sharding)]
+        shardings = [getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(tree)]
+        counts = [sharding.num_devices for sharding in shardings if isinstance(sharding, Sharding)]
         return Description(tuple(rows), tuple(notes), max(counts, default=1), flag_bytes)
     specs = rules
     if isinstance(rules, Rules):
@@ -146,29 +146,31 @@ def _row_from_array(path: str, leaf: Any) -> Row:
     if not isinstance(sharding, Sharding):
         return _make_row(path, shape, leaf, "host", 1, 1)
     shard = math.prod(sharding.shard_shape(shape))
-    parts = math.prod(shape) // shard if shard else 1
-    return _make_row(path, shape, leaf, format_sharding(sharding), sharding.num_devices, parts)
+    num_shards = math.prod(shape) // shard if shard else 1
+    return _make_row(path, shape, leaf, format_sharding(sharding), sharding.num_devices, num_shards)
 
 
 def _row_from_spec(path: str, leaf: Any, spec: P, mesh: AnyMesh) -> Row:
-    parts = math.prod(count_shards(entry, mesh) for entry in spec)
+    num_shards = math.prod(count_shards(entry, mesh) for entry in spec)
     return _make_row(
-        path, padded_shape(get_leaf_shape(leaf), spec, mesh), leaf, str(spec), mesh.size, parts
+        path, padded_shape(get_leaf_shape(leaf), spec, mesh), leaf, str(spec), mesh.size, num_shards
     )
 
 
 def _make_row(
-    path: str, shape: tuple[int, ...], leaf: Any, spec: str, devices: int, parts: int
+    path: str, shape: tuple[int, ...], leaf: Any, spec: str, devices: int, num_shards: int
 ) -> Row:
     dtype = leaf.dtype if hasattr(leaf, "dtype") else np.asarray(leaf).dtype
-    size, replicated = math.prod(shape) * dtype.itemsize, devices > 1 and parts == 1
-    return Row(path, shape, str(dtype), spec, size, size // parts, devices // parts, replicated)
+    size, replicated = math.prod(shape) * dtype.itemsize, devices > 1 and num_shards == 1
+    return Row(
+        path, shape, str(dtype), spec, size, size // num_shards, devices // num_shards, replicated
+    )
 
 
 def as_text(renderable: RenderableType) -> str:
-    """What rich prints without colors, in 120 columns or as many as long paths need.
+    """Renders a rich object as plain text, 120 columns wide or wider if paths are long.
 
-    The first column of a table has the paths. They stay on one line, so that they can be copied.
+    The paths in the first column of a table are never wrapped, so that they can be copied.
     """
     renderable, width = rich_cast(renderable), 120
     for part in renderable.renderables if isinstance(renderable, Group) else ():

@@ -1,4 +1,8 @@
-"""Checks whether a spec fits an array and a mesh, and replicates or pads if it does not."""
+"""Validates a ``PartitionSpec`` against an array shape and a mesh.
+
+Each sharded dim must be divisible by its number of shards. If it is not, the ``on_indivisible``
+policy decides whether to raise an error, leave the dim unsharded, or have the caller pad it.
+"""
 
 import logging
 import math
@@ -18,7 +22,7 @@ _log = logging.getLogger("jdml.sharding")
 
 
 class Note(NamedTuple):
-    """A dim that its axes do not divide, and whether it was replicated or padded."""
+    """A record that a dim was replicated or padded, because ``parts`` shards do not divide it."""
 
     path: str
     dim: int
@@ -39,7 +43,7 @@ class Note(NamedTuple):
 
 
 def count_shards(entry: Any, mesh: AnyMesh) -> int:
-    """Number of parts into which an entry of a spec divides its dim."""
+    """Returns the number of shards for one spec entry: the product of its axis sizes."""
     return math.prod(mesh.shape[axis] for axis in entry_to_axes(entry))
 
 
@@ -76,16 +80,16 @@ def fit_spec(
                     f"which the mesh {dict(mesh.shape)} does not have; add {axis!r}: 1 to the "
                     "mesh, or map the name to an axis that it has, or to None"
                 )
-        parts = count_shards(entry, mesh)
-        if shape[dim] % parts == 0:
+        shards = count_shards(entry, mesh)
+        if shape[dim] % shards == 0:
             continue
-        note = Note(path, dim, shape[dim], axes, parts, on_indivisible)
+        note = Note(path, dim, shape[dim], axes, shards, on_indivisible)
         if on_indivisible == "error":
             over = " × ".join(f"{axis!r} (size {mesh.shape[axis]})" for axis in axes)
             raise ValueError(
                 f"{path}: dim {dim} of shape {shape} has size {shape[dim]}, which mesh axis {over} "
-                f"does not divide; {_suggest_sizes(shape[dim], parts)}; or leave this dim whole by "
-                "mapping its name to None or with on_indivisible='replicate'"
+                f"does not divide; {_suggest_sizes(shape[dim], shards)}; or leave this dim "
+                "unsharded by mapping its name to None or with on_indivisible='replicate'"
             )
         if notes is not None:
             notes.append(note)
@@ -94,11 +98,11 @@ def fit_spec(
     return P(*entries)
 
 
-def _suggest_sizes(size: int, parts: int) -> str:
-    """Suggests the nearest divisible sizes, and the largest number of parts for this size."""
-    below = size // parts * parts
-    sizes = " or ".join(str(n) for n in (below, below + parts) if n > 0)
-    fewer = max(n for n in range(1, parts) if size % n == 0)
+def _suggest_sizes(size: int, shards: int) -> str:
+    """Suggests the nearest divisible sizes, and the next smaller shard count that would work."""
+    below = size // shards * shards
+    sizes = " or ".join(str(n) for n in (below, below + shards) if n > 0)
+    fewer = max(n for n in range(1, shards) if size % n == 0)
     return f"make it {sizes}" + (f"; shard it over {fewer}" if fewer > 1 else "")
 
 
@@ -109,11 +113,11 @@ def log_notes(notes: list[Note]) -> None:
 
 
 def padded_shape(shape: tuple[int, ...], spec: P, mesh: AnyMesh) -> tuple[int, ...]:
-    """The shape with each dim rounded up to a multiple of its number of parts."""
-    parts = [count_shards(entry, mesh) for entry in spec] + [1] * (len(shape) - len(spec))
-    return tuple(-(-size // n) * n for size, n in zip(shape, parts, strict=True))
+    """Returns the shape with each dim rounded up to a multiple of its number of shards."""
+    shards = [count_shards(entry, mesh) for entry in spec] + [1] * (len(shape) - len(spec))
+    return tuple(-(-size // n) * n for size, n in zip(shape, shards, strict=True))
 
 
 def get_leaf_shape(leaf: Any) -> tuple[int, ...]:
-    """The shape of an array, an abstract array, or a Python number."""
+    """Returns the shape of an array, an abstract array, or a Python number."""
     return tuple(leaf.shape) if hasattr(leaf, "shape") else np.shape(leaf)

@@ -1,4 +1,4 @@
-"""Drawings of a layout: the device of each part of an array, and of each position in a mesh."""
+"""Visualizes which device holds each shard of an array, and where each device is in a mesh."""
 
 from pathlib import Path
 from typing import Any
@@ -22,28 +22,31 @@ def show(
     dims: tuple[int, int] | None = None,
     file: str | Path | None = None,
 ) -> str:
-    """Draws which devices store which part of an array.
+    """Draws which devices store each shard of an array.
 
     Args:
       x: an array, or an abstract one.
       sharding: the layout, if the array has none.
-      dims: the two dims to draw, as rows and columns; by default the first two sharded dims. Of
-        every other dim only the first part is drawn.
-      file: a path that ends in ``.png``, for a picture.
+      dims: the two dims to draw, as rows and columns; by default the first two sharded dims. Along
+        every other dim only the first shard is drawn.
+      file: a path that ends in ``.png``, to also save a figure.
 
     Returns:
-      The drawing as text; each cell lists the devices that store the part, as ``0,4`` or ``0-3``.
+      The drawing as text; each cell lists the devices that store the shard, as ``0,4`` or ``0-3``.
     """
     shape = get_leaf_shape(x)
     sharding = getattr(x, "sharding", None) if sharding is None else sharding
     if not isinstance(sharding, Sharding):
         raise ValueError(f"show: the array of shape {shape} is on no device; pass sharding=")
     shard = sharding.shard_shape(shape)
-    counts = [-(-size // part) if part else 1 for size, part in zip(shape, shard, strict=True)]
+    counts = [
+        -(-size // shard_size) if shard_size else 1
+        for size, shard_size in zip(shape, shard, strict=True)
+    ]
     if dims is None:
-        divided = [dim for dim, count in enumerate(counts) if count > 1]
-        whole = [dim for dim, count in enumerate(counts) if count == 1]
-        dims = tuple(sorted((divided + whole)[:2]))  # type: ignore[assignment]
+        sharded = [dim for dim, count in enumerate(counts) if count > 1]
+        unsharded = [dim for dim, count in enumerate(counts) if count == 1]
+        dims = tuple(sorted((sharded + unsharded)[:2]))  # type: ignore[assignment]
     assert dims is not None
     if any(not 0 <= dim < len(shape) for dim in dims) or len(set(dims)) < len(dims):
         raise ValueError(f"show: dims={dims}; expected different dims of an array of shape {shape}")
@@ -104,15 +107,17 @@ def describe_mesh(mesh: Mesh | Sizes) -> str:
 def _make_device_grid(
     sharding: Sharding, shape: tuple[int, ...], counts: list[int], dims: tuple[int, ...]
 ) -> np.ndarray:
-    """[rows, columns]: for each part along ``dims``, the ids of its devices as a tuple."""
-    parts, shard = np.empty(counts, object), sharding.shard_shape(shape)
-    parts.fill(())
+    """Returns a [rows, columns] grid of the shards along ``dims``, each a tuple of device ids."""
+    grid, shard = np.empty(counts, object), sharding.shard_shape(shape)
+    grid.fill(())
     device: Any
     for device, index in sharding.devices_indices_map(shape).items():
-        at = tuple((s.start or 0) // max(size, 1) for s, size in zip(index, shard, strict=True))
-        parts[at] = tuple(sorted((*parts[at], device.id)))
+        position = tuple(
+            (s.start or 0) // max(size, 1) for s, size in zip(index, shard, strict=True)
+        )
+        grid[position] = tuple(sorted((*grid[position], device.id)))
     others = [dim for dim in range(len(shape)) if dim not in dims]
-    return np.atleast_2d(parts.transpose(*others, *dims)[(0,) * len(others) + (...,)])
+    return np.atleast_2d(grid.transpose(*others, *dims)[(0,) * len(others) + (...,)])
 
 
 def _format_ids(ids: tuple[int, ...]) -> str:

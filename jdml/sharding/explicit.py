@@ -4,7 +4,8 @@ With Explicit axes JAX's types determine the layout, and an operation whose layo
 specify it. This library uses rules and the partitioner instead, so its programs have Auto axes.
 Both kinds of mesh describe the same devices, but JAX does not mix their arrays. Arguments therefore
 get Auto axes, results get the caller's axes back, and a function that needs Explicit axes is traced
-with them (:func:`call_as_written`). No data moves when an array's axes change their type.
+with them (:func:`call_with_explicit_fallback`). No data moves when an array's axes change their
+type.
 """
 
 import contextlib
@@ -24,7 +25,7 @@ AxisTypes = tuple[AxisType, ...]
 
 @functools.cache
 def with_auto_axes(mesh: Any) -> Any:
-    """The mesh with Auto axes in place of Explicit ones."""
+    """Returns the mesh with Auto axes in place of Explicit ones."""
     kinds = dict(zip(mesh.axis_names, mesh.axis_types, strict=True))
     if AxisType.Manual in kinds.values():
         raise ValueError(
@@ -39,32 +40,35 @@ def with_auto_axes(mesh: Any) -> Any:
 
 @functools.cache
 def with_axis_types(mesh: Any, types: AxisTypes) -> Any:
-    """The same devices and axes with other types."""
+    """Returns a mesh with the same devices and axis names, but the given axis types."""
     if isinstance(mesh, Mesh):
         return Mesh(mesh.devices, mesh.axis_names, axis_types=types)
     return mesh.update_axis_types(dict(zip(mesh.axis_names, types, strict=True)))
 
 
 def with_explicit_axes(mesh: Mesh) -> Mesh:
-    """The mesh itself if it has an Explicit axis; otherwise all of its axes become Explicit."""
+    """Returns ``mesh`` if it has an Explicit axis, or else a copy with all axes Explicit."""
     if AxisType.Explicit in mesh.axis_types:
         return mesh
     return with_axis_types(mesh, (AxisType.Explicit,) * len(mesh.axis_names))
 
 
 def is_explicit_mesh_set() -> bool:
-    """Whether ``jax.set_mesh`` has set a mesh with Explicit axes for this call."""
+    """Checks whether ``jax.set_mesh`` has set a mesh with Explicit axes for this call."""
     return AxisType.Explicit in jax.sharding.get_abstract_mesh().axis_types
 
 
 def has_explicit_axes(x: Any) -> bool:
-    """Whether an array, or its shape, lies on a mesh with an Explicit axis."""
+    """Checks whether an array or ``ShapeDtypeStruct`` is on a mesh with an Explicit axis."""
     sharding = getattr(x, "sharding", None)
     return isinstance(sharding, NamedSharding) and AxisType.Explicit in sharding.mesh.axis_types
 
 
 def convert_axis_types(tree: PyTree, mesh: Mesh | None = None) -> PyTree:
-    """The tree with Auto axes; or its arrays on the axes of ``mesh`` with the types of these."""
+    """Converts the arrays in ``tree`` to the axis types of ``mesh``, or to Auto if it is None.
+
+    If ``mesh`` is given, arrays on meshes with different axis names are left unchanged.
+    """
     leaves, treedef = jax.tree.flatten(tree)
     for i, x in enumerate(leaves):
         old = getattr(x, "sharding", None)
@@ -82,18 +86,24 @@ def convert_axis_types(tree: PyTree, mesh: Mesh | None = None) -> PyTree:
 
 
 def restore_axis_types(tree: PyTree, mesh: Mesh, explicit: bool = False) -> PyTree:
-    """Results on ``mesh`` with the axis types of ``jax.set_mesh``, or else Explicit if asked."""
-    around = jax.sharding.get_abstract_mesh()
-    if around.axis_names == mesh.axis_names and AxisType.Explicit in around.axis_types:
-        return convert_axis_types(tree, with_axis_types(mesh, around.axis_types))
-    return convert_axis_types(tree, with_explicit_axes(mesh)) if explicit and around.empty else tree
+    """Converts results on ``mesh`` back to the axis types that the caller uses.
+
+    These are the types of the ``jax.set_mesh`` mesh. If no mesh is set, the results get Explicit
+    axes if ``explicit`` is True, and are otherwise unchanged.
+    """
+    current = jax.sharding.get_abstract_mesh()
+    if current.axis_names == mesh.axis_names and AxisType.Explicit in current.axis_types:
+        return convert_axis_types(tree, with_axis_types(mesh, current.axis_types))
+    return (
+        convert_axis_types(tree, with_explicit_axes(mesh)) if explicit and current.empty else tree
+    )
 
 
 @contextlib.contextmanager
 def on_auto_axes(mesh: Mesh, args: PyTree, explicit: bool = False) -> Iterator[PyTree]:
-    """A block with Auto axes, regardless of the current mesh; it gets ``args`` on these axes.
+    """Runs a block with Auto axes whatever the current mesh is; yields the converted ``args``.
 
-    ``explicit`` says that arguments may have Explicit axes although no such mesh is set.
+    Pass ``explicit=True`` if the arguments may have Explicit axes even though no such mesh is set.
     """
     if not is_explicit_mesh_set():
         yield convert_axis_types(args) if explicit else args
@@ -126,7 +136,7 @@ def call_with_explicit_fallback(
 
 
 def try_layouts(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> Any:
-    """``trace(layout)`` with the first layout of its arguments that a function's types accept."""
+    """Returns ``trace(layout)`` for the first argument layout with which tracing succeeds."""
     errors = []
     for layout in layouts:
         try:
@@ -138,18 +148,18 @@ def try_layouts(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> Any:
 
 
 def call_on_explicit_axes(function: Any, mesh: Mesh, args: PyTree, specs: PyTree) -> Any:
-    """Inside a traced function, calls ``function(*args)`` on Explicit axes with these specs."""
+    """Calls ``function(*args)`` on Explicit axes with these specs, inside a traced function."""
     axes = with_explicit_axes(mesh).explicit_axes
     with jax.sharding.use_abstract_mesh(with_auto_axes(mesh).abstract_mesh):
         return jax.sharding.explicit_axes(function, axes=axes, in_sharding=specs)(*args)
 
 
 def candidate_batch_specs(axes: tuple[str, ...]) -> list[P]:
-    """The layouts that a function may expect of a batch: over all axes, over one, or none."""
+    """Returns the batch specs a function may expect: over all axes, over one, or replicated."""
     return list(dict.fromkeys([P(axes or None), *map(P, axes), P(None)]))
 
 
 def get_array_spec(x: Any) -> P:
-    """The spec of an array or its shape; that of a replicated array if it lies on no mesh."""
+    """Returns the spec of an array or ``ShapeDtypeStruct``, or ``P()`` if it is not on a mesh."""
     sharding = getattr(x, "sharding", None)
     return sharding.spec if isinstance(sharding, NamedSharding) else P()

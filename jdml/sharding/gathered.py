@@ -1,17 +1,19 @@
-"""FSDP with a codec: a part of a model runs with weights that were gathered in compressed form.
+"""FSDP with compressed collectives: runs a layer on weights that are all-gathered by a codec.
 
     rules = compress_fsdp(presets.fsdp(), int8())       # jdml.communicate
     x = call_gathered(lambda block, x: block(x), self.block, x)
 
-Under automatic sharding the compiler sums a weight's gradient over the devices before any backward
-rule sees it, too late for a codec. ``call_gathered`` therefore gives the gathered weight a leading
-dim with one copy for each device, and maps the function over these copies and the devices' samples.
-The gradient of a copy is then that of one device's samples, and is encoded before it is summed.
-Neither the copies nor their gradients move, so the leading dim costs no memory. Code that
-already runs on each device's shards needs no such dim, and uses ``manual_gathered``.
+A *codec* is a lossy compression scheme, such as int8 quantization. Under automatic sharding the
+compiler reduces a weight's gradient across devices before any custom backward rule sees it, which
+is too late to compress it. ``call_gathered`` therefore gives the gathered weight a leading dim with
+one copy per device, and vmaps the function over these copies and the devices' examples. The
+gradient of each copy is one device's unreduced gradient, which is encoded before the
+reduce-scatter. The leading dim is sharded, so it costs no memory or communication. Code that
+already runs on per-device shards needs no such dim, and uses ``shard_map_gathered``.
 
-``jdml.sharding.quantized`` sends the same collectives for an unchanged model. It rewrites a whole
-step, so it reaches neither a plain ``jax.jit`` nor the ``shard_map`` of a pipeline or of experts.
+``jdml.sharding.quantized`` produces the same collectives without changes to the model. But it
+rewrites a full training step, so it does not apply under a plain ``jax.jit``, or inside the
+``shard_map`` of a pipeline or of experts.
 
 References: Wang et al., "ZeRO++", 2023; Markov et al., "Quantized Distributed Training of Large
 Models with Convergence Guarantees", 2023.
@@ -50,13 +52,13 @@ from jdml.sharding.specs import get_submodule_specs
 from jdml.tracing.walk import AnyJaxpr, get_name_stack, walk_equations
 
 GATHER_SCOPE = "jdml.fsdp_codec"
-"""The ``jax.named_scope`` of compressed gathers, by which a step sees that there are any."""
+"""The ``jax.named_scope`` of compressed all-gathers, used to detect them in a traced step."""
 
 
 def call_gathered(
     function: Callable[..., PyTree], weights: PyTree, *inputs: PyTree, names: PyTree = None
 ) -> PyTree:
-    """``function(weights, *inputs)``, with the codec of the current rules on the wire of FSDP.
+    """Calls ``function(weights, *inputs)``, compressing FSDP's collectives with the rules' codec.
 
     If the rules come from :func:`jdml.communicate.compress_fsdp`, ``function`` gets the decoded
     weights, equal on all devices, and their gradients are reduce-scattered through the codec. The
@@ -68,7 +70,7 @@ def call_gathered(
 
     Args:
       function: Is called for the samples of each device separately, by ``jax.vmap``. A mean over
-        the batch, or a dropout mask from a key that it closes over, is therefore that of one
+        the batch, or a dropout mask from a key that it closes over, therefore covers only one
         device; pass one key for each sample in ``inputs``. It must not update variables.
       weights: An NNX module, Linen variables or any pytree, sharded as parameters are.
       *inputs: Pytrees of arrays whose dim 0 is the batch.
@@ -80,47 +82,47 @@ def call_gathered(
 
     Raises:
       ValueError: with a codec: the devices do not divide dim 0 of an input, a result is a scalar,
-        or another axis follows that of FSDP on a weight's dim.
+        or the FSDP axis is not the last axis on a weight's dim.
     """
     codec = current_fsdp_codec()
     if codec is None:
         return function(weights, *inputs)
     mesh, _, hide, rules = current_context("call_gathered")
     assert mesh is not None
-    # The batch may be sharded over further axes, of which those in front are mapped too.
+    # If several axes shard the batch, the vmap covers all axes up to and including the FSDP axis.
     batch = _batch_axes(codec)
-    groups = batch[: batch.index(codec.axis) + 1]
-    num_groups = math.prod(mesh.shape[axis] for axis in groups)
+    mapped_axes = batch[: batch.index(codec.axis) + 1]
+    num_devices = math.prod(mesh.shape[axis] for axis in mapped_axes)
 
-    found, treedef = leaves_with_paths(weights), jax.tree.structure(weights)
+    named, treedef = leaves_with_paths(weights), jax.tree.structure(weights)
     if names is None:
         specs = jax.tree.leaves(get_submodule_specs(weights, mesh, rules))
     else:
         policy = rules.on_indivisible
         specs = [
-            fit_spec(path, x.shape, rules.spec(own, mesh.axis_names), mesh, policy)
-            for (path, x), own in zip(found, jax.tree.leaves(names), strict=True)
+            fit_spec(path, x.shape, rules.spec(dim_names, mesh.axis_names), mesh, policy)
+            for (path, x), dim_names in zip(named, jax.tree.leaves(names), strict=True)
         ]
     copies = [
-        _gather_per_device(*leaf, spec, codec, groups)
-        for leaf, spec in zip(found, specs, strict=True)
+        _gather_per_device(*leaf, spec, codec, mapped_axes)
+        for leaf, spec in zip(named, specs, strict=True)
     ]
 
-    def of_group(copies: list[jax.Array | None], inputs: PyTree) -> PyTree:
-        leaves = [x if copy is None else copy for (_, x), copy in zip(found, copies, strict=True)]
-        with use_rules(mesh, rules, hide=hide.union(groups)):
+    def per_device(copies: list[jax.Array | None], inputs: PyTree) -> PyTree:
+        leaves = [x if copy is None else copy for (_, x), copy in zip(named, copies, strict=True)]
+        with use_rules(mesh, rules, hide=hide.union(mapped_axes)):
             return function(jax.tree.unflatten(treedef, leaves), *inputs)
 
-    def divided(x: jax.Array) -> jax.Array:
-        if jnp.ndim(x) == 0 or len(x) % num_groups:
+    def split_batch(x: jax.Array) -> jax.Array:
+        if jnp.ndim(x) == 0 or len(x) % num_devices:
             raise ValueError(
                 f"call_gathered: an input has shape {jnp.shape(x)}, but its dim 0 must be a batch "
-                f"that the {num_groups} devices of {' × '.join(groups)} divide; let the function "
-                "close over other arrays"
+                f"that the {num_devices} devices of {' × '.join(mapped_axes)} divide; let the "
+                "function close over other arrays"
             )
-        return x.reshape(num_groups, -1, *x.shape[1:])
+        return x.reshape(num_devices, -1, *x.shape[1:])
 
-    def joined(y: jax.Array) -> jax.Array:
+    def merge_batch(y: jax.Array) -> jax.Array:
         if y.ndim < 2:
             raise ValueError(
                 "call_gathered: the function returned a scalar, which would be that of one "
@@ -128,37 +130,45 @@ def call_gathered(
             )
         return y.reshape(-1, *y.shape[2:])
 
-    mapped = jax.vmap(of_group, spmd_axis_name=groups)
-    return jax.tree.map(joined, mapped(copies, jax.tree.map(divided, inputs)))
+    mapped = jax.vmap(per_device, spmd_axis_name=mapped_axes)
+    return jax.tree.map(merge_batch, mapped(copies, jax.tree.map(split_batch, inputs)))
 
 
 def shard_map_gathered(
     function: Callable[..., Any], inputs: list[Names], weights: list[Names], outputs: Names
 ) -> Callable[..., Any]:
-    """``manual(function, inputs + weights, outputs)``; the rules' codec gathers the weights."""
+    """Wraps ``function`` in ``logical_shard_map``, gathering its weights with the rules' codec.
+
+    ``inputs``, ``weights`` and ``outputs`` are logical dim names. The returned function takes the
+    input arrays followed by the weights.
+    """
     codec = current_fsdp_codec()
     if codec is None:
         return logical_shard_map(function, inputs + weights, outputs)
-    mesh, _, _, rules = current_context("manual_gathered")
+    mesh, _, _, rules = current_context("shard_map_gathered")
     assert mesh is not None
-    dims = [_find_fsdp_dim(str(own), rules.spec(own, mesh.axis_names), codec) for own in weights]
+    dims = [
+        _find_fsdp_dim(str(dim_names), rules.spec(dim_names, mesh.axis_names), codec)
+        for dim_names in weights
+    ]
 
     def on_device(*arrays: jax.Array) -> Any:
-        given, shards = arrays[: len(inputs)], arrays[len(inputs) :]
-        whole = (
-            own if dim is None else codec.gather(unify_varying_axes(own, *given)[0], dim)
-            for own, dim in zip(shards, dims, strict=True)
+        local_inputs, shards = arrays[: len(inputs)], arrays[len(inputs) :]
+        gathered = (
+            shard if dim is None else codec.gather(unify_varying_axes(shard, *local_inputs)[0], dim)
+            for shard, dim in zip(shards, dims, strict=True)
         )
-        return function(*given, *whole)
+        return function(*local_inputs, *gathered)
 
     stored = [
-        own if dim is None else ParamDimNames(own) for own, dim in zip(weights, dims, strict=True)
+        dim_names if dim is None else ParamDimNames(dim_names)
+        for dim_names, dim in zip(weights, dims, strict=True)
     ]
     return logical_shard_map(on_device, inputs + stored, outputs)
 
 
 def current_fsdp_codec() -> FsdpCodec | None:
-    """The codec of the current rules, if its axis is automatic and shards the batch here."""
+    """Returns the current rules' codec if its axis is automatic and shards the batch; else None."""
     rules = current_param_rules()
     codec = None if rules is None else rules.fsdp_codec
     return codec if codec is not None and codec.axis in _batch_axes(codec) else None
@@ -186,9 +196,13 @@ def _batch_axes(codec: FsdpCodec) -> tuple[str, ...]:
 
 
 def _gather_per_device(
-    path: str, weight: jax.Array, spec: P, codec: FsdpCodec, groups: tuple[str, ...]
+    path: str, weight: jax.Array, spec: P, codec: FsdpCodec, mapped_axes: tuple[str, ...]
 ) -> jax.Array | None:
-    """[devices of ``groups``, *weight.shape]; None for a weight that is left to the compiler."""
+    """All-gathers a weight through the codec, with one copy per device along ``mapped_axes``.
+
+    Returns an array of shape ``[devices, *weight.shape]``. Returns None for vectors, non-float
+    arrays and weights that FSDP does not shard, which are left to the compiler.
+    """
     if weight.ndim < 2 or not jnp.issubdtype(weight.dtype, jnp.floating):
         return None
     stored = P(*spec, *[None] * (weight.ndim - len(spec)))
@@ -196,17 +210,18 @@ def _gather_per_device(
     if dim is None:
         return None
 
-    def on_device(own: jax.Array) -> jax.Array:
-        # Gradients are then summed over the other axes after they were scattered.
-        own = jax.lax.pcast(own, groups[:-1], to="varying") if groups[:-1] else own
-        return codec.gather(own, dim)[None]
+    def on_device(shard: jax.Array) -> jax.Array:
+        # Casting first makes the backward pass reduce over the other axes after the reduce-scatter,
+        # when the gradient is smaller.
+        shard = jax.lax.pcast(shard, mapped_axes[:-1], to="varying") if mapped_axes[:-1] else shard
+        return codec.gather(shard, dim)[None]
 
-    whole = MeshAxes((groups, *remove_spec_axes(stored, frozenset({codec.axis}))))
-    return logical_shard_map(on_device, [MeshAxes(stored)], whole)(weight)
+    out_axes = MeshAxes((mapped_axes, *remove_spec_axes(stored, frozenset({codec.axis}))))
+    return logical_shard_map(on_device, [MeshAxes(stored)], out_axes)(weight)
 
 
 def _find_fsdp_dim(path: str, spec: P, codec: FsdpCodec) -> int | None:
-    """The dim that the axis of FSDP shards, if any."""
+    """Returns the index of the dim that the FSDP axis shards, or None."""
     dim = next((dim for dim, entry in enumerate(spec) if codec.axis in entry_to_axes(entry)), None)
     if dim is not None and entry_to_axes(spec[dim])[-1] != codec.axis:
         raise ValueError(

@@ -1,4 +1,9 @@
-"""Arrays of several processes: those of the first for all, and global arrays from local parts."""
+"""Array utilities for multi-process (multi-host) jobs.
+
+These functions broadcast host values from process 0, build global arrays from per-process data, and
+fetch global arrays back to the host. A *global* array is a ``jax.Array`` with shards or replicas on
+devices of other processes.
+"""
 
 import functools
 import math
@@ -48,15 +53,18 @@ def broadcast_from_first(tree: PyTree, timeout: float = 60.0) -> PyTree:
         compare_tables("broadcast", table, timeout, "broadcast different trees")
         # Only strings may differ in length, and they are short; arrays may be larger than 2 GB.
         is_text = [isinstance(leaf, str) for leaf in leaves]
-        own = [x.nbytes if text else 0 for x, text in zip(arrays, is_text, strict=True)]
-        first = np.asarray(multihost_utils.broadcast_one_to_all(np.array(own, np.int32)))
+        local_lengths = [x.nbytes if text else 0 for x, text in zip(arrays, is_text, strict=True)]
+        source_lengths = np.asarray(
+            multihost_utils.broadcast_one_to_all(np.array(local_lengths, np.int32))
+        )
         sizes = [
-            int(n) if text else x.nbytes for x, text, n in zip(arrays, is_text, first, strict=True)
+            int(n) if text else x.nbytes
+            for x, text, n in zip(arrays, is_text, source_lengths, strict=True)
         ]
-        parts = broadcast_bytes(arrays, sizes, source=0)
+        buffers = broadcast_bytes(arrays, sizes, source=0)
         arrays = [
-            part if isinstance(leaf, str) else part.copy().view(x.dtype).reshape(x.shape)
-            for leaf, part, x in zip(leaves, parts, arrays, strict=True)
+            buffer if isinstance(leaf, str) else buffer.copy().view(x.dtype).reshape(x.shape)
+            for leaf, buffer, x in zip(leaves, buffers, arrays, strict=True)
         ]
     return jax.tree.unflatten(
         structure,
@@ -65,14 +73,14 @@ def broadcast_from_first(tree: PyTree, timeout: float = 60.0) -> PyTree:
 
 
 def broadcast_bytes(arrays: list[np.ndarray], sizes: list[int], source: int) -> list[np.ndarray]:
-    """The bytes of the arrays of process ``source``; all processes know their ``sizes``."""
+    """Broadcasts the arrays of process ``source`` as bytes; all must pass the same ``sizes``."""
     is_source = jax.process_index() == source
     received = np.zeros(sum(sizes), np.uint8)
     if is_source and arrays:
         received = np.concatenate([np.frombuffer(x.tobytes(), np.uint8) for x in arrays])
     for start in range(0, received.size, _MAX_BROADCAST_BYTES):
-        part = slice(start, start + _MAX_BROADCAST_BYTES)
-        received[part] = multihost_utils.broadcast_one_to_all(received[part], is_source)
+        chunk = slice(start, start + _MAX_BROADCAST_BYTES)
+        received[chunk] = multihost_utils.broadcast_one_to_all(received[chunk], is_source)
     return np.split(received, np.cumsum(sizes)[:-1]) if sizes else []
 
 
@@ -89,7 +97,7 @@ def _to_numpy(path: str, leaf: Any) -> np.ndarray:
 
 
 def is_key(leaf: Any) -> bool:
-    """Whether the value is an array of typed random keys."""
+    """Checks whether the value is an array of typed random keys."""
     return isinstance(leaf, jax.Array) and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
@@ -102,42 +110,42 @@ def _restore_leaf_type(leaf: Any, array: np.ndarray) -> Any:
 
 
 def is_global(x: Any) -> bool:
-    """Whether ``x`` is an array of which other processes hold parts or copies."""
+    """Checks whether ``x`` is an array with shards or replicas in other processes."""
     has_values = isinstance(x, jax.Array | jax.Ref) and not is_abstract(x)
     return has_values and not x.sharding.is_fully_addressable
 
 
 def is_abstract(x: Any) -> bool:
-    """Whether ``x`` stands for an array, and has no values."""
+    """Checks whether ``x`` is a tracer or a ``ShapeDtypeStruct``, and so has no values."""
     return isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct)
 
 
 def get_canonical_dtype(x: Any) -> Any:
-    """``jnp.result_type(x)``, which would take much longer for each array of each batch."""
+    """Returns ``jnp.result_type(x)``, with a fast path for arrays since it runs on every batch."""
     if isinstance(x, np.ndarray | jax.Array) and not getattr(x, "weak_type", False):
         return jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
     return jnp.result_type(x)
 
 
 def format_array_type(x: Any) -> str:
-    """The dtype and shape that JAX sees, as in ``float32[8, 3]``; it also marks a global array."""
+    """Returns the JAX type as text, such as ``float32[8, 3]`` or ``global float32[8, 3]``."""
     return f"{'global ' * is_global(x)}{_get_dtype_name(get_canonical_dtype(x))}{list(np.shape(x))}"
 
 
-@functools.cache  # NumPy builds the name in Python, which a short step would notice
+@functools.cache  # NumPy builds the name in Python, which would slow down a short step
 def _get_dtype_name(dtype: Any) -> str:
     return str(dtype)
 
 
 def compute_checksum(x: Any) -> str:
-    """A checksum of a number, or of an array that this process holds whole."""
+    """Returns the CRC-32 of a number or a fully addressable array, in hexadecimal."""
     array = np.ascontiguousarray(jax.random.key_data(x) if is_key(x) else x)
     return f"{zlib.crc32(array.reshape(-1).view(np.uint8).data):08x}"
 
 
 @functools.cache
 def spans_all_processes(mesh: Mesh) -> bool:
-    """Whether there are several processes, and each has devices in the mesh."""
+    """Checks whether there are several processes, and each has devices in the mesh."""
     if not isinstance(mesh, Mesh):  # an abstract mesh has no devices
         return False
     return 1 < len({device.process_index for device in mesh.devices.flat}) == jax.process_count()
@@ -145,24 +153,24 @@ def spans_all_processes(mesh: Mesh) -> bool:
 
 @functools.cache
 def axes_across_processes(mesh: Mesh) -> tuple[str, ...]:
-    """The mesh axes along which the devices belong to different processes."""
+    """Returns the mesh axes along which the devices belong to different processes."""
     owners = np.vectorize(lambda device: device.process_index)(mesh.devices)
     return tuple(x for dim, x in enumerate(mesh.axis_names) if np.diff(owners, axis=dim).any())
 
 
 @functools.lru_cache(maxsize=256)
 def get_local_indices(sharding: NamedSharding, shape: tuple[int, ...], dim: int) -> np.ndarray:
-    """The indices along a dim of a global array that this process's devices hold, ascending."""
-    parts: Any = sharding.addressable_devices_indices_map(shape).values()
-    return np.unique(np.concatenate([np.arange(shape[dim])[index[dim]] for index in parts]))
+    """Returns the sorted indices along ``dim`` of a global array that this process holds."""
+    shard_indices: Any = sharding.addressable_devices_indices_map(shape).values()
+    return np.unique(np.concatenate([np.arange(shape[dim])[index[dim]] for index in shard_indices]))
 
 
 def put_local_shards(x: Any, sharding: NamedSharding) -> jax.Array:
-    """Like ``jax.device_put``, but each process only copies the shards of its own devices.
+    """Places ``x`` like ``jax.device_put``, but each process copies only its local shards.
 
-    ``device_put`` gathers a host array from all processes, to assert that they have the same.
+    ``device_put`` would gather a host array from all processes to assert that they are equal.
     """
-    # device_put cannot move keys that lie in several processes, but it can move their bits.
+    # device_put cannot reshard PRNG keys that span processes, but it can reshard their key data.
     if sharding.is_fully_addressable or (is_global(x) and not is_key(x)) or is_abstract(x):
         return jax.device_put(x, sharding)
     with jax.set_mesh(None):
@@ -181,22 +189,22 @@ def _identity(sharding: NamedSharding) -> Callable[[Any], jax.Array]:
 
 
 def to_host(tree: PyTree) -> PyTree:
-    """The whole arrays in NumPy, in every process; each must call it.
+    """Returns the full arrays in NumPy on every process; all processes must call it.
 
-    It is ``jax.device_get``, which fails for an array that is sharded across processes.
+    Unlike ``jax.device_get``, this also works for arrays that are sharded across processes.
     """
 
-    def whole(x: Any) -> Any:
+    def gather(x: Any) -> Any:
         if not is_global(x) or x.is_fully_replicated:
             return x
         with jax.set_mesh(None):
             return multihost_utils.process_allgather(convert_axis_types(x), tiled=True)
 
-    return jax.device_get(jax.tree.map(whole, tree))
+    return jax.device_get(jax.tree.map(gather, tree))
 
 
 def is_on_mesh(x: Any, mesh: Mesh) -> bool:
-    """Whether ``x`` is an array, or its shape, on the devices of the mesh."""
+    """Checks whether ``x`` has a ``NamedSharding`` on the devices of ``mesh``."""
     sharding = getattr(x, "sharding", None)
     return isinstance(sharding, NamedSharding) and (
         sharding.mesh is mesh or sharding.device_set == set(mesh.devices.flat)
@@ -204,17 +212,22 @@ def is_on_mesh(x: Any, mesh: Mesh) -> bool:
 
 
 def is_placed(x: Any, mesh: Mesh) -> bool:
-    """Whether ``x`` was put on the mesh; ``jax.set_mesh`` replicates every new array there."""
+    """Checks whether ``x`` was deliberately placed on ``mesh``.
+
+    Under ``jax.set_mesh`` every new array is replicated on the mesh, so replicated arrays do not
+    count there.
+    """
     is_set = not jax.sharding.get_abstract_mesh().empty and not isinstance(x, jax.Ref)
     return is_on_mesh(x, mesh) and not (is_set and x.sharding.is_fully_replicated)
 
 
 def global_batch(local: PyTree, mesh: Mesh | Sizes, spec: PyTree | None = None) -> PyTree:
-    """Creates global arrays from the parts of each process.
+    """Creates global arrays from each process's local data.
 
     Args:
-      local: arrays of this process: along each sharded dim the rows of its own devices, along other
-        dims everything. The result may share their memory, so do not modify them afterwards.
+      local: arrays of this process: the slices for its devices along each sharded dim, and full
+        size along the other dims. The result may share their memory, so do not modify them
+        afterwards.
       mesh: a mesh over all processes.
       spec: a ``PartitionSpec`` for all leaves, or a tree of them (a prefix of ``local``); by
         default dim 0 is sharded over the first axis of the mesh.
@@ -230,7 +243,8 @@ def global_batch(local: PyTree, mesh: Mesh | Sizes, spec: PyTree | None = None) 
     if spec is None:
         spec = PartitionSpec(mesh.axis_names[0])
     placed = [
-        _make_global_array(path, x, mesh, own) for path, x, own in leaves_with_specs(local, spec)
+        _make_global_array(path, x, mesh, leaf_spec)
+        for path, x, leaf_spec in leaves_with_specs(local, spec)
     ]
     return jax.tree.unflatten(jax.tree.structure(local), placed)
 
@@ -247,8 +261,8 @@ def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) ->
             f"global_batch: {path} has {array.ndim} dims, but {spec} names {len(spec)}; pass a "
             "separate spec for this leaf"
         )
-    here = np.array([d.process_index == jax.process_index() for d in mesh.devices.flat])
-    if not here.any():
+    is_local = np.array([d.process_index == jax.process_index() for d in mesh.devices.flat])
+    if not is_local.any():
         raise ValueError(
             f"global_batch: process {jax.process_index()} has no device in {mesh}; build the mesh "
             "from the devices of all processes"
@@ -257,14 +271,14 @@ def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) ->
         axes = entry_to_axes(entry)
         if not axes:
             continue
-        places = np.stack(np.unravel_index(np.flatnonzero(here), mesh.devices.shape))
-        of_axes = places[[mesh.axis_names.index(a) for a in axes]]
-        num_here = np.unique(of_axes, axis=1).shape[1]
-        if array.shape[dim] % num_here:
+        coordinates = np.stack(np.unravel_index(np.flatnonzero(is_local), mesh.devices.shape))
+        shard_coordinates = coordinates[[mesh.axis_names.index(a) for a in axes]]
+        num_local = np.unique(shard_coordinates, axis=1).shape[1]
+        if array.shape[dim] % num_local:
             raise ValueError(
                 f"global_batch: {path} has {array.shape[dim]} rows along dim {dim} on process "
-                f"{jax.process_index()}, whose devices hold {num_here} shards of axis "
-                f"{' × '.join(axes)}; pass a multiple of {num_here} rows"
+                f"{jax.process_index()}, whose devices hold {num_local} shards of axis "
+                f"{' × '.join(axes)}; pass a multiple of {num_local} rows"
             )
     try:
         return jax.make_array_from_process_local_data(sharding, array)
@@ -273,7 +287,7 @@ def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) ->
 
 
 def aligned_zeros(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
-    """An array that is aligned so that JAX's CPU devices use it without a copy."""
+    """Returns zeros aligned to 64 bytes, so that JAX's CPU devices can use them without a copy."""
     size = np.dtype(dtype).itemsize * math.prod(shape)
     raw = np.zeros(size + 64, np.uint8)
     start = -raw.ctypes.data % 64

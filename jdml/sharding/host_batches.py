@@ -1,13 +1,16 @@
-"""Turns what each process passes as a batch into global arrays.
+"""Converts the batch that each process passes to a step into global ``jax.Array`` objects.
 
-A global ``jax.Array`` is used as it is. For arrays on the hosts, ``host_batch`` says what they are:
+An array that is already global is used unchanged. For host arrays, the ``host_batch`` option
+decides how they are interpreted:
 
-- ``"global"``: every process passes the whole batch, and its devices take their rows from it.
-- ``"local"``: every process passes its own rows, and together they are the batch.
+- ``"global"``: every process passes the full batch, and its devices take their shards from it.
+- ``"local"``: every process passes different examples, which together form the global batch.
 - ``"auto"``: global as long as all processes pass equal batches, and local from the first batch
-  that differs. Every batch is compared, so equal first batches decide nothing.
+  that differs. Every batch is compared, so equal first batches do not fix the mode.
 
-:mod:`.batch_comparison` describes how the processes compare their batches.
+The processes compare their batches in a *vote*, a cheap collective check for equality (see
+:mod:`.batch_comparison`). *Local steps* are training steps without communication between workers,
+as in local SGD; their batches are compared later.
 """
 
 import contextlib
@@ -54,29 +57,29 @@ HostBatch = Literal["auto", "local", "global"]
 _log = logging.getLogger("jdml.sharding")
 
 MAX_UNCHECKED = 10_000
-"""After this many batches the processes compare them in any case, to bound their list."""
+"""A comparison is forced after this many unchecked batches, to bound their summaries' memory."""
 
 _BatchOrError = tuple[PyTree, BaseException | None]
-"""A batch, or None and the reason."""
+"""``(batch, None)``, or ``(None, exception)`` if reading the batch failed."""
 
 
 class BatchPlacer:
-    """``placer(batch)`` is the global batch. With a single process it is the batch itself.
+    """A callable that turns this process's batch into the global batch; a no-op in one process.
 
     Args:
-      caller: The function that messages name.
+      caller: The function name that prefixes messages.
       mesh: The mesh of the program that takes the batches.
-      axes: The mesh axes that shard the samples.
-      host_batch: See above.
-      dims_of: Gives the dim of the samples in each leaf of a batch, or None for a shared leaf.
+      axes: The mesh axes that shard the batch dimension.
+      host_batch: See the module docstring.
+      get_sample_dims: Returns the batch dim of each leaf, or None for a leaf without one.
       may_wait: False if the processes must not wait for each other, as between local steps. They
-        then compare only batches of a new shape, and the others later, in :meth:`confirm`. A loop
-        that knows which steps exchange says so by :meth:`reading`.
+        then compare only batches with a new shape immediately, and the rest later, in
+        :meth:`check_used_batches`. A loop that knows which steps communicate uses :meth:`reading`.
 
     Attributes:
       is_active: Whether the mesh has devices of other processes.
-      is_local: Whether each process passes its own rows.
-      comparison: Compares the batches of the present source.
+      is_local: Whether each process passes only its share of the examples.
+      comparison: The comparison state of the current data source.
     """
 
     def __init__(
@@ -104,7 +107,7 @@ class BatchPlacer:
         self.restart()
 
     def restart(self, log: Callable[[str], object] | None = None) -> None:
-        """Forgets the earlier batches, for another source of them; ``say`` shows its lines."""
+        """Resets the state for a new data source; ``log`` replaces the default warning logger."""
         self.is_local = self.is_active and self.host_batch == "local"
         self._report = log or self._warn_once
         self._known_types: set[tuple[tuple[str, str], ...]] = set()
@@ -112,7 +115,7 @@ class BatchPlacer:
 
     @contextlib.contextmanager
     def allow_waiting(self) -> Iterator[None]:
-        """Sets ``may_wait``, for a caller that communicates after every local step anyway."""
+        """Temporarily sets ``may_wait``, for a caller that communicates after each step anyway."""
         before, self.may_wait = self.may_wait, True
         try:
             yield
@@ -121,11 +124,11 @@ class BatchPlacer:
 
     @contextlib.contextmanager
     def reading(self, groups: ProcessGroups | None) -> Iterator[None]:
-        """The block in which a training loop reads batches, and passes them to :meth:`begin`.
+        """Marks the block in which a training loop reads batches and calls :meth:`start_placing`.
 
         Args:
-          groups: For local steps that do not exchange, the processes that compare these batches
-            among themselves. With None, all processes compare them.
+          groups: For local steps, the groups of processes that compare these batches only among
+            themselves. With None, all processes compare them.
         """
         self._is_reading, self._groups = True, groups
         try:
@@ -146,78 +149,88 @@ class BatchPlacer:
         is_early: bool = False,
         are_copies: bool = False,
     ) -> list[Callable[[], PyTree]]:
-        """Starts to compare the processes' batches, all in one vote.
+        """Starts comparing several batches across processes in one vote, to place them later.
 
         Args:
           batches: This process's next batches.
-          error: Why it has no further one.
-          always: Whether to compare global arrays too, because a process may fail to get them.
-          is_early: Whether another step is dispatched before the results are called.
-          are_copies: Whether nothing else writes to the batches, so that devices may read them.
+          error: The exception raised while reading the batch after them, if any.
+          always: Whether to compare global arrays too, because a process may fail to produce them.
+          is_early: Whether another step is dispatched before the returned functions are called.
+          are_copies: Whether nothing else writes to the batches, so devices may share their memory.
 
         Returns:
-          For each batch, a function that waits and gives the global batch; call them in order. A
-          last one raises ``error``, where that of the other processes raises a ``ValueError``.
+          For each batch, a function that waits for the comparison and returns the global batch.
+          Call them in order. If ``error`` is given, one more function raises it, and the
+          corresponding function in the other processes raises a ``ValueError``.
         """
-        drawn: list[_BatchOrError] = [(batch, None) for batch in batches]
+        items: list[_BatchOrError] = [(batch, None) for batch in batches]
         if error is not None:
-            drawn.append((None, error))
+            items.append((None, error))
 
         def finish(batch: PyTree, summaries: ComparisonResult) -> PyTree:
-            if (found := summaries()) is not None:
-                self.comparison.check_types(found)
-                self.resolve_differences(found)
+            if (by_process := summaries()) is not None:
+                self.comparison.check_types(by_process)
+                self.resolve_differences(by_process)
             return self.place(batch, are_copies) if self.is_active else batch
 
-        pairs = zip(drawn, self._compare(drawn, always, is_early), strict=True)
+        pairs = zip(items, self._compare(items, always, is_early), strict=True)
         return [functools.partial(finish, batch, summaries) for (batch, _), summaries in pairs]
 
     def compare(
         self, batch: PyTree, error: BaseException | None, always: bool
     ) -> list[BatchSummary] | None:
-        """The summaries of one batch in all processes, or None if they agree; see :meth:`begin`."""
+        """Returns each process's summary of one batch, or None if they agree.
+
+        See :meth:`start_placing` for the arguments.
+        """
         return self._compare([(batch, error)], always, is_early=False)[0]()
 
     def _compare(
-        self, drawn: Sequence[_BatchOrError], always: bool, is_early: bool
+        self, items: Sequence[_BatchOrError], always: bool, is_early: bool
     ) -> list[ComparisonResult]:
+        """Starts, defers or skips a comparison, and returns one pending result per item."""
         if not self.is_active:
-            return [functools.partial(_raise_if_any, error) for _, error in drawn]
-        own, error = [self._summarize(*x) for x in drawn], drawn[-1][1]
+            return [functools.partial(_raise_if_any, error) for _, error in items]
+        summaries, error = [self._summarize(*x) for x in items], items[-1][1]
         needs_no_check = (
             error is None
-            and all(tuple(x.types.items()) in self._known_types for x in own)
+            and all(tuple(x.types.items()) in self._known_types for x in summaries)
             and len(self.comparison.unchecked) < MAX_UNCHECKED
         )
         if self.may_wait:
-            is_on_hosts = not all(map(is_global, jax.tree.leaves([batch for batch, _ in drawn])))
-            # Global arrays of one shape leave nothing to disagree about.
+            is_on_hosts = not all(map(is_global, jax.tree.leaves([batch for batch, _ in items])))
+            # No vote is needed for global arrays that have only ever had one shape.
             votes = always or is_on_hosts or len(self._known_types) > 1
         elif self._is_reading:
             # The group votes first, so that all its processes stop if one of them does.
-            is_silent = self._groups is not None and vote_in_groups(own, self._groups)
-            votes = not (is_silent and needs_no_check)
-        else:  # in a custom loop, any local step may exchange
+            group_agrees = self._groups is not None and vote_in_groups(summaries, self._groups)
+            votes = not (group_agrees and needs_no_check)
+        else:  # a custom training loop does not declare which steps communicate
             votes = False
             if len(self._known_types) > 1:
-                order.note_shapes(repr([x.types for x in own]))
+                order.note_shapes(repr([x.types for x in summaries]))
 
-        # A process that does not vote cannot expect the others to listen to its error.
+        # Without a vote the other processes are not listening, so errors are raised locally.
         if not votes and (needs_no_check or error is not None):
             if not self.may_wait:
-                self.comparison.unchecked += own
-            return [functools.partial(_raise_if_any, x and add_host_note(x)) for _, x in drawn]
+                self.comparison.unchecked += summaries
+            return [functools.partial(_raise_if_any, x and add_host_note(x)) for _, x in items]
 
-        def noting_types(mine: BatchSummary, result: ComparisonResult) -> list[BatchSummary] | None:
-            found = result()
-            # In all processes or in none, because it decides on votes.
-            if all(summary.types == mine.types for summary in found or ()):
-                self._known_types.add(tuple(mine.types.items()))
-            return found
+        def wait_and_record_types(
+            local: BatchSummary, result: ComparisonResult
+        ) -> list[BatchSummary] | None:
+            by_process = result()
+            # The known types decide whether to vote, so all processes must record them, or none.
+            if all(summary.types == local.types for summary in by_process or ()):
+                self._known_types.add(tuple(local.types.items()))
+            return by_process
 
         mark_meeting()
-        results = self.comparison.start(own, error, votes=votes, is_early=is_early)
-        return [functools.partial(noting_types, *x) for x in zip(own, results, strict=True)]
+        results = self.comparison.start(summaries, error, votes=votes, is_early=is_early)
+        return [
+            functools.partial(wait_and_record_types, *x)
+            for x in zip(summaries, results, strict=True)
+        ]
 
     def check_used_batches(self) -> None:
         """Compares the batches that local steps have used; call it before any communication.
@@ -225,7 +238,8 @@ class BatchPlacer:
         Raises:
           ValueError: the batches differ, or the data of another process has failed.
         """
-        # A loader may communicate, as by reading the workers' mean, while another one has ended.
+        # Also compare while reading: one process's loader may communicate, for example to read the
+        # averaged model, while another process's loader is already exhausted.
         if not (self.is_active and (self.comparison.unchecked or self._is_reading)):
             return
         if self._groups is not None:
@@ -237,29 +251,32 @@ class BatchPlacer:
             order.note_shapes(None)
 
     def resolve_differences(self, summaries: Sequence[BatchSummary]) -> None:
-        """Draws the conclusions from values that differ between the processes."""
+        """Handles batches that differ across processes: switches to local mode, or warns."""
         self.comparison.check_shared(summaries)
-        present = {number: x for number, x in enumerate(summaries) if x.types}
+        present = {process: x for process, x in enumerate(summaries) if x.types}
         digests = [(x.types, x.examples) for x in summaries]
         if self.is_local or all(x == digests[0] for x in digests):
             return
         if self.host_batch == "global":
             self._report(
                 "host_batch='global', but the processes pass different batches; each device takes "
-                "its rows from the batch of its own process, and the other rows are left out"
+                "its shard from the batch of its own process, and the other examples are left out"
             )
             return
         self.is_local = True
         self._report("the processes pass different batches, which together form the global batch")
-        twins = [number for number, x in present.items() if digests.count(digests[number]) > 1]
-        if twins:
+        duplicates = [
+            process for process, x in present.items() if digests.count(digests[process]) > 1
+        ]
+        if duplicates:
             self._report(
-                f"processes {abridged(twins, 8)} pass the same rows as another one, so these count "
-                "several times; give each its own, or join them with jdml.sharding.global_batch"
+                f"processes {abridged(duplicates, 8)} pass the same examples as another one, "
+                "so these count several times; give each its own, or join them with "
+                "jdml.sharding.global_batch"
             )
 
     def place(self, batch: PyTree, is_copy: bool = False) -> PyTree:
-        """The global arrays of a batch that has been compared; they may share a copy's memory."""
+        """Converts a compared batch to global arrays, which may alias it if ``is_copy`` is True."""
         leaves, structure = jax.tree.flatten(batch)
         pairs = zip(leaves, self.get_sample_dims(batch), strict=True)
         placed = [self._place_leaf(x, dim, is_copy) for x, dim in pairs]
@@ -271,46 +288,46 @@ class BatchPlacer:
         if dim is None or not self.is_local:
             return put_local_shards(x, self.sharding(get_leaf_shape(x), dim))
         shape = self._get_global_shape(get_leaf_shape(x), dim)
-        if (shape, dim) not in self._layouts:  # a short step would notice the search
+        if (shape, dim) not in self._layouts:  # cached, since this runs in every step
             self._layouts[shape, dim] = self.sharding(shape, dim), self.local_sharding(shape, dim)
-        wanted, own = self._layouts[shape, dim]
-        array, rows = np.asarray(x), get_local_indices(own, shape, dim)
+        target, local = self._layouts[shape, dim]
+        array, indices = np.asarray(x), get_local_indices(local, shape, dim)
 
-        def shard(index: Any) -> np.ndarray:
+        def get_shard(index: Any) -> np.ndarray:
             start, stop, _ = index[dim].indices(shape[dim])
-            first = rows.searchsorted(start)
-            part = array[(*index[:dim], slice(first, first + stop - start))]
+            first = indices.searchsorted(start)
+            data = array[(*index[:dim], slice(first, first + stop - start))]
             # The copy lets a loader reuse its buffer while the devices still read the batch.
-            return part if is_copy and isinstance(x, np.ndarray) else np.array(part)
+            return data if is_copy and isinstance(x, np.ndarray) else np.array(data)
 
         # make_array_from_process_local_data takes several times as long, in every step.
-        joined = jax.make_array_from_callback(shape, own, shard)
-        return joined if own == wanted else jax.device_put(joined, wanted)
+        global_array = jax.make_array_from_callback(shape, local, get_shard)
+        return global_array if local == target else jax.device_put(global_array, target)
 
     def sharding(self, shape: tuple[int, ...], dim: int | None) -> NamedSharding:
-        """The samples split over the axes, or replicated if the axes do not divide them."""
-        is_divided = dim is not None and shape[dim] % count_shards(self.axes, self.mesh) == 0
-        return NamedSharding(self.mesh, sample_spec(dim if is_divided else None, self.axes))
+        """Returns a sharding of ``dim`` over the batch axes; replicated if it is not divisible."""
+        is_divisible = dim is not None and shape[dim] % count_shards(self.axes, self.mesh) == 0
+        return NamedSharding(self.mesh, sample_spec(dim if is_divisible else None, self.axes))
 
     def local_sharding(self, shape: tuple[int, ...], dim: int) -> NamedSharding:
-        """A sharding of the joined leaf in which each process holds only its own rows."""
-        across = axes_across_processes(self.mesh)
-        rows = shape[dim] // jax.process_count()
+        """Returns a sharding of the global leaf in which each process holds only its examples."""
+        process_axes = axes_across_processes(self.mesh)
+        local_size = shape[dim] // jax.process_count()
         # An axis such as "model" can span processes without sharding the batch.
-        for axes in (entry_to_axes(self.axes), across):
+        for axes in (entry_to_axes(self.axes), process_axes):
             if shape[dim] % count_shards(axes, self.mesh) == 0:
                 sharding = NamedSharding(self.mesh, sample_spec(dim, axes_to_entry(axes)))
-                if len(get_local_indices(sharding, shape, dim)) == rows:
+                if len(get_local_indices(sharding, shape, dim)) == local_size:
                     return sharding
         raise ValueError(
-            f"{self.caller}: each process passes {rows} rows, which its "
+            f"{self.caller}: each process passes {local_size} examples, which its "
             f"{len(self.mesh.local_devices)} devices cannot share; pass a multiple of that."
         )
 
     def to_global_shapes(self, batch: PyTree) -> PyTree:
-        """For ``lower``: the global shapes, if the batches are known to be local."""
+        """Replaces local leaves by ``ShapeDtypeStruct`` objects of global shape, for ``lower``."""
 
-        def joined(x: Any, dim: int | None) -> Any:
+        def to_global(x: Any, dim: int | None) -> Any:
             if dim is None or is_global(x) or is_abstract(x):
                 return x
             shape = self._get_global_shape(get_leaf_shape(x), dim)
@@ -319,7 +336,7 @@ class BatchPlacer:
 
         if not self.is_local:
             return batch
-        leaves = map(joined, jax.tree.leaves(batch), self.get_sample_dims(batch))
+        leaves = map(to_global, jax.tree.leaves(batch), self.get_sample_dims(batch))
         return jax.tree.unflatten(jax.tree.structure(batch), leaves)
 
     def _get_global_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
@@ -329,20 +346,22 @@ class BatchPlacer:
         summary = BatchSummary({}, {}, {}, "" if error is None else describe_error(error))
         if batch is None:
             return summary
-        # A user who says "global" is trusted, but told if the very first batches differ.
-        compares_rows = not self.is_local and (self.host_batch == "auto" or not self._known_types)
+        # With host_batch="global", only the first batches are compared, to warn if they differ.
+        compares_examples = not self.is_local and (
+            self.host_batch == "auto" or not self._known_types
+        )
         for (path, x), dim in zip(
             leaves_with_paths(batch), self.get_sample_dims(batch), strict=True
         ):
             summary.types[path] = format_array_type(x)
-            if not is_global(x) and (dim is None or compares_rows):
+            if not is_global(x) and (dim is None or compares_examples):
                 (summary.shared if dim is None else summary.examples)[path] = compute_checksum(x)
         return summary
 
-    def _warn_once(self, line: str) -> None:
-        if jax.process_index() == 0 and line not in self._logged:
-            self._logged.add(line)
-            _log.warning("%s: %s.", self.caller, line)
+    def _warn_once(self, message: str) -> None:
+        if jax.process_index() == 0 and message not in self._logged:
+            self._logged.add(message)
+            _log.warning("%s: %s.", self.caller, message)
 
 
 def _raise_if_any(error: BaseException | None) -> None:
@@ -351,19 +370,21 @@ def _raise_if_any(error: BaseException | None) -> None:
 
 
 def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: PyTree = 0) -> PyTree:
-    """The ``ShapeDtypeStruct``s of the global batch, before there is a mesh; all processes call it.
+    """Returns the global batch's shapes and dtypes without a mesh; all processes must call it.
 
     Raises:
       ValueError: the processes' batches differ in their shapes or dtypes.
     """
-    dims_of = functools.partial(resolve_sample_dims, "example batch", sample_dims=sample_dims)
+    get_sample_dims = functools.partial(
+        resolve_sample_dims, "example batch", sample_dims=sample_dims
+    )
     mesh = Mesh(np.array(jax.devices()), ("devices",))
-    placer = BatchPlacer("example batch", mesh, "devices", host_batch, dims_of)
-    placer.restart(log=lambda line: None)  # the step says it
+    placer = BatchPlacer("example batch", mesh, "devices", host_batch, get_sample_dims)
+    placer.restart(log=lambda message: None)  # the step logs the same messages later
     if placer.is_active and not any(map(is_abstract, jax.tree.leaves(batch))):
-        if (found := placer.compare(batch, None, always=True)) is not None:
-            placer.comparison.check_types(found)
-            placer.resolve_differences(found)
+        if (by_process := placer.compare(batch, None, always=True)) is not None:
+            placer.comparison.check_types(by_process)
+            placer.resolve_differences(by_process)
         batch = placer.to_global_shapes(batch)
     return jax.tree.map(
         lambda x: jax.ShapeDtypeStruct(get_leaf_shape(x), jnp.result_type(x)), batch
@@ -371,7 +392,7 @@ def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: Py
 
 
 def default_batch_axes(mesh: Mesh, rules: Rules | None) -> Axis:
-    """The axes of ``"batch"`` in the rules; else ``"data"`` and ``"fsdp"``; else the first axis."""
+    """Returns the rules' ``"batch"`` axes, else ``"data"`` and ``"fsdp"``, else the first axis."""
     if rules is not None and rules.activations.knows_any(("batch",)):
         return rules.activations.axis("batch")
     usual = axes_to_entry(axis for axis in ("data", "fsdp") if axis in mesh.shape)

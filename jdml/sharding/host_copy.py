@@ -1,4 +1,4 @@
-"""Keeps sharded arrays in the memory of their hosts, while the devices need the room."""
+"""Temporarily offloads sharded arrays to host memory, to free device memory."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from jdml._typing import PyTree
 
 
 class HostCopy:
-    """This process's shards of an array, each once. Nothing is sent to other processes."""
+    """A NumPy copy of this process's distinct shards of an array, made without communication."""
 
     def __init__(self, array: jax.Array) -> None:
         self._shape, self._sharding = array.shape, array.sharding
@@ -18,7 +18,7 @@ class HostCopy:
         self._shards = {starts: np.array(data) for starts, data in shards.items()}
 
     def to_array(self, memory_kind: str | None = None) -> jax.Array:
-        """The array, with the sharding that it had; in another kind of memory, if one is given."""
+        """Rebuilds the array with its original sharding, optionally in another memory kind."""
         sharding = self._sharding.with_memory_kind(memory_kind) if memory_kind else self._sharding
         return jax.make_array_from_callback(
             self._shape, sharding, lambda index: self._shards[_get_start_indices(index)]
@@ -26,19 +26,19 @@ class HostCopy:
 
 
 def uses_device_memory(x: Any) -> bool:
-    """Whether this is an array in the devices' memory, other than a scalar or random keys."""
+    """Checks whether ``x`` is an array in device memory, other than a scalar or PRNG keys."""
     if not isinstance(x, jax.Array) or jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
         return False
     return x.size > 1 and x.sharding.memory_kind != "pinned_host"
 
 
 def offload_to_host(tree: PyTree) -> PyTree:
-    """The tree with a :class:`HostCopy` for each array that takes room on the devices."""
+    """Replaces each array that uses device memory by a :class:`HostCopy`."""
     return jax.tree.map(lambda x: HostCopy(x) if uses_device_memory(x) else x, tree)
 
 
 def restore_to_devices(tree: PyTree) -> PyTree:
-    """The inverse of :func:`off_devices`."""
+    """Reverses :func:`offload_to_host`."""
     return jax.tree.map(lambda x: x.to_array() if isinstance(x, HostCopy) else x, tree)
 
 

@@ -1,7 +1,7 @@
 """Makes weights equal on all hosts, and checks that the hosts compile the same program.
 
 JAX trusts that a replicated array has the same values in every process. If a script seeds each
-process differently, the copies differ for ever, and no checkpoint of them can be restored.
+process differently, the copies stay different, and no checkpoint of them can be restored.
 """
 
 import collections
@@ -49,10 +49,10 @@ _FUNCTION = re.compile(r"\s*func\.func \w+ (@\w+)")
 
 
 def sync_across_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
-    """The tree with the values of the first process wherever the processes have different ones.
+    """Returns ``tree`` with the first process's values wherever the processes disagree.
 
-    A line names these leaves. Only digests are compared, and only what differs is sent. Every
-    process must call this, unless the mesh is that of a single process.
+    A warning names the affected leaves. The processes compare checksums, and send only the leaves
+    that differ. Every process must call this, unless the mesh belongs to a single process.
 
     Raises:
       ValueError: the processes have different leaves, shapes or dtypes.
@@ -65,7 +65,9 @@ def sync_across_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
     digests = all_gather(
         [None if is_global(x) else compute_checksum(x) for x in leaves], "its weights"
     )
-    on_hosts = [i for i, found in enumerate(zip(*digests, strict=True)) if len(set(found)) > 1]
+    on_hosts = [
+        i for i, by_process in enumerate(zip(*digests, strict=True)) if len(set(by_process)) > 1
+    ]
     if on_hosts:
         with jax.set_mesh(None):
             received = broadcast_from_first([leaves[i] for i in on_hosts])
@@ -91,9 +93,11 @@ def check_same_types(caller: str, weights: Mapping[str, Any], mesh: Mesh) -> Non
 
 
 def local_autotuning_options(mesh: Mesh) -> dict[str, Any]:
-    """Compiler options for a program that may differ between processes, as an initializer's seed.
+    """Returns compiler options for a program that may differ between processes.
 
-    GPUs otherwise share the tuning of its kernels, and wait a day for results that never come.
+    An example is an initializer with a per-process seed. By default, GPU processes split kernel
+    autotuning among themselves. With different programs they would wait a day for results that
+    never arrive.
     """
     is_shared = platform(mesh) == "gpu" and spans_all_processes(mesh)
     return {"xla_gpu_shard_autotuning": False} if is_shared else {}
@@ -112,15 +116,15 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
     if table and not vote(table, what)() and (lines := differences(table, what)):
         raise ValueError(
             f"{caller}: the processes pass different arrays ({abridged(lines, 2, ' | ')}). For "
-            "weights, use one seed or broadcast_from_first; to join each process's own rows, use "
-            "global_batch."
+            "weights, use one seed or broadcast_from_first; to join each process's own examples, "
+            "use global_batch."
         )
 
 
 def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
     """Raises ``ValueError`` in every process if they have traced different operations or constants.
 
-    This finds the options that only the trace shows, such as a learning rate.
+    This catches differences that are only visible in the trace, such as a learning rate.
     """
     counts = _count_lines(lowered.as_text())
     # Constants come first, because a user recognizes them.
@@ -131,52 +135,56 @@ def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
             table[f"closed-over array {number}, {format_array_type(x)}"] = (
                 f"checksum {compute_checksum(x)}"
             )
-    if found := differences(table, "a comparison of programs"):
+    if mismatches := differences(table, "a comparison of programs"):
         raise DisagreementError(
-            f"{caller}: the processes have traced different programs ({abridged(found, 2, ' | ')})."
-            " Give every process the same options and constants, and pass what differs between "
+            f"{caller}: the processes have traced different programs "
+            f"({abridged(mismatches, 2, ' | ')}). "
+            "Give every process the same options and constants, and pass what differs between "
             "them in the batch."
         )
 
 
 def _count_lines(text: str) -> collections.Counter[str]:
-    """How often a program has each line, as if every use had its own function and constant.
+    """Counts the normalized lines of a StableHLO program, with functions and constants inlined.
 
-    JAX's caches decide which of these are shared, and may differ between processes.
+    JAX's caches decide which functions and constants are shared, and may differ between processes.
     """
     bodies: dict[str, list[str]] = {"@main": []}
     name = "@main"  # it also gets the lines before the first function
     for line in text.splitlines()[:-1]:  # the last line closes the module, and no function
-        name = found[1] if (found := _FUNCTION.match(line)) else name
+        name = match[1] if (match := _FUNCTION.match(line)) else name
         bodies.setdefault(name, []).append(line)
 
     @functools.cache
-    def of_function(name: str) -> collections.Counter[str]:
+    def count_function(name: str) -> collections.Counter[str]:
         counts, constants = collections.Counter[str](), {}
         for line in bodies[name]:
-            plain = fingerprint.shortened(" ".join(_INCIDENTAL.sub("", line).split()).strip("= "))
+            normalized = fingerprint.shortened(
+                " ".join(_INCIDENTAL.sub("", line).split()).strip("= ")
+            )
             if _CONSTANT in line:
-                constants[line.split()[0]] = plain
+                constants[line.split()[0]] = normalized
                 continue
-            counts[plain] += 1
+            counts[normalized] += 1
             for used in re.findall(r"[%@]\w+", line):
                 if used in constants:
                     counts[constants[used]] += 1
                 elif used in bodies and used != name:
-                    counts.update(of_function(used))
+                    counts.update(count_function(used))
         return counts
 
-    return of_function("@main")
+    return count_function("@main")
 
 
 def _replica_axes(x: jax.Array) -> tuple[str, ...]:
-    """The mesh axes along which the devices hold copies of the same shard."""
+    """Returns the mesh axes along which the devices hold copies of the same shard."""
     sharding: Any = x.sharding
     used = {axis for entry in sharding.spec for axis in entry_to_axes(entry)}
     return tuple(axis for axis in sharding.mesh.axis_names if axis not in used)
 
 
 def _find_differing_replicas(leaves: list[Any]) -> list[int]:
+    """Returns the indices of global arrays whose replicas do not all hold the same values."""
     by_mesh = collections.defaultdict(list)
     for i, x in enumerate(leaves):
         if not (is_global(x) and isinstance(x, jax.Array) and hasattr(x.sharding, "mesh")):
@@ -185,23 +193,23 @@ def _find_differing_replicas(leaves: list[Any]) -> list[int]:
         is_on_device = x.sharding.memory_kind == mesh.local_devices[0].default_memory().kind
         if is_on_device and set(_replica_axes(x)) & set(axes_across_processes(mesh)):
             by_mesh[mesh].append(i)
-    found = []
-    for mesh, numbers in by_mesh.items():
+    differing = []
+    for mesh, indices in by_mesh.items():
         with jax.set_mesh(None):
-            arrays = convert_axis_types([leaves[i] for i in numbers])
+            arrays = convert_axis_types([leaves[i] for i in indices])
             sums = np.asarray(
                 _make_checksum_fn(mesh, tuple(x.sharding.spec for x in arrays))(*arrays)
             )
-        for i, of_devices in zip(numbers, sums.T, strict=True):
+        for i, per_device in zip(indices, sums.T, strict=True):
             dims = tuple(map(mesh.axis_names.index, _replica_axes(leaves[i])))
-            if np.ptp(of_devices.reshape(mesh.devices.shape), axis=dims).any():
-                found.append(i)
-    return sorted(found)
+            if np.ptp(per_device.reshape(mesh.devices.shape), axis=dims).any():
+                differing.append(i)
+    return sorted(differing)
 
 
 @functools.cache
 def _make_checksum_fn(mesh: Mesh, specs: tuple[P, ...]) -> Callable[..., jax.Array]:
-    """A program from arrays to the checksums of their shards, ``[devices, arrays]``."""
+    """Returns a jitted function from arrays to the checksums of their shards, [devices, arrays]."""
 
     def of_shards(*shards: jax.Array) -> jax.Array:
         return jnp.stack([_checksum(x) for x in shards])[None]
@@ -213,7 +221,7 @@ def _make_checksum_fn(mesh: Mesh, specs: tuple[P, ...]) -> Callable[..., jax.Arr
 
 
 def _checksum(x: jax.Array) -> jax.Array:
-    """A sum of the bits with odd weights, which a change of any one element alters."""
+    """Sums the 32-bit words of ``x`` with odd weights, so a change in any one word is detected."""
     x = _widen(x)
     parts = [x.real, x.imag] if jnp.iscomplexobj(x) else [x]
     bits = jnp.concatenate([jax.lax.bitcast_convert_type(p, jnp.uint32).ravel() for p in parts])
@@ -222,7 +230,7 @@ def _checksum(x: jax.Array) -> jax.Array:
 
 
 def _widen(x: jax.Array) -> jax.Array:
-    """The same values with at least 32 bits each, which all devices can add."""
+    """Casts ``x`` losslessly to a dtype of at least 32 bits, which all devices can add."""
     if jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
         return jax.random.key_data(x)
     if x.dtype.itemsize >= 4:
@@ -231,7 +239,7 @@ def _widen(x: jax.Array) -> jax.Array:
 
 
 def _broadcast_first_replica(x: jax.Array) -> jax.Array:
-    """The array in which every copy of a shard is that of the first device that holds it."""
+    """Returns ``x`` with every replica of a shard overwritten by the first replica."""
     with jax.set_mesh(None):
         auto = convert_axis_types(x)
         copy = _make_broadcast_fn(auto.sharding.mesh, auto.sharding.spec, _replica_axes(x))(auto)

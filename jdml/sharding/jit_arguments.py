@@ -1,4 +1,14 @@
-"""Sorts the arguments of a ``jit_step``: modules, state that comes back, batches, static values."""
+"""Classifies the arguments of a function that is compiled by ``jit_step``.
+
+``jit_step`` accepts any signature, so it has to guess how to shard and donate each argument. The
+heuristics here use pytree structures and shapes to distinguish:
+
+- NNX objects, which the function updates in place;
+- *state*: arguments for which the function returns a new value, such as parameters;
+- read-only weights, such as a teacher model;
+- data, which is sharded along its batch dimension;
+- static values, which JAX cannot trace.
+"""
 
 import dataclasses
 import inspect
@@ -20,9 +30,15 @@ from jdml.sharding.specs import holds_optimizer
 
 
 class CallArguments(NamedTuple):
-    """The arguments of a call, with NNX objects separated and replaced by None in ``args``.
+    """The arguments of one call, with the NNX objects split off.
 
-    ``args`` ends with the values of ``keywords``, and ``names`` has a name for each argument.
+    Attributes:
+      modules: Argument index → NNX object.
+      graphdef: The graph definition from ``nnx.split`` of these objects; None if there are none.
+      variables: The state from the same ``nnx.split``.
+      args: Positional and then keyword argument values, with None in place of NNX objects.
+      names: A name for each entry of ``args``.
+      keywords: The names of the arguments that were passed by keyword.
     """
 
     modules: dict[int, Any]
@@ -40,7 +56,11 @@ class CallArguments(NamedTuple):
         parameters: dict[str, int],
         static: Collection[int | str],
     ) -> "CallArguments":
-        """``static`` has positions and names, which :func:`parameter_positions` connects."""
+        """Splits off the NNX objects and wraps the static values of a call.
+
+        ``parameters`` comes from :func:`parameter_positions`. ``static`` holds the positions and
+        names of the static arguments.
+        """
         unnamed = (f"args[{i}]" for i in range(len(parameters), len(args)))
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
         modules, others = {}, []
@@ -54,7 +74,7 @@ class CallArguments(NamedTuple):
         return cls(modules, graphdef, variables, tuple(others), names, tuple(kwargs))
 
     def cache_key(self) -> tuple[Any, ...]:
-        """What two calls share if one compiled program can serve both."""
+        """Returns a key that is equal for calls that can share a compiled program."""
         leaves, treedef = jax.tree.flatten(self.args)
         return (
             self.graphdef,
@@ -64,17 +84,19 @@ class CallArguments(NamedTuple):
             tuple(map(get_leaf_shape, leaves)),
         )
 
-    def select_indices(self, marks: Collection[int | str], parameters: dict[str, int]) -> list[int]:
-        """The numbers of the arguments whose position or name is among ``marks``."""
+    def select_indices(
+        self, selectors: Collection[int | str], parameters: dict[str, int]
+    ) -> list[int]:
+        """Returns the indices of the arguments whose position or name is in ``selectors``."""
         num_positional = len(self.args) - len(self.keywords)
         return [
             i
             for i, name in enumerate(self.names)
-            if _is_selected(marks, i, name, num_positional, parameters)
+            if _is_selected(selectors, i, name, num_positional, parameters)
         ]
 
     def check_not_deleted(self) -> None:
-        """Names an array that was donated, which JAX's own error does not."""
+        """Raises ``ValueError`` if an array was donated; unlike JAX's error, it names the array."""
         if any(map(is_deleted, jax.tree.leaves((self.variables, self.args)))):
             named = {name: self.modules.get(i, self.args[i]) for i, name in enumerate(self.names)}
             leaves = leaves_with_paths({name: as_pytree(x) for name, x in named.items()})
@@ -87,36 +109,36 @@ class CallArguments(NamedTuple):
 
 
 def _is_selected(
-    marks: Collection[int | str],
-    number: int,
+    selectors: Collection[int | str],
+    index: int,
     name: str,
     num_positional: int,
     parameters: dict[str, int],
 ) -> bool:
-    is_positional = number < num_positional
-    positions = (number, number - num_positional) if is_positional else (parameters.get(name),)
-    return any(mark in marks for mark in (name, *positions))
+    is_positional = index < num_positional
+    positions = (index, index - num_positional) if is_positional else (parameters.get(name),)
+    return any(selector in selectors for selector in (name, *positions))
 
 
-def check_donated(function: Callable[..., Any], marks: Collection[int | str]) -> None:
-    """Refuses positions and names of arguments that the function does not have."""
-    if not marks:
+def check_donated(function: Callable[..., Any], selectors: Collection[int | str]) -> None:
+    """Raises an error if a donated position or name is not a parameter of ``function``."""
+    if not selectors:
         return
     parameters = inspect.signature(function).parameters
     kinds = {x.kind for x in parameters.values()}
     count = len(parameter_positions(function))
-    for mark in marks:
-        if isinstance(mark, str):
-            is_known = mark in parameters or inspect.Parameter.VAR_KEYWORD in kinds
+    for selector in selectors:
+        if isinstance(selector, str):
+            is_known = selector in parameters or inspect.Parameter.VAR_KEYWORD in kinds
         else:
-            is_known = -count <= mark < count or inspect.Parameter.VAR_POSITIONAL in kinds
+            is_known = -count <= selector < count or inspect.Parameter.VAR_POSITIONAL in kinds
         if not is_known:
-            option = "donate_argnames" if isinstance(mark, str) else "donate_argnums"
-            refuse("jit_step", option, mark, f"one of the arguments ({', '.join(parameters)})")
+            option = "donate_argnames" if isinstance(selector, str) else "donate_argnums"
+            refuse("jit_step", option, selector, f"one of the arguments ({', '.join(parameters)})")
 
 
 def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:
-    """Name → position of the parameters that can be passed by position."""
+    """Returns name → position for the parameters that can be passed positionally."""
     try:
         parameters = inspect.signature(function).parameters.values()
     except ValueError:  # a built-in function
@@ -136,13 +158,13 @@ def wrap_static(tree: PyTree) -> PyTree:
     """Makes the leaves that are neither arrays nor numbers part of the tree's structure."""
     equinox_module = getattr(sys.modules.get("equinox"), "Module", ())
 
-    def wrapped(x: Any) -> Any:
-        # As in eqx.filter_jit: its numbers are settings, such as the rate of a dropout.
+    def wrap(x: Any) -> Any:
+        # As in eqx.filter_jit, Python numbers in a module are static, such as a dropout rate.
         if isinstance(x, equinox_module):
             return jax.tree.map(lambda leaf: leaf if _is_array(leaf) else _StaticLeaf(leaf), x)
         return x if _is_array(x) or isinstance(x, numbers.Number) else _StaticLeaf(x)
 
-    return jax.tree.map(wrapped, tree, is_leaf=lambda x: isinstance(x, equinox_module))
+    return jax.tree.map(wrap, tree, is_leaf=lambda x: isinstance(x, equinox_module))
 
 
 def _is_array(x: Any) -> bool:
@@ -150,7 +172,7 @@ def _is_array(x: Any) -> bool:
 
 
 def unwrap_static(tree: PyTree) -> PyTree:
-    """The inverse of :func:`wrap_static`."""
+    """Reverses :func:`wrap_static`."""
 
     def is_static(x: Any) -> bool:
         return isinstance(x, _StaticLeaf)
@@ -159,37 +181,47 @@ def unwrap_static(tree: PyTree) -> PyTree:
 
 
 def find_returned_state(args: tuple[Any, ...], outputs: tuple[Any, ...]) -> dict[int, int]:
-    """Number of each state argument → its position among the outputs."""
+    """Maps the index of each state argument to the index of the output with its new value.
+
+    An argument is state if an output has the same structure, shapes and dtypes.
+    """
     positions: dict[int, int] = {}
-    kinds = [_get_signature(x) for x in outputs]
-    for number, x in enumerate(args):
-        kind = _get_signature(x)
-        places = [
-            p for p, other in enumerate(kinds) if other == kind and p not in positions.values()
+    output_signatures = [_get_signature(x) for x in outputs]
+    for index, x in enumerate(args):
+        signature = _get_signature(x)
+        matches = [
+            p
+            for p, other in enumerate(output_signatures)
+            if other == signature and p not in positions.values()
         ]
-        # An autoencoder returns the shapes of its batch. Parameters can have such shapes too, but
-        # they come first, before a batch, and their moving average has their structure.
-        like_first = number == 0 or (kind == _get_signature(args[0]) and not hasattr(x, "shape"))
-        if kind[1] and places and (not could_be_batch(x) or (like_first and len(args) > 1)):
-            positions[number] = places[0]
+        # A batch can match an output too, as in an autoencoder. So an argument that looks like a
+        # batch only counts as state if it is the first of several (the parameters), or has the
+        # structure of the first (their moving average).
+        like_first = index == 0 or (
+            signature == _get_signature(args[0]) and not hasattr(x, "shape")
+        )
+        if signature[1] and matches and (not could_be_batch(x) or (like_first and len(args) > 1)):
+            positions[index] = matches[0]
     return positions
 
 
 def find_unsafe_to_donate(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
-    """Those of the returned arguments that the caller may still need, and that are not donated.
+    """Returns the indices of state arguments that the caller may still need after the step.
 
-    They could be a batch, or have a twin that does not come back, as a target network is.
+    Such an argument could be a batch, or has the same structure as an argument that is not
+    returned, such as a target network.
     """
     others = [_get_signature(x) for i, x in enumerate(args) if i not in returned]
     return [i for i in returned if could_be_batch(args[i]) or _get_signature(args[i]) in others]
 
 
 def find_read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
-    """The arguments that do not come back, but are weights: a teacher, or a model to evaluate."""
+    """Returns the indices of weights that are not returned, such as a teacher model."""
     states = [_get_signature(args[i]) for i in returned]
 
     def is_weights(x: PyTree) -> bool:
-        # A batch may have several first dims too, such as the nodes and edges of graphs.
+        # Different leading dims are not enough evidence, because a batch of graph nodes and edges
+        # has them too.
         is_flax = any("params/" in path or "/kernel" in path for path, _ in leaves_with_paths(x))
         return is_flax or _get_signature(x) in states or holds_optimizer(x) is not None
 
@@ -201,7 +233,10 @@ def find_read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> 
 
 
 def guess_weight_arguments(call: CallArguments, batches: Collection[str]) -> list[int]:
-    """The arguments that are state or weights, as far as that shows without tracing the step."""
+    """Guesses the indices of state and weight arguments without tracing the step.
+
+    ``batches`` names the arguments that are known to be data.
+    """
     has_batch_later = not call.modules and len(call.args) > 1
     return [
         i
@@ -213,7 +248,10 @@ def guess_weight_arguments(call: CallArguments, batches: Collection[str]) -> lis
 def get_argument_sample_dims(
     names: Sequence[str], data: Sequence[PyTree], given: Mapping[str, PyTree]
 ) -> list[list[int | None]]:
-    """For each argument of data, the dim of the samples in each leaf; None for a shared leaf."""
+    """Returns the batch dim of each leaf of each data argument, or None for a leaf without one.
+
+    ``given`` is the user's ``sample_dims`` option, keyed by argument name.
+    """
     known = [name for name, x in zip(names, data, strict=True) if jax.tree.leaves(x)]
     if unknown := [name for name in given if name not in known]:
         raise ValueError(
@@ -229,7 +267,7 @@ def get_argument_sample_dims(
 
 
 def could_be_batch(tree: PyTree) -> bool:
-    """Whether all arrays have the same first dim, and none belongs to an optimizer."""
+    """Checks whether all arrays have the same first dim, and none belongs to an optimizer."""
     sizes = {get_leaf_shape(x)[0] for x in jax.tree.leaves(tree) if not is_unbatched(x)}
     return len(sizes) <= 1 and not holds_optimizer(tree)
 
@@ -240,7 +278,7 @@ def _get_signature(tree: PyTree) -> tuple[Any, list[Any]]:
 
 
 def is_unbatched(x: Any) -> bool:
-    """Whether data has no batch dim: numbers and random keys, including keys of the old type."""
+    """Checks whether a leaf has no batch dim: a scalar or a PRNG key, including legacy keys."""
     dtype, shape = jnp.result_type(x), get_leaf_shape(x)
     return (
         not shape
@@ -250,17 +288,17 @@ def is_unbatched(x: Any) -> bool:
 
 
 def copy_aliased_arrays(state: PyTree, others: PyTree) -> PyTree:
-    """The state with a copy of each array that occurs in it again, or in ``others``."""
+    """Copies each array in ``state`` that is a duplicate or is in ``others``, for safe donation."""
     seen = {id(x) for x in jax.tree.leaves(others)}
 
-    def unshared(x: Any) -> Any:
+    def copy_if_aliased(x: Any) -> Any:
         is_shared = id(x) in seen and isinstance(x, jax.Array)
         seen.add(id(x))
         return jnp.copy(x) if is_shared else x
 
-    return jax.tree.map(unshared, state)
+    return jax.tree.map(copy_if_aliased, state)
 
 
 def is_deleted(x: Any) -> bool:
-    """Whether ``x`` is an array that was donated."""
+    """Checks whether ``x`` is an array that was donated."""
     return isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer) and x.is_deleted()

@@ -1,7 +1,8 @@
-"""Joins the arguments that several processes pass to a ``jit_step``.
+"""Prepares the arguments of a ``jit_step`` call in a multi-process job.
 
-Weights become equal in all processes (:mod:`.host_weights`), and the other arguments together are
-the batch (:mod:`.host_batches`).
+Weights and state are synchronized so that all processes hold the same values
+(:mod:`.host_weights`). The remaining arguments are treated as the batch, and are converted to
+global arrays (:mod:`.host_batches`).
 """
 
 import collections
@@ -23,7 +24,7 @@ from jdml.sharding.rules import Axis
 
 
 class MultiHostArguments:
-    """Turns a call with the arrays of one process into a call with global batches."""
+    """A converter from one process's call arguments to the arguments of the global program."""
 
     def __init__(
         self, mesh: Mesh, axes: Axis, host_batch: HostBatch, sample_dims: Mapping[str, PyTree]
@@ -33,26 +34,27 @@ class MultiHostArguments:
         self._has_compared_weights = False
 
     def is_needed(self, call: CallArguments) -> bool:
-        """Whether there are other processes, and the call has values and is not being traced."""
+        """Checks whether the mesh spans several processes and all arguments are concrete."""
         leaves = (call.variables, call.args)
         return self._placer.is_active and not any(map(is_abstract, jax.tree.leaves(leaves)))
 
     def make_global(
         self, call: CallArguments, weights: Collection[int], compare: bool
     ) -> CallArguments:
-        """The call for all processes.
+        """Returns ``call`` with synchronized weights and a global batch.
 
         Args:
-          call: This process's call.
-          weights: The numbers of the arguments that are state or weights.
-          compare: False for ``lower``, which a single process may call.
+          call: This process's arguments.
+          weights: The indices of the arguments that are state or weights.
+          compare: Whether to compare the arguments across processes. False for ``lower``, which a
+            single process may call alone.
         """
         named = list(enumerate(zip(call.names, call.args, strict=True)))
         state = {name: x for i, (name, x) in named if i in weights}
         data = collections.OrderedDict(pair for i, pair in named if i not in weights)
         variables = call.variables
         is_on_hosts = not all(map(is_global, jax.tree.leaves((variables, state))))
-        # What a step has returned is equal, so that steady steps compare no weights.
+        # Global arrays returned by a step already agree, so later steps skip the comparison.
         if compare and (is_on_hosts or not self._has_compared_weights):
             self._has_compared_weights = True
             both = {"modules": variables, "arguments": state}
@@ -69,18 +71,25 @@ class MultiHostArguments:
         return list(itertools.chain(*dims))
 
     def _check_same_batch_size(self, data: Mapping[str, PyTree]) -> None:
-        """A table that all samples share would be joined too, and have its rows twice."""
-        unstated = collections.OrderedDict(x for x in data.items() if x[0] not in self._sample_dims)
-        dims = get_argument_sample_dims(list(unstated), list(unstated.values()), {})
-        pairs = zip(leaves_with_paths(unstated), itertools.chain(*dims), strict=True)
-        rows = {
+        """Raises ``ValueError`` if host arrays without ``sample_dims`` differ in their first dim.
+
+        One of them may be a table that all examples share. Concatenating it across processes would
+        duplicate its rows.
+        """
+        unspecified = collections.OrderedDict(
+            x for x in data.items() if x[0] not in self._sample_dims
+        )
+        dims = get_argument_sample_dims(list(unspecified), list(unspecified.values()), {})
+        pairs = zip(leaves_with_paths(unspecified), itertools.chain(*dims), strict=True)
+        path_by_size = {
             get_leaf_shape(x)[0]: path
             for (path, x), dim in pairs
             if dim is not None and not is_global(x)
         }
-        if len(rows) > 1:
-            sizes = abridged([f"{path} has {size}" for size, path in rows.items()], 3)
+        if len(path_by_size) > 1:
+            sizes = abridged([f"{path} has {size}" for size, path in path_by_size.items()], 3)
             raise ValueError(
-                f"jit_step: each process passes its own rows, but their numbers differ ({sizes}). "
-                "Say which arrays hold samples, as in sample_dims={'batch': 0, 'table': None}."
+                f"jit_step: each process passes its own examples, but their numbers differ "
+                f"({sizes}). Specify which arrays hold samples, as in "
+                "sample_dims={'batch': 0, 'table': None}."
             )

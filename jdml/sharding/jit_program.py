@@ -1,4 +1,11 @@
-"""The compiled program of a ``jit_step`` for one structure of arguments and its shardings."""
+"""Builds and runs the jitted program behind ``jit_step``, for one structure of arguments.
+
+A :class:`JitProgram` first traces the user's function to find its *state*: the variables of NNX
+objects, and the arguments for which it returns a new value. All other arguments are *data*. It then
+chooses shardings for both, and jits a pure function ``(state, data) -> (new state, other outputs)``
+with automatic sharding constraints on the activations. ``JittedStep`` caches one program per
+argument structure.
+"""
 
 import dataclasses
 import functools
@@ -70,8 +77,8 @@ _log = logging.getLogger("jdml.sharding")
 class JitSettings:
     """The arguments of ``jit_step``.
 
-    ``given_mesh`` has the user's axis types. ``donated`` has the positions and names of the
-    arguments to which ``donate`` is limited, if there are any.
+    ``given_mesh`` is the mesh with the user's axis types. ``donated`` and ``static`` hold argument
+    positions and names. If ``donated`` is not empty, only these arguments are donated.
     """
 
     function: Callable[..., Any]
@@ -97,12 +104,12 @@ class JitProgram:
 
     Attributes:
       is_explicit: whether the arguments came with Explicit axes, or the function needs them.
-      weights: the numbers of the arguments that are state, or weights that are only read.
+      weight_indices: the indices of the arguments that are state or read-only weights.
     """
 
-    def __init__(self, step: JitSettings, call: CallArguments, is_explicit: bool) -> None:
+    def __init__(self, settings: JitSettings, call: CallArguments, is_explicit: bool) -> None:
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
-        self._settings, self._names, self._keywords = step, call.names, call.keywords
+        self._settings, self._names, self._keywords = settings, call.names, call.keywords
         self._result_graph: Any = None
         self._activation_pass: ActivationPass | None = None
         self._was_called = self._was_traced = False
@@ -112,28 +119,29 @@ class JitProgram:
         _, outputs = jax.eval_shape(self._trace, call.variables, call.args)
         self._returned = find_returned_state(call.args, outputs)
         self._not_donated = find_unsafe_to_donate(call.args, self._returned)
-        if step.donated:
-            donated = call.select_indices(step.donated, parameter_positions(step.function))
+        if settings.donated:
+            donated = call.select_indices(settings.donated, parameter_positions(settings.function))
             self._not_donated = [i for i in (*call.modules, *self._returned) if i not in donated]
         read_only = find_read_only_weights(call.args, self._returned)
-        self._read_only = [i for i in read_only if call.names[i] not in step.sample_dims]
+        self._read_only = [i for i in read_only if call.names[i] not in settings.sample_dims]
         self.weight_indices = [*self._returned, *self._read_only]
 
     def prepare(self, call: CallArguments, mesh: Mesh) -> None:
         """Chooses the shardings and builds ``jitted``, unless that has been done."""
         if self.jitted is not None:
             return
-        step, weights = self._settings, self._read_only
+        settings, weights = self._settings, self._read_only
         state, data = self._split_arguments(call)
-        self._shardings = _state_shardings(state, mesh, step)
-        self._sample_dims = get_argument_sample_dims(call.names, data, step.sample_dims)
+        self._shardings = _state_shardings(state, mesh, settings)
+        self._sample_dims = get_argument_sample_dims(call.names, data, settings.sample_dims)
         self._data_shardings = [
-            _data_shardings(name, x, self._sample_dims[i], i in weights, mesh, step)
+            _data_shardings(name, x, self._sample_dims[i], i in weights, mesh, settings)
             for i, (name, x) in enumerate(zip(call.names, data, strict=True))
         ]
-        # Parameters that are only read, as in an evaluation, keep their replicated leaves too.
+        # For each data argument, a predicate that says whether a leaf keeps its sharding. Read-only
+        # parameters, as in an evaluation, also keep leaves that are replicated.
         self._keeps_sharding = [is_placed if could_be_batch(x) else is_on_mesh for x in data]
-        self._donates = bool(step.donate)
+        self._donates = bool(settings.donate)
         state, data = self.place_arguments(call)
         self._specs = jax.tree.map(explicit.get_array_spec, self._merge_arguments(state, data))
         flags = self._batch_flags(data, weights, mesh)
@@ -147,14 +155,14 @@ class JitProgram:
         is_sharded = any(count_shards(x, mesh) > 1 for spec in self._weight_specs for x in spec)
         if is_sharded or mesh.shape.get(SEQ, 1) > 1:
             self._activation_pass = ActivationPass(
-                step.mesh,
-                entry_to_axes(step.batch),
-                step.rules,
-                step.constrain_activations,
+                settings.mesh,
+                entry_to_axes(settings.batch),
+                settings.rules,
+                settings.constrain_activations,
                 only_for_positions=not is_sharded,
             )
         self.jitted = self._jit()
-        if step.donate is None and _exceeds_memory(self.jitted, (state, data), mesh):
+        if settings.donate is None and _exceeds_memory(self.jitted, (state, data), mesh):
             log_once_per_job(
                 _log,
                 "jit_step: two copies of the state do not fit in a device's memory, so each step "
@@ -164,69 +172,75 @@ class JitProgram:
             self._donates = True
             self.jitted = self._jit()
         self._warn_of_unused_axes(state, data)
-        if step.rules is not None and (codec := step.rules.fsdp_codec) is not None:
+        if settings.rules is not None and (codec := settings.rules.fsdp_codec) is not None:
             warn_of_unused_codec("jit_step", codec, mesh, self.jitted.trace(state, data).jaxpr)
 
     def _warn_of_unused_axes(self, *arguments: PyTree) -> None:
-        """A batch that its own axes do not divide has been logged when it was placed."""
+        """Warns about mesh axes that nothing is sharded over.
+
+        Batch axes are skipped, because an indivisible batch was already logged when it was placed.
+        """
         mesh, batch_axes = self._settings.mesh, entry_to_axes(self._settings.batch)
         # Under another transformation the shardings of the arguments are unknown.
         is_traced = any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(arguments))
-        if is_traced or not (left := find_non_sharding_axes(mesh, batch_axes, arguments)):
+        if is_traced or not (unused := find_non_sharding_axes(mesh, batch_axes, arguments)):
             return
         jaxpr = self.jitted.trace(*arguments).jaxpr  # the call reuses this trace
-        for axis in find_unreferenced_axes(left, walk_equations(jaxpr)):
-            about = explain_unused_axis(mesh, axis, f"batch={(*batch_axes, axis)}")
+        for axis in find_unreferenced_axes(unused, walk_equations(jaxpr)):
+            explanation = explain_unused_axis(mesh, axis, f"batch={(*batch_axes, axis)}")
             warn_once_per_job(
                 f"jit_step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-                f"no argument, no constraint in the function. {about}"
+                f"no argument, no constraint in the function. {explanation}"
             )
 
     def _batch_flags(self, data: PyTree, weights: Sequence[int], mesh: Mesh) -> list[PyTree]:
-        """True for each leaf of the placed data that holds samples; a teacher's weights do not."""
-        step = self._settings
-        split = [
-            _flag_batch_sharded(*pair, mesh, step)
+        """Returns ``data`` with True for each batch leaf, and False for others such as weights."""
+        settings = self._settings
+        flags = [
+            _flag_batch_sharded(*pair, mesh, settings)
             for pair in zip(data, self._sample_dims, strict=True)
         ]
-        others = [i for i, x in enumerate(split) if i not in weights and any(jax.tree.leaves(x))]
-        batches = [
-            i for i in others if could_be_batch(data[i]) or self._names[i] in step.sample_dims
+        candidates = [
+            i for i, x in enumerate(flags) if i not in weights and any(jax.tree.leaves(x))
         ]
-        # Leaves with different first dims may be weights too, but a batch comes after those.
-        batches = batches or others[-1:]
+        batches = [
+            i
+            for i in candidates
+            if could_be_batch(data[i]) or self._names[i] in settings.sample_dims
+        ]
+        # If no argument clearly is a batch, pick the last candidate, because weights usually come
+        # before the batch.
+        batches = batches or candidates[-1:]
         return [
-            x if i in batches else jax.tree.map(lambda _: False, x) for i, x in enumerate(split)
+            x if i in batches else jax.tree.map(lambda _: False, x) for i, x in enumerate(flags)
         ]
 
     def run(self, state: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
-        """Calls the compiled function; the first call checks its traffic, and the other hosts."""
-        has_hosts = spans_all_processes(self._settings.mesh)
-        if not self._was_called and (has_hosts or self._activation_pass is not None):
+        """Runs the step. The first call checks its traffic, and that all hosts have one program."""
+        is_multi_host = spans_all_processes(self._settings.mesh)
+        if not self._was_called and (is_multi_host or self._activation_pass is not None):
             self._was_called = True
             if not any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves((state, data))):
                 traced = self.jitted.trace(state, data)  # the call reuses trace and program
-                if has_hosts:
+                if is_multi_host:
                     check_same_program("jit_step", traced.lower())
                 if self._activation_pass is not None:
                     self._activation_pass.check(lambda: traced.lower().compile())
-        if has_hosts:
+        if is_multi_host:
             order.count_step("a call of jit_step")
         return self.jitted(state, data)
 
     def _jit(self) -> Any:
         donated = (0,) if self._donates else ()
-        return jax.jit(
-            self._pure_step, out_shardings=(self._shardings, None), donate_argnums=donated
-        )
+        return jax.jit(self._pure, out_shardings=(self._shardings, None), donate_argnums=donated)
 
     def place_arguments(self, call: CallArguments) -> tuple[PyTree, PyTree]:
-        """``(state, data)`` on the mesh; state begins with the variables of modules."""
+        """Returns ``(state, data)`` placed on the mesh; NNX variables come first in ``state``."""
         state, data = self._split_arguments(call)
         if self._donates:
-            # The program takes the state as one argument, so it gets a copy of what must stay.
-            kept = [as_pytree(call.modules.get(i, call.args[i])) for i in self._not_donated]
-            state = copy_aliased_arrays(state, (data, kept))
+            # The state is donated as one argument, so arrays that must survive are copied.
+            retained = [as_pytree(call.modules.get(i, call.args[i])) for i in self._not_donated]
+            state = copy_aliased_arrays(state, (data, retained))
         state = jax.tree.map(
             lambda x, to: x if getattr(x, "sharding", None) == to else put_local_shards(x, to),
             state,
@@ -235,12 +249,13 @@ class JitProgram:
         return state, tuple(map(_place_data, data, self._data_shardings, self._keeps_sharding))
 
     def _split_arguments(self, call: CallArguments) -> tuple[PyTree, PyTree]:
+        """Returns ``(state, data)``, where ``data`` has None in place of each state argument."""
         data = tuple(None if i in self._returned else x for i, x in enumerate(call.args))
         returned = tuple(call.args[i] for i in self._returned)
         return (call.variables, *returned) if call.modules else returned, data
 
     def _merge_arguments(self, state: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
-        """``(variables, args)``, the inverse of ``_divided``."""
+        """Reverses :meth:`_split_arguments`, and returns ``(NNX variables, args)``."""
         variables, *given = state if self._graphdef is not None else ((), *state)
         known = dict(zip(self._returned, given, strict=True))
         return variables, tuple(known.get(i, x) for i, x in enumerate(data))
@@ -250,54 +265,56 @@ class JitProgram:
         if self._result_graph is not None:
             others = nnx.merge(self._result_graph, others)
         outputs = list(others)
-        for place, value in sorted(zip(self._returned.values(), returned, strict=True)):
-            outputs.insert(place, value)
+        for position, value in sorted(zip(self._returned.values(), returned, strict=True)):
+            outputs.insert(position, value)
         outputs = unwrap_static(outputs)
-        for place, number in self._returned_modules.items():
-            outputs[place] = call.modules[number]
+        for position, index in self._returned_modules.items():
+            outputs[position] = call.modules[index]
         return outputs[0] if self._has_single_output else tuple(outputs)
 
-    def _pure_step(self, state: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
+    def _pure(self, state: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
+        """Computes ``(new state, other outputs)``; this is the function that is jitted."""
         variables, outputs = self._trace(*self._merge_arguments(state, data))
-        returned = tuple(outputs[place] for place in self._returned.values())
-        places = set(self._returned.values())
-        others = tuple(x for place, x in enumerate(outputs) if place not in places)
+        returned = tuple(outputs[position] for position in self._returned.values())
+        positions = set(self._returned.values())
+        others = tuple(x for position, x in enumerate(outputs) if position not in positions)
         state = returned if self._graphdef is None else (variables, *returned)
         if not holds_modules(others):
             return state, others
-        self._result_graph, found = nnx.split(others)
-        return state, found
+        self._result_graph, result_state = nnx.split(others)
+        return state, result_state
 
     def _trace(self, *arrays: PyTree) -> tuple[PyTree, Any]:
-        """``(new variables, outputs)`` of ``(variables, args)``, on either kind of axes."""
-        step = self._settings
+        """Maps ``(variables, args)`` to ``(new variables, outputs)``, on Auto or Explicit axes."""
+        settings = self._settings
 
         def on_explicit_axes(*arrays: PyTree) -> Any:
             self.is_explicit = True
             layouts = [
-                jax.tree.map(lambda x, to=spec: to if x == P(step.batch) else x, self._specs)
-                for spec in explicit.candidate_batch_specs(entry_to_axes(step.batch))
+                jax.tree.map(lambda x, to=spec: to if x == P(settings.batch) else x, self._specs)
+                for spec in explicit.candidate_batch_specs(entry_to_axes(settings.batch))
             ]
             call = functools.partial(
-                explicit.call_on_explicit_axes, self._call, step.given_mesh, arrays
+                explicit.call_on_explicit_axes, self._call, settings.given_mesh, arrays
             )
-            # Without any layout, nothing is ambiguous in a step that only has Explicit constants.
+            # The last resort replicates all arguments, which avoids ambiguous shardings in a step
+            # where only the constants have Explicit axes.
             return explicit.try_layouts(call, [*layouts, P()])
 
-        guard = functools.partial(
-            call_with_workarounds, mesh=step.mesh, batch_axes=entry_to_axes(step.batch)
+        with_workarounds = functools.partial(
+            call_with_workarounds, mesh=settings.mesh, batch_axes=entry_to_axes(settings.batch)
         )
-        rewrite = guard if self._activation_pass is None else self._activation_pass.call
+        rewrite = with_workarounds if self._activation_pass is None else self._activation_pass.call
         on_auto_axes = functools.partial(self._call_with_pass, rewrite, self._call)
         return explicit.call_with_explicit_fallback(
-            lambda: call_in_mesh(on_auto_axes, step.mesh, *arrays),
-            lambda: self._call_with_pass(guard, on_explicit_axes, *arrays),
+            lambda: call_in_mesh(on_auto_axes, settings.mesh, *arrays),
+            lambda: self._call_with_pass(with_workarounds, on_explicit_axes, *arrays),
         )
 
     def _call_with_pass(
         self, rewrite: Callable[..., Any], function: Callable[..., Any], *arrays: PyTree
     ) -> tuple[PyTree, Any]:
-        """``function(*arrays)`` by way of a pass that is called like ``ActivationPass.call``."""
+        """Calls ``function(*arrays)`` through ``rewrite``, a pass like ``ActivationPass.call``."""
         if self.jitted is None:  # the first trace, which only finds the state
             return function(*arrays)
         leaves, treedef = jax.tree.flatten(arrays)
@@ -311,19 +328,22 @@ class JitProgram:
         return rewrite(call, weights, batch, specs=self._weight_specs, sample_dims=self._batch_dims)
 
     def _call(self, *arrays: PyTree) -> tuple[PyTree, Any]:
+        """Rebuilds the NNX objects, calls the function, and returns ``(variables, outputs)``."""
         # Unwrapping also copies the containers, which a trace that fails may have changed.
         variables, args = unwrap_static(arrays)
         modules = nnx.merge(self._graphdef, variables) if self._graphdef is not None else ()
-        by_number = dict(zip(self._module_indices, modules, strict=True))
-        outputs = self._call_function([by_number.get(i, x) for i, x in enumerate(args)])
+        by_index = dict(zip(self._module_indices, modules, strict=True))
+        outputs = self._call_function([by_index.get(i, x) for i, x in enumerate(args)])
         self._has_single_output = type(outputs) is not tuple
         outputs = (outputs,) if self._has_single_output else outputs
         # As under nnx.jit, an argument that is returned is the caller's object, and not a copy.
-        numbers = {id(x): number for number, x in by_number.items()}
+        index_by_id = {id(x): index for index, x in by_index.items()}
         self._returned_modules = {
-            place: numbers[id(x)] for place, x in enumerate(outputs) if id(x) in numbers
+            position: index_by_id[id(x)]
+            for position, x in enumerate(outputs)
+            if id(x) in index_by_id
         }
-        outputs = tuple(None if id(x) in numbers else wrap_static(x) for x in outputs)
+        outputs = tuple(None if id(x) in index_by_id else wrap_static(x) for x in outputs)
         if not self._was_traced:
             _warn_of_lost_updates(self._names, arrays[1], args, (outputs, modules))
             self._was_traced = True
@@ -340,6 +360,7 @@ class JitProgram:
         return after, outputs
 
     def _call_function(self, args: list[Any]) -> Any:
+        """Calls the user's function under the sharding rules, and explains two common errors."""
         num_positional = len(args) - len(self._keywords)
         kwargs = dict(zip(self._keywords, args[num_positional:], strict=True))
         try:
@@ -364,7 +385,7 @@ class JitProgram:
 
 
 def _warn_of_lost_updates(names: Sequence[str], old: PyTree, new: PyTree, results: PyTree) -> None:
-    """Variables outside a module, as in an ``nnx.State``, only change by being returned."""
+    """Warns if a bare NNX variable, as in an ``nnx.State``, is updated but not returned."""
     known = set(map(id, jax.tree.leaves((old, results))))
     named = dict(zip(names, new, strict=True))
     for path, x in leaves_with_paths(named, is_leaf=lambda x: isinstance(x, nnx.Variable)):
@@ -379,39 +400,39 @@ def _warn_of_lost_updates(names: Sequence[str], old: PyTree, new: PyTree, result
 
 
 def _flag_batch_sharded(
-    data: PyTree, dims: Sequence[int | None], mesh: Mesh, step: JitSettings
+    data: PyTree, dims: Sequence[int | None], mesh: Mesh, settings: JitSettings
 ) -> PyTree:
-    """True for each leaf of a placed argument whose samples lie on the batch's axes."""
-    samples = NamedSharding(mesh, P(step.batch))
+    """Returns ``data`` with True for each leaf whose batch dim is sharded over the batch axes."""
+    batch_sharding = NamedSharding(mesh, P(settings.batch))
 
     def is_split(x: jax.Array, dim: int | None) -> bool:
         if dim is None:
             return False
-        found = NamedSharding(mesh, P(*explicit.get_array_spec(x)[dim : dim + 1]))
-        return found.is_equivalent_to(samples, ndim=1)
+        actual = NamedSharding(mesh, P(*explicit.get_array_spec(x)[dim : dim + 1]))
+        return actual.is_equivalent_to(batch_sharding, ndim=1)
 
     leaves, treedef = jax.tree.flatten(data)
     return jax.tree.unflatten(treedef, map(is_split, leaves, dims))
 
 
 def _partition_leaves(leaves: list[Any], flags: list[bool]) -> tuple[list[Any], list[Any]]:
-    """The leaves without their flag, and those with it."""
+    """Returns ``(leaves whose flag is False, leaves whose flag is True)``."""
     pairs = list(zip(leaves, flags, strict=True))
     return [x for x, flag in pairs if not flag], [x for x, flag in pairs if flag]
 
 
-def _state_shardings(state: PyTree, mesh: Mesh, step: JitSettings) -> PyTree:
-    """The shardings of placed leaves, and those of the specs or the rules for the others."""
+def _state_shardings(state: PyTree, mesh: Mesh, settings: JitSettings) -> PyTree:
+    """Returns the state's shardings: placed leaves keep theirs, others follow specs or rules."""
     leaves, treedef = jax.tree.flatten(state)
     # One sharded leaf shows that the replicated ones were left so on purpose.
     is_sharded = any(is_on_mesh(x, mesh) and not x.sharding.is_fully_replicated for x in leaves)
     keeps = [is_on_mesh(x, mesh) if is_sharded else is_placed(x, mesh) for x in leaves]
     if all(keeps):
         return jax.tree.map(lambda x: x.sharding, state)
-    if step.param_specs is None:
-        layout = specs(state, mesh, step.rules)
+    if settings.param_specs is None:
+        layout = specs(state, mesh, settings.rules)
     else:
-        layout = extend_specs_to_state(state, step.param_specs)
+        layout = extend_specs_to_state(state, settings.param_specs)
     shardings = (
         x.sharding if keep else NamedSharding(mesh, spec)
         for x, keep, spec in zip(leaves, keeps, broadcast_specs(layout, state), strict=True)
@@ -425,12 +446,12 @@ def _data_shardings(
     dims: Sequence[int | None],
     is_weights: bool,
     mesh: Mesh,
-    step: JitSettings,
+    settings: JitSettings,
 ) -> PyTree:
-    """Where an argument that does not come back goes, unless it is on the mesh already."""
+    """Returns the shardings for a data argument, which apply unless it is already on the mesh."""
     if is_weights:
         try:
-            return _state_shardings(data, mesh, step)
+            return _state_shardings(data, mesh, settings)
         except ValueError as error:  # the rules may be those of another model
             log_once_per_job(
                 _log, "jit_step: %s is sharded along dim 0, because of: %s", name, error
@@ -438,22 +459,24 @@ def _data_shardings(
     notes: list[Note] = []
     shardings = []
     for (path, x), dim in zip(leaves_with_paths({name: data}), dims, strict=True):
-        spec = sample_spec(dim, step.batch)
-        noted = None if is_placed(x, mesh) and not is_global(x) else notes
-        spec = fit_spec(f"jit_step: {path}", get_leaf_shape(x), spec, mesh, "replicate", noted)
+        spec = sample_spec(dim, settings.batch)
+        leaf_notes = None if is_placed(x, mesh) and not is_global(x) else notes
+        spec = fit_spec(f"jit_step: {path}", get_leaf_shape(x), spec, mesh, "replicate", leaf_notes)
         shardings.append(NamedSharding(mesh, spec))
     log_notes(notes)
     return jax.tree.unflatten(jax.tree.structure(data), shardings)
 
 
-def _place_data(data: PyTree, shardings: PyTree, stays: Callable[[Any, Mesh], bool]) -> PyTree:
+def _place_data(
+    data: PyTree, shardings: PyTree, keeps_sharding: Callable[[Any, Mesh], bool]
+) -> PyTree:
     return jax.tree.map(
-        lambda x, to: x if stays(x, to.mesh) else put_local_shards(x, to), data, shardings
+        lambda x, to: x if keeps_sharding(x, to.mesh) else put_local_shards(x, to), data, shardings
     )
 
 
 def _exceeds_memory(jitted: Any, args: PyTree, mesh: Mesh) -> bool:
-    """Whether the compiled call nearly fills a device; False on CPUs, which report no limit."""
+    """Checks whether the call nearly fills device memory; False on CPUs, which report no limit."""
     limit = _memory_limit(mesh)
     memory = jitted.lower(*args).compile().memory_analysis() if limit else None
     if memory is None:

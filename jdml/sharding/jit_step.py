@@ -1,4 +1,4 @@
-"""Compiles a training step that was written for one device for a mesh.
+"""Compiles a single-device training step to run sharded on a mesh.
 
     state = init(create_train_state, mesh, rules, key)
     step = jit_step(train_step, mesh, rules)
@@ -9,7 +9,7 @@
 provide them. State consists of NNX modules and optimizers, which the function changes in place, and
 of arguments that it returns with the same structure and shapes, unless these could be a batch.
 Weights that are only read follow the rules too. All other arguments are data, which are sharded
-along the first dim. The gradients are those of the whole batch; for other ways to exchange
+along the first dim. Gradients are computed over the global batch; for other ways to exchange
 gradients see ``jdml.train.make_step``.
 """
 
@@ -71,14 +71,15 @@ def jit_step(
         the rules, otherwise the axes named ``"data"`` and ``"fsdp"``, or the first axis of the
         mesh.
       donate: whether the new state reuses the memory of the old one, whose arrays are then deleted,
-        also where you have kept them. By default this happens, with a warning, only if the step
-        does not fit in the devices' memory otherwise. What could be a batch is never deleted.
-      constrain_activations: as in ``make_step``, whose warning of too much traffic applies too.
+        even if you still refer to them. By default this happens, with a warning, only if the step
+        does not fit in the devices' memory otherwise. An argument that could be a batch is never
+        deleted.
+      constrain_activations: as in ``make_step``, including its warning about excess traffic.
       static_argnums: positions of further static arguments, as in ``jax.jit``.
       static_argnames: names of further static arguments.
-      sample_dims: for an argument of data, by its name, the dim of each leaf that numbers the
-        samples, or None for a leaf that all samples share, as in ``make_step``:
-        ``{"batch": {"frames": 1, "priors": None}}``. By default it is the first dim.
+      sample_dims: maps the name of a data argument to the batch dim of each of its leaves, or None
+        for a leaf that all samples share, as in ``make_step``: ``{"batch": {"frames": 1, "priors":
+        None}}``. By default it is the first dim.
       host_batch: what each of several processes passes as data, as in ``make_step``. State that
         differs between the processes gets the values of the first, with a warning.
       donate_argnums: positions of the arguments to donate, as in ``jax.jit``, instead of
@@ -130,7 +131,7 @@ def jit_step(
 
 @dataclasses.dataclass(eq=False, repr=False)
 class JittedStep(JitSettings):
-    """What :func:`jit_step` returns."""
+    """The callable returned by :func:`jit_step`; it caches one program per argument structure."""
 
     def __post_init__(self) -> None:
         self._parameters = parameter_positions(self.function)
@@ -148,16 +149,16 @@ class JittedStep(JitSettings):
         return program.assemble_result(call, state, others)
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        """In the body of a class the step becomes a method, like a function under ``jax.jit``."""
+        """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
         return self if instance is None else functools.partial(self, instance)
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
-        """The lowered program for a call with these arguments, which are not changed."""
+        """Returns the lowered program for a call with these arguments, which are not changed."""
         call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
         return self._apply(call, lambda program, *placed: program.jitted.lower(*placed))[1]
 
     def _apply(self, call: CallArguments, method: Callable[..., Any]) -> tuple[JitProgram, Any]:
-        """Places the arguments, and calls ``method(their program, state, data)``."""
+        """Places the arguments, and returns ``(program, method(program, state, data))``."""
         arrays = call.variables, call.args
         has_explicit = any(map(explicit.has_explicit_axes, jax.tree.leaves(arrays)))
         refs = [x for x in jax.tree.leaves(call.args) if isinstance(x, jax.Ref)]
@@ -166,19 +167,19 @@ class JittedStep(JitSettings):
                 "jit_step: an argument is a jax.Ref that is not on the mesh, and a Ref cannot "
                 "move. Create it from a placed array: jax.tree.map(jax.new_ref, init(...))."
             )
-        # Nor can a Ref change the types of its axes, so the program takes those of the Refs.
+        # The axis types of a Ref cannot change either, so the program uses the Refs' mesh.
         mesh = refs[0].sharding.mesh if refs else self.mesh
 
         def apply(variables: PyTree, args: PyTree) -> Any:
-            retyped = call._replace(variables=variables, args=args)
-            if self._hosts.is_needed(retyped):
-                weights = self._find_weights(retyped, has_explicit)
-                retyped = self._hosts.make_global(
-                    retyped, weights, compare=method is JitProgram.run
+            converted = call._replace(variables=variables, args=args)
+            if self._hosts.is_needed(converted):
+                weights = self._find_weights(converted, has_explicit)
+                converted = self._hosts.make_global(
+                    converted, weights, compare=method is JitProgram.run
                 )
-            program = self._program_for(retyped, has_explicit)
-            program.prepare(retyped, mesh)
-            return program, method(program, *program.place_arguments(retyped))
+            program = self._program_for(converted, has_explicit)
+            program.prepare(converted, mesh)
+            return program, method(program, *program.place_arguments(converted))
 
         call.check_not_deleted()
         if refs:
@@ -192,10 +193,11 @@ class JittedStep(JitSettings):
         return self._programs[key]
 
     def _find_weights(self, call: CallArguments, is_explicit: bool) -> list[int]:
-        """The arguments that are no batch, before the processes' batches are joined."""
+        """Returns the indices of state and weight arguments, given only this process's batch."""
         if (key := call.cache_key()) not in self._weights:
             try:
                 self._weights[key] = self._program_for(call, is_explicit).weight_indices
-            except Exception:  # it may need the global batch; another error comes again with that
+            except Exception:
+                # Tracing may need the global batch. A real error is raised again in that trace.
                 self._weights[key] = guess_weight_arguments(call, self.sample_dims)
         return self._weights[key]

@@ -1,19 +1,21 @@
-"""Calls a kernel, which XLA cannot partition, on each device's shards, without sharding rules.
+"""A JAX primitive that runs a custom kernel, such as fused attention, on each device's shards.
 
-The call is one equation of the traced program, with the primitive ``jdml_kernel``. The first dims
-of its arrays, such as samples and heads, are independent: any split of them over devices is right.
-The analysis of a loss therefore sees through it. The mesh axes of these dims come from
+XLA cannot partition a custom kernel. :func:`call_kernel` therefore wraps it in the primitive
+``jdml_kernel``, and declares its leading dims (such as batch and heads) *independent*: the kernel
+gives the right result however they are sharded. The automatic sharding analysis can follow these
+dims through the call, so the model needs no sharding rules. Their mesh axes come from
 
-- the pass of ``make_step`` and ``jit_step`` that constrains activations (:func:`placed`), and
+- the sharding pass of ``make_step`` and ``jit_step`` (:func:`assign_kernel_axes`), and
 - a surrounding ``vmap(spmd_axis_name=...)``, for the dim that it adds.
 
-The kernel then runs in a ``shard_map``. Under a plain ``jax.jit`` nobody names the axes, so the
-compiler takes them from the operands (``custom_partitioning``). The compiler for TPUs lacks that,
-and partitions an implementation in XLA's operations instead. The implementation is chosen when the
-program is lowered, because only then are the devices known.
+The kernel is then lowered inside a ``shard_map``. Under a plain ``jax.jit`` no axes are assigned,
+so the compiler derives them from the operands (``custom_partitioning``). The TPU compiler does not
+support that, and partitions a fallback written in ordinary XLA operations instead. The choice is
+made during lowering, because only then are the devices known.
 
-The dim after the independent ones numbers positions. The pass may split it too, and the devices
-then exchange positions for heads around the kernel (``kernel_exchange``).
+The dim after the independent dims is the sequence. If the pass shards it too, over
+``positions_axis``, all-to-alls reshard from sequence to heads around the kernel
+(``kernel_exchange``).
 """
 
 import dataclasses
@@ -43,7 +45,7 @@ from jdml.sharding.region import unify_varying_axes
 from jdml.sharding.rules import axes_to_entry
 
 AxesByDim = tuple[tuple[str, ...], ...]
-"""The mesh axes that split each independent dim."""
+"""The mesh axes that shard each independent dim."""
 
 
 class Kernel(Protocol):
@@ -54,34 +56,34 @@ class Kernel(Protocol):
     """
 
     def results(self, *operands: PyTree) -> Sequence[jax.ShapeDtypeStruct]:
-        """The shapes of the results."""
+        """Returns the shapes of the results."""
 
     def is_custom_call(self, device: Any, *operands: PyTree) -> bool:
-        """Whether ``run`` on this device needs its own shards, because it is no XLA program."""
+        """Checks whether ``run`` uses a custom call on this device, which XLA cannot partition."""
 
     def run(self, device: Any, on_shards: bool, *operands: PyTree) -> Sequence[jax.Array]:
-        """Computes the results; with XLA's operations alone unless ``on_shards``."""
+        """Computes the results. Unless ``on_shards`` is True, it may use only plain XLA ops."""
 
 
 def call_kernel(kernel: Kernel, num_dims: int, *operands: PyTree) -> list[jax.Array]:
-    """The kernel's results, for operands whose first ``num_dims`` dims are independent.
+    """Calls ``kernel`` on operands whose first ``num_dims`` dims are independent.
 
     It has no derivative: call it in both passes of a ``jax.custom_vjp``.
     """
     arrays, tree = jax.tree.flatten(operands)
-    unplaced = {"axes": ((),) * num_dims, "mesh": None, "positions_axis": None}
-    return _kernel_p.bind(*unify_varying_axes(*arrays), kernel=kernel, tree=tree, **unplaced)
+    unassigned = {"axes": ((),) * num_dims, "mesh": None, "positions_axis": None}
+    return _kernel_p.bind(*unify_varying_axes(*arrays), kernel=kernel, tree=tree, **unassigned)
 
 
 def assign_kernel_axes(
     equation: JaxprEqn, mesh: Mesh, spec: P, positions_axis: str | None = None
 ) -> JaxprEqn:
-    """The equation of a kernel, with its independent dims split as in its first operand's spec."""
-    # A dim keeps the axes of a vmap(spmd_axis_name=...) in the model.
+    """Returns the kernel equation with mesh axes taken from ``spec``, its first operand's spec."""
+    # Axes already assigned by a vmap(spmd_axis_name=...) in the model take precedence.
     pairs = zip(equation.params["axes"], spec, strict=False)
     axes = tuple(old or entry_to_axes(entry) for old, entry in pairs)
-    place = {"axes": axes, "mesh": mesh, "positions_axis": positions_axis}
-    return equation.replace(params=equation.params | place)
+    assignment = {"axes": axes, "mesh": mesh, "positions_axis": positions_axis}
+    return equation.replace(params=equation.params | assignment)
 
 
 def _abstract_eval(*types: Any, kernel: Kernel, tree: Any, **_: Any) -> list[Any]:
@@ -94,20 +96,21 @@ def _abstract_eval(*types: Any, kernel: Kernel, tree: Any, **_: Any) -> list[Any
 def _batching_rule(
     mapped: Any, arrays: Sequence[jax.Array], dims: Sequence[int | None], **params: Any
 ) -> tuple[list[jax.Array], list[int | None]]:
-    """The rule for ``vmap``: the mapped dim becomes one more independent dim."""
+    """Implements ``vmap`` by making the mapped dim one more independent dim."""
     if all(dim is None for dim in dims):
         results = _kernel_p.bind(*arrays, **params)
         return results, [None] * len(results)
 
-    def in_front(x: jax.Array, dim: int | None) -> jax.Array:
+    def move_to_front(x: jax.Array, dim: int | None) -> jax.Array:
         if dim is not None:
             return jnp.moveaxis(x, dim, 0)
-        # Each element has its own gradient of a shared array of floats. Masks have none.
+        # An unmapped float array is broadcast in full, because each mapped element has a separate
+        # gradient for it. Masks have no gradient, so size 1 is enough.
         size = mapped.size if jnp.issubdtype(x.dtype, jnp.floating) else 1
         return jnp.broadcast_to(x, (size, *x.shape))
 
     params["axes"] = (entry_to_axes(mapped.spmd_name), *params["axes"])
-    results = _kernel_p.bind(*unify_varying_axes(*map(in_front, arrays, dims)), **params)
+    results = _kernel_p.bind(*unify_varying_axes(*map(move_to_front, arrays, dims)), **params)
     return results, [0] * len(results)
 
 
@@ -127,49 +130,53 @@ def _lower(
     mesh: Mesh | None,
     positions_axis: str | None,
 ) -> Any:
-    """The rule for lowering; ``mesh`` is None unless the equation was :func:`placed`."""
+    """Lowers the primitive; ``mesh`` is None unless :func:`assign_kernel_axes` has set it."""
     operands, results = context.avals_in, context.avals_out
     current, manual = jax.sharding.get_abstract_mesh(), manual_axes()
     # Under a plain jit only the types of the operands know the mesh.
     meshes = (mesh, current, *(x.sharding.mesh for x in operands))
-    known = next((x for x in meshes if x is not None and not x.empty), current)
-    device = _device(context, known)
-    around = current if manual else known  # a nested region uses the surrounding mesh
+    known_mesh = next((x for x in meshes if x is not None and not x.empty), current)
+    device = _device(context, known_mesh)
+    active_mesh = current if manual else known_mesh  # a nested region uses the surrounding mesh
 
     def run(on_shards: bool, *arrays: jax.Array) -> list[jax.Array]:
         return list(kernel.run(device, on_shards, *tree.unflatten(arrays)))
 
     function: Callable[..., Any] = functools.partial(run, True)
-    free = {axis for axis in around.axis_names if axis not in manual}
+    auto_axes = {axis for axis in active_mesh.axis_names if axis not in manual}
     # libtpu cannot compile custom_partitioning, and it fails in a partly manual region.
     can_partition = "tpu" not in (device.platform, *context.module_context.platforms) and not manual
-    if around.empty or not free:
-        # Without a mesh there are several devices if only a jit's results are sharded.
+    if active_mesh.empty or not auto_axes:
+        # Even without a mesh the program can span several devices, if only the outputs of the jit
+        # are sharded.
         num_devices = getattr(context.module_context.axis_context, "num_devices", 1)
         function = functools.partial(run, num_devices == 1)
     elif positions_axis is not None:
-        split = _SequenceKernelSharding(around, axes, operands, results, positions_axis)
-        function = split.in_shard_map(function)
-    elif mesh is not None or all(around.shape[axis] == 1 for axis in free.difference(*axes)):
-        function = _KernelSharding(around, axes, operands, results).in_shard_map(function)
+        sharding = _SequenceKernelSharding(active_mesh, axes, operands, results, positions_axis)
+        function = sharding.in_shard_map(function)
+    elif mesh is not None or all(
+        active_mesh.shape[axis] == 1 for axis in auto_axes.difference(*axes)
+    ):
+        function = _KernelSharding(active_mesh, axes, operands, results).in_shard_map(function)
     elif can_partition and kernel.is_custom_call(device, *tree.unflatten(operands)):
         function = _with_custom_partitioning(function, len(axes), operands, results)
     else:  # XLA partitions its own operations
         function = functools.partial(run, False)
-    return mlir.lower_fun(function)(_with_mesh(context, around), *values)
+    return mlir.lower_fun(function)(_with_mesh(context, active_mesh), *values)
 
 
 def _device(context: Any, mesh: Any) -> Any:
-    """A device of the program. One with a GPU may still initialize its model on the CPU."""
+    """Returns a device that the program targets; a GPU job may initialize its model on the CPU."""
     is_for_cpu = tuple(context.module_context.platforms) == ("cpu",)
     return jax.local_devices(backend="cpu")[0] if is_for_cpu else first_device(mesh)
 
 
 def _with_mesh(context: Any, mesh: Any) -> Any:
-    """The context with the mesh, which ``custom_partitioning`` needs to translate shardings.
+    """Returns the lowering context with the mesh and devices that ``custom_partitioning`` needs.
 
-    It also wants devices, but only counts them. JAX would supply the real ones only to a program
-    without a second mesh, such as the same one with Explicit axes. cuDNN's call uses it too.
+    ``custom_partitioning``, which cuDNN's attention also uses, needs the mesh to translate
+    shardings. It only counts the devices, so placeholders suffice. JAX would supply the real
+    devices only if the program had no second mesh, such as a copy with Explicit axes.
     """
     module, axes = context.module_context, context.module_context.axis_context
     if not hasattr(axes, "num_devices"):  # inside a shard_map, which has its mesh
@@ -201,17 +208,17 @@ class _KernelSharding:
         return P(*(axes_to_entry(names) if size > 1 else None for names, size in pairs))
 
     def with_psum(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """``function`` of shards, with its results summed over the split dims that they lack."""
+        """Wraps a per-shard function to ``psum`` results that have size 1 in a sharded dim."""
 
-        def total(x: jax.Array, whole: Any) -> jax.Array:
-            pairs = zip(self.axes, whole.shape, strict=False)
-            over = tuple(axis for names, size in pairs if size == 1 for axis in names)
-            return jax.lax.psum(x.astype(jnp.float32), over).astype(x.dtype) if over else x
+        def reduce(x: jax.Array, global_type: Any) -> jax.Array:
+            pairs = zip(self.axes, global_type.shape, strict=False)
+            sum_axes = tuple(axis for names, size in pairs if size == 1 for axis in names)
+            return jax.lax.psum(x.astype(jnp.float32), sum_axes).astype(x.dtype) if sum_axes else x
 
-        return lambda *shards: list(map(total, function(*shards), self.results))
+        return lambda *shards: list(map(reduce, function(*shards), self.results))
 
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """``function`` of whole arrays; it runs with all axes manual."""
+        """Wraps a per-shard function in a ``shard_map`` in which all mesh axes are manual."""
         return jax.shard_map(
             self.with_psum(function),
             mesh=self.mesh,
@@ -223,7 +230,7 @@ class _KernelSharding:
 
 
 class _SequenceKernelSharding(_KernelSharding):
-    """Also splits the positions over an axis; lengths that it does not divide are padded."""
+    """A kernel sharding that also shards the sequence over ``axis``, padding it if necessary."""
 
     def __init__(
         self, mesh: Any, axes: AxesByDim, operands: Sequence[Any], results: Sequence[Any], axis: str
@@ -236,16 +243,20 @@ class _SequenceKernelSharding(_KernelSharding):
         return P(*spec, self.axis) if is_sequence_sharded(array) else spec
 
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        dim, parts = len(self.axes), self.mesh.shape[self.axis]
+        dim, axis_size = len(self.axes), self.mesh.shape[self.axis]
         exchanging = with_sequence_exchange(function, self.axis, dim, self.operands, self.results)
         mapped = super().in_shard_map(exchanging)
 
         def call(*arrays: jax.Array) -> list[jax.Array]:
             padded = (
-                pad_dim_to_multiple(x, dim, parts) if is_sequence_sharded(x) else x for x in arrays
+                pad_dim_to_multiple(x, dim, axis_size) if is_sequence_sharded(x) else x
+                for x in arrays
             )
             pairs = zip(mapped(*padded), self.results, strict=True)
-            return [jax.lax.slice_in_dim(x, 0, whole.shape[dim], axis=dim) for x, whole in pairs]
+            return [
+                jax.lax.slice_in_dim(x, 0, global_type.shape[dim], axis=dim)
+                for x, global_type in pairs
+            ]
 
         return call
 
@@ -253,32 +264,37 @@ class _SequenceKernelSharding(_KernelSharding):
 def _with_custom_partitioning(
     function: Callable[..., Any], num_dims: int, operands: Sequence[Any], results: Sequence[Any]
 ) -> Callable[..., Any]:
-    """``function`` on shards whose independent dims are split as those of the first operand."""
+    """Wraps ``function`` so that XLA shards its independent dims like the first operand's."""
 
     def partition(mesh: Mesh, shapes: Sequence[Any], _: Any) -> tuple[Any, ...]:
         spec = getattr(shapes[0].sharding, "spec", ())
-        split = _KernelSharding(mesh, tuple(map(entry_to_axes, spec[:num_dims])), operands, results)
-        specs = (split.result_specs, split.operand_specs)
+        sharding = _KernelSharding(
+            mesh, tuple(map(entry_to_axes, spec[:num_dims])), operands, results
+        )
+        specs = (sharding.result_specs, sharding.operand_specs)
         shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
-        return mesh, split.with_psum(function), *shardings
+        return mesh, sharding.with_psum(function), *shardings
 
-    # In the rule, arrays share the names of their independent dims. All other dims stay whole.
-    whole: list[str] = []
+    # In the einsum-like sharding rule, all arrays use the same factor names for their independent
+    # dims. Every other dim gets a unique factor, which must be replicated.
+    replicated: list[str] = []
 
-    def names(array: Any) -> str:
-        found = []
+    def format_factors(array: Any) -> str:
+        factors = []
         for dim, size in enumerate(array.shape):
             if dim < num_dims and size > 1:
-                found.append(f"split{dim}")
+                factors.append(f"split{dim}")
             else:
-                whole.append(f"whole{len(whole)}")
-                found.append(whole[-1])
-        return " ".join(found)
+                replicated.append(f"whole{len(replicated)}")
+                factors.append(replicated[-1])
+        return " ".join(factors)
 
-    rule = f"{', '.join(map(names, operands))} -> {', '.join(map(names, results))}"
-    # The jit holds the kernel's constants, which custom_partitioning refuses.
+    rule = (
+        f"{', '.join(map(format_factors, operands))} -> {', '.join(map(format_factors, results))}"
+    )
+    # The jit holds the kernel's constants, which custom_partitioning rejects.
     call = custom_partitioning(jax.jit(function))
-    call.def_partition(partition, sharding_rule=rule, need_replication_factors=tuple(whole))
+    call.def_partition(partition, sharding_rule=rule, need_replication_factors=tuple(replicated))
     return call
 
 

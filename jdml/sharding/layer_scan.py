@@ -1,4 +1,4 @@
-"""A scan over stacked layers, whose backward pass a training step can take over.
+"""A scan over stacked layers whose backward pass can be overridden by the training step.
 
 ``make_step(..., in_backward=)`` uses this to exchange and apply the gradient of each layer during
 the backward pass. Everywhere else :func:`scan_layers` is ``jax.lax.scan``.
@@ -19,7 +19,7 @@ ScanFn = Callable[[LayerFn, PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
 def plain_scan(
     layer: LayerFn, carry: PyTree, params: PyTree, xs: PyTree, unroll: int
 ) -> tuple[PyTree, PyTree]:
-    """:func:`scan_layers` with JAX's own backward pass."""
+    """Implements :func:`scan_layers` with ``jax.lax.scan`` and its standard backward pass."""
     return jax.lax.scan(lambda carry, x: layer(carry, *x), carry, (params, xs), unroll=unroll)
 
 
@@ -32,9 +32,9 @@ def scan_layers(
     """Applies stacked layers one after the other, like ``jax.lax.scan``.
 
     Args:
-      layer: ``(carry, a layer's parameters, its part of xs) -> (carry, y)``.
+      layer: ``(carry, a layer's parameters, its slice of xs) -> (carry, y)``.
       carry: The input of the first layer.
-      params: Parameters with a leading dim of layers, unchanged as the loss function got them.
+      params: Parameters with a leading dim of layers, exactly as passed to the loss function.
       xs: Further inputs with a leading dim of layers, such as random keys.
       unroll: Number of layers in one iteration of the compiled loop.
 
@@ -45,7 +45,7 @@ def scan_layers(
 
 
 def is_scan_overridden() -> bool:
-    """Whether the loss is being traced by a step that has a backward pass of its own for scans."""
+    """Checks whether the step being traced has replaced the implementation of ``scan_layers``."""
     return _scan.get() is not plain_scan
 
 

@@ -1,7 +1,7 @@
 """Builds meshes for simulated CPUs, one slice, several slices, and several processes.
 
 ``shape`` gives the full size of each axis. ``dcn`` gives the number of slices that an axis spans
-over the slow network between slices. The rest of that axis, and every other axis, lies inside a
+over the slow network between slices. The rest of that axis, and every other axis, stays inside a
 slice, on its fast links. For example, ``make_mesh({"data": 4, "model": 2}, dcn={"data": 2})`` uses
 eight devices in two slices of four: ``data`` spans 2 slices × 2 devices, and ``model`` stays inside
 a slice.
@@ -31,7 +31,7 @@ def make_mesh(
     dcn: Mapping[str, int] | None = None,
     devices: Sequence[Any] | None = None,
 ) -> Mesh:
-    """A mesh with the axes of ``shape``, in that order, all of type ``Auto``.
+    """Creates a mesh with the axes of ``shape``, in that order, all of type ``Auto``.
 
     Examples:
       >>> import jax
@@ -63,31 +63,32 @@ def make_mesh(
         )
     sizes = _resolve_sizes(shape, len(devices))
     names = tuple(sizes)
-    across = _get_slices_per_axis(sizes, dcn or {})
-    within = [sizes[name] // across[name] for name in names]
-    num_slices = math.prod(across.values())
+    slices_per_axis = _get_slices_per_axis(sizes, dcn or {})
+    slice_shape = [sizes[name] // slices_per_axis[name] for name in names]
+    num_slices = math.prod(slices_per_axis.values())
     if num_slices == 1:
         if (
             devices[0].platform == "tpu"
-            and len(found := _group_devices(devices, "slice_index")) > 1
+            and len(slices := _group_devices(devices, "slice_index")) > 1
         ):
             raise ValueError(
-                f"make_mesh: the devices are in {len(found)} slices; name the axis that spans "
-                f"them, for example dcn={{{names[0]!r}: {len(found)}}}"
+                f"make_mesh: the devices are in {len(slices)} slices; name the axis that spans "
+                f"them, for example dcn={{{names[0]!r}: {len(slices)}}}"
             )
-        grid = _arrange_devices(within, devices)
+        grid = _arrange_devices(slice_shape, devices)
     else:
         blocks = [
-            _arrange_devices(within, block) for block in _split_into_slices(devices, num_slices)
+            _arrange_devices(slice_shape, block)
+            for block in _split_into_slices(devices, num_slices)
         ]
         outer = np.empty(num_slices, dtype=object)
         outer[:] = blocks
-        grid = np.block(outer.reshape(list(across.values())).tolist())
+        grid = np.block(outer.reshape(list(slices_per_axis.values())).tolist())
     return Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
 
 
 def as_mesh(caller: str, mesh: Mesh | Sizes) -> Mesh:
-    """The argument ``mesh`` of a public function; sizes give a mesh of all devices."""
+    """Validates a public function's ``mesh`` argument; axis sizes become a mesh of all devices."""
     if isinstance(mesh, Mapping):
         return make_mesh(mesh)
     if not isinstance(mesh, Mesh | AbstractMesh):
@@ -96,12 +97,12 @@ def as_mesh(caller: str, mesh: Mesh | Sizes) -> Mesh:
 
 
 def as_any_mesh(caller: str, mesh: Mesh | AbstractMesh | Sizes) -> Mesh | AbstractMesh:
-    """Like :func:`as_mesh`, for a function that needs no devices."""
+    """Calls :func:`as_mesh`, for a function that also works with an ``AbstractMesh``."""
     return mesh if isinstance(mesh, AbstractMesh) else as_mesh(caller, mesh)
 
 
 def _resolve_sizes(shape: Mapping[str, int], num_devices: int) -> dict[str, int]:
-    """The sizes with −1 replaced; they multiply to ``num_devices``."""
+    """Validates the axis sizes, and replaces −1 so that they multiply to ``num_devices``."""
     if not shape:
         raise ValueError("make_mesh: expected at least one axis, got none; write {'data': -1}")
     for name, size in shape.items():
@@ -129,7 +130,7 @@ def _resolve_sizes(shape: Mapping[str, int], num_devices: int) -> dict[str, int]
 
 
 def _get_slices_per_axis(sizes: Mapping[str, int], dcn: Mapping[str, int]) -> dict[str, int]:
-    """The number of slices that each axis of the mesh spans."""
+    """Returns the number of slices that each axis of the mesh spans."""
     for name, count in dcn.items():
         if name not in sizes:
             raise ValueError(f"make_mesh: dcn axis {name!r} is not in the shape {dict(sizes)}")
@@ -144,7 +145,7 @@ def _get_slices_per_axis(sizes: Mapping[str, int], dcn: Mapping[str, int]) -> di
 
 
 def _split_into_slices(devices: list[Any], num_slices: int) -> list[list[Any]]:
-    """The devices of each slice: of real slices, else of processes, else consecutive devices."""
+    """Groups the devices by hardware slice, else by process, else into consecutive blocks."""
     if len(devices) % num_slices:
         raise ValueError(
             f"make_mesh: {len(devices)} devices cannot be divided into {num_slices} equal slices"
@@ -155,19 +156,19 @@ def _split_into_slices(devices: list[Any], num_slices: int) -> list[list[Any]]:
         _group_devices(devices, "process_index"),
     )
     if len(slices) > 1:
-        found, exact = slices, devices[0].platform == "tpu"
+        groups, exact = slices, devices[0].platform == "tpu"
     else:
-        found, exact = processes, False
-    sizes = {len(group) for group in found.values()}
+        groups, exact = processes, False
+    sizes = {len(group) for group in groups.values()}
     fits = sizes == {per_slice} if exact else not any(per_slice % size for size in sizes)
-    if len(found) > 1 and not fits:
-        counts = {index: len(group) for index, group in found.items()}
+    if len(groups) > 1 and not fits:
+        counts = {index: len(group) for index, group in groups.items()}
         raise ValueError(
             f"make_mesh: dcn asks for {num_slices} slices of {per_slice} devices, but the devices "
-            f"come in {'slices' if found is slices else 'processes'} of {counts}; the product of "
-            f"the dcn entries should be {len(found)}"
+            f"come in {'slices' if groups is slices else 'processes'} of {counts}; the product of "
+            f"the dcn entries should be {len(groups)}"
         )
-    ordered = [device for group in found.values() for device in group]
+    ordered = [device for group in groups.values() for device in group]
     return [ordered[i : i + per_slice] for i in range(0, len(ordered), per_slice)]
 
 

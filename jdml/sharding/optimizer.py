@@ -49,7 +49,7 @@ def optimizer_specs(
     axis: str = "data",
     on_indivisible: OnIndivisible = "replicate",
 ) -> PyTree:
-    """A ``PartitionSpec`` for every leaf of an Optax state, with the structure of the state.
+    """Returns a ``PartitionSpec`` for every leaf of an Optax state, in the same structure.
 
     Args:
       opt_state: the state, as arrays or ``jax.eval_shape(tx.init, params)``.
@@ -76,7 +76,7 @@ def gradient_specs(
     axis: str = "data",
     on_indivisible: OnIndivisible = "replicate",
 ) -> PyTree:
-    """Specs of the gradients: the parameters' specs, with ``zero=2`` also sharded over ``axis``."""
+    """Returns the gradients' specs: ``param_specs``, also sharded over ``axis`` if ``zero=2``."""
     mesh = None if mesh is None else as_any_mesh("gradient_specs", mesh)
     _check_zero(zero)
     if zero == 2:
@@ -91,10 +91,10 @@ def zero_specs(
     axis: str = "data",
     on_indivisible: OnIndivisible = "replicate",
 ) -> PyTree:
-    """The parameters' specs, each additionally sharded over ``axis``.
+    """Returns the parameters' specs, each additionally sharded over ``axis``.
 
     ``axis`` shards the largest unsharded dim that it divides, or otherwise the sharded dim with the
-    largest parts that it divides. Specs that already contain the axis do not change, nor do those
+    largest shards that it divides. Specs that already contain the axis do not change, nor do those
     of arrays with a single element.
     """
     if mesh is None or axis not in mesh.shape:
@@ -102,12 +102,12 @@ def zero_specs(
         raise ValueError(f"ZeRO shards over axis {axis!r}: expected mesh= to have it, got {have}")
     params = as_pytree(params)
     notes: list[Note] = []
-    found = [
+    leaf_specs = [
         _add_zero_axis(path, get_leaf_shape(leaf), spec, mesh, axis, on_indivisible, notes)
         for path, leaf, spec in leaves_with_specs(params, param_specs)
     ]
     log_notes(notes)
-    return jax.tree.unflatten(jax.tree.structure(params), found)
+    return jax.tree.unflatten(jax.tree.structure(params), leaf_specs)
 
 
 def specs_like(
@@ -117,31 +117,34 @@ def specs_like(
     unmatched: Any = _REPLICATED,
     mesh: AnyMesh | None = None,
 ) -> PyTree:
-    """Specs for a tree whose leaves mirror parameters, which are found by path suffix and shape.
+    """Returns specs for a tree whose leaves mirror parameters, matched by path suffix and shape.
 
     ``unmatched`` is the spec of leaves whose path does not end in that of a parameter. Without
     ``mesh``, slices of parameters are not sharded.
     """
     params, tree = as_pytree(params), as_pytree(tree)
-    known = {
+    params_by_path = {
         tuple(path.split("/")): (get_leaf_shape(leaf), spec)
         for path, leaf, spec in leaves_with_specs(params, param_specs)
     }
-    root = known.get(("<root>",))
-    found = []
+    root = params_by_path.get(("<root>",))
+    leaf_specs = []
     for path, leaf in leaves_with_paths(tree):
         parts = tuple(path.split("/"))
         suffixes = (parts[start:] for start in range(len(parts)))
-        match = next((known[suffix] for suffix in suffixes if suffix in known), root)
-        found.append(
+        match = next(
+            (params_by_path[suffix] for suffix in suffixes if suffix in params_by_path), root
+        )
+        leaf_specs.append(
             unmatched if match is None else _derive_spec(get_leaf_shape(leaf), *match, mesh)
         )
-    return jax.tree.unflatten(jax.tree.structure(tree), found)
+    return jax.tree.unflatten(jax.tree.structure(tree), leaf_specs)
 
 
 def _derive_spec(
     shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mesh: AnyMesh | None
 ) -> P:
+    """Derives a state leaf's spec from its parameter's, by the rules in the module docstring."""
     if shape == param_shape or (mesh is not None and _is_slice(shape, param_shape, spec, mesh)):
         return spec
     entries = tuple(spec) + (None,) * (len(param_shape) - len(spec))
@@ -150,28 +153,30 @@ def _derive_spec(
         return P(*(None,) * extra, *entries)
     # If two dims have the same size, there are two candidates. Unless they agree, the leaf is not
     # sharded.
-    fits = {
+    candidates = {
         entries[:dim] + entries[dim + 1 :]
         for dim in range(len(param_shape))
         if param_shape[:dim] + param_shape[dim + 1 :] == shape
     }
-    return P(*fits.pop()) if len(fits) == 1 else P()
+    return P(*candidates.pop()) if len(candidates) == 1 else P()
 
 
 def _is_slice(shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mesh: AnyMesh) -> bool:
-    """Whether one dim is shorter by a factor that equals a product of sizes of unused mesh axes.
+    """Checks whether one dim is shorter by a factor that is a product of unused mesh axis sizes.
 
     A low-rank factor also has one shorter dim, but the ratio is not a number of devices.
     """
     if len(shape) != len(param_shape) or 0 in shape:
         return False
-    shares = [n / size for n, size in zip(param_shape, shape, strict=True) if size != n]
+    ratios = [n / size for n, size in zip(param_shape, shape, strict=True) if size != n]
     used = {axis for entry in spec for axis in entry_to_axes(entry)}
     free = [mesh.shape[axis] for axis in mesh.axis_names if axis not in used]
-    owners = {math.prod(some) for k in range(len(free)) for some in combinations(free, k + 1)}
+    device_counts = {
+        math.prod(some) for k in range(len(free)) for some in combinations(free, k + 1)
+    }
     return (
-        len(shares) == 1
-        and shares[0] in owners
+        len(ratios) == 1
+        and ratios[0] in device_counts
         and all(size % count_shards(e, mesh) == 0 for size, e in zip(shape, spec, strict=False))
     )
 
@@ -185,18 +190,23 @@ def _add_zero_axis(
     on_indivisible: OnIndivisible,
     notes: list[Note],
 ) -> P:
+    """Adds ``axis`` to one dim of ``spec``; see :func:`zero_specs`."""
     entries = list(spec) + [None] * (len(shape) - len(spec))
     if math.prod(shape) <= 1 or any(axis in entry_to_axes(entry) for entry in entries):
         return spec
-    part = [size // count_shards(entry, mesh) for size, entry in zip(shape, entries, strict=True)]
-    fits = [dim for dim, size in enumerate(part) if size % mesh.shape[axis] == 0]
-    best = max(fits or range(len(shape)), key=lambda dim: (entries[dim] is None, part[dim], -dim))
+    shard_shape = [
+        size // count_shards(entry, mesh) for size, entry in zip(shape, entries, strict=True)
+    ]
+    candidates = [dim for dim, size in enumerate(shard_shape) if size % mesh.shape[axis] == 0]
+    best = max(
+        candidates or range(len(shape)),
+        key=lambda dim: (entries[dim] is None, shard_shape[dim], -dim),
+    )
     entries[best] = axes_to_entry((*entry_to_axes(entries[best]), axis))
-    divided = P(*entries)
-    # If no dim is divisible, ``fit`` logs this or raises, and the leaf keeps its parameter's
-    # layout.
-    fit_spec(path, shape, divided, mesh, on_indivisible, notes)
-    return divided if fits else spec
+    sharded = P(*entries)
+    # If no dim is divisible, ``fit_spec`` records a note or raises, and the spec stays unchanged.
+    fit_spec(path, shape, sharded, mesh, on_indivisible, notes)
+    return sharded if candidates else spec
 
 
 def _check_zero(zero: int) -> None:

@@ -1,4 +1,7 @@
-"""Names for groups of weights whose paths differ only in numbers, such as ``layers/*/fc1``."""
+"""Summarizes weight paths that differ only in numbers by a pattern such as ``layers/*/fc1``.
+
+``explain_specs`` uses this to print one table row for all repeated layers.
+"""
 
 import itertools
 import re
@@ -9,10 +12,11 @@ _Numbers = tuple[str, ...]
 
 
 def fold_paths(paths: Sequence[str], kinds: Sequence[Hashable]) -> list[tuple[str, list[int]]]:
-    """Groups of paths of one kind, in order: each a name and the positions of its paths.
+    """Groups similar paths, and returns ``(pattern, indices into paths)`` for each group in order.
 
-    A name matches its own paths and no other. ``*`` stands for any number, ``{0,3}`` for one of
-    these, and ``{0,2,…,10}`` for one of such a sequence.
+    Paths are only grouped if their entries in ``kinds`` are equal. A pattern matches the paths of
+    its group and no others. ``*`` stands for any number, ``{0,3}`` for 0 or 3, and ``{0,2,…,10}``
+    for any member of that sequence.
 
     Examples:
       >>> from jdml.sharding.path_patterns import fold_paths
@@ -26,10 +30,10 @@ def fold_paths(paths: Sequence[str], kinds: Sequence[Hashable]) -> list[tuple[st
         by_text[tuple(re.split(r"\d+", path))].setdefault(kind, []).append(position)
     folded = []
     for text, by_kind in by_text.items():
-        alike = list(itertools.chain(*by_kind.values()))
+        same_text = list(itertools.chain(*by_kind.values()))
         for positions in by_kind.values():
-            own = {numbers[i] for i in positions}
-            for group, fields in _find_patterns(own, {numbers[i] for i in alike}):
+            same_kind = {numbers[i] for i in positions}
+            for group, fields in _find_patterns(same_kind, {numbers[i] for i in same_text}):
                 name = "".join(itertools.chain(*zip(text, (*fields, ""), strict=True)))
                 folded.append((name, [i for i in positions if numbers[i] in group]))
     return sorted(folded, key=lambda named: named[1][0])
@@ -38,7 +42,11 @@ def fold_paths(paths: Sequence[str], kinds: Sequence[Hashable]) -> list[tuple[st
 def _find_patterns(
     group: set[_Numbers], everything: set[_Numbers]
 ) -> Iterator[tuple[set[_Numbers], list[str]]]:
-    """Parts of ``group``, each with a field for every number; the fields match only that part."""
+    """Splits ``group`` into subsets that can each be described by one pattern.
+
+    A path is represented by the tuple of its numbers. Yields ``(subset, fields)``, with one field
+    such as ``*`` or ``{0,3}`` per number. The fields match no other member of ``everything``.
+    """
     columns = [set(column) for column in zip(*group, strict=True)]
 
     def matches_only_group(allowed: Sequence[set[str] | None]) -> bool:

@@ -1,4 +1,7 @@
-"""Paths of leaves, in one notation for dicts, Linen variables and NNX states."""
+"""Pytree leaf paths such as ``layers/0/kernel``, and the matching of specs to leaves.
+
+The notation is the same for dicts, Flax Linen variables and NNX states.
+"""
 
 from collections.abc import Container, Mapping
 from typing import Any
@@ -15,23 +18,23 @@ _BOXES = (jax.tree_util.GetAttrKey("value"), jax.tree_util.GetAttrKey("raw_value
 
 
 def path_str(path: tuple[Any, ...]) -> str:
-    """A key path as ``"layers/attention/query/kernel"``; the root is ``"<root>"``."""
-    kept = tuple(entry for entry in path if entry not in _BOXES)
-    return jax.tree_util.keystr(kept, simple=True, separator="/") or "<root>"
+    """Formats a key path as ``"layers/attention/query/kernel"``; the root is ``"<root>"``."""
+    keys = tuple(entry for entry in path if entry not in _BOXES)
+    return jax.tree_util.keystr(keys, simple=True, separator="/") or "<root>"
 
 
 def leaves_with_paths(tree: PyTree, is_leaf: Any = None) -> list[tuple[str, Any]]:
-    """``(path, leaf)`` of every leaf, in the order of ``jax.tree.leaves``."""
+    """Returns ``(path, leaf)`` of every leaf, in the order of ``jax.tree.leaves``."""
     return [(path_str(p), x) for p, x in jax.tree_util.tree_leaves_with_path(tree, is_leaf=is_leaf)]
 
 
 def as_pytree(tree: PyTree) -> PyTree:
-    """The state of NNX modules and optimizers, also in a tuple; returns other trees unchanged."""
+    """Returns ``nnx.state(tree)`` if the tree contains NNX objects, or else the tree unchanged."""
     return nnx.state(tree) if holds_modules(tree) else tree
 
 
 def holds_modules(tree: PyTree) -> bool:
-    """Whether the tree contains an NNX module, optimizer, metric or ``Rngs``."""
+    """Checks whether the tree contains an NNX module, optimizer, metric or ``Rngs``."""
     if isinstance(tree, (nnx.Pytree, nnx.State)):  # a state contains only variables
         return isinstance(tree, nnx.Pytree)
     nodes = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, nnx.Pytree))
@@ -53,34 +56,34 @@ def broadcast_specs(specs: PyTree, tree: PyTree, what: str = "specs") -> list[An
     """
     specs, flat = as_pytree(specs), []
 
-    def spread(spec: Any, subtree: PyTree) -> None:
+    def broadcast(spec: Any, subtree: PyTree) -> None:
         flat.extend([spec] * len(jax.tree.leaves(subtree)))
 
     try:
-        jax.tree.map(spread, specs, tree, is_leaf=_is_spec)
+        jax.tree.map(broadcast, specs, tree, is_leaf=_is_spec)
     except ValueError:
-        asked = dict(leaves_with_paths(specs, is_leaf=_is_spec))
-        have = [path for path, _ in leaves_with_paths(tree)]
-        if set(asked) != set(have):
+        spec_by_path = dict(leaves_with_paths(specs, is_leaf=_is_spec))
+        paths = [path for path, _ in leaves_with_paths(tree)]
+        if set(spec_by_path) != set(paths):
             raise ValueError(
                 f"{what} must have the structure of the tree, or be a prefix of it. Only in "
-                f"{what}: {abridged(sorted(set(asked) - set(have)), 4) or '-'}; "
-                f"only in the tree: {abridged(sorted(set(have) - set(asked)), 4) or '-'}"
+                f"{what}: {abridged(sorted(set(spec_by_path) - set(paths)), 4) or '-'}; "
+                f"only in the tree: {abridged(sorted(set(paths) - set(spec_by_path)), 4) or '-'}"
             ) from None
         # The containers differ but the leaves agree, as for a dict and a State, with or without
         # boxes.
-        return [asked[path] for path in have]
+        return [spec_by_path[path] for path in paths]
     return flat
 
 
 def leaves_with_specs(tree: PyTree, specs: PyTree) -> list[tuple[str, Any, Any]]:
-    """``(path, leaf, spec)`` of every leaf; ``specs`` is as for :func:`broadcast_specs`."""
+    """Returns ``(path, leaf, spec)`` for every leaf; see :func:`broadcast_specs` for ``specs``."""
     pairs = zip(leaves_with_paths(tree), broadcast_specs(specs, tree), strict=True)
     return [(path, leaf, spec) for (path, leaf), spec in pairs]
 
 
 def drop_paths(leaves: Mapping[str, Any], paths: Container[str]) -> dict[str, Any]:
-    """The leaves except those with these paths."""
+    """Returns the leaves except those with these paths."""
     return {path: leaf for path, leaf in leaves.items() if path not in paths}
 
 

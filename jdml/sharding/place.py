@@ -1,10 +1,10 @@
 """Places existing arrays on a mesh (``shard``), and creates new arrays in shards (``init``).
 
 ``init`` compiles the function that creates the model with fixed output shardings, so that each
-device computes only its own part. JAX's default random numbers depend on the position in the array
+device computes only its shards. JAX's default random numbers depend on the position in the array
 and not on the device, so a seed gives the same parameters on every mesh. This does not hold for the
 ``rbg`` generator. Operations that XLA cannot partition, such as the QR decomposition of an
-orthogonal initializer, run on whole arrays.
+orthogonal initializer, run on unsharded arrays.
 """
 
 import functools
@@ -67,7 +67,7 @@ def shard(
 
     Raises:
       ValueError: the mesh does not divide a dim; the message names the leaf and the dim. Or
-        several processes pass different values; :func:`global_batch` joins their rows.
+        several processes pass different values; :func:`global_batch` combines per-process data.
     """
     mesh = as_mesh("shard", mesh)
     validate_policy(on_indivisible)
@@ -76,16 +76,16 @@ def shard(
         with nnx.use_eager_sharding(False):
             return nnx.merge(graphdef, shard(state, mesh, specs, on_indivisible))
     notes: list[Note] = []
-    leaves, placed = [], []
+    leaves, leaf_shardings = [], []
     for path, leaf, spec in leaves_with_specs(tree, specs):
         spec = fit_spec(
             path, get_leaf_shape(leaf), P() if spec is None else spec, mesh, on_indivisible, notes
         )
         leaves.append(_pad(leaf, padded_shape(get_leaf_shape(leaf), spec, mesh)))
-        placed.append(NamedSharding(with_auto_axes(mesh), spec))
+        leaf_shardings.append(NamedSharding(with_auto_axes(mesh), spec))
     log_notes(notes)
     check_same_on_hosts("shard", tree, mesh)
-    leaves = list(map(put_local_shards, leaves, placed))
+    leaves = list(map(put_local_shards, leaves, leaf_shardings))
     return jax.tree.unflatten(jax.tree.structure(tree), restore_axis_types(leaves, mesh))
 
 
@@ -97,9 +97,9 @@ def init(
     on_indivisible: OnIndivisible | None = None,
     compiler_options: dict[str, Any] | None = None,
 ) -> Any:
-    """Creates the result of ``make_model(*args)`` in shards; no device or host stores it whole.
+    """Creates the result of ``make_model(*args)`` in shards; no device or host stores all of it.
 
-    If several processes use different seeds, all get one model, with a warning.
+    If several processes use different seeds, all get the same model, with a warning.
 
     Examples:
       >>> import jax
@@ -136,9 +136,9 @@ def init(
             make_model, mesh, rules, args, on_indivisible, options
         )
         check_same_types("init", dict(leaves_with_paths(shapes)), mesh)
-        made = jax.tree.unflatten(jax.tree.structure(shapes), jitted(*args))
+        created = jax.tree.unflatten(jax.tree.structure(shapes), jitted(*args))
         # A seed in the function itself can differ between processes too.
-        return lambda: assemble(sync_across_hosts("init", made, with_auto_axes(mesh)))
+        return lambda: assemble(sync_across_hosts("init", created, with_auto_axes(mesh)))
 
     with nnx.use_eager_sharding(False):
         return call_on_auto_axes(create, with_auto_axes(mesh), *args, explicit=True)()
@@ -151,7 +151,7 @@ def lower_init(
     *args: Any,
     on_indivisible: OnIndivisible | None = None,
 ) -> jax.stages.Lowered:
-    """The program of ``init``, to determine its memory use before allocating anything.
+    """Lowers the program of ``init``, to determine its memory use before allocating anything.
 
     ``lower_init(...).compile().memory_analysis()`` gives bytes per device.
     """
@@ -170,7 +170,7 @@ def init_shapes(
     rules: Rules | PyTree | Callable[[PyTree], PyTree],
     *args: Any,
 ) -> Any:
-    """The result of :func:`init` with shapes and shardings in place of its arrays."""
+    """Returns the result of :func:`init` with shapes and shardings in place of its arrays."""
 
     def trace(*args: Any) -> Callable[[], Any]:
         _, assemble, shapes = _compile_init(make_model, mesh, rules, args, None)
@@ -189,10 +189,10 @@ def unpad(tree: PyTree, like: PyTree) -> PyTree:
     """
     tree, like = as_pytree(tree), as_pytree(like)
 
-    def cut(x: Any, target: Any) -> Any:
+    def trim(x: Any, target: Any) -> Any:
         return x[tuple(slice(size) for size in get_leaf_shape(target))] if x.ndim else x
 
-    return jax.tree.map(cut, tree, like)
+    return jax.tree.map(trim, tree, like)
 
 
 def _compile_init(
@@ -203,13 +203,16 @@ def _compile_init(
     on_indivisible: OnIndivisible | None,
     compiler_options: dict[str, Any] | None = None,
 ) -> tuple[Any, Callable[[PyTree], Any], PyTree]:
-    """The jitted function that creates the leaves, one that builds the model, and the shapes.
+    """Traces ``make_model``, chooses its shardings, and jits it.
 
-    The shapes have their shardings, and the structure of the arrays that the second function takes.
+    Returns:
+      ``(jitted, assemble, shapes)``. ``jitted(*args)`` creates a flat list of sharded arrays.
+      ``shapes`` is a pytree of ``ShapeDtypeStruct`` with their shardings. ``assemble`` builds the
+      model from a pytree with the structure of ``shapes``.
     """
     given_mesh, mesh = mesh, with_auto_axes(mesh)
     graphdefs: list[Any] = []
-    asked: list[P] = []  # the layouts in the types, if the function needs Explicit axes
+    explicit_specs: list[P] = []  # filled in if make_model needs Explicit axes
 
     def make_arrays(*args: Any) -> PyTree:
         model = make_model(*args)
@@ -221,7 +224,7 @@ def _compile_init(
 
     def make_explicit(*args: Any) -> PyTree:
         arrays = make_arrays(*args)
-        asked[:] = [jax.typeof(x).sharding.spec for x in jax.tree.leaves(arrays)]
+        explicit_specs[:] = [jax.typeof(x).sharding.spec for x in jax.tree.leaves(arrays)]
         return arrays
 
     def make(*args: Any) -> PyTree:
@@ -233,11 +236,14 @@ def _compile_init(
         specs = specs_by_rules(abstract, mesh, rules, on_indivisible)
     elif callable(rules) and not any(isinstance(x, P) for x in jax.tree.leaves(rules)):
         specs = rules(abstract)
-    else:  # specs, which can be called too if they have the structure of an Equinox module
+    else:  # a tree of specs, which is callable too if it is an Equinox module
         specs = extend_specs_to_state(abstract, rules)
     flat = broadcast_specs(specs, abstract)
-    if asked:  # the model's own layouts come before the rules
-        flat = [own if any(own) else spec for own, spec in zip(asked, flat, strict=True)]
+    if explicit_specs:  # shardings set by the model take precedence over the rules
+        flat = [
+            model_spec if any(model_spec) else spec
+            for model_spec, spec in zip(explicit_specs, flat, strict=True)
+        ]
     padding = on_indivisible or (rules.on_indivisible if isinstance(rules, Rules) else "error")
     for (path, leaf), spec in zip(leaves_with_paths(abstract), flat, strict=True):
         fit_spec(path, leaf.shape, spec, mesh, padding)
@@ -249,21 +255,21 @@ def _compile_init(
     def make_leaves(*args: Any) -> list[Any]:
         return [_pad(x, s) for x, s in zip(jax.tree.leaves(make(*args)), shapes, strict=True)]
 
-    def assemble(made: PyTree) -> Any:
-        made = restore_axis_types(made, given_mesh, explicit=bool(asked))
-        return nnx.merge(graphdefs[0], made) if graphdefs else made
+    def assemble(created: PyTree) -> Any:
+        created = restore_axis_types(created, given_mesh, explicit=bool(explicit_specs))
+        return nnx.merge(graphdefs[0], created) if graphdefs else created
 
-    placed = [NamedSharding(mesh, s) for s in flat]
-    jitted = jax.jit(make_leaves, out_shardings=placed, compiler_options=compiler_options)
-    described = [
+    leaf_shardings = [NamedSharding(mesh, s) for s in flat]
+    jitted = jax.jit(make_leaves, out_shardings=leaf_shardings, compiler_options=compiler_options)
+    abstract_leaves = [
         jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
-        for x, shape, sharding in zip(leaves, shapes, placed, strict=True)
+        for x, shape, sharding in zip(leaves, shapes, leaf_shardings, strict=True)
     ]
-    return jitted, assemble, jax.tree.unflatten(treedef, described)
+    return jitted, assemble, jax.tree.unflatten(treedef, abstract_leaves)
 
 
 def _check_no_tracers(graphdef: Any) -> None:
-    """Flax confuses arrays in plain attributes with constants while a function is traced."""
+    """Rejects arrays in plain module attributes, which Flax treats as static while tracing."""
     for name, attribute in getattr(graphdef, "attributes", ()):
         if isinstance(getattr(attribute, "value", None), jax.core.Tracer):
             raise ValueError(
@@ -275,7 +281,7 @@ def _check_no_tracers(graphdef: Any) -> None:
 
 
 def _pad(x: Any, shape: tuple[int, ...]) -> Any:
-    """``x`` with zeros appended up to ``shape``; host arrays stay on the host."""
+    """Returns ``x`` with zeros appended up to ``shape``; host arrays stay on the host."""
     if get_leaf_shape(x) == shape:
         return x
     pad = np.pad if isinstance(x, np.ndarray) else jnp.pad

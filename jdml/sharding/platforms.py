@@ -1,6 +1,6 @@
 """Finds the kind of device that a program is for, whether or not such a device is attached.
 
-All code that differs between CPUs, GPUs and TPUs asks ``platform`` or ``first_device``.
+All code that differs between CPUs, GPUs and TPUs calls ``platform`` or ``first_device``.
 ``jax.default_backend()`` would be wrong for a program that is compiled ahead of time.
 """
 
@@ -15,12 +15,12 @@ from jdml.sharding.constrain import current_context, current_param_rules
 
 
 def platform(mesh: Mesh | AbstractMesh | None = None) -> str:
-    """``"cpu"``, ``"gpu"`` or ``"tpu"``: the platform of :func:`first_device`."""
+    """Returns ``"cpu"``, ``"gpu"`` or ``"tpu"``: the platform of :func:`first_device`."""
     return _find_device(mesh).platform
 
 
 def first_device(mesh: Mesh | AbstractMesh | None = None) -> Any:
-    """A device of ``mesh``, which stands for all of them.
+    """Returns a representative device of ``mesh``.
 
     Without ``mesh`` it is taken from the mesh of ``use_rules``, else from JAX's current mesh (that
     of a surrounding ``shard_map`` or of ``jax.set_mesh``), else it is JAX's first local device. An
@@ -30,18 +30,18 @@ def first_device(mesh: Mesh | AbstractMesh | None = None) -> Any:
 
 
 def _find_device(mesh: Mesh | AbstractMesh | None) -> Any:
-    """The only look-up. The tests that lower programs for TPUs replace it."""
+    """Looks up the device. Tests that lower programs for TPUs patch this one function."""
     if mesh is None and current_param_rules() is not None:
         mesh = current_context("first_device").mesh
     if isinstance(mesh, Mesh):
         return mesh.devices.flat[0]
-    described = (jax.sharding.get_abstract_mesh() if mesh is None else mesh).abstract_device
+    abstract = (jax.sharding.get_abstract_mesh() if mesh is None else mesh).abstract_device
     local = jax.local_devices()[0]
-    return local if described is None or described.device_kind == local.device_kind else described
+    return local if abstract is None or abstract.device_kind == local.device_kind else abstract
 
 
 def memory_kinds(device: Any = None) -> frozenset[str]:
-    """Memories that a device, or :func:`first_device`, can address: ``"pinned_host"``, …."""
+    """Returns the memory kinds, such as ``"pinned_host"``, of a device or :func:`first_device`."""
     device = device or first_device()
     memories = device.addressable_memories() if hasattr(device, "addressable_memories") else ()
     if not memories and device.platform != "cpu":  # accelerators that are not attached list none
@@ -50,12 +50,12 @@ def memory_kinds(device: Any = None) -> frozenset[str]:
 
 
 def row_major_on_gpus(x: jax.Array) -> jax.Array:
-    """``x``, which a GPU stores with its last dim contiguous, and its gradient too."""
+    """Constrains ``x`` and its gradient to a row-major memory layout on GPUs; a no-op elsewhere."""
     return with_layout_constraint(x, Layout(tuple(range(x.ndim)))) if platform() == "gpu" else x
 
 
 def on_gpus(function: Callable[..., Any], *args: Any, elsewhere: Callable[..., Any]) -> Any:
-    """``function(*args)`` in a program for GPUs, and ``elsewhere(*args)`` in any other.
+    """Calls ``function(*args)`` in a GPU program, and ``elsewhere(*args)`` on other platforms.
 
     On a GPU the host waits for the device at each conditional, and in each iteration of a loop
     whose length depends on the data. Skipping work in these ways only pays on CPUs and TPUs.
@@ -67,7 +67,7 @@ def on_gpus(function: Callable[..., Any], *args: Any, elsewhere: Callable[..., A
 
 
 def fast_compile_options(mesh: Mesh) -> dict[str, Any] | None:
-    """The compiler's options for a program that runs only once.
+    """Returns options that shorten compilation, for a program that runs only once; or None.
 
     On CPUs, LLVM's higher optimizations take two thirds of the time to compile a random generator.
     """

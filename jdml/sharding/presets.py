@@ -14,12 +14,12 @@ __all__ = ["data_parallel", "fsdp", "tensor", "fsdp_tensor", "sequence_parallel"
 
 
 def data_parallel(data: Axis = "data") -> Rules:
-    """Data parallelism: every worker stores the whole model, and only the batch is sharded."""
+    """Returns rules for data parallelism: the model is replicated, and the batch is sharded."""
     return _rules(batch=data)
 
 
 def fsdp(data: Axis = "data", fsdp: Axis = "fsdp") -> Rules:
-    """ZeRO-3: ``fsdp`` shards parameters and batch; parameters are gathered layer by layer.
+    """Returns rules for ZeRO-3: ``fsdp`` shards the batch and the parameters, gathered per layer.
 
     The batch is also sharded over ``data``, along which the sharded model is replicated.
     """
@@ -27,7 +27,7 @@ def fsdp(data: Axis = "data", fsdp: Axis = "fsdp") -> Rules:
 
 
 def tensor(data: Axis = "data", model: Axis = "model") -> Rules:
-    """Megatron: heads, hidden units and vocabulary are sharded over ``model``.
+    """Returns Megatron's rules: heads, hidden units and vocabulary are sharded over ``model``.
 
     Each layer of ``jdml.models.Transformer`` then sums an activation over ``model`` twice forward
     and twice backward: an all-reduce of ``batch · seq · embed`` elements.
@@ -38,7 +38,7 @@ def tensor(data: Axis = "data", model: Axis = "model") -> Rules:
 
 
 def fsdp_tensor(data: Axis = "data", fsdp: Axis = "fsdp", model: Axis = "model") -> Rules:
-    """FSDP and tensor parallelism: ``fsdp`` shards ``embed``, and ``model`` the other dim."""
+    """Returns rules in which ``fsdp`` shards a weight's ``embed`` dim, and ``model`` the other."""
     rules = tensor(_join(data, fsdp), model).replace(embed=fsdp)
     return rules.for_activations(embed=None)
 

@@ -1,13 +1,14 @@
-"""Runs a part of a model on each device's shards, with every mesh axis manual.
+"""A ``shard_map`` whose specs are given as logical dim names, resolved by the current rules.
 
-    y = manual(on_device, [("batch", "seq", "embed"), ("experts", "embed", "mlp")],
-               ("batch", "seq", "embed"))(x, kernels)
+    names = ("batch", "seq", "embed")
+    y = logical_shard_map(on_device, [names, ("experts", "embed", "mlp")], names)(x, kernels)
 
-``constrain`` requests a layout and lets the partitioner choose the communication. Some algorithms
-define their own communication, such as sending tokens to their experts, or keys around a ring. They
-call collectives in ``on_device``, over ``axes_of_name("experts")``, and the current rules determine
-the shards that it receives. A parameter named ``Stored(("embed", "vocab"))`` has its stored
-sharding, so that ``on_device`` can gather it.
+``constrain`` requests a sharding and lets the partitioner choose the collectives. Some algorithms
+need explicit collectives instead, such as sending tokens to their experts, or keys around a ring.
+They call them in ``on_device``, over axes such as ``get_activation_axes("experts")``. The rules set
+by ``use_rules`` determine the shards that ``on_device`` receives. An argument described by
+``ParamDimNames(("embed", "vocab"))`` keeps its parameter sharding, so that ``on_device`` can gather
+it.
 """
 
 from collections.abc import Callable, Iterable
@@ -23,11 +24,11 @@ from jdml.sharding.rules import Names as Names
 
 
 class ParamDimNames(tuple[Any, ...]):
-    """Names of the dims of a parameter, which is sharded as parameters are, not as activations."""
+    """Logical dim names that are resolved by the rules for parameters instead of activations."""
 
 
 class MeshAxes(tuple[Any, ...]):
-    """The mesh axes of each dim, in place of names."""
+    """The mesh axes of each dim, given directly instead of as logical names."""
 
 
 def logical_shard_map(
@@ -43,7 +44,7 @@ def logical_shard_map(
 
     Args:
       function: takes and returns arrays; may use any axis of the mesh in collectives.
-      inputs: logical names of each argument's dims, as for ``constrain``; or ``Stored``, or
+      inputs: logical names of each argument's dims, as for ``constrain``; or ``ParamDimNames``, or
         ``MeshAxes``.
       outputs: logical names of the result, or a list of them for several results.
 
@@ -52,38 +53,40 @@ def logical_shard_map(
         the number of arguments or dims is wrong, or a dim is not divisible by its axes.
     """
     inputs = tuple(inputs)
-    mesh, rules, hide, stored = current_context("manual")
+    mesh, rules, hide, param_rules = current_context("logical_shard_map")
 
     def call(*args: jax.Array) -> Any:
         if len(args) != len(inputs):
-            raise ValueError(f"manual: {len(args)} arguments, but names for {len(inputs)}")
+            raise ValueError(
+                f"logical_shard_map: {len(args)} arguments, but names for {len(inputs)}"
+            )
         if mesh is None:
             return function(*args)
-        held = manual_axes()
-        free = set(mesh.axis_names) - held
-        # Values do not vary along an axis of size 1, but with this axis in a spec their types
-        # would.
-        dropped = hide | held | {axis for axis, size in mesh.shape.items() if size == 1}
+        already_manual = manual_axes()
+        free = set(mesh.axis_names) - already_manual
+        # Drop axes of size 1 too. In a spec they would mark types as varying although the values
+        # cannot vary.
+        dropped = hide | already_manual | {axis for axis, size in mesh.shape.items() if size == 1}
 
-        def spec_of(names: Names) -> P:
+        def make_spec(names: Names) -> P:
             if isinstance(names, MeshAxes):
                 return remove_spec_axes(P(*names), dropped)
-            table = stored if isinstance(names, ParamDimNames) else rules
+            table = param_rules if isinstance(names, ParamDimNames) else rules
             return remove_spec_axes(table.spec(names, mesh.axis_names), dropped)
 
-        for number, (names, x) in enumerate(zip(inputs, args, strict=True)):
-            where = f"manual: argument {number}, dims {names}"
+        for index, (names, x) in enumerate(zip(inputs, args, strict=True)):
+            where = f"logical_shard_map: argument {index}, dims {names}"
             if len(names) != x.ndim:
                 raise ValueError(f"{where}: expected {len(names)} dims, got shape {x.shape}")
-            fit_spec(where, x.shape, spec_of(names), mesh)
+            fit_spec(where, x.shape, make_spec(names), mesh)
         if not free:
             return function(*args)
         return jax.shard_map(
             function,
-            mesh=None if held else mesh,  # a nested region uses the surrounding mesh
-            in_specs=tuple(spec_of(names) for names in inputs),
+            mesh=None if already_manual else mesh,  # a nested region uses the surrounding mesh
+            in_specs=tuple(make_spec(names) for names in inputs),
             out_specs=(
-                tuple(map(spec_of, outputs)) if isinstance(outputs, list) else spec_of(outputs)
+                tuple(map(make_spec, outputs)) if isinstance(outputs, list) else make_spec(outputs)
             ),
             axis_names=free,
         )(*args)
@@ -92,7 +95,7 @@ def logical_shard_map(
 
 
 def get_activation_axes(name: Any) -> tuple[str, ...]:
-    """Mesh axes of size above 1 that shard activation dims of this name under the current rules.
+    """Returns the mesh axes of size > 1 that shard activation dims with this logical name.
 
     Axes hidden by ``use_rules(..., hide=...)`` are left out; the result is ``()`` in ``no_mesh``.
     """
@@ -100,21 +103,21 @@ def get_activation_axes(name: Any) -> tuple[str, ...]:
 
 
 def get_param_axes(name: Any) -> tuple[str, ...]:
-    """Like :func:`axes_of_name`, for dims of parameters."""
+    """Returns the mesh axes of size > 1 that shard parameter dims with this logical name."""
     return _get_axes(name, for_params=True)
 
 
 def _get_axes(name: Any, for_params: bool) -> tuple[str, ...]:
-    mesh, rules, hide, of_parameters = current_context("axes_of_name")
+    mesh, rules, hide, param_rules = current_context("get_activation_axes")
     if mesh is None:
         return ()
-    spec = (of_parameters if for_params else rules).spec((name,), mesh.axis_names)
+    spec = (param_rules if for_params else rules).spec((name,), mesh.axis_names)
     return tuple(a for a in entry_to_axes(spec[0]) if a not in hide and mesh.shape[a] > 1)
 
 
 def count_activation_shards(name: Any) -> int:
-    """Number of parts into which :func:`axes_of_name` divides a dim."""
-    mesh: Mesh | None = current_context("num_parts_of_name")[0]
+    """Returns the number of shards of an activation dim with this logical name."""
+    mesh: Mesh | None = current_context("count_activation_shards")[0]
     return 1 if mesh is None else count_shards(get_activation_axes(name), mesh)
 
 
@@ -134,7 +137,7 @@ def unify_varying_axes(*arrays: jax.Array) -> tuple[jax.Array, ...]:
 
 
 def varying_axes(x: jax.Array | jax.ShapeDtypeStruct | jax.core.ShapedArray) -> frozenset[str]:
-    """Manual axes along which ``x`` may differ, according to its JAX type.
+    """Returns the manual axes along which ``x`` may vary, according to its JAX type.
 
     Only this function reads the attribute, which is new in JAX. ``x`` may be a result of
     ``jax.eval_shape``.

@@ -24,7 +24,7 @@ OnIndivisible = Literal["error", "replicate", "pad"]
 
 
 class AxesExcept(NamedTuple):
-    """A dim's name in ``constrain``: the axes of ``name`` that do not shard ``other``.
+    """A dim name for ``constrain``: the mesh axes of ``name``, minus the axes of ``other``.
 
     Sequence parallelism shards positions over the axis that shards heads and hidden units inside
     the layers. With ``constrain(hidden, "batch", AxesExcept("seq", "mlp"), "mlp")`` the positions
@@ -60,10 +60,10 @@ class FsdpCodec(Protocol):
         """Concatenates the shards of a weight along ``dim``; its transpose is ``sum_scattered``."""
 
     def sum_scattered(self, x: jax.Array, dim: int) -> jax.Array:
-        """Sums the devices' gradients; each device gets its part of ``dim``."""
+        """Reduce-scatters the devices' gradients along ``dim``."""
 
     def all_to_all(self, x: jax.Array, split_dim: int, join_dim: int) -> jax.Array:
-        """Like a tiled ``jax.lax.all_to_all``, for rows of a weight; it can be differentiated."""
+        """Sends rows of a weight like a tiled ``jax.lax.all_to_all``; differentiable."""
 
 
 @dataclass(frozen=True, init=False, repr=False)
@@ -122,8 +122,8 @@ class Rules:
             parts.append(f"on_indivisible={self.on_indivisible!r}")
         text = f"Rules({', '.join(parts)})"
         if self.activation_table:
-            own = ", ".join(f"{name}={axis!r}" for name, axis in self.activation_table)
-            text += f".for_activations({own})"
+            entries = ", ".join(f"{name}={axis!r}" for name, axis in self.activation_table)
+            text += f".for_activations({entries})"
         if self.patterns:
             text += f".for_paths({dict(self.patterns)!r})"
         if self.inferred:
@@ -131,7 +131,7 @@ class Rules:
         return f"compress_fsdp({text}, {self.fsdp_codec})" if self.fsdp_codec else text
 
     def replace(self, *, on_indivisible: OnIndivisible | None = None, **axes: Axis) -> "Rules":
-        """These rules with new axes for some names, for both parameters and activations."""
+        """Returns these rules with new axes for some names, for both parameters and activations."""
         policy = self.on_indivisible if on_indivisible is None else validate_policy(on_indivisible)
         return self._with(
             table=_override_entries(self.table, axes),
@@ -140,7 +140,7 @@ class Rules:
         )
 
     def for_activations(self, **axes: Axis) -> "Rules":
-        """These rules with additional entries that only apply to activations."""
+        """Returns these rules with additional entries that only apply to activations."""
         return self._with(activation_table=_override_entries(self.activation_table, axes))
 
     @cached_property
@@ -177,7 +177,7 @@ class Rules:
         return self._with(patterns=self.patterns + tuple(added))
 
     def infer_fsdp(self, axis: str = "fsdp", min_size: int = 2**16) -> "Rules":
-        """These rules, with unnamed leaves sharded along their largest dim.
+        """Returns these rules, with unnamed leaves sharded along their largest dim.
 
         A leaf whose own names are all unknown to the rules counts as unnamed, so ``infer_fsdp()``
         also works for models that name their dims for other rules.
@@ -195,39 +195,39 @@ class Rules:
         return self._with(inferred=InferFSDP(axis, min_size))
 
     def with_fsdp_codec(self, codec: FsdpCodec | None) -> "Rules":
-        """These rules with another codec, or none; see :func:`jdml.communicate.compress_fsdp`."""
+        """Returns these rules with a new codec; see :func:`jdml.communicate.compress_fsdp`."""
         return self._with(fsdp_codec=codec)
 
     def match(self, path: str) -> PathMatch | None:
-        """The names from the first pattern that matches the path."""
+        """Returns the names from the first pattern that matches the path."""
         for pattern, names in self.patterns:
             if re.search(pattern, path):
                 return PathMatch(names or (), bool(re.search(pattern, "")))
         return None
 
     def knows_any(self, names: Names, mesh_axes: Iterable[str] = ()) -> bool:
-        """Whether one of the names has a rule or is a mesh axis; True if no dim has a name."""
+        """Checks whether any name has a rule or is a mesh axis; True if no dim has a name."""
         parts = [p for name in names for p in (name if isinstance(name, tuple) else (name,))]
         known = {*self._lookup, *mesh_axes}
         given = [part for part in parts if isinstance(part, str)]
         return not given or any(part in known for part in given)
 
     def axis(self, name: str, mesh_axes: Iterable[str] = ()) -> Axis:
-        """The mesh axis, axes, or None that ``name`` stands for."""
+        """Returns the mesh axis, axes, or None that ``name`` stands for."""
         if name in self._lookup:
             return self._lookup[name]
         if name in mesh_axes:
             return name
         raise ValueError(
             f"unknown logical name {name!r}; the rules know {sorted(self._lookup)}. Add "
-            f"{name}=<mesh axis> to the rules, or {name}=None to leave the dim whole"
+            f"{name}=<mesh axis> to the rules, or {name}=None to leave the dim unsharded"
         )
 
     def _axes(self, name: str, mesh_axes: Iterable[str]) -> tuple[str, ...]:
         return entry_to_axes(self.axis(name, mesh_axes))
 
     def spec(self, names: Iterable[Any], mesh_axes: Iterable[str] = ()) -> P:
-        """The ``PartitionSpec`` of an array whose dims have these names.
+        """Returns the ``PartitionSpec`` of an array whose dims have these names.
 
         Args:
           names: one entry per dim: a name, a tuple of names (the dim is sharded over all their
@@ -274,10 +274,10 @@ class Rules:
 
 
 def infer_fsdp(min_size: int | str = 2**16, axis: str | int = "fsdp") -> Rules:
-    """Rules for models without annotations: every large leaf is sharded along its largest dim.
+    """Returns rules for unannotated models, which shard every large leaf along its largest dim.
 
-    The arguments may also have the order of the method: ``infer_fsdp("data")`` and
-    ``infer_fsdp("data", 1024)``.
+    The arguments may also be given in the order of :meth:`Rules.infer_fsdp`: ``infer_fsdp("data")``
+    and ``infer_fsdp("data", 1024)``.
     """
     if isinstance(min_size, str):
         min_size, axis = axis if isinstance(axis, int) else 2**16, min_size
@@ -285,14 +285,14 @@ def infer_fsdp(min_size: int | str = 2**16, axis: str | int = "fsdp") -> Rules:
 
 
 def entry_to_axes(entry: Any) -> tuple[str, ...]:
-    """The mesh axes in one entry of a spec."""
+    """Returns the mesh axes in one entry of a spec."""
     if entry is None or entry is P.UNCONSTRAINED:
         return ()
     return (entry,) if isinstance(entry, str) else tuple(entry)
 
 
 def axes_to_entry(axes: Iterable[str]) -> Axis:
-    """An entry of a spec: None, one axis, or a tuple of several."""
+    """Converts mesh axes to a spec entry: None, one axis name, or a tuple of several."""
     axes = tuple(axes)
     return None if not axes else axes[0] if len(axes) == 1 else axes
 
@@ -305,7 +305,7 @@ def validate_policy(policy: Any) -> OnIndivisible:
 
 
 def _override_entries(table: tuple[tuple[str, Axis], ...], axes: Mapping[str, Axis]) -> Any:
-    """The table, with its entries of the same names replaced by these."""
+    """Returns ``table`` with the entries of ``axes`` first, replacing entries of the same name."""
     return tuple(_validate_pair(p) for p in axes.items()) + tuple(
         p for p in table if p[0] not in axes
     )

@@ -1,7 +1,7 @@
-"""Says which leaves of a batch hold samples, and in which dim.
+"""Resolves the ``sample_dims`` option, which gives the batch dimension of each leaf of a batch.
 
 The keyword ``sample_dims`` works like ``in_axes`` of ``jax.vmap``. It has the structure of the
-batch, or is a prefix of it. An integer is the dim that numbers the samples, and None marks a leaf
+batch, or is a prefix of it. An integer is the index of the batch dimension, and None marks a leaf
 that all samples share::
 
     sample_dims={"frames": 1, "labels": 0, "class_priors": None}  # the frames are time-major
@@ -22,26 +22,26 @@ from jdml.sharding.rules import Axis
 
 
 def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> list[int | None]:
-    """The dim of the samples in each leaf of the batch, counted from 0; None for a shared leaf.
+    """Returns the non-negative batch dim of each leaf, or None for a leaf shared by all samples.
 
     Args:
-      caller: The function that messages name.
+      caller: The function name that prefixes error messages.
       batch: Arrays or their shapes.
       sample_dims: Integers and None, as a prefix of the batch.
 
     Raises:
-      ValueError: ``sample_dims`` is no prefix of the batch, or names a dim that a leaf lacks.
+      ValueError: ``sample_dims`` is not a prefix of the batch, or names a dim that a leaf lacks.
     """
-    if type(sample_dims) is int and sample_dims == 0:  # the default, in every step: nothing to name
+    if type(sample_dims) is int and sample_dims == 0:  # fast path for the default
         return [0 if getattr(x, "shape", ()) else None for x in jax.tree.leaves(batch)]
     given: list[Any] = []
 
-    def spread(dim: Any, subtree: PyTree) -> None:
+    def broadcast(dim: Any, subtree: PyTree) -> None:
         given.extend([dim] * len(jax.tree.leaves(subtree)))
 
     leaves = leaves_with_paths(batch)
     try:
-        jax.tree.map(spread, sample_dims, batch, is_leaf=lambda x: x is None)
+        jax.tree.map(broadcast, sample_dims, batch, is_leaf=lambda x: x is None)
     except ValueError:
         raise ValueError(
             f"{caller}: sample_dims={sample_dims!r} does not have the structure of the batch, a "
@@ -54,12 +54,12 @@ def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> 
 
 
 def num_elements(batch: PyTree) -> int:
-    """The elements of all leaves together."""
+    """Returns the total number of elements in all leaves."""
     return sum(x.size for x in jax.tree.leaves(batch))
 
 
 def batch_size_gcd(batch: PyTree, sample_dims: PyTree) -> int:
-    """The largest number of equal parts into which the samples of every leaf divide."""
+    """Returns the greatest common divisor of the batch sizes of all leaves."""
     leaves = zip(
         jax.tree.leaves(batch), resolve_sample_dims("step", batch, sample_dims), strict=True
     )
@@ -67,19 +67,19 @@ def batch_size_gcd(batch: PyTree, sample_dims: PyTree) -> int:
 
 
 def split_batch_shapes(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree:
-    """The shapes of one of ``count`` equal parts of a batch."""
+    """Returns the shapes of one micro-batch or shard, if the batch is split into ``count``."""
 
-    def part(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
+    def split_leaf(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
         shape = [size // count if i == dim else size for i, size in enumerate(x.shape)]
         return jax.ShapeDtypeStruct(shape, x.dtype)
 
     leaves, structure = jax.tree.flatten(batch)
     dims = resolve_sample_dims("step", batch, sample_dims)
-    return jax.tree.unflatten(structure, map(part, leaves, dims))
+    return jax.tree.unflatten(structure, map(split_leaf, leaves, dims))
 
 
 def sample_spec(dim: int | None, axes: Axis) -> P:
-    """The spec that splits the samples in this dim over the axes, and a shared leaf over none."""
+    """Returns the spec that shards ``dim`` over ``axes``, or ``P()`` if ``dim`` is None."""
     return P() if dim is None else P(*[None] * dim, axes)
 
 
@@ -90,6 +90,6 @@ def _validate_dim(caller: str, path: str, leaf: Any, dim: Any) -> int | None:
     if not is_int(dim) or not -len(shape) <= dim < len(shape):
         raise ValueError(
             f"{caller}: sample_dims has {dim!r} for the leaf {path} of shape {shape}. Give the dim "
-            "that numbers its samples, or None if all samples share it."
+            "that indexes its samples, or None if all samples share it."
         )
     return int(dim) % len(shape)

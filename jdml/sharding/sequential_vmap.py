@@ -1,4 +1,4 @@
-"""Functions that process one element at a time, also under ``vmap``."""
+"""A ``vmap`` rule that loops over the mapped elements instead of vectorizing them."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,28 +9,29 @@ from jax.custom_batching import custom_vmap
 
 
 def sequential_under_vmap(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Makes ``function`` run for one element after the other under ``vmap``.
+    """Wraps ``function`` so that ``vmap`` calls it on one element at a time.
 
-    A training step maps over the workers, but each device has only one of them, so that nothing is
-    lost. An ordinary ``vmap`` would run a loop as often as the longest one requires, and compute
-    both branches of a ``cond``. Besides, JAX cannot map ``ragged_dot`` over each of its operands,
-    or, in manual regions, a loop that communicates.
+    An ordinary ``vmap`` runs a ``while_loop`` as long as its slowest element needs, and computes
+    both branches of a ``cond``. JAX also cannot vmap ``ragged_dot`` over each of its operands, or a
+    loop with collectives inside ``shard_map``. A training step vmaps over the data-parallel
+    workers, but each device holds only one worker, so looping loses no parallelism.
 
     Args:
-      function: takes and returns pytrees of arrays, and is not differentiated (``custom_vjp``).
+      function: takes and returns pytrees of arrays, and must not be differentiated; call it inside
+        a ``custom_vjp``.
     """
     function = custom_vmap(function)
 
     @function.def_vmap
     def rule(size: int, is_mapped: list[Any], *args: Any) -> tuple[Any, Any]:
-        def at(number: Any) -> Any:
-            pick = lambda yes, x: x[number] if yes else x  # noqa: E731
+        def call_element(index: Any) -> Any:
+            pick = lambda mapped, x: x[index] if mapped else x  # noqa: E731
             return function(*jax.tree.map(pick, tuple(is_mapped), args))
 
         if size == 1:
-            out = jax.tree.map(lambda x: x[None], at(0))
+            out = jax.tree.map(lambda x: x[None], call_element(0))
         else:
-            out = jax.lax.map(at, jnp.arange(size))
+            out = jax.lax.map(call_element, jnp.arange(size))
         return out, jax.tree.map(lambda _: True, out)
 
     return function

@@ -1,4 +1,4 @@
-"""Changes, stores and loads a tree of specs, and extends it from parameters to a train state."""
+"""Edits, saves and loads pytrees of specs, and extends parameter specs to a full train state."""
 
 import collections
 import difflib
@@ -21,7 +21,7 @@ FORMAT = "jdml.specs.1"
 
 
 def replace_specs(specs: PyTree, changes: Mapping[str, P]) -> PyTree:
-    """The specs with some of them replaced: ``replace_specs(specs, {"head/kernel": P()})``.
+    """Replaces specs by path, as in ``replace_specs(specs, {"head/kernel": P()})``.
 
     Args:
       specs: A tree of ``PartitionSpec``.
@@ -60,7 +60,7 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
     """Reads what :func:`save_specs` wrote, with the structure of ``params``; shapes suffice.
 
     Raises:
-      ValueError: the file has another format, or other paths than ``params``.
+      ValueError: the file has a different format, or its paths do not match ``params``.
     """
     try:
         stored = json.loads(as_path(file).read_text(encoding="utf-8"))
@@ -69,7 +69,8 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
         by_path = {path: _parse_spec(entries) for path, entries in stored["specs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(
-            f"load_specs: {file} is no file of the format {FORMAT} ({error}); save_specs writes one"
+            f"load_specs: {file} is not a file of the format {FORMAT} ({error}); "
+            "save_specs writes one"
         ) from None
     params = as_pytree(params)
     return jax.tree.unflatten(
@@ -78,12 +79,12 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
 
 
 def extend_specs_to_state(state: PyTree, param_specs: PyTree) -> PyTree:
-    """Specs for a tree that holds the parameters, and perhaps an optimizer's state or an average.
+    """Returns specs for a state that holds parameters, and possibly optimizer state or an average.
 
-    A leaf belongs to the parameter in whose path its own ends. The tree may also hold one such
-    state for each entry of the specs, as for the two models of a GAN. In a flat list, such as the
-    variables of a Keras optimizer, positions say nothing, so an entry belongs to a parameter of its
-    shape. All other leaves are replicated.
+    A leaf is sharded like the parameter whose path is a suffix of the leaf's path. ``state`` may
+    also hold one train state per top-level entry of the specs, as for the two models of a GAN. In a
+    flat list, such as the variables of a Keras optimizer, paths carry no information, so entries
+    are matched to parameters by shape. All other leaves are replicated.
 
     Raises:
       ValueError: the tree lacks a parameter.
@@ -91,54 +92,61 @@ def extend_specs_to_state(state: PyTree, param_specs: PyTree) -> PyTree:
     if isinstance(param_specs, P):
         return jax.tree.map(lambda _: param_specs, state)
     leaves, specs = dict(leaves_with_paths(state)), dict(leaves_with_paths(param_specs))
-    found = _specs_by_path(leaves, specs)
-    if found is None:
+    leaf_specs = _specs_by_path(leaves, specs)
+    if leaf_specs is None:
         missing = next(path for path in specs if path not in _find_parameters(leaves, specs))
         raise ValueError(
             f"the specs have {missing}, but no path in the state ends in that; pass the specs "
             "of this model's parameters"
         )
-    return jax.tree_util.tree_map_with_path(lambda path, _: found[path_str(path)], state)
+    return jax.tree_util.tree_map_with_path(lambda path, _: leaf_specs[path_str(path)], state)
 
 
 def _specs_by_path(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] | None:
-    """The spec of each leaf; None if a parameter is missing."""
+    """Returns path → spec for all leaves, or None if a parameter is missing from them."""
     params = _find_parameters(leaves, specs)
     if len(params) < len(specs):
         return _match_specs_per_model(leaves, specs)
-    found = specs_like(leaves, params, specs)
+    leaf_specs = specs_like(leaves, params, specs)
     by_shape = {get_leaf_shape(params[path]): specs[path] for path in reversed(specs)}
     for path, leaf in leaves.items():
         if path.rpartition("/")[2].isdigit() and get_leaf_shape(leaf) in by_shape:
             named = (params[suffix] for _, suffix in _list_path_splits(path) if suffix in params)
             if get_leaf_shape(leaf) not in map(get_leaf_shape, named):
-                found[path] = by_shape[get_leaf_shape(leaf)]
-    return found
+                leaf_specs[path] = by_shape[get_leaf_shape(leaf)]
+    return leaf_specs
 
 
 def _find_parameters(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, Any]:
-    """The leaves that are the parameters themselves, by the paths of their specs."""
+    """Finds the parameters among a state's leaves, and returns them keyed by their spec paths."""
     subtrees: dict[str, dict[str, Any]] = collections.defaultdict(dict)
     for path, leaf in leaves.items():
         for prefix, suffix in _list_path_splits(path):
             subtrees[prefix][suffix] = leaf
 
-    def likeness(prefix: str) -> tuple[int, ...]:
-        """Moments lie deeper than parameters, may lack a dim, and stand beside other leaves."""
+    def score(prefix: str) -> tuple[int, ...]:
+        """Scores how likely the subtree at ``prefix`` holds the parameters.
+
+        Optimizer moments score lower: they may lack a dim, are nested deeper, and have other leaves
+        next to them.
+        """
         subtree = subtrees[prefix]
         fitting = [
             x for x in subtree if x in specs and len(get_leaf_shape(subtree[x])) >= len(specs[x])
         ]
         return len(fitting), -prefix.count("/"), -len(subtree)
 
-    found: dict[str, Any] = {}
-    for prefix in sorted(subtrees, key=likeness):
-        found |= {path: leaf for path, leaf in subtrees[prefix].items() if path in specs}
-    return found
+    params: dict[str, Any] = {}
+    for prefix in sorted(subtrees, key=score):
+        params |= {path: leaf for path, leaf in subtrees[prefix].items() if path in specs}
+    return params
 
 
 def _match_specs_per_model(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] | None:
-    """Matches ``critic/w`` to ``critic/params/w``: each first part of a path names a state."""
+    """Matches specs to a tree of several train states, as ``critic/w`` to ``critic/params/w``.
+
+    The first component of each spec path names a state. Returns None if there is no match.
+    """
     if not all("/" in path for path in specs):
         return None
     models: dict[str, dict[str, P]] = collections.defaultdict(dict)
@@ -150,17 +158,19 @@ def _match_specs_per_model(leaves: dict[str, Any], specs: dict[str, P]) -> dict[
     if not parents:
         return None
     parent = min(parents, key=lambda prefix: prefix.count("/"))
-    found = dict.fromkeys(leaves, P())
-    for name, own_specs in models.items():
-        own = {path: x for path, x in leaves.items() if path.startswith(f"{parent}{name}/")}
-        if (of_model := _specs_by_path(own, own_specs)) is None:
+    leaf_specs = dict.fromkeys(leaves, P())
+    for name, model_specs in models.items():
+        model_leaves = {
+            path: x for path, x in leaves.items() if path.startswith(f"{parent}{name}/")
+        }
+        if (matched := _specs_by_path(model_leaves, model_specs)) is None:
             return None
-        found |= of_model
-    return found
+        leaf_specs |= matched
+    return leaf_specs
 
 
 def _list_path_splits(path: str) -> list[tuple[str, str]]:
-    """``a/b`` as ``("", "a/b")`` and ``("a/", "b")``."""
+    """Returns all ``(prefix, suffix)`` splits: ``("", "a/b")`` and ``("a/", "b")`` for ``a/b``."""
     starts = [0, *(i + 1 for i, character in enumerate(path) if character == "/")]
     return [(path[:start], path[start:]) for start in starts]
 
@@ -169,5 +179,5 @@ def _parse_spec(entries: list[str | list[str] | None]) -> P:
     if not isinstance(entries, list) or not all(
         isinstance(x, str) for x in jax.tree.leaves(entries)
     ):
-        raise ValueError(f"{entries!r} is no list of axes")
+        raise ValueError(f"{entries!r} is not a list of axes")
     return P(*(tuple(entry) if isinstance(entry, list) else entry for entry in entries))

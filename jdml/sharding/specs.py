@@ -49,7 +49,7 @@ _log = logging.getLogger("jdml.sharding")
 def align_names(
     path: str, shape: Shape, names: Names, origin: NameOrigin, module: list[Shape]
 ) -> Names:
-    """Names for the dims of an array, beginning with the first; dims after them are not sharded.
+    """Aligns logical names with an array's dims, from dim 0; any further dims are not sharded.
 
     Args:
       path: path of the array.
@@ -74,7 +74,7 @@ def align_names(
         raise ValueError(
             f"{path}: {len(names)} names {names} for an array of shape {shape}; give one per dim"
         )
-    whole = (None,) * missing
+    unnamed = (None,) * missing
     if not missing or not any(names) or origin == "linen":
         return names
     others = list(module)
@@ -87,10 +87,12 @@ def align_names(
             missing,
             names,
         )
-        return whole + names
+        return unnamed + names
     if others and origin == "nnx":
         return names
-    options = " or ".join(str((*whole, *names) if last else (*names, *whole)) for last in (0, 1))
+    options = " or ".join(
+        str((*unnamed, *names) if last else (*names, *unnamed)) for last in (0, 1)
+    )
     remedy = (
         "Name the stacked dim, as nnx.vmap(..., transform_metadata={nnx.PARTITION_NAME: "
         "'layers'}) does, or every dim"
@@ -122,7 +124,7 @@ class NamedLeaf(NamedTuple):
 def specs(
     tree: PyTree, mesh: AnyMesh | Sizes, rules: Rules, on_indivisible: OnIndivisible | None = None
 ) -> PyTree:
-    """A ``PartitionSpec`` for every leaf, with the structure of the tree.
+    """Returns a ``PartitionSpec`` for every leaf, with the structure of the tree.
 
     Args:
       tree: an NNX module (the result has the structure of ``nnx.state(module)``), an NNX state,
@@ -138,15 +140,15 @@ def specs(
         divisible by its axes, or no path pattern matches a leaf. The message names the leaf.
     """
     mesh = as_any_mesh("specs", mesh)
-    found, notes = specs_with_notes(tree, mesh, rules, on_indivisible)
+    leaf_specs, notes = specs_with_notes(tree, mesh, rules, on_indivisible)
     log_notes(notes)
-    return found
+    return leaf_specs
 
 
 def specs_with_notes(
     tree: PyTree, mesh: AnyMesh, rules: Rules, on_indivisible: OnIndivisible | None = None
 ) -> tuple[PyTree, list[Note]]:
-    """Like ``specs``, and also returns a note for each replicated or padded dim."""
+    """Returns the result of :func:`specs`, and a note for each replicated or padded dim."""
     mesh = with_auto_axes(mesh)
     if on_indivisible is not None:
         rules = rules.replace(on_indivisible=on_indivisible)
@@ -158,14 +160,14 @@ def specs_with_notes(
 
 
 def get_submodule_specs(tree: PyTree, mesh: AnyMesh, rules: Rules) -> PyTree:
-    """The specs of a part of a model, without warnings: other patterns are for other parts."""
+    """Returns a submodule's specs without warnings, since patterns may match elsewhere."""
     return _specs(as_pytree(tree), mesh, rules, [])
 
 
 def _specs(
     tree: PyTree, mesh: AnyMesh, rules: Rules, notes: list[Note], prefix: str = ""
 ) -> PyTree:
-    """Specs of a tree; the state of an optimizer is sharded like the parameters beside it."""
+    """Returns the specs of a tree, sharding optimizer state like the parameters next to it."""
     children, treedef = jax.tree_util.tree_flatten_with_path(
         tree, is_leaf=lambda node: node is not tree
     )
@@ -178,68 +180,77 @@ def _specs(
         parameters = [name for name in named if name not in optimizers]
         if not parameters or not any(holds.values()):
             return _apply_rules(tree, mesh, rules, notes, prefix)
-    found = {
+    child_specs = {
         name: _specs(named[name], mesh, rules, notes, f"{prefix}{name}/") for name in parameters
     }
     for name, child in named.items():
-        if name in found:
+        if name in child_specs:
             continue
         owner = _find_matching_params(child, {name: named[name] for name in parameters})
         if name in optimizers:
-            found[name] = specs_like(child, named[owner], found[owner])
+            child_specs[name] = specs_like(child, named[owner], child_specs[owner])
         else:  # leaves that mirror the parameters, such as their average, have the same layout
-            mirrored = specs_like(child, named[owner], found[owner], _NO_MATCH)
+            mirrored = specs_like(child, named[owner], child_specs[owner], _NO_MATCH)
             where = f"{prefix}{name}/"
-            found[name] = _apply_rules(child, mesh, rules, notes, where, jax.tree.leaves(mirrored))
-    return jax.tree.unflatten(treedef, [found[name] for name in named])
+            child_specs[name] = _apply_rules(
+                child, mesh, rules, notes, where, jax.tree.leaves(mirrored)
+            )
+    return jax.tree.unflatten(treedef, [child_specs[name] for name in named])
 
 
 def holds_optimizer(tree: PyTree) -> Literal["alone", "beside others"] | None:
-    """Whether a tree contains an Optax or ``nnx.Optimizer`` state, alone or beside other leaves."""
+    """Checks whether a tree contains Optax or ``nnx.Optimizer`` state.
 
-    def tells(node: Any) -> bool:
+    Returns:
+      None if it does not, ``"alone"`` if all other leaves are scalars, else ``"beside others"``.
+    """
+
+    def is_optimizer_state(node: Any) -> bool:
         return isinstance(node, nnx.optimizer.OptState) or (
             isinstance(node, tuple) and type(node).__module__.startswith("optax")
         )
 
-    nodes = jax.tree.leaves(tree, is_leaf=tells)
-    found = [tells(node) for node in nodes]
-    if not any(found):
+    nodes = jax.tree.leaves(tree, is_leaf=is_optimizer_state)
+    flags = [is_optimizer_state(node) for node in nodes]
+    if not any(flags):
         return None
     alone = all(
-        is_state or get_leaf_shape(x) == () for x, is_state in zip(nodes, found, strict=True)
+        is_state or get_leaf_shape(x) == () for x, is_state in zip(nodes, flags, strict=True)
     )
     return "alone" if alone else "beside others"
 
 
 def _find_matching_params(state: PyTree, candidates: dict[str, PyTree]) -> str:
-    """Finds the parameters with the most paths and shapes in common with the state."""
+    """Returns the name of the candidate that shares the most paths and shapes with ``state``."""
     if len(candidates) == 1:
         return next(iter(candidates))
     leaves = [(f"/{path}", get_leaf_shape(x)) for path, x in leaves_with_paths(state)]
 
-    def repeated(name: str) -> int:
+    def count_matches(name: str) -> int:
         return sum(
-            any(path.endswith(f"/{own}") and shape == get_leaf_shape(x) for path, shape in leaves)
-            for own, x in leaves_with_paths(candidates[name])
+            any(
+                path.endswith(f"/{param_path}") and shape == get_leaf_shape(x)
+                for path, shape in leaves
+            )
+            for param_path, x in leaves_with_paths(candidates[name])
         )
 
-    return max(candidates, key=repeated)
+    return max(candidates, key=count_matches)
 
 
 def named_leaves(tree: PyTree) -> list[NamedLeaf]:
-    """Every leaf with its path and names, in the order of ``jax.tree.leaves``."""
-    found: list[NamedLeaf] = []
+    """Returns every leaf with its path and names, in the order of ``jax.tree.leaves``."""
+    leaves: list[NamedLeaf] = []
     for path, node in leaves_with_paths(tree, is_leaf=_is_box):
         if not _is_box(node):
-            found.append(NamedLeaf(path, node, None))
+            leaves.append(NamedLeaf(path, node, None))
             continue
         inside = leaves_with_paths(node)
         names = _get_dim_names(node) if len(inside) == 1 else None
         for sub, value in inside:
             where = path if sub == "<root>" else f"{path}/{sub}"
-            found.append(NamedLeaf(where, value, names, _get_name_origin(node)))
-    return found
+            leaves.append(NamedLeaf(where, value, names, _get_name_origin(node)))
+    return leaves
 
 
 def _apply_rules(
@@ -250,15 +261,16 @@ def _apply_rules(
     prefix: str = "",
     mirrored: list[Any] | None = None,
 ) -> PyTree:
+    """Returns each leaf's spec by the rules, unless ``mirrored`` already has a spec for it."""
     leaves = [leaf._replace(path=prefix + leaf.path) for leaf in named_leaves(tree)]
     modules: dict[str, list[Shape]] = {}
     for leaf in leaves:
         modules.setdefault(leaf.module, []).append(get_leaf_shape(leaf.value))
-    found = [
+    leaf_specs = [
         _leaf_spec(leaf, mesh, rules, notes, modules[leaf.module]) if known is _NO_MATCH else known
         for leaf, known in zip(leaves, mirrored or [_NO_MATCH] * len(leaves), strict=True)
     ]
-    return jax.tree.unflatten(jax.tree.structure(tree), found)
+    return jax.tree.unflatten(jax.tree.structure(tree), leaf_specs)
 
 
 def _leaf_spec(
@@ -293,12 +305,12 @@ def _infer_fsdp_spec(
 ) -> P:
     assert rules.inferred is not None
     axis = rules.inferred.axis
-    parts = mesh.shape.get(axis, 1)
-    fits = [dim for dim, size in enumerate(shape) if size % parts == 0]
-    # If no dim is divisible, as in the bias of an odd vocabulary, ``fit`` receives the largest
-    # one. The user has not asked for this dim, so that is a warning and no error.
+    axis_size = mesh.shape.get(axis, 1)
+    divisible = [dim for dim, size in enumerate(shape) if size % axis_size == 0]
+    # If no dim is divisible, as in the bias of an odd-sized vocabulary, ``fit_spec`` gets the
+    # largest dim. The user did not choose this dim, so the result is a warning, not an error.
     policy: OnIndivisible = "pad" if rules.on_indivisible == "pad" else "replicate"
-    best = max(fits or range(len(shape)), key=lambda dim: (shape[dim], -dim))
+    best = max(divisible or range(len(shape)), key=lambda dim: (shape[dim], -dim))
     entries = [axis if dim == best else None for dim in range(len(shape))]
     return fit_spec(path, shape, P(*entries), mesh, policy, notes)
 
@@ -314,7 +326,7 @@ def _get_name_origin(box: Any) -> NameOrigin:
 
 
 def _get_dim_names(box: Any) -> Names | None:
-    """The dim names in a Linen box or in the metadata of an NNX variable."""
+    """Returns the dim names in a Linen box or in the metadata of an NNX variable."""
     if not isinstance(box, nnx.Variable):
         given = getattr(box, "names", None)
         return None if given is None else tuple(given)

@@ -1,4 +1,7 @@
-"""Warns of a regular expression for paths that selects nothing, and offers the nearest names."""
+"""Warns about regular expressions that match no weight path, and suggests similar names.
+
+This catches typos in options that select weights by path, such as ``Rules.for_paths``.
+"""
 
 import difflib
 import logging
@@ -13,7 +16,7 @@ _CHOICE = re.compile(r"\((?:\?:|(?!\?))([^()]*\|[^()]*)\)")  # (a|b) without a g
 
 
 def warn_of_unmatched(where: str, patterns: Iterable[str], paths: Sequence[str]) -> None:
-    """Logs a warning for each pattern, or alternative of one (``a|b``), that is in no path."""
+    """Logs a warning for each pattern, or each alternative in ``a|b``, that matches no path."""
     for pattern in patterns:
         matches = any(re.search(pattern, path) for path in paths)
         for part in _expand_alternatives(pattern) if matches else [pattern]:
@@ -29,7 +32,7 @@ def warn_of_unmatched(where: str, patterns: Iterable[str], paths: Sequence[str])
 
 
 def suggest_nearest_names(pattern: str, paths: Sequence[str]) -> str:
-    """A clause that names the parts of paths which are most like the pattern."""
+    """Returns a phrase for a message, listing the path fragments most similar to ``pattern``."""
     words = re.sub(r"\\.|\.[*+]|[^\w/]", "", pattern).strip("/")
     length = words.count("/") + 1
     parts = {
@@ -42,7 +45,7 @@ def suggest_nearest_names(pattern: str, paths: Sequence[str]) -> str:
 
 
 def _expand_alternatives(pattern: str) -> list[str]:
-    """The pattern with one alternative in place of a choice, for each that is easy to find."""
+    """Expands ``x(a|b)`` to ``x(a)`` and ``x(b)``; alternations that contain groups are skipped."""
     parts = pattern.split("|") if "(" not in pattern else []
     for choice in _CHOICE.finditer(pattern):
         before, after = pattern[: choice.start()], pattern[choice.end() :]

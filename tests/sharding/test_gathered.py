@@ -1,4 +1,4 @@
-"""A model of one's own under a codec for FSDP, compared with the formula in NumPy."""
+"""A user-defined model under a codec for FSDP, compared with the formula in NumPy."""
 
 import flax.linen as nn
 import jax

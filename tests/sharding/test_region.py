@@ -1,4 +1,4 @@
-"""Functions for the part of one device, with rules."""
+"""``logical_shard_map`` runs a function on the shards that the rules give each device."""
 
 import jax
 import jax.numpy as jnp
@@ -77,7 +77,7 @@ def test_without_a_mesh_it_is_the_function():
 
 
 def test_refuses(mesh):
-    with pytest.raises(ValueError, match="manual: no rules are active"):
+    with pytest.raises(ValueError, match="logical_shard_map: no rules are active"):
         logical_shard_map(product, *NAMES)
     with use_rules(mesh, RULES):
         run = logical_shard_map(product, *NAMES)

@@ -291,7 +291,7 @@ def test_errors_name_the_leaf(mesh):
         (
             kernel("embed", "mlp", shape=(4, 7)),
             r"layers/0/kernel: dim 1 of shape \(4, 7\) has size 7, which mesh axis 'model' "
-            r"\(size 2\) does not divide; make it 6 or 8; or leave this dim whole",
+            r"\(size 2\) does not divide; make it 6 or 8; or leave this dim unsharded",
         ),
     ]:
         with pytest.raises(ValueError, match=message):

@@ -1,13 +1,28 @@
-"""Shards a model without annotations, from the graph of its loss (``jdml.tracing``).
+"""Automatic sharding for models without sharding annotations.
+
+This package analyzes the dataflow graph of a loss (``jdml.tracing``) to do two things: choose a
+``PartitionSpec`` for each weight, and insert sharding constraints on the activations so that XLA
+picks cheap collectives.
+
+Terms used in this package:
+
+- A *dimension group* is a set of array dimensions that must be sharded together, such as the hidden
+  dimension in both kernels of an MLP and in the activation between them.
+- A *contraction* is a matmul, a convolution or an embedding lookup.
+- A *batch axis* is a mesh axis that shards the batch (``data``, ``fsdp``). A *model axis* shards
+  weights but not the batch (tensor parallelism).
+- A *layout* maps each batch axis to the dimension group that it shards. An array has a *default
+  layout* between operations, and a *compute layout* while a contraction runs.
 
 Reading order:
 
-1. ``placement``: where weights and activations lie between operations.
-2. ``costs``: the bytes that it takes to move one of them.
-3. ``division``: the cheapest layout for each matmul, convolution and look-up, with an example.
+1. ``placement``: the default layout of each weight and activation.
+2. ``costs``: the bytes sent to reshard one array.
+3. ``partitioning``: the cheapest compute layout for each contraction, with an example.
 4. ``activations`` and ``insert``: the constraints that make XLA use these layouts.
-5. ``choose``: which classes the axis ``model`` splits, and which dim of a weight ``fsdp`` splits.
-6. ``traffic``: what a step needs to send, what it sends, and which work stays undivided.
-7. ``step``: how ``make_step`` and ``jit_step`` run all this, and warn.
-8. ``infer`` and ``explain``: the public functions.
+5. ``sequence_dims`` and ``sequence``: the extension to context parallelism.
+6. ``weight_sharding``: the choice of weight specs over the ``model`` and ``fsdp`` axes.
+7. ``traffic`` and ``unused_axes``: diagnostics for wasted communication and computation.
+8. ``step``: the pass that ``make_step`` and ``jit_step`` run.
+9. ``infer`` and ``explain``: the public functions.
 """

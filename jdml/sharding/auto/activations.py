@@ -1,16 +1,23 @@
-"""Says which arrays of a step are constrained, and to what.
+"""Decides which sharding constraints to put around each operation of a training step.
 
-XLA is told only where the weights and the batch lie. Both are split over the axis of FSDP, so each
-matmul is a conflict, and XLA often resolves it by exchanging activations that are many times larger
-than the weights. The constraints leave it only the exchanges that ``division`` has chosen. With
-``fsdp`` on the samples they are, for ``y = x @ kernel``::
+XLA is only given the shardings of the weights and the batch. Under FSDP both are sharded over the
+same mesh axis, so the operands of every matmul conflict. XLA often resolves the conflict by
+resharding activations that are many times larger than the weights. The constraints computed here
+force the collectives that ``partitioning`` has chosen; ``insert`` adds them to the jaxpr.
+
+For example, if ``fsdp`` should shard the batch dimension, ``y = x @ kernel`` becomes::
 
     y = constrain(constrain(x, P("fsdp", None)) @ kernel, P("fsdp", None))
 
-so XLA has to gather the kernel. A table that stays split by its columns gets::
+so XLA has to all-gather the kernel. If an embedding table should stay sharded by columns, ``rows =
+table[ids]`` becomes::
 
     rows = constrain(table, P(None, "fsdp"))[constrain(constrain(ids, P("fsdp")), P(None))]
     rows = constrain(constrain(rows, P(None, "fsdp")), P("fsdp", None))
+
+A *contraction* is a matmul, a convolution or an embedding lookup. An array's *default layout* is
+its sharding between contractions, and its *compute layout* is its sharding during one. A *dimension
+group* is a set of array dimensions that must be sharded together.
 """
 
 import functools
@@ -22,14 +29,18 @@ from jdml.sharding.auto.placement import BatchAxisLayout
 from jdml.tracing.graph import GraphArray, GraphScope, MatmulOp, ScanOp, SliceOp
 
 ArrayConstraints = dict[GraphArray, list[P]]
-"""The specs that each array of an operation takes in turn; the last holds while it runs."""
+"""A chain of specs for each array of an operation.
+
+The last spec applies during the operation. An operand is constrained to the specs in order, and a
+result in reverse order.
+"""
 
 
 class ActivationConstraints:
-    """The constraints around the contractions, cuts and loops of a graph."""
+    """The sharding constraints for the contractions, slices and scans of a graph."""
 
     positions_axis: str | None = None
-    """The axis that splits the positions of a kernel's arrays; see ``sequence``."""
+    """The mesh axis that shards the sequence in attention kernels; set by the subclass."""
 
     def __init__(self, partitioning: ContractionPartitioning) -> None:
         self.partitioning = partitioning
@@ -37,31 +48,36 @@ class ActivationConstraints:
         self.dim_groups = partitioning.dim_groups
 
     def for_contraction(self, contraction: MatmulOp) -> ArrayConstraints:
-        """Activations move between rest and work; weights only where XLA would not move them."""
+        """Returns the constraints on the operands and the result of a contraction.
+
+        Activations are resharded between their default and compute layouts. Weights are only
+        constrained where XLA would not choose the compute layout by itself.
+        """
         if self._is_left_to_xla(contraction):
             return {}
         constraints = {}
         for array in contraction.arrays:
-            working = self.partitioning.get_array_layout(array, contraction)
+            compute_layout = self.partitioning.get_array_layout(array, contraction)
             if self.dim_groups.has_batch_dim(array):
-                layouts = [self.get_default_layout(array), working]
+                layouts = [self.get_default_layout(array), compute_layout]
                 if self._is_small_batch and contraction.kind != "lookup":
-                    layouts = [working]
+                    layouts = [compute_layout]
                 elif self._is_reduce_scattered(array, contraction):
                     layouts.pop()
                 constraints[array] = self._make_specs(array, *layouts)
             elif (
-                working
+                compute_layout
                 or contraction.kind == "lookup"
                 or self.partitioning.has_hoisted_weights(contraction)
             ):
-                constraints[array] = self._make_specs(array, working)
+                constraints[array] = self._make_specs(array, compute_layout)
         return constraints
 
     def get_kernel_spec(self, contraction: MatmulOp) -> P | None:
-        """The spec for a call of ``jdml.sharding.kernel``: that of its first operand at rest.
+        """Returns the spec for a ``call_kernel`` equation: the default spec of its first operand.
 
-        Where the samples are lost it is None, because the compiler may still find them.
+        Returns None if the analysis has lost track of the batch dimension, because the compiler may
+        still be able to propagate its sharding.
         """
         first = contraction.operands[0]
         if self.placement.batch_axes and not self.dim_groups.has_batch_dim(first):
@@ -69,70 +85,82 @@ class ActivationConstraints:
         return self.placement.make_spec(first, self.get_default_layout(first))
 
     def for_slice(self, slice_op: SliceOp) -> ArrayConstraints:
-        """Parts that lack a split dim of the whole are kept from being split in its place.
+        """Returns constraints that stop tensor parallelism from leaking through a slice or split.
 
-        XLA would split them, and all that they are added to: the scales of a conditioned layer
-        would divide the width of the residual stream.
+        If the full array is sharded over a model axis, XLA shards its slices too, and everything
+        that they are added to. For example, the scales of a conditioned layer would shard the width
+        of the residual stream. A slice that lacks one of the full array's sharded dimension groups
+        is therefore pinned to its default layout.
         """
-        *parts, whole = sorted(
+        *slices, full = sorted(
             (*slice_op.operands, *slice_op.results), key=lambda array: array.size
         )
-        split = set(filter(self.placement.get_model_axes, self.dim_groups.get_groups(whole)))
-        parts = [
+        sharded_groups = set(
+            filter(self.placement.get_model_axes, self.dim_groups.get_groups(full))
+        )
+        slices = [
             x
-            for x in parts
-            if self.dim_groups.has_batch_dim(x) and split - {*self.dim_groups.get_groups(x)}
+            for x in slices
+            if self.dim_groups.has_batch_dim(x)
+            and sharded_groups - {*self.dim_groups.get_groups(x)}
         ]
-        return {array: self._make_specs(array, self.get_default_layout(array)) for array in parts}
+        return {array: self._make_specs(array, self.get_default_layout(array)) for array in slices}
 
     def for_loop(self, loop: ScanOp, body: GraphScope) -> ArrayConstraints:
-        """The weights that all iterations share move to their working layout once, before it."""
-        division = self.partitioning
-        working = {
-            division.get_weight_key(array): division.get_array_layout(array, product)
-            for product in (x for scope in body.walk() for x in scope.matmuls.values())
-            for array in filter(self.placement.is_weight_like, product.arrays)
+        """Returns constraints that reshard a scan's loop-invariant weights once, outside of it."""
+        partitioning = self.partitioning
+        compute_layouts = {
+            partitioning.get_weight_key(array): partitioning.get_array_layout(array, op)
+            for op in (x for scope in body.walk() for x in scope.matmuls.values())
+            for array in filter(self.placement.is_weight_like, op.arrays)
         }
         return {
-            weight: self._make_specs(weight, working.get(division.get_weight_key(weight), {}))
-            for weight in division.find_hoisted_weights(loop)
+            weight: self._make_specs(
+                weight, compute_layouts.get(partitioning.get_weight_key(weight), {})
+            )
+            for weight in partitioning.find_hoisted_weights(loop)
         }
 
     def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
-        """XLA follows samples and the classes of a model axis through a reshape by itself."""
+        """Returns no constraints: XLA propagates batch and model axes through a reshape."""
         return {}
 
     def get_default_layout(self, activation: GraphArray) -> BatchAxisLayout:
-        """Where an activation lies between contractions: in its region, or with its samples."""
-        return self.partitioning.get_region_layout(activation) or self.placement.get_default_layout(
-            activation
-        )
+        """Returns the layout of an activation between contractions.
 
-    def _is_reduce_scattered(self, array: GraphArray, product: MatmulOp) -> bool:
-        """Whether the array is a matmul's partial sum, which goes to rest in one reduce-scatter.
-
-        CPUs have none, and for such a constraint their compiler gathers the weight instead.
+        The activation is sharded by batch, unless it is inside a *region*: a set of contractions
+        that share one compute layout and leave their intermediate activations in it.
         """
-        division = self.partitioning
-        if array is not product.result or product.kind == "lookup" or division.costs.on_cpus:
-            return False
-        return division.get_array_layout(array, product) != division.get_compute_layout(product)
+        region_layout = self.partitioning.get_region_layout(activation)
+        return region_layout or self.placement.get_default_layout(activation)
 
-    def _is_left_to_xla(self, product: MatmulOp) -> bool:
-        if product.kind == "lookup":
-            return not any(map(self.dim_groups.has_batch_dim, product.arrays))
-        return not self.partitioning.get_compute_layout(product)
+    def _is_reduce_scattered(self, array: GraphArray, op: MatmulOp) -> bool:
+        """Checks whether ``array`` is a partial sum to reduce-scatter into its default layout.
+
+        Always False on CPUs, which have no reduce-scatter. Given such a constraint, the CPU
+        compiler gathers the weight instead.
+        """
+        partitioning = self.partitioning
+        if array is not op.result or op.kind == "lookup" or partitioning.costs.on_cpus:
+            return False
+        return partitioning.get_array_layout(array, op) != partitioning.get_compute_layout(op)
+
+    def _is_left_to_xla(self, op: MatmulOp) -> bool:
+        if op.kind == "lookup":
+            return not any(map(self.dim_groups.has_batch_dim, op.arrays))
+        return not self.partitioning.get_compute_layout(op)
 
     @functools.cached_property
     def _is_small_batch(self) -> bool:
-        """Whether all weights stay, so that activations need not return to their samples."""
+        """Whether all matmul weights stay sharded, so activations need not be sharded by batch."""
         return all(
-            self.partitioning.get_array_layout(array, product)
-            for product in self.partitioning.contractions
-            for array in filter(self.placement.is_weight_like, product.arrays)
-            if product.kind != "lookup"
+            self.partitioning.get_array_layout(array, op)
+            for op in self.partitioning.contractions
+            for array in filter(self.placement.is_weight_like, op.arrays)
+            if op.kind != "lookup"
         )
 
     def _make_specs(self, array: GraphArray, *layouts: BatchAxisLayout) -> list[P]:
+        """Converts layouts to specs, dropping duplicates and layouts without a valid spec."""
         specs = (self.placement.make_spec(array, layout) for layout in layouts)
         return list(dict.fromkeys(spec for spec in specs if spec is not None))

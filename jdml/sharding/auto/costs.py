@@ -1,21 +1,22 @@
-"""The bytes that a device sends over the batch axes for one array of a contraction.
+"""Cost model: the bytes that a device sends to reshard one operand or result of a contraction.
 
-A contraction (a matmul, a convolution, or a look-up in a table) runs in a *working layout*, in
-which each batch axis splits one of its classes. Each array moves there from its resting layout,
-and its gradient moves back. For an axis of n devices, and an array of x bytes:
+``partitioning`` uses it to compare ways of sharding a contraction (a matmul, a convolution or an
+embedding lookup) over the mesh axes that shard the batch. Each operand is resharded from its
+*default layout*, which it has between operations, to the contraction's *compute layout*, and its
+gradient is resharded back. For a mesh axis of n devices and an array of x bytes:
 
-==================  ==================  =====================  =====================
-at rest             at work             the array              its gradient
-==================  ==================  =====================  =====================
-split               the same class      nothing                nothing
-split               another class       all-to-all, x / n      all-to-all, x / n
-split               whole               all-gather, x          reduce-scatter, x
-whole               split               nothing                all-gather, x
-whole               whole               nothing                all-reduce, 2x
-==================  ==================  =====================  =====================
+==============  ======================  =================  =================
+default layout  compute layout          array              gradient
+==============  ======================  =================  =================
+sharded         sharded, same dim       nothing            nothing
+sharded         sharded, different dim  all-to-all, x / n  all-to-all, x / n
+sharded         replicated              all-gather, x      reduce-scatter, x
+replicated      sharded                 nothing            all-gather, x
+replicated      replicated              nothing            all-reduce, 2x
+==============  ======================  =================  =================
 
-Each figure is multiplied by (n - 1) / n. For a result the two columns change places, so the sum is
-the same for each of a matmul's three contractions in the forward and the backward pass.
+Each figure is multiplied by (n - 1) / n. For a result, the last two columns are swapped. The total
+is therefore the same for a forward matmul and for each of its two backward matmuls.
 """
 
 import dataclasses
@@ -29,7 +30,7 @@ from jdml.tracing.graph import GraphArray
 
 
 class ReshardBytes(NamedTuple):
-    """Bytes that a device sends to bring an array to a contraction, and its gradient back."""
+    """Bytes that a device sends to reshard an array (forward) and its gradient (backward)."""
 
     forward: float
     backward: float
@@ -37,15 +38,17 @@ class ReshardBytes(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class ReshardCosts:
-    """The table above for one placement.
+    """The cost model of the module docstring, for the arrays of one graph.
 
     Attributes:
-      placement: Where the arrays rest.
-      on_cpus: Whether the program is for CPUs. Their compiler sends at least 4 bytes for a number,
-        and has an all-reduce for each reduce-scatter.
-      places_weights: Whether the weights can still be stored as their contractions want them.
-      worker_axes: Batch axes that always split the samples, because their devices are workers.
-      micro_batches: How often a step runs the graph before it all-reduces the gradients.
+      placement: The default layouts of the arrays.
+      on_cpus: Whether the program runs on CPUs. The CPU compiler sends at least 4 bytes per
+        element, and implements a reduce-scatter as an all-reduce.
+      can_place_weights: Whether the weight specs are still being chosen. If so, sharding a weight
+        along a different dim is free.
+      worker_axes: Mesh axes that must always shard the batch dimension, because each position on
+        them is a worker that computes a separate gradient.
+      micro_batches: The number of times that a step runs the graph per gradient all-reduce.
     """
 
     placement: ArrayPlacement
@@ -57,27 +60,34 @@ class ReshardCosts:
     def compute_bytes(
         self, array: GraphArray, split: BatchAxisLayout, dividing: Iterable[str]
     ) -> ReshardBytes:
-        """The bytes for an array that is ``split`` in a contraction that these axes divide."""
+        """Returns the bytes sent to reshard ``array`` for a contraction, and its gradient back.
+
+        Args:
+          array: An operand or the result of the contraction.
+          split: The compute layout of ``array``: the dimension that each mesh axis shards.
+          dividing: All batch axes over which the contraction is partitioned, including axes over
+            which ``array`` is replicated.
+        """
         placement = self.placement
-        resting, parts = placement.get_default_layout(array), placement.count_shards
+        default, num_shards = placement.get_default_layout(array), placement.count_shards
         size = placement.shard_bytes(array, split) * self.get_widening_factor(array)
-        gathered = resting.keys() - split.keys()
-        moved = {axis for axis in split if resting.get(axis, split[axis]) != split[axis]}
+        gathered = default.keys() - split.keys()
+        resharded = {axis for axis in split if default.get(axis, split[axis]) != split[axis]}
         if self.can_place_weights and placement.is_weight_like(array):
-            moved = set()
-        exchange = size * (1 - 1 / parts(moved))
-        there = exchange + size * (1 - 1 / parts(gathered))
+            resharded = set()
+        all_to_all = size * (1 - 1 / num_shards(resharded))
+        forward = all_to_all + size * (1 - 1 / num_shards(gathered))
         if not jnp.issubdtype(array.dtype, jnp.inexact):  # indices have no gradient
-            return ReshardBytes(there, 0)
-        # Only an axis that divides the contraction leaves partial sums of the gradient.
+            return ReshardBytes(forward, 0)
+        # The gradient only needs a reduction over the axes that partition the contraction.
         summed = set(dividing) - split.keys()
-        scatter = size * (1 - 1 / parts(summed & gathered)) * (2 if self.on_cpus else 1)
-        reduce = 2 * size / parts(gathered) * (1 - 1 / parts(summed - gathered))
+        reduce_scatter = size * (1 - 1 / num_shards(summed & gathered)) * (2 if self.on_cpus else 1)
+        all_reduce = 2 * size / num_shards(gathered) * (1 - 1 / num_shards(summed - gathered))
         if placement.is_weight_like(array):
-            reduce /= self.micro_batches
-        gather = size * (parts(split.keys() - resting.keys()) - 1)
-        return ReshardBytes(there, exchange + scatter + reduce + gather)
+            all_reduce /= self.micro_batches
+        all_gather = size * (num_shards(split.keys() - default.keys()) - 1)
+        return ReshardBytes(forward, all_to_all + reduce_scatter + all_reduce + all_gather)
 
     def get_widening_factor(self, array: GraphArray) -> float:
-        """The bytes on the wire for each byte of the array."""
+        """Returns the bytes sent per byte of ``array``; above 1 for narrow dtypes on CPUs."""
         return max(4 / array.dtype.itemsize, 1) if self.on_cpus else 1

@@ -1,4 +1,8 @@
-"""A table and a picture of a model's specs, with the reason for each and the traffic."""
+"""Implements ``explain_specs``, a report on how automatic sharding treats a model.
+
+The report lists each weight's ``PartitionSpec`` with the reason for it, the memory per device, and
+the bytes that a training step sends over each mesh axis. It can be printed or plotted.
+"""
 
 import dataclasses
 import os
@@ -39,9 +43,10 @@ from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 
 
 class WeightRow(NamedTuple):
-    """Weights that differ only in the numbers in their paths; bytes are those of all of them.
+    """A table row for equally sharded weights whose paths differ only in numbers.
 
-    In ``path``, ``*`` stands for any number, and ``{0,3}`` for one of these.
+    In ``path``, ``*`` stands for any number and ``{0,3}`` for 0 or 3. ``number`` is the count of
+    weights in the row, and ``bytes_per_device`` is their total.
     """
 
     path: str
@@ -56,9 +61,13 @@ class WeightRow(NamedTuple):
 class Explanation:
     """The result of :func:`explain_specs`; ``print`` it, or ``draw`` it.
 
-    ``floor_bytes`` and ``sent_bytes`` are for one device and step, by mesh axis; ``step_bytes`` is
-    a device's memory during the step. The last two need a compiled step. ``notes`` name work that
-    stays undivided, and operations that jdml has no rule for.
+    Attributes:
+      rows: The table of weights.
+      mesh: The mesh that the specs refer to.
+      floor_bytes: The minimum bytes that a device needs to send per step, by mesh axis.
+      sent_bytes: The bytes that the compiled step sends; None without a compiled step.
+      step_bytes: The memory per device during the step; None without a compiled step.
+      notes: Messages about replicated computation, and about operations that jdml has no rule for.
     """
 
     rows: tuple[WeightRow, ...]
@@ -69,7 +78,7 @@ class Explanation:
     notes: tuple[str, ...] = ()
 
     def draw(self, file: str | os.PathLike[str]) -> None:
-        """Draws the weights with most memory into a ``.png``: a bar for each dim, cut by axes."""
+        """Plots the 12 largest rows to a ``.png``, with each dim as a bar split into its shards."""
         if Path(file).suffix != ".png":
             raise ValueError(f"draw: file must end in .png, got {file}")
         from matplotlib.figure import Figure
@@ -87,9 +96,9 @@ class Explanation:
                 axes = entry_to_axes(spec[dim]) if dim < len(spec) else ()
                 drawn.update(axes)
                 parts = count_shards(axes, mesh)
-                cuts = [(dim + 0.9 * part / parts, 0.9 / parts) for part in range(parts)]
+                segments = [(dim + 0.9 * part / parts, 0.9 / parts) for part in range(parts)]
                 color = colors[axes[0]] if axes else "lightgray"
-                plot.broken_barh(cuts, (row - 0.05, 0.4), facecolor=color, edgecolor="white")
+                plot.broken_barh(segments, (row - 0.05, 0.4), facecolor=color, edgecolor="white")
                 plot.text(dim + 0.45, row - 0.1, f"{size:,}", ha="center", fontsize=8)
             plot.text(num_dims, row + 0.15, reason, va="center")
         plot.set_yticks([row + 0.15 for row in range(len(weights))], [x.path for x in weights])
@@ -113,9 +122,9 @@ class Explanation:
         lines = [f"a device holds {format_bytes(sum(row[-1] for row in self.rows))} of weights"]
         if self.step_bytes is not None:
             lines[0] += f", and {format_bytes(self.step_bytes)} during a step"
-        for axis, floor in self.floor_bytes.items():
+        for axis, min_bytes in self.floor_bytes.items():
             sent = f"sends {format_bytes(self.sent_bytes[axis])}; " if self.sent_bytes else ""
-            need = f"needs to send {format_bytes(floor)}"
+            need = f"needs to send {format_bytes(min_bytes)}"
             lines.append(f"over {axis}, a step {sent and sent + 'it '}{need}")
         return Group(table, Text(), *map(Text, (*lines, *self.notes)))
 
@@ -135,98 +144,107 @@ def explain_specs(
     min_size: int = MIN_SIZE,
     sample_dims: PyTree = 0,
 ) -> Explanation:
-    """A table of each weight's spec and its reason, the memory, and the bytes for each axis.
+    """Returns a report of each weight's spec and its reason, the memory, and the bytes sent.
 
     For most weights, the bytes count one all-gather (two inside a scan) and one reduce-scatter of
-    the gradient. If "FSDP sends activations to it", a weight is never gathered, and they count
-    the activations that are sent to its shards.
+    the gradient. A weight marked "FSDP sends activations to it" is never gathered; the activations
+    sent to its shards are counted instead.
 
-    The other arguments are those of :func:`infer_specs`; ``batch`` is that of all devices.
+    See :func:`infer_specs` for the other arguments; ``batch`` is the global batch.
 
     Args:
-      specs: Specs to compare with the inferred ones; by default the inferred ones themselves.
-      compiled: ``step.lower(state, batch).compile()``, to show what the step sends and stores.
-        Give its ``specs`` too, if you have changed them.
+      specs: Specs to compare with the inferred specs. Defaults to the inferred specs.
+      compiled: ``step.lower(state, batch).compile()``, to report the step's actual communication
+        and memory. Pass its ``specs`` too, if you have changed them.
 
     Raises:
-      ValueError: ``compiled`` shards a parameter in another way than ``specs``.
+      ValueError: ``compiled`` shards a parameter differently from ``specs``.
     """
     mesh = as_any_mesh("explain_specs", mesh)
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
     choice, params = choose_weight_sharding(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]
     placement = ArrayPlacement(graph, given, mesh.shape, ["fsdp"], mesh.shape.get("data", 1))
-    division = ContractionPartitioning(
-        ReshardCosts(placement, on_cpus=compiled is not None and platform(mesh) == "cpu")
-    )
-    staying = division.find_stationary_weights()
-    single: list[WeightRow] = []
+    on_cpus = compiled is not None and platform(mesh) == "cpu"
+    partitioning = ContractionPartitioning(ReshardCosts(placement, on_cpus=on_cpus))
+    stationary = partitioning.find_stationary_weights()
+    weight_rows: list[WeightRow] = []
     for (path, _), weight, spec, inferred in zip(
         leaves_with_paths(params), graph.weights, given, choice.specs, strict=True
     ):
         fit_spec(path, weight.shape, spec, mesh)
-        reason = _explain_spec(weight, inferred, graph, choice, mesh, min_size, weight in staying)
+        reason = _explain_spec(
+            weight, inferred, graph, choice, mesh, min_size, weight in stationary
+        )
         if _axes_by_dim(spec, mesh) != _axes_by_dim(inferred, mesh):
             reason = f"given; inferred is {inferred}"
         num_bytes = weight.num_bytes // count_shards(
             sum(_axes_by_dim(spec, mesh).values(), ()), mesh
         )
-        single.append(WeightRow(path, weight.shape, spec, reason, 1, num_bytes))
-    rows = _merge_similar_rows(single)
+        weight_rows.append(WeightRow(path, weight.shape, spec, reason, 1, num_bytes))
+    rows = _merge_similar_rows(weight_rows)
 
-    floor = {
-        "fsdp": traffic.min_bytes_over_batch_axes(division),
-        "model": traffic.min_bytes_over_model_axes(division),
+    min_bytes = {
+        "fsdp": traffic.min_bytes_over_batch_axes(partitioning),
+        "model": traffic.min_bytes_over_model_axes(partitioning),
     }
-    floor = {axis: x for axis, x in floor.items() if mesh.shape.get(axis, 1) > 1}
-    notes = tuple(
-        filter(
-            None, (traffic.describe_replicated_work(division), *_describe_unknown_operations(graph))
-        )
-    )
+    min_bytes = {axis: x for axis, x in min_bytes.items() if mesh.shape.get(axis, 1) > 1}
+    replicated_work = traffic.describe_replicated_work(partitioning)
+    notes = tuple(filter(None, (replicated_work, *_describe_unknown_operations(graph))))
     if compiled is None:
-        return Explanation(rows, mesh, floor, None, None, notes)
+        return Explanation(rows, mesh, min_bytes, None, None, notes)
     _check_program(compiled, params, given, mesh)
-    listed = [x for x, _ in traffic.find_loss_collectives(compiled, placement, mesh)]
-    sent = {"fsdp": traffic.total_bytes(x for x in listed if x.axes != ("model",))}
-    sent["model"] = traffic.total_bytes(listed) - sent["fsdp"]
-    return Explanation(rows, mesh, floor, sent, peak_bytes(compiled), notes)
+    collectives = [x for x, _ in traffic.find_loss_collectives(compiled, placement, mesh)]
+    sent = {"fsdp": traffic.total_bytes(x for x in collectives if x.axes != ("model",))}
+    sent["model"] = traffic.total_bytes(collectives) - sent["fsdp"]
+    return Explanation(rows, mesh, min_bytes, sent, peak_bytes(compiled), notes)
 
 
-def _merge_similar_rows(single: list[WeightRow]) -> tuple[WeightRow, ...]:
-    kinds = [(row.shape, row.spec, row.reason) for row in single]
+def _merge_similar_rows(rows: list[WeightRow]) -> tuple[WeightRow, ...]:
+    """Merges rows that differ only in the numbers in their paths, such as repeated layers."""
+    kinds = [(row.shape, row.spec, row.reason) for row in rows]
     return tuple(
-        WeightRow(name, *kinds[own[0]], len(own), sum(single[i].bytes_per_device for i in own))
-        for name, own in fold_paths([row.path for row in single], kinds)
+        WeightRow(
+            name, *kinds[indices[0]], len(indices), sum(rows[i].bytes_per_device for i in indices)
+        )
+        for name, indices in fold_paths([row.path for row in rows], kinds)
     )
 
 
 def _describe_unknown_operations(graph: DataflowGraph) -> list[str]:
-    places = dict.fromkeys((node.name, node.line) for node in graph.unknown_nodes)
+    locations = dict.fromkeys((node.name, node.line) for node in graph.unknown_nodes)
     return [
         f"jdml has no rule for the operation {name} at {line}, and assumes that it needs its "
-        "arrays whole."
-        for name, line in places
+        "arrays unsharded."
+        for name, line in locations
     ]
 
 
 def _check_program(compiled: Any, params: PyTree, specs: list[P], mesh: AnyMesh) -> None:
-    """Compares each parameter with the argument in whose path its own ends, if there is one."""
-    # A parameter has a shorter path than its moments.
+    """Raises ``ValueError`` if ``compiled`` shards a parameter differently from ``specs``.
+
+    Each parameter is matched to a program input by path suffix and shape. Parameters without a
+    match are skipped.
+    """
+    # Try short paths first, so that a parameter is found before its optimizer moments.
     inputs = sorted(input_leaves(compiled), key=lambda leaf: leaf[0].count("/"))
     for (path, weight), spec in zip(leaves_with_paths(params), specs, strict=True):
-        # The state's key, or a leaf of the batch, may have the name of a parameter.
-        size = get_leaf_shape(weight)
+        # Compare shapes too: the PRNG key or a batch leaf may have the same name as a parameter.
+        weight_shape = get_leaf_shape(weight)
         named = (leaf for leaf in inputs if leaf[0].endswith(f"/{path}"))
-        own = (leaf for leaf in named if tuple(leaf[1])[len(leaf[1]) - len(size) :] == size)
-        _, shape, sharding = next(own, (None, (), None))
+        matches = (
+            leaf
+            for leaf in named
+            if tuple(leaf[1])[len(leaf[1]) - len(weight_shape) :] == weight_shape
+        )
+        _, shape, sharding = next(matches, (None, (), None))
         if not isinstance(sharding, NamedSharding):
             continue
-        found = P(*sharding.spec[len(shape) - len(size) :])  # without a workers' dim
-        if _axes_by_dim(found, sharding.mesh) != _axes_by_dim(spec, mesh):
+        actual = P(*sharding.spec[len(shape) - len(weight_shape) :])  # drops a leading worker dim
+        if _axes_by_dim(actual, sharding.mesh) != _axes_by_dim(spec, mesh):
             raise ValueError(
-                f"explain_specs: the compiled step has {path} as {found}, but the table would show "
-                f"{spec}; pass the mesh and the specs with which the step was made"
+                f"explain_specs: the compiled step has {path} as {actual}, but the table would "
+                f"show {spec}; pass the mesh and the specs with which the step was made"
             )
 
 
@@ -243,32 +261,33 @@ def _explain_spec(
     choice: WeightSharding,
     mesh: AnyMesh,
     min_size: int,
-    stays: bool,
+    is_stationary: bool,
 ) -> str:
-    positions = {axis: i for i, axes in _axes_by_dim(spec, mesh).items() for axis in axes}
+    """Returns the text of the "why" column. A stationary weight is never all-gathered."""
+    dim_by_axis = {axis: i for i, axes in _axes_by_dim(spec, mesh).items() for axis in axes}
     sizes, reasons = {axis: mesh.shape.get(axis, 1) for axis in ("fsdp", "model")}, []
     if max(sizes.values()) == 1:
         return "the mesh shards no weights"
-    if "model" in positions:
-        dim = choice.dim_groups.get_groups(weight)[positions["model"]]
+    if "model" in dim_by_axis:
+        dim = choice.dim_groups.get_groups(weight)[dim_by_axis["model"]]
         reasons.append(f"split by {_name_dim_group(dim, graph, choice)}")
     elif weight.size >= min_size and sizes["model"] > 1:
         reasons.append("no dim is cheap to split over 'model'")
-    if "fsdp" in positions:
-        reasons.append("FSDP sends activations to it" if stays else "FSDP gathers it")
+    if "fsdp" in dim_by_axis:
+        reasons.append("FSDP sends activations to it" if is_stationary else "FSDP gathers it")
     elif weight.size >= min_size and sizes["fsdp"] > 1:
         reasons.append(f"no dim is divisible by fsdp={sizes['fsdp']}")
     return "; ".join(reasons) or "too small to shard"
 
 
-def _name_dim_group(c: DimId, graph: DataflowGraph, choice: WeightSharding) -> str:
-    """The usual name of a class, from the products that it takes part in."""
+def _name_dim_group(group: DimId, graph: DataflowGraph, choice: WeightSharding) -> str:
+    """Guesses a name such as "heads" for a group of dims, from the matmuls that use it."""
     kinds = []
-    for product in graph.matmuls:
-        having = [array for array in product.arrays if c in choice.dim_groups.get_groups(array)]
-        if len(having) == 3:  # a batch of products, of activations alone or with weights
-            return "heads" if all(map(choice.dim_groups.has_batch_dim, having)) else "experts"
-        if product.kind == "lookup" and having == [product.operands.get(0)]:
+    for op in graph.matmuls:
+        with_group = [array for array in op.arrays if group in choice.dim_groups.get_groups(array)]
+        if len(with_group) == 3:  # The group is the batch dimension of a batched matmul.
+            return "heads" if all(map(choice.dim_groups.has_batch_dim, with_group)) else "experts"
+        if op.kind == "lookup" and with_group == [op.operands.get(0)]:
             return "vocabulary"
-        kinds += [product.kind] if having else []
+        kinds += [op.kind] if with_group else []
     return "channels" if "convolution" in kinds else "hidden units" if kinds[1:] else "features"

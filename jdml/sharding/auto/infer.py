@@ -29,12 +29,13 @@ def infer_specs(
     min_size: int = MIN_SIZE,
     sample_dims: PyTree = 0,
 ) -> PyTree:
-    """A ``PartitionSpec`` over the axes ``fsdp`` and ``model`` for every parameter.
+    """Infers a ``PartitionSpec`` over the axes ``fsdp`` and ``model`` for every parameter.
 
-    The loss is traced once, and nothing is compiled or allocated. ``model`` splits the dims that
-    divide most work for each byte that is sent: heads, hidden units, vocabulary, experts, channels.
-    ``fsdp`` splits another dim of each large parameter; a table or experts that are cheaper to
-    visit than to gather are split so that they can stay. :func:`explain_specs` says why.
+    The loss is traced once, and nothing is compiled or allocated. ``model`` shards the dims that
+    partition the most work per byte sent: heads, hidden units, vocabulary, experts, channels.
+    ``fsdp`` shards another dim of each large parameter. If sending activations to an embedding
+    table or to experts is cheaper than gathering their weights, they are sharded so that no gather
+    is needed. :func:`explain_specs` reports the reasons.
 
     Examples:
       >>> import jax, jax.numpy as jnp
@@ -51,10 +52,10 @@ def infer_specs(
     Args:
       loss_fn: ``(params, batch, key)``, as for ``make_step``; its results do not matter.
       params: A pytree or an NNX module; shapes suffice (``jax.eval_shape``, ``nnx.eval_shape``).
-      batch: The batch of all devices, or its shapes.
+      batch: The global batch, or its shapes.
       mesh: A mesh with an axis ``"fsdp"``, an axis ``"model"``, or both; or its sizes.
       model_state: State without gradients, for a ``loss_fn(params, model_state, batch, key)``.
-      min_size: ``fsdp`` does not split parameters with fewer elements.
+      min_size: ``fsdp`` does not shard parameters with fewer elements.
       sample_dims: The dim of the samples in each leaf of the batch, or None for a leaf that all
         samples share, as for ``make_step``.
 
@@ -63,12 +64,13 @@ def infer_specs(
       ``make_step(specs=...)`` and ``jit_step``.
 
     Raises:
-      ValueError: the mesh has neither axis, but another one than ``data``; or ``loss_fn`` does
-        not take these arguments.
+      ValueError: the mesh has neither ``fsdp`` nor ``model``, but has an axis other than ``data``;
+        or ``loss_fn`` does not take these arguments.
     """
     mesh = as_any_mesh("infer_specs", mesh)
     check_int("infer_specs", "min_size", min_size, 0)
-    # With "data" alone the weights are replicated. Another axis may have been meant to split them.
+    # A mesh with only "data" means replicated weights. Any other axis was probably meant to shard
+    # them, so ignoring it would hide a mistake.
     if not {"fsdp", "model"} & set(mesh.shape) and set(mesh.shape) != {"data"}:
         raise ValueError(
             f"infer_specs: the mesh {dict(mesh.shape)} has no axis 'fsdp' or 'model', over which "
@@ -87,8 +89,12 @@ def trace_loss(
     axis_names: tuple[str, ...] = ("data",),
     sample_dims: PyTree = 0,
 ) -> DataflowGraph:
-    """The graph of a loss function of ``make_step``, which may use these axes in collectives."""
-    if isinstance(model_state, str):  # make_step's argument of this name says how to merge it
+    """Traces a loss with the signature that ``make_step`` expects, and returns its dataflow graph.
+
+    The loss may use ``axis_names`` in collectives. See :func:`infer_specs` for the other arguments.
+    """
+    # Catch a mix-up with make_step's model_state argument, which names a way to merge the state.
+    if isinstance(model_state, str):
         refuse("infer_specs", "model_state", model_state, "the state itself, or its shapes")
     objects = jax.tree.leaves(params, is_leaf=lambda x: isinstance(x, nnx.Pytree))
     if any(isinstance(x, nnx.Optimizer) for x in objects):

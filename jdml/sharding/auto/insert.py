@@ -1,7 +1,16 @@
-"""Inserts constraints into a jaxpr, and changes nothing else.
+"""A compiler pass that inserts sharding constraints into a jaxpr.
 
-This happens after differentiation, so custom derivatives and remat policies have already had their
-effect.
+``activations`` decides on the constraints, and this module writes them as equations::
+
+    # before                  # after
+    y = dot_general(x, w)     x1 = sharding_constraint(x, P("fsdp", None))
+                              y1 = dot_general(x1, w)
+                              y = sharding_constraint(y1, P("fsdp", None))
+
+The pass also assigns mesh axes to custom kernel calls (``jdml.sharding.kernel``). It changes only
+shardings, so the jaxpr computes the same function. It runs after differentiation, when custom
+derivatives and remat policies have already been applied. Equations that need no constraint, or that
+use Explicit mesh axes, get none.
 """
 
 import functools
@@ -29,11 +38,11 @@ from jdml.tracing.walk import (
 )
 
 _ConstrainedVars = dict[tuple[GraphArray, tuple[P, ...]], Any]
-"""The variables of one jaxpr that hold an array after these constraints."""
+"""A cache for one jaxpr: (array, chain of specs) → the variable with the constrained array."""
 
 
 class ConstraintInserter:
-    """Copies a jaxpr, with constraints before and after its contractions, cuts and loops."""
+    """A jaxpr rewriter that constrains matmuls, convolutions, lookups, slices, scans, reshapes."""
 
     def __init__(self, specs: ActivationConstraints, mesh: Mesh) -> None:
         self._constraints = specs
@@ -43,43 +52,46 @@ class ConstraintInserter:
         self._reshapes = {id(x.equations[-1]): x for x in nodes if x.name == "reshape"}
 
     def rewrite(self, jaxpr: JaxprT, scope: GraphScope) -> JaxprT:
-        """The jaxpr with its constraints; the same object if it gets none, for JAX's caches."""
+        """Returns ``jaxpr`` with constraints inserted, including in its nested jaxprs.
+
+        ``scope`` is the part of the dataflow graph that describes ``jaxpr``. An unchanged jaxpr is
+        returned as the same object, so that JAX's caches still hit.
+        """
         equations = []
-        moved: _ConstrainedVars = {}
-        for number, equation in enumerate(jaxpr.eqns):
+        cache: _ConstrainedVars = {}
+        for index, equation in enumerate(jaxpr.eqns):
             for body in get_bodies(equation):
-                inner = scope.inner.get((number, body.name, body.branch))
+                inner = scope.inner.get((index, body.name, body.branch))
                 if inner and (new := self.rewrite(body.jaxpr, inner)) is not body.jaxpr:
                     equation = replace_body(equation, body._replace(jaxpr=new))
-            equations += self._constrain_equation(equation, number, scope, moved)
+            equations += self._constrain_equation(equation, index, scope, cache)
         return replace_equations(jaxpr, equations)
 
     def _constrain_equation(
-        self, equation: JaxprEqn, number: int, scope: GraphScope, moved: _ConstrainedVars
+        self, equation: JaxprEqn, index: int, scope: GraphScope, cache: _ConstrainedVars
     ) -> list[JaxprEqn]:
-        if product := scope.matmuls.get(number):
-            specs = self._constraints.for_contraction(product)
-            if get_op_kind(equation) is OpKind.KERNEL and (
-                spec := self._constraints.get_kernel_spec(product)
-            ):
+        """Returns the equations that replace ``equation``, which is at ``index`` in its jaxpr."""
+        if op := scope.matmuls.get(index):
+            specs = self._constraints.for_contraction(op)
+            is_kernel = get_op_kind(equation) is OpKind.KERNEL
+            if is_kernel and (spec := self._constraints.get_kernel_spec(op)):
                 equation = assign_kernel_axes(
                     equation, self._mesh, spec, self._constraints.positions_axis
                 )
+            return self._wrap_in_constraints(equation, op.operands, [op.result], specs, cache)
+        if slice_op := scope.slices.get(index):
+            specs = self._constraints.for_slice(slice_op)
             return self._wrap_in_constraints(
-                equation, product.operands, [product.result], specs, moved
+                equation, dict(enumerate(slice_op.operands)), slice_op.results, specs, cache
             )
-        if cut := scope.slices.get(number):
-            specs = self._constraints.for_slice(cut)
-            return self._wrap_in_constraints(
-                equation, dict(enumerate(cut.operands)), cut.results, specs, moved
-            )
-        if loop := scope.loops.get(number):
-            specs = self._constraints.for_loop(loop, scope.inner[number, "jaxpr", None])
+        if loop := scope.loops.get(index):
+            specs = self._constraints.for_loop(loop, scope.inner[index, "jaxpr", None])
             operands = dict(enumerate((*loop.operands, *loop.stacked)))
-            return self._wrap_in_constraints(equation, operands, loop.results, specs, moved)
+            return self._wrap_in_constraints(equation, operands, loop.results, specs, cache)
         if reshape := self._reshapes.get(id(equation)):
             specs = self._constraints.for_reshape(reshape.operands[0], reshape.results[0])
-            # Calls that share a body share this node, so its arrays may be another call's.
+            # Bypass the cache: calls that share a body also share this node, so its arrays may
+            # belong to another call.
             return self._wrap_in_constraints(
                 equation, {0: reshape.operands[0]}, reshape.results, specs, {}
             )
@@ -91,11 +103,11 @@ class ConstraintInserter:
         operands: Mapping[int, GraphArray],
         results: Sequence[GraphArray],
         specs: ArrayConstraints,
-        moved: _ConstrainedVars,
+        cache: _ConstrainedVars,
     ) -> list[JaxprEqn]:
-        """The equation, after the constraints of its operands and before those of its results."""
+        """Returns the operand constraints, the rewired equation and the result constraints."""
         inputs, outputs = list(equation.invars), list(equation.outvars)
-        # Where axes are Explicit the types determine the layout, and JAX refuses constraints.
+        # With Explicit axes the types determine the sharding, and JAX rejects constraints.
         if (
             not any(specs.values())
             or AxisType.Explicit in get_aval(outputs[0]).sharding.mesh.axis_types
@@ -103,14 +115,15 @@ class ConstraintInserter:
             return [equation]
         before, after = [], []
         for position, array in operands.items():
-            # XLA would move an array twice for two equal chains, in the forward and backward pass.
+            # Reuse an identical chain of constraints. Otherwise XLA would reshard the array twice,
+            # in the forward and in the backward pass.
             key = array, tuple(specs.get(array, ()))
-            if key[1] and key not in moved:
-                moved[key] = inputs[position]
+            if key[1] and key not in cache:
+                cache[key] = inputs[position]
                 for spec in key[1]:
-                    source, moved[key] = moved[key], Var(inputs[position].aval)
-                    before.append(self._make_constraint(equation, source, moved[key], spec))
-            inputs[position] = moved.get(key, inputs[position])
+                    source, cache[key] = cache[key], Var(inputs[position].aval)
+                    before.append(self._make_constraint(equation, source, cache[key], spec))
+            inputs[position] = cache.get(key, inputs[position])
         for position, array in enumerate(results):
             for spec in specs.get(array, ()):
                 target, outputs[position] = outputs[position], Var(outputs[position].aval)
@@ -118,15 +131,19 @@ class ConstraintInserter:
         return [*before, equation.replace(invars=inputs, outvars=outputs), *reversed(after)]
 
     def _make_constraint(self, equation: JaxprEqn, source: Atom, target: Var, spec: P) -> JaxprEqn:
-        """``target = with_sharding_constraint(source, spec)``, at the equation's line."""
+        """Builds ``target = with_sharding_constraint(source, spec)`` at ``equation``'s location."""
         template = self._template(get_shape(source), spec)
         context: dict[str, Any] = {"source_info": equation.source_info, "ctx": equation.ctx}
         return template.replace(invars=[source], outvars=[target], **context)
 
 
 def trace_constraint(mesh: Mesh, shape: tuple[int, ...], spec: P) -> JaxprEqn:
-    """An equation that JAX made itself, because its parameters differ between versions."""
-    # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
+    """Returns a sharding constraint equation to use as a template.
+
+    The equation is traced rather than built by hand, because its parameters differ between JAX
+    versions.
+    """
+    # Inside shard_map the constraint must use the surrounding mesh, which requires a bare spec.
     sharding = spec if manual_axes() else NamedSharding(mesh, spec)
     constrain = jax.make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, sharding))
     return constrain(jax.ShapeDtypeStruct(shape, "float32")).eqns[-1]

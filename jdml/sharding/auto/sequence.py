@@ -1,7 +1,12 @@
-"""The constraints of a step whose positions are split over the axis ``seq``.
+"""Sharding constraints for context parallelism, where the mesh axis ``seq`` shards the sequence.
 
-They are those of ``activations``, with the axis added to each array's dim of positions. Weights
-are replicated along it, and attention's kernel exchanges its arrays itself (``kernel_exchange``).
+This module extends the constraints of ``activations`` by adding ``seq`` to the sequence dimension
+of each array. For a ``[batch, sequence, width]`` activation, the constraint shards dim 0 over
+``fsdp`` as before, and now also dim 1 over ``seq``. A dim that ``seq`` does not divide keeps its
+previous constraint.
+
+Weights are replicated along ``seq``. Attention kernels need full sequences, and run the necessary
+all-to-alls themselves (``jdml.sharding.kernel_exchange``).
 """
 
 import math
@@ -20,13 +25,16 @@ from jdml.tracing.graph import GraphArray, GraphScope, MatmulOp, ScanOp, SliceOp
 
 
 class SequenceConstraints(ActivationConstraints):
-    """The constraints around the contractions, cuts, loops and reshapes of a graph."""
+    """Activation constraints that also shard sequence dimensions over ``seq``.
+
+    Each ``for_*`` method returns, for the arrays of one operation, the chain of specs to apply.
+    """
 
     positions_axis = SEQ
 
-    def __init__(self, partitioning: ContractionPartitioning, positions: SequenceDims) -> None:
+    def __init__(self, partitioning: ContractionPartitioning, sequence_dims: SequenceDims) -> None:
         super().__init__(partitioning)
-        self._sequence_dims = positions
+        self._sequence_dims = sequence_dims
 
     def for_contraction(self, contraction: MatmulOp) -> ArrayConstraints:
         arrays: Iterable[GraphArray] = contraction.arrays
@@ -35,29 +43,36 @@ class SequenceConstraints(ActivationConstraints):
         return self._add_seq_constraints(super().for_contraction(contraction), arrays, contraction)
 
     def get_kernel_spec(self, contraction: MatmulOp) -> P:
-        # Only a placed kernel can exchange positions, so it is placed even without its samples.
+        # A kernel only runs its all-to-alls if it has been assigned mesh axes. So always return a
+        # spec, even if the batch dimension is unknown.
         first = contraction.operands[0]
         spec = super().get_kernel_spec(contraction) or self.placement.make_spec(first, {})
         return spec or _make_unconstrained_spec(first)
 
     def for_slice(self, slice_op: SliceOp) -> ArrayConstraints:
-        """A batch of T + 1 tokens stays whole until it is shifted; XLA would split it unevenly."""
+        """Returns a slice's constraints, keeping indivisible input sequences unsharded.
+
+        XLA would otherwise shard a batch of T + 1 tokens unevenly before it is sliced into inputs
+        and targets.
+        """
         constraints = super().for_slice(slice_op)
         constraints = self._add_seq_constraints(constraints, list(constraints))
         for array in (x for x in slice_op.operands if x in self.placement.graph.batch):
-            if (
-                dims := self._sequence_dims.find_dims(array)
-            ) and not self._sequence_dims.find_divisible_dims(array):
+            dims = self._sequence_dims.find_dims(array)
+            if dims and not self._sequence_dims.find_divisible_dims(array):
                 constraints[array] = [
                     _replace_entry(_make_unconstrained_spec(array), dims[0], None)
                 ]
         return constraints
 
     def for_loop(self, loop: ScanOp, body: GraphScope) -> ArrayConstraints:
-        """A scan over positions gets them whole, or XLA would gather them in every iteration."""
-        # A weight may share its classes with activations, as a table of positions does.
-        of_weights = super().for_loop(loop, body)
-        constraints = self._add_seq_constraints(of_weights, list(of_weights))
+        """Returns a scan's constraints, keeping the scanned dim of sequence inputs unsharded.
+
+        In a scan over the sequence, XLA would otherwise gather the inputs in every iteration.
+        """
+        # A weight can have a sequence dimension too, as positional embeddings do.
+        weight_constraints = super().for_loop(loop, body)
+        constraints = self._add_seq_constraints(weight_constraints, list(weight_constraints))
         for array in loop.stacked:
             if (dim := self._sequence_dims.find_sharded_dim(array)) is not None:
                 spec = self._add_seq_axis(array, _make_unconstrained_spec(array), dim)
@@ -65,36 +80,49 @@ class SequenceConstraints(ActivationConstraints):
         return constraints
 
     def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
-        """If a reshape moves positions to other devices, the axis splits the last dim meanwhile.
+        """Returns constraints for a reshape that would move tokens between devices.
 
-        That takes two all-to-alls. For ``logits.reshape(-1, vocabulary)`` with several samples on
-        a device, XLA would gather all logits instead.
+        During such a reshape ``seq`` shards the last dim instead, which costs two all-to-alls.
+        Without this, XLA would gather all logits for ``logits.reshape(-1, vocabulary)`` when a
+        device holds several examples.
         """
-        graph, marked = self.placement.graph, self._sequence_dims.find_dims
+        graph, find_seq_dims = self.placement.graph, self._sequence_dims.find_dims
         if self._count_outer_blocks(operand) == self._count_outer_blocks(result):
             return {}
-        # Labels have no such dim, but are small. Their split must not spread back into the batch.
-        if marked(operand) == [1] and len(operand.dims) == 2 and len(result.dims) == 1:
-            rows = self.placement.make_spec(operand, self.placement.get_default_layout(operand))
-            return {operand: [_replace_entry(rows, 1, None)]} if rows else {}
+        # Flattened [batch, sequence] labels have no feature dim to shard, but they are small.
+        # Unshard their sequence, so that the result's sharding does not propagate back to the
+        # batch.
+        if find_seq_dims(operand) == [1] and len(operand.dims) == 2 and len(result.dims) == 1:
+            label_spec = self.placement.make_spec(
+                operand, self.placement.get_default_layout(operand)
+            )
+            return {operand: [_replace_entry(label_spec, 1, None)]} if label_spec else {}
         if operand.shape[-1:] != result.shape[-1:]:
             return {}
         constraints = {}
         for array in (operand, result):
             last = len(array.dims) - 1
-            resting = self.placement.make_spec(array, self.placement.get_default_layout(array))
-            if resting is None or last in marked(array) or not graph.depends_on_batch(array):
+            default_spec = self.placement.make_spec(array, self.placement.get_default_layout(array))
+            if (
+                default_spec is None
+                or last in find_seq_dims(array)
+                or not graph.depends_on_batch(array)
+            ):
                 return {}
-            moving = self._add_seq_axis(array, resting, last)
-            if moving == resting:  # the axis does not divide the last dim
+            reshape_spec = self._add_seq_axis(array, default_spec, last)
+            if reshape_spec == default_spec:  # the axis does not divide the last dim
                 return {}
             dim = self._sequence_dims.find_sharded_dim(array)
-            before = [] if dim is None else [self._add_seq_axis(array, resting, dim)]
-            constraints[array] = [*before, moving]
+            before = [] if dim is None else [self._add_seq_axis(array, default_spec, dim)]
+            constraints[array] = [*before, reshape_spec]
         return constraints
 
     def _count_outer_blocks(self, array: GraphArray) -> int | None:
-        """Into how many runs the flattened array is cut before the axis splits each of them."""
+        """Returns the number of contiguous blocks in the flattened array that ``seq`` each shards.
+
+        A reshape that preserves this number moves no tokens between devices. Returns None if the
+        array has no sequence dimension.
+        """
         if not (dims := self._sequence_dims.find_dims(array)):
             return None
         axes = self.placement.get_default_axes(self.dim_groups.get_groups(array)[dims[0]])
@@ -104,22 +132,23 @@ class SequenceConstraints(ActivationConstraints):
         self,
         constraints: ArrayConstraints,
         arrays: Iterable[GraphArray],
-        product: MatmulOp | None = None,
+        op: MatmulOp | None = None,
     ) -> ArrayConstraints:
+        """Returns ``constraints`` with ``seq`` added to the sequence dim of each of ``arrays``."""
         added = {}
         for array in arrays:
-            dim = self._sequence_dims.find_sharded_dim(array, product)
+            dim = self._sequence_dims.find_sharded_dim(array, op)
             if dim is not None and not self.placement.is_constrained(array):
                 specs = constraints.get(array) or [_make_unconstrained_spec(array)]
                 added[array] = [self._add_seq_axis(array, spec, dim) for spec in specs]
         return constraints | added
 
     def _add_seq_axis(self, array: GraphArray, spec: P, dim: int) -> P:
-        """The spec with the axis after the others on this dim, if they divide it together."""
-        others = entry_to_axes(spec[dim])
+        """Appends ``seq`` to the axes of ``spec[dim]``, unless the dim would not be divisible."""
+        other_axes = entry_to_axes(spec[dim])
         if spec[dim] is P.UNCONSTRAINED:
-            others = self.placement.get_default_axes(self.dim_groups.get_groups(array)[dim])
-        axes = (*others, SEQ)
+            other_axes = self.placement.get_default_axes(self.dim_groups.get_groups(array)[dim])
+        axes = (*other_axes, SEQ)
         is_divisible = array.shape[dim] % self.placement.count_shards(axes) == 0
         return _replace_entry(spec, dim, axes_to_entry(axes)) if is_divisible else spec
 

@@ -1,4 +1,22 @@
-"""What ``make_step`` and ``jit_step`` do for a model without annotations."""
+"""The automatic sharding pass that ``make_step`` and ``jit_step`` apply to a training step.
+
+:class:`ActivationPass` traces a function that computes gradients, rewrites its jaxpr, and evaluates
+the result. The rewrites run in this order:
+
+1. Insert sharding constraints on activations (``activations``, ``insert``).
+2. Quantize FSDP's collectives, if the loss requests it (``jdml.sharding.quantized``).
+3. Defer gradient reductions so that each runs once (``jdml.sharding.partial_gradients``).
+4. Work around XLA partitioner bugs (``jdml.sharding.xla_workarounds``).
+
+For example, under FSDP the first rewrite makes XLA gather ``w`` rather than reshard ``x``::
+
+    y = x @ w                                                            # before
+    y = constrain(constrain(x, P("fsdp", None)) @ w, P("fsdp", None))    # after
+
+Apart from quantization, the results are preserved up to rounding. The first rewrite is skipped for
+a model that is already annotated, and the entire pass is skipped under Explicit mesh axes. After
+compilation, :meth:`ActivationPass.check` warns about excessive communication.
+"""
 
 import dataclasses
 import logging
@@ -38,22 +56,26 @@ from jdml.tracing.graph import DataflowGraph
 from jdml.tracing.trace import build_graph_from_call
 
 MAX_FACTOR, MIN_EXCESS = 3, 2**20
-"""A step that sends this many times its floor, and this many bytes more, gets a warning."""
+"""A step gets a warning if it exceeds its minimum traffic by both this factor and these bytes."""
 
 _log = logging.getLogger("jdml.sharding")
 
 _CONTRACTIONS_PER_CONSTRAINT = 4
-"""A model whose rules constrain one activation for this many products is left as it is."""
+"""A model counts as annotated if it has at least one constraint per this many matmuls."""
 
 
 @dataclasses.dataclass(frozen=True)
 class DeferredReductions:
-    """What the caller of a pass does with the gradients (``jdml.sharding.partial_gradients``).
+    """The gradient reductions that the caller of the pass takes over.
+
+    Along ``axes`` the caller keeps one partial (unreduced) gradient per device; see
+    ``jdml.sharding.partial_gradients``.
 
     Attributes:
-      axes: The batch axes along which it keeps their terms apart.
-      are_workers: Whether it never sums them, but gives them to workers.
-      micro_batches: The number of calls whose terms it adds up.
+      axes: The batch axes along which gradients stay unreduced.
+      are_workers: Whether the partial gradients are never summed, because each belongs to a worker
+        of a distributed training method.
+      micro_batches: The number of calls over which the caller accumulates partial gradients.
     """
 
     axes: tuple[str, ...] = ()
@@ -65,13 +87,15 @@ class ActivationPass:
     """Constrains the activations of a step while it is traced, and checks the compiled step.
 
     Args:
-      mesh: The mesh.
-      batch_axes: The axes that split the samples, without those of a surrounding map.
-      rules: The rules of the model's own constraints, if any.
-      constrains: False leaves the activations to the compiler, and keeps the check.
-      only_for_positions: Whether a function whose positions are not split stays as it is.
-      quantizes: Whether the weights that ``quantize_fsdp`` has marked go through its codec.
-      later: The sums that the caller puts off.
+      mesh: The mesh that the step runs on.
+      batch_axes: The mesh axes that shard the batch, except axes that a surrounding ``vmap`` or
+        ``shard_map`` already maps over.
+      rules: The sharding rules for the model's ``constrain`` calls, if any.
+      constrains: If False, the compiler shards the activations; :meth:`check` still works.
+      only_for_positions: If True, constraints are only inserted when the ``seq`` axis shards the
+        sequence dimension.
+      quantizes: Whether to compress the collectives of weights marked by ``quantize_fsdp``.
+      deferred: The gradient reductions that the caller takes over.
     """
 
     def __init__(
@@ -99,41 +123,44 @@ class ActivationPass:
         specs: Sequence[P],
         sample_dims: Sequence[int | None],
     ) -> PyTree:
-        """``function(params, batch, *others)``, which computes gradients or a whole step.
+        """Calls ``function(params, batch, *others)`` with the pass applied.
 
-        ``specs`` has one spec for each leaf of ``params``, and ``sample_dims`` has the dim of the
-        samples for each leaf of the batch, or None for a leaf that they share.
+        ``function`` computes gradients or a full step. ``specs`` has one spec per leaf of
+        ``params``. ``sample_dims`` has the batch dimension of each leaf of ``batch``, or None for a
+        leaf that all examples share.
         """
         if not self.is_needed():
             return function(params, batch, *others)
         return self.evaluate(trace_call(function, params, batch, *others), specs, sample_dims)
 
     def is_needed(self) -> bool:
-        """Whether XLA will partition what is being traced, or a ``vmap`` maps it over an axis."""
+        """Checks whether XLA will partition the traced code, or a ``vmap`` maps it over an axis."""
         return needs_workarounds(self._mesh) and not is_explicit_mesh_set()
 
     def evaluate(
         self, traced: TracedCall, specs: Sequence[P], sample_dims: Sequence[int | None]
     ) -> PyTree:
-        """:meth:`call` for a function that has been traced already."""
+        """Rewrites and evaluates an already traced function; see :meth:`call`."""
         jaxpr, graph = traced.jaxpr, build_graph_from_call(traced, len(specs), sample_dims)
         graph.has_gradients = True
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}
-        positions = None if SEQ in axes else self._find_sequence_dims(graph)
+        sequence_dims = None if SEQ in axes else self._find_sequence_dims(graph)
         is_sharded = count_shards(axes, self._mesh) > 1 and not self._only_for_positions
-        if (positions or is_sharded) and not (self._has_rules and is_annotated(graph)):
+        if (sequence_dims or is_sharded) and not (self._has_rules and is_annotated(graph)):
             sizes = self._mesh.shape
-            placement = ArrayPlacement(graph, specs, sizes, self._batch_axes, positions=positions)
-            division = find_cheapest_partitioning(self._make_costs(placement))
-            # What a shard_map of the model has to send is unknown.
-            self._unchecked = None if graph.num_shard_maps else division
+            placement = ArrayPlacement(
+                graph, specs, sizes, self._batch_axes, positions=sequence_dims
+            )
+            partitioning = find_cheapest_partitioning(self._make_costs(placement))
+            # Skip the traffic check if the model has a shard_map, whose minimum is unknown.
+            self._unchecked = None if graph.num_shard_maps else partitioning
             if self._constrains:
-                wanted = (
-                    SequenceConstraints(division, positions)
-                    if positions
-                    else ActivationConstraints(division)
+                constraints = (
+                    SequenceConstraints(partitioning, sequence_dims)
+                    if sequence_dims
+                    else ActivationConstraints(partitioning)
                 )
-                jaxpr = ConstraintInserter(wanted, self._mesh).rewrite(jaxpr, graph.scope)
+                jaxpr = ConstraintInserter(constraints, self._mesh).rewrite(jaxpr, graph.scope)
         jaxpr = self._rewrite_reductions(
             jaxpr, graph, StepLayout(specs, self._mesh, self._batch_axes)
         )
@@ -151,7 +178,7 @@ class ActivationPass:
     def _rewrite_reductions(
         self, jaxpr: core.ClosedJaxpr, graph: DataflowGraph, layout: StepLayout
     ) -> core.ClosedJaxpr:
-        """Sums each gradient once: along the axes that shard weights, and then the others."""
+        """Makes each gradient be reduced once: over the axes that shard weights, then the rest."""
         axes = self._deferred.axes or layout.replica_axes
         if self._quantizes:
             jaxpr = quantize_collectives(jaxpr, graph, layout, axes)
@@ -164,54 +191,57 @@ class ActivationPass:
         return jaxpr
 
     def _find_sequence_dims(self, graph: DataflowGraph) -> SequenceDims | None:
-        """The positions of a graph with jdml's attention, if ``seq`` is there to split them."""
-        parts = self._mesh.shape.get(SEQ, 1)
-        if parts == 1 or not self._constrains or _is_axis_bound(SEQ):
+        """Returns the sequence dims; None without a usable ``seq`` axis or jdml's attention."""
+        axis_size = self._mesh.shape.get(SEQ, 1)
+        if axis_size == 1 or not self._constrains or _is_axis_bound(SEQ):
             return None
-        positions = SequenceDims(graph, parts)
-        return positions if positions.max_length else None
+        sequence_dims = SequenceDims(graph, axis_size)
+        return sequence_dims if sequence_dims.max_length else None
 
     def check(
         self, compile: Callable[[], jax.stages.Compiled], steps: int = 1, micro_batches: int = 1
     ) -> None:
-        """Warns, once, if the program that was traced last sends or computes too much.
+        """Warns once if the most recently traced program communicates or computes too much.
 
-        It has this number of steps, each of which calls the function for each micro-batch.
+        Args:
+          compile: Returns the compiled program; only called if there is something to check.
+          steps: The number of training steps in the program.
+          micro_batches: The number of times that each step calls the traced function.
         """
-        division, self._unchecked = self._unchecked, None
-        if division is None:
+        partitioning, self._unchecked = self._unchecked, None
+        if partitioning is None:
             return
-        placement = division.placement
-        if excess := self._describe_excess_traffic(compile(), division, steps, micro_batches):
+        placement = partitioning.placement
+        if excess := self._describe_excess_traffic(compile(), partitioning, steps, micro_batches):
             warn_once_per_job(f"{excess} {self._suggest_remedy(placement)}")
         elif "fsdp" in placement.model_axes:
-            # A small model stays below the warning's limit, but would not when it grows.
+            # A small model stays below the traffic threshold, but a larger one would not.
             remedy = self._suggest_remedy(placement)
             log_once_per_job(_log, "The axis 'fsdp' shards weights, but not the batch. %s", remedy)
-        elif undivided := traffic.describe_replicated_work(division):
-            log_once_per_job(_log, "%s", undivided)
+        elif replicated_work := traffic.describe_replicated_work(partitioning):
+            log_once_per_job(_log, "%s", replicated_work)
 
     def _describe_excess_traffic(
         self,
         compiled: jax.stages.Compiled,
-        division: ContractionPartitioning,
+        partitioning: ContractionPartitioning,
         steps: int,
         micro_batches: int,
     ) -> str | None:
-        """Names the largest exchange of a program that sends several times its floor."""
-        exchanges = traffic.find_loss_collectives(compiled, division.placement, self._mesh)
-        sent = traffic.total_bytes(x for x, _ in exchanges) / steps
-        floor = traffic.min_bytes_over_batch_axes(division) + traffic.min_bytes_over_model_axes(
-            division
-        )
-        floor = (floor + traffic.min_bytes_over_seq_axis(division)) * micro_batches
-        if sent < max(MAX_FACTOR * floor, floor + MIN_EXCESS):
+        """Returns a warning that names the largest collective, or None if the traffic is fine."""
+        collectives = traffic.find_loss_collectives(compiled, partitioning.placement, self._mesh)
+        sent = traffic.total_bytes(x for x, _ in collectives) / steps
+        batch_bytes = traffic.min_bytes_over_batch_axes(partitioning)
+        minimum = batch_bytes + traffic.min_bytes_over_model_axes(partitioning)
+        minimum = (minimum + traffic.min_bytes_over_seq_axis(partitioning)) * micro_batches
+        if sent < max(MAX_FACTOR * minimum, minimum + MIN_EXCESS):
             return None
-        largest, where = max(exchanges, key=lambda pair: traffic.total_bytes(pair[:1]))
+        largest, where = max(collectives, key=lambda pair: traffic.total_bytes(pair[:1]))
         return (
-            f"A device sends {format_bytes(sent)} in each step, where {format_bytes(floor)} would "
-            f"do. The largest exchange is the {largest.kind} over {' × '.join(largest.axes or ())} "
-            f"at {where}, with {format_bytes(traffic.total_bytes([largest]) / steps)}."
+            f"A device sends {format_bytes(sent)} in each step, where {format_bytes(minimum)} "
+            f"would do. The largest exchange is the {largest.kind} over "
+            f"{' × '.join(largest.axes or ())} at {where}, "
+            f"with {format_bytes(traffic.total_bytes([largest]) / steps)}."
         )
 
     def _suggest_remedy(self, placement: ArrayPlacement) -> str:
@@ -233,7 +263,7 @@ class ActivationPass:
 
 
 def _is_axis_bound(axis: str) -> bool:
-    """Whether a surrounding ``vmap`` or ``shard_map`` runs over the axis, as over workers."""
+    """Checks whether a surrounding ``vmap`` or ``shard_map`` maps over ``axis``."""
     try:
         jax.lax.axis_size(axis)
     except NameError:
@@ -242,6 +272,7 @@ def _is_axis_bound(axis: str) -> bool:
 
 
 def is_annotated(graph: DataflowGraph) -> bool:
-    """Whether the model constrains its activations throughout, as ``Transformer`` does."""
-    num_constraints = len(graph.constraints) // 2 + graph.num_shard_maps  # operands and results
+    """Checks whether the model constrains its activations throughout, as ``Transformer`` does."""
+    # The graph lists each constraint twice, for its operand and for its result.
+    num_constraints = len(graph.constraints) // 2 + graph.num_shard_maps
     return num_constraints * _CONTRACTIONS_PER_CONSTRAINT >= len(graph.matmuls)

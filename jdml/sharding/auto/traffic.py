@@ -1,4 +1,14 @@
-"""What a step needs to send, what its compiled program sends, and which work stays undivided."""
+"""Estimates a step's minimum communication, and finds wasted communication and computation.
+
+The ``min_bytes_*`` functions estimate from the dataflow graph how much a well-sharded step has to
+send. :func:`find_loss_collectives` lists what the compiled program really sends, and
+:func:`describe_replicated_work` reports matmuls that several devices compute redundantly.
+``ActivationPass.check`` uses them for warnings, and ``explain_specs`` for its report.
+
+A *contraction* is a matmul, a convolution or an embedding lookup. *Batch axes* are the mesh axes
+that shard the batch, *model axes* shard weights but not the batch (tensor parallelism), and ``seq``
+shards the sequence.
+"""
 
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -14,172 +24,186 @@ from jdml.sharding.programs.resharding import find_source_locations
 from jdml.tracing.graph import GraphArray, GraphNode, ImpliedCollective, MatmulOp
 
 UPDATE_SCOPE = "jdml.update"
-"""The ``jax.named_scope`` of the chain's update, whose exchanges are not those of the loss."""
+"""The ``jax.named_scope`` of the Optax update, whose collectives do not count toward the loss."""
 
 MAX_REPETITION, MIN_REPEATED_FLOPS = 1.25, 10**9
-"""A device that computes this many times its share, and this many operations more, is reported."""
+"""Replicated work is reported if it exceeds an even share by both this factor and these FLOPs."""
 
 
-def min_bytes_over_batch_axes(division: ContractionPartitioning) -> int:
-    """Bytes that a device sends in a step over the batch axes, at best.
+def min_bytes_over_batch_axes(partitioning: ContractionPartitioning) -> int:
+    """Returns the minimum bytes that a device sends per step over the batch axes.
 
-    These are the moves of the contractions (see ``costs``), and what the other operations exchange
-    between samples, such as a sort of all of them.
+    This counts the resharding around contractions (see ``costs``), and the collectives of other
+    operations that mix examples, such as a sort along the batch.
     """
-    graph, classes = division.placement.graph, division.dim_groups
+    graph, dim_groups = partitioning.placement.graph, partitioning.dim_groups
     total = 0.0
-    for product in division.contractions:
-        # A differentiated graph shows each matmul three times, and each look-up twice.
-        times = 1 if not graph.has_gradients else 2 if product.kind == "lookup" else 3
-        total += division.count_sent_bytes(product) / times
-    parts = division.placement.count_shards(division.placement.batch_axes)
-    # An operation may have several dims of samples, but exchanges its array only once.
-    between = {
-        x.array: x for x in classes.collectives if classes.group_by_dim[x.dim] in classes.batch
+    for op in partitioning.contractions:
+        # The cost already includes the backward pass, but a differentiated graph contains each
+        # matmul three times and each lookup twice.
+        occurrences = 1 if not graph.has_gradients else 2 if op.kind == "lookup" else 3
+        total += partitioning.count_sent_bytes(op) / occurrences
+    num_shards = partitioning.placement.count_shards(partitioning.placement.batch_axes)
+    # An array with several batch dims is still only sent once.
+    across_examples = {
+        x.array: x
+        for x in dim_groups.collectives
+        if dim_groups.group_by_dim[x.dim] in dim_groups.batch
     }
-    for exchange in between.values():
-        size = division.placement.shard_bytes(exchange.array, {})
-        total += _count_sent_bytes(exchange, size, parts, division)
-    # A weight outside of all contractions, such as a table of positions, is gathered and summed.
-    placement = division.placement
-    arrays = (array for product in division.contractions for array in product.arrays)
+    for exchange in across_examples.values():
+        size = partitioning.placement.shard_bytes(exchange.array, {})
+        total += _count_sent_bytes(exchange, size, num_shards, partitioning)
+    # A weight that no contraction uses, such as a positional embedding, is all-gathered and its
+    # gradient is reduced.
+    placement = partitioning.placement
+    arrays = (array for op in partitioning.contractions for array in op.arrays)
     contracted = {
         w
         for x in filter(placement.is_weight_like, arrays)
         for w in placement.find_matching_weights(x)
     }
     for weight in (x for x in graph.weights if x not in contracted and x.dims):
-        total += sum(division.costs.compute_bytes(weight, {}, placement.batch_axes))
+        total += sum(partitioning.costs.compute_bytes(weight, {}, placement.batch_axes))
     return round(total)
 
 
-def min_bytes_over_model_axes(division: ContractionPartitioning) -> int:
-    """Bytes that a device sends in a step for the classes that ``infer_specs`` would choose."""
-    placement = division.placement
-    parts = placement.count_shards(placement.model_axes)
-    groups = placement.count_shards(placement.batch_axes) * placement.num_workers
+def min_bytes_over_model_axes(partitioning: ContractionPartitioning) -> int:
+    """Returns the bytes a device sends per step under the tensor parallelism of ``infer_specs``."""
+    placement = partitioning.placement
+    num_shards = placement.count_shards(placement.model_axes)
+    batch_shards = placement.count_shards(placement.batch_axes) * placement.num_workers
     total = 0.0
-    for exchange in find_model_exchanges(placement.graph, parts):
+    for exchange in find_model_exchanges(placement.graph, num_shards):
         array = exchange.array
-        size = array.num_bytes / (groups if placement.dim_groups.has_batch_dim(array) else 1)
-        total += _count_sent_bytes(exchange, size, parts, division)
+        size = array.num_bytes / (batch_shards if placement.dim_groups.has_batch_dim(array) else 1)
+        total += _count_sent_bytes(exchange, size, num_shards, partitioning)
     return round(total)
 
 
-def min_bytes_over_seq_axis(division: ContractionPartitioning) -> int:
-    """Bytes that a device sends in a step over ``seq``, for a graph with its gradients.
+def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
+    """Returns the minimum bytes that a device sends per step over ``seq``.
 
-    These are attention's all-to-alls, and the sums over the positions, such as the gradients.
+    This counts attention's all-to-alls, and reductions over the sequence such as weight gradients.
+    The graph must include the backward pass.
     """
-    placement, positions = division.placement, division.placement.positions
-    if positions is None:
+    placement, sequence_dims = partitioning.placement, partitioning.placement.positions
+    if sequence_dims is None:
         return 0
 
     def size(array: GraphArray) -> float:
-        return placement.shard_bytes(
-            array, placement.get_default_layout(array)
-        ) * division.costs.get_widening_factor(array)
+        num_bytes = placement.shard_bytes(array, placement.get_default_layout(array))
+        return num_bytes * partitioning.costs.get_widening_factor(array)
 
     total = 2 * sum(size(weight) for weight in placement.graph.weights if weight.dims)
-    for product in filter(positions.is_sharded, placement.graph.matmuls):
-        if node := positions.kernels.get(product.result):
+    for op in filter(sequence_dims.is_sharded, placement.graph.matmuls):
+        if node := sequence_dims.kernels.get(op.result):
             arrays = list(filter(is_sequence_sharded, (*node.operands, *node.results)))
             padding = get_head_partition(node, placement).padding_factor
-            total += product.repeats * padding * sum(map(size, arrays))
-        elif positions.find_sharded_dim(product.result, product) is None:
-            # An array that rests split, such as the output for a strip of queries, is summed whole.
-            parts = positions.axis_size if positions.find_divisible_dims(product.result) else 1
-            total += product.repeats * 2 * parts * size(product.result)
-    return round(total * (1 - 1 / positions.axis_size))
+            total += op.repeats * padding * sum(map(size, arrays))
+        elif sequence_dims.find_sharded_dim(op.result, op) is None:
+            # The result is a partial sum. It is all-reduced at full length even if it is otherwise
+            # sharded by sequence, as the output of a query block is.
+            num_shards = (
+                sequence_dims.axis_size if sequence_dims.find_divisible_dims(op.result) else 1
+            )
+            total += op.repeats * 2 * num_shards * size(op.result)
+    return round(total * (1 - 1 / sequence_dims.axis_size))
 
 
 def get_head_partition(
     kernel: GraphNode, placement: ArrayPlacement, micro_batches: int = 1
 ) -> HeadPartition:
-    """How ``seq`` shares out the samples and heads that the other axes leave to a device."""
-    query, classes = kernel.operands[0], placement.dim_groups
+    """Returns the partition of an attention kernel's examples and heads over ``seq``.
+
+    The partition applies to the shard that the other mesh axes leave on a device.
+    """
+    query, dim_groups = kernel.operands[0], placement.dim_groups
     shape = []
-    for c, size, _ in zip(
-        classes.get_groups(query), query.shape, kernel.params["axes"], strict=False
+    for group, size, _ in zip(
+        dim_groups.get_groups(query), query.shape, kernel.params["axes"], strict=False
     ):
-        parts = placement.count_shards(placement.get_default_axes(c))
-        parts *= micro_batches if c in classes.batch else 1
-        shape.append(size if size % parts else size // parts)
+        num_shards = placement.count_shards(placement.get_default_axes(group))
+        num_shards *= micro_batches if group in dim_groups.batch else 1
+        shape.append(size if size % num_shards else size // num_shards)
     return HeadPartition.from_shape(shape, placement.sizes[SEQ])
 
 
 def _count_sent_bytes(
-    exchange: ImpliedCollective, size: float, parts: int, division: ContractionPartitioning
+    exchange: ImpliedCollective, size: float, num_shards: int, partitioning: ContractionPartitioning
 ) -> float:
-    once = size * division.costs.get_widening_factor(exchange.array) * (1 - 1 / parts)
+    """Returns the bytes per device of all repeats of a collective on an array of ``size`` bytes."""
+    once = size * partitioning.costs.get_widening_factor(exchange.array) * (1 - 1 / num_shards)
     return once * exchange.repeats * (2 if exchange.is_sum else 1)
 
 
 def find_loss_collectives(
     compiled: Any, placement: ArrayPlacement, mesh: AnyMesh
 ) -> list[tuple[Collective, str]]:
-    """The exchanges over the placement's axes outside the update, with their source."""
+    """Returns ``(collective, "file:line")`` for the collectives of the forward and backward pass.
+
+    Collectives in the optimizer update, or over axes that ``placement`` does not use, are left out.
+    """
     text, axes = compiled.as_text(), {*placement.batch_axes, *placement.model_axes}
     axes |= {SEQ} if placement.positions else set()
-    listed = [x for x in collectives(compiled, mesh) if x.axes and axes.issuperset(x.axes)]
-    sources = zip(listed, find_source_locations(text, [x.name for x in listed]), strict=True)
+    relevant = [x for x in collectives(compiled, mesh) if x.axes and axes.issuperset(x.axes)]
+    sources = zip(relevant, find_source_locations(text, [x.name for x in relevant]), strict=True)
     return [(x, where) for x, (where, operation) in sources if UPDATE_SCOPE not in operation]
 
 
 def total_bytes(listed: Iterable[Collective]) -> int:
-    """What a device sends in these exchanges; a loop of unknown length counts once."""
+    """Returns the bytes that a device sends in the collectives; unknown trip counts count as 1."""
     return sum(bytes_per_axis(listed, unknown_count=1).values())
 
 
 class _ReplicatedWork(NamedTuple):
-    """A contraction, the axes along which devices repeat it, and the operations of each device."""
+    """A contraction, the mesh axes along which it is replicated, and its FLOPs per device."""
 
     contraction: MatmulOp
     axes: list[str]
     flops: float
 
 
-def describe_replicated_work(division: ContractionPartitioning) -> str | None:
-    """Names the largest contraction that devices repeat, if they repeat much of the work."""
-    placement, classes = division.placement, division.dim_groups
+def describe_replicated_work(partitioning: ContractionPartitioning) -> str | None:
+    """Returns a message about the largest replicated contraction, or None if little is wasted."""
+    placement, dim_groups = partitioning.placement, partitioning.dim_groups
     model_axes = placement.model_axes | (
         {"model"} if placement.sizes.get("model", 1) > 1 else set()
     )
-    positions = placement.positions
-    of_positions = [SEQ] if positions else []
-    all_axes = dict.fromkeys((*placement.batch_axes, *of_positions, *sorted(model_axes)))
-    listed = []
-    for product in placement.graph.matmuls:
-        dividing = set(division.get_compute_layout(product))
-        for array in product.arrays:
-            dividing.update(*map(placement.get_model_axes, classes.get_groups(array)))
-        if positions and positions.is_sharded(product):
-            dividing.add(SEQ)
-        idle = [axis for axis in all_axes if axis not in dividing]
-        listed.append(
-            _ReplicatedWork(product, idle, product.flops / placement.count_shards(dividing))
+    sequence_dims = placement.positions
+    seq_axes = [SEQ] if sequence_dims else []
+    all_axes = dict.fromkeys((*placement.batch_axes, *seq_axes, *sorted(model_axes)))
+    work = []
+    for op in placement.graph.matmuls:
+        sharding_axes = set(partitioning.get_compute_layout(op))
+        for array in op.arrays:
+            sharding_axes.update(*map(placement.get_model_axes, dim_groups.get_groups(array)))
+        if sequence_dims and sequence_dims.is_sharded(op):
+            sharding_axes.add(SEQ)
+        replica_axes = [axis for axis in all_axes if axis not in sharding_axes]
+        work.append(
+            _ReplicatedWork(op, replica_axes, op.flops / placement.count_shards(sharding_axes))
         )
-    share = sum(x.contraction.flops for x in listed) / placement.count_shards(all_axes)
-    flops = sum(x.flops for x in listed)
+    share = sum(x.contraction.flops for x in work) / placement.count_shards(all_axes)
+    flops = sum(x.flops for x in work)
     if flops < max(MAX_REPETITION * share, share + MIN_REPEATED_FLOPS):
         return None
-    product, axes, _ = max((x for x in listed if x.axes), key=lambda x: x.flops)
-    shapes = " and ".join(str(list(array.shape)) for array in product.operands.values())
-    line = next(x.line for x in placement.graph.nodes if product.result in x.results)
+    op, axes, _ = max((x for x in work if x.axes), key=lambda x: x.flops)
+    shapes = " and ".join(str(list(array.shape)) for array in op.operands.values())
+    line = next(x.line for x in placement.graph.nodes if op.result in x.results)
     if model_axes.issuperset(axes):
         size = placement.count_shards(axes)
-        weights = filter(placement.is_weight_like, product.arrays)
+        weights = filter(placement.is_weight_like, op.arrays)
         largest = max((length for weight in weights for length in weight.shape), default=0)
         remedy = "Give these devices to 'fsdp'"
         remedy += f", or pad the {largest} to a multiple of {size}." if largest % size else "."
-    elif positions and SEQ in axes:
+    elif sequence_dims and SEQ in axes:
         remedy = f"It has no positions that {SEQ!r} can split; give these devices to 'fsdp'."
-    elif any(map(classes.has_batch_dim, product.arrays)):
+    elif any(map(dim_groups.has_batch_dim, op.arrays)):
         remedy = f"Use a multiple of {placement.count_shards(placement.batch_axes)} samples."
     else:
-        remedy = "It has no dim that is known to number samples; see sample_dims."
+        remedy = "It has no known batch dimension; see sample_dims."
     return (
         f"A device computes {flops / share:.1f} times its share. The largest part is the "
-        f"{'convolution' if product.kind == 'convolution' else 'matmul'} of {shapes}"
+        f"{'convolution' if op.kind == 'convolution' else 'matmul'} of {shapes}"
         f" at {line}, which is repeated along {' × '.join(axes)}. {remedy}"
     )

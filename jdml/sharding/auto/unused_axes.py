@@ -1,4 +1,9 @@
-"""Finds the mesh axes that shard no argument of a step, and that its operations do not name."""
+"""Detects mesh axes that a training step does not use.
+
+All devices along an unused axis do the same work, which is usually a configuration mistake. An axis
+is unused if it shards no argument (:func:`find_non_sharding_axes`) and no jaxpr equation refers to
+it (:func:`find_unreferenced_axes`). ``make_step`` and ``jit_step`` report such axes.
+"""
 
 import difflib
 from collections.abc import Iterable
@@ -21,13 +26,13 @@ _USUAL_USES = {
 
 
 def find_non_sharding_axes(mesh: Mesh, used: Iterable[str], arrays: PyTree) -> tuple[str, ...]:
-    """Axes longer than 1 that are not in ``used`` and over which no array is sharded."""
+    """Returns the mesh axes of size > 1 that are not in ``used`` and shard none of ``arrays``."""
     taken = set(used).union(*(_get_spec_axes(get_array_spec(x)) for x in jax.tree.leaves(arrays)))
     return tuple(a for a, size in mesh.shape.items() if size > 1 and a not in taken)
 
 
 def find_unreferenced_axes(axes: Iterable[str], equations: Iterable[JaxprEqn]) -> list[str]:
-    """Those of the axes that no constraint, spec, type or collective of the equations names."""
+    """Returns the ``axes`` that no equation uses in a constraint, spec, type or collective."""
     named: set[str | None] = set()
     for equation in equations:
         params = equation.params
@@ -43,17 +48,20 @@ def find_unreferenced_axes(axes: Iterable[str], equations: Iterable[JaxprEqn]) -
 
 
 def explain_unused_axis(mesh: Mesh, axis: str, batch_option: str) -> str:
-    """What an unused axis costs, and the remedies; ``for_batch`` would shard the batch over it."""
+    """Returns a message with the cost of an unused axis and the possible fixes.
+
+    ``batch_option`` is the caller's argument that would shard the batch over the axis, as text.
+    """
     size = mesh.shape[axis]
     others = {a: n for a, n in mesh.shape.items() if a != axis}
-    usual = f"{_USUAL_USES[axis]} Otherwise shard" if axis in _USUAL_USES else "Shard"
+    hint = f"{_USUAL_USES[axis]} Otherwise shard" if axis in _USUAL_USES else "Shard"
     missing = sorted({"data", "fsdp", "model"} - set(mesh.shape))
     if nearest := difflib.get_close_matches(axis.lower(), missing, n=1):
-        usual = f"Did you mean {nearest[0]!r}? Otherwise shard"
+        hint = f"Did you mean {nearest[0]!r}? Otherwise shard"
     return (
-        f"All {size} devices along it do the same work and store the same arrays. {usual} the "
-        f"batch over it ({batch_option}), or parameters (specs, rules), or build the mesh without it: "
-        f"make_mesh({others or {'data': size}})."
+        f"All {size} devices along it do the same work and store the same arrays. {hint} the "
+        f"batch over it ({batch_option}), or parameters (specs, rules), or build the mesh "
+        f"without it: make_mesh({others or {'data': size}})."
     )
 
 

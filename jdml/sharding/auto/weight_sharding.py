@@ -1,9 +1,18 @@
-"""Chooses the classes of dims that the axis ``model`` splits, and a dim for ``fsdp``.
+"""Chooses a ``PartitionSpec`` for each weight: tensor parallelism over ``model``, then FSDP.
 
-Splitting a class divides the products and the weights that have it. In each such product, the one
-array without the class is summed over the devices: the result in the forward pass, or an operand's
-gradient in the backward pass. Megatron's pairs (Shoeybi et al., 2019) are the classes for which
-these arrays are smallest, so a greedy choice by benefit for each byte finds them.
+This is the search behind ``infer_specs``. It works on *dimension groups*: sets of array dimensions
+that must be sharded together, identified by a ``DimId``. Sharding a group over ``model`` partitions
+all weights and *contractions* (matmuls, convolutions, embedding lookups) that have it. In each such
+contraction, the one array without the group must be all-reduced: the result in the forward pass, or
+an operand's gradient in the backward pass. These collectives are called *exchanges* below.
+
+The search greedily picks the groups that partition the most work per byte sent. This finds
+Megatron's column- and row-parallel pairs (Shoeybi et al., 2019), whose all-reduced arrays are the
+smallest. ``fsdp`` then shards one dim of each large weight, preferably a different one.
+
+For ``relu(x @ up) @ down`` the hidden dimension is the cheapest group, so ``up`` gets ``P("fsdp",
+"model")`` and ``down`` gets ``P("model", "fsdp")``. An unknown primitive is assumed to need its
+arrays unsharded, which raises the cost of their groups.
 """
 
 import collections
@@ -30,40 +39,48 @@ from jdml.tracing.graph import (
 )
 
 MIN_SIZE = 2**16
-"""FSDP leaves weights with fewer elements whole, as ``infer_fsdp`` does."""
+"""FSDP does not shard weights with fewer elements; the same default as in ``infer_fsdp``."""
 
 _MAX_RELATIVE_COST = 2.5
-"""A class stays whole if its share of the bytes is more than this many times its share of the work
-and the weights. This excludes the width of the residual stream once the layers are split."""
+"""A group stays unsharded if its cost is more than this many times the average cost.
+
+This excludes the width of the residual stream once the layers are sharded.
+"""
 
 _MAX_EXPANSION = 8
-"""A product whose result is this many times its input is never split by its terms, which would sum
-that result. This is the head of a vocabulary that the axis does not divide."""
+"""A matmul that expands its input by this factor is never sharded along its contracting dim.
+
+That would all-reduce the large result. The typical case is an output head whose vocabulary size is
+not divisible by the axis size.
+"""
 
 
 class WeightShard(NamedTuple):
-    """A device's part of a weight under ``model``; ``sizes`` has 1 for dims that stay whole."""
+    """One device's shard of a weight after tensor parallelism, before FSDP.
+
+    ``sizes`` is the shard's shape, with 1 for each dim that FSDP must not shard.
+    """
 
     num_bytes: float
     sizes: tuple[int, ...]
 
     def fsdp_dims(self, fsdp: int) -> list[int]:
-        """The dims that an axis ``fsdp`` of this size can split."""
+        """Returns the indices of the dims that an ``fsdp`` axis of the given size can shard."""
         return [i for i, size in enumerate(self.sizes) if fsdp > 1 and size % fsdp == 0]
 
 
 @dataclasses.dataclass(frozen=True)
 class WeightSharding:
-    """How a graph is divided on one mesh.
+    """The weight specs chosen for one mesh, with their computation and communication.
 
     Attributes:
-      specs: The spec of each of the graph's weights.
-      flops: Operations of all products in the traced function, on all devices together.
-      divided_flops: Those of them that ``model`` divides.
-      exchanges: What is summed or gathered over ``model``, in the forward and the backward pass.
-      classes: The classes for this mesh.
-      split: The classes that ``model`` splits, the best first.
-      weight_parts: What ``model`` leaves of each weight.
+      specs: One spec for each of the graph's weights.
+      flops: The FLOPs of all contractions in the traced function, over all devices.
+      sharded_flops: The portion of ``flops`` that is partitioned over ``model``.
+      exchanges: The all-reduces and all-gathers over ``model``, forward and backward.
+      dim_groups: The dimension groups for this size of ``model``.
+      sharded_groups: Each group that ``model`` shards → its rank, with 0 for the first chosen.
+      weight_shards: Each weight's shard under ``model`` alone.
     """
 
     specs: list[P]
@@ -76,159 +93,181 @@ class WeightSharding:
     _roles: dict[GraphArray, tuple[str | None, ...]] = dataclasses.field(default_factory=dict)
 
     def get_dim_roles(self, array: GraphArray) -> tuple[str | None, ...]:
-        """``"batch"``, ``"model"`` or None for each dim of an activation."""
+        """Returns ``"batch"``, ``"model"`` or None for each dim of an activation."""
         if array not in self._roles:
             self._roles[array] = tuple(self._find_roles(array))
         return self._roles[array]
 
     def _find_roles(self, array: GraphArray) -> list[str | None]:
-        classes = self.dim_groups.get_groups(array)
-        roles: list[str | None] = [None] * len(classes)
-        if (position := _find_model_dim(classes, self.sharded_groups)) is not None:
+        groups = self.dim_groups.get_groups(array)
+        roles: list[str | None] = [None] * len(groups)
+        if (position := _find_model_dim(groups, self.sharded_groups)) is not None:
             roles[position] = "model"
         if self.dim_groups.has_batch_dim(array):
-            roles[[c in self.dim_groups.batch for c in classes].index(True)] = "batch"
+            roles[[group in self.dim_groups.batch for group in groups].index(True)] = "batch"
         return roles
 
 
 def choose_weight_sharding(
     graph: DataflowGraph, sizes: Mapping[str, int], min_size: int = MIN_SIZE
 ) -> WeightSharding:
-    """Divides a graph for these sizes of ``"data"``, ``"fsdp"`` and ``"model"``; 1 if absent."""
+    """Chooses the spec of every weight in ``graph``.
+
+    Args:
+      graph: The dataflow graph of a loss.
+      sizes: The sizes of the mesh axes ``"data"``, ``"fsdp"`` and ``"model"``; 1 if absent.
+      min_size: FSDP does not shard weights with fewer elements.
+    """
     search, fsdp = _TensorParallelSearch(graph, sizes.get("model", 1)), sizes.get("fsdp", 1)
     specs = [search.make_spec(weight, fsdp, min_size) for weight in graph.weights]
     if fsdp > 1:
-        wanted = _find_preferred_fsdp_dims(
-            ArrayPlacement(graph, specs, sizes, ["fsdp"], sizes.get("data", 1))
-        )
-        specs = [search.make_spec(x, fsdp, min_size, wanted.get(x)) for x in graph.weights]
-    divided = search.count_sharded_flops()
-    parts = [search.get_weight_shard(weight, min_size) for weight in graph.weights]
+        placement = ArrayPlacement(graph, specs, sizes, ["fsdp"], sizes.get("data", 1))
+        preferred = _find_preferred_fsdp_dims(placement)
+        specs = [search.make_spec(x, fsdp, min_size, preferred.get(x)) for x in graph.weights]
+    sharded_flops = search.count_sharded_flops()
+    shards = [search.get_weight_shard(weight, min_size) for weight in graph.weights]
     return WeightSharding(
         specs,
         search.flops,
-        divided,
+        sharded_flops,
         search.exchanges,
         search.dim_groups,
         search.sharded_groups,
-        parts,
+        shards,
     )
 
 
 def find_model_exchanges(graph: DataflowGraph, axis_size: int) -> list[ImpliedCollective]:
-    """The ``exchanges`` of the choice for an axis ``model`` of this size."""
+    """Returns the collectives of the best tensor parallelism over ``axis_size`` devices."""
     return _TensorParallelSearch(graph, axis_size).exchanges
 
 
 def _find_preferred_fsdp_dims(placement: ArrayPlacement) -> dict[GraphArray, int]:
-    """For each weight that is not gathered, the dim along which ``fsdp`` should store it."""
-    staying = ContractionPartitioning(
-        ReshardCosts(placement, can_place_weights=True)
-    ).find_stationary_weights()
+    """Returns the dim that ``fsdp`` should shard, for each weight that is cheaper not to gather."""
+    costs = ReshardCosts(placement, can_place_weights=True)
+    stationary = ContractionPartitioning(costs).find_stationary_weights()
     return {
         weight: position
-        for weight, layout in staying.items()
-        for position, c in enumerate(placement.dim_groups.get_groups(weight))
-        if c == layout["fsdp"]
+        for weight, layout in stationary.items()
+        for position, group in enumerate(placement.dim_groups.get_groups(weight))
+        if group == layout["fsdp"]
     }
 
 
 def count_exchange_bytes(exchanges: Iterable[ImpliedCollective]) -> int:
-    """Bytes of the exchanges on many devices: an all-reduce sends twice what a gather sends."""
+    """Returns the bytes sent on a large axis, where an all-reduce costs twice an all-gather."""
     return sum(x.array.num_bytes * x.repeats * (2 if x.is_sum else 1) for x in exchanges)
 
 
-def _find_model_dim(classes: Sequence[DimId], split: Mapping[DimId, int]) -> int | None:
-    """The dim whose class was chosen first; of two in one class, the last, a kernel's output."""
-    ranked = [(split[c], -position) for position, c in enumerate(classes) if c in split]
+def _find_model_dim(groups: Sequence[DimId], ranks: Mapping[DimId, int]) -> int | None:
+    """Returns the index of the dim that ``model`` shards, given each dim's group; or None.
+
+    The group with the best rank wins. If two dims are in that group, the last wins, which is the
+    output dim of a kernel.
+    """
+    ranked = [(ranks[group], -position) for position, group in enumerate(groups) if group in ranks]
     return -min(ranked)[1] if ranked else None
 
 
 class _TensorParallelSearch:
-    """The greedy choice; ``split`` maps each chosen class to its rank."""
+    """A greedy search for the dimension groups to shard over ``model``, run by the constructor.
 
-    def __init__(self, graph: DataflowGraph, parts: int) -> None:
+    Attributes:
+      sharded_groups: Each chosen group → its rank, with 0 for the first chosen.
+      exchanges: The collectives that the chosen groups require.
+      num_weights: The total number of elements in all weights.
+      contractions: Group → the contractions that have it.
+      weights: Group → the weights that have it.
+      other_exchanges: Group → the collectives outside of contractions if it is sharded.
+    """
+
+    def __init__(self, graph: DataflowGraph, axis_size: int) -> None:
         self.graph = graph
-        self.axis_size = parts
-        self.dim_groups = classes = graph.get_dim_groups(parts)
+        self.axis_size = axis_size
+        self.dim_groups = dim_groups = graph.get_dim_groups(axis_size)
         self.sharded_groups: dict[DimId, int] = {}
         self.exchanges: list[ImpliedCollective] = []
-        self.flops = sum(product.flops for product in graph.matmuls)
+        self.flops = sum(op.flops for op in graph.matmuls)
         self.num_weights = sum(weight.size for weight in graph.weights)
-        self.unsplittable = {classes.group_by_dim[dim] for dim in graph.unshardable_dims}
+        self.unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
         self.contractions: dict[DimId, list[MatmulOp]] = collections.defaultdict(list)
         self.weights: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
         self.other_exchanges: dict[DimId, list[ImpliedCollective]] = collections.defaultdict(list)
-        for product in graph.matmuls:
-            for c in {c for array in product.arrays for c in classes.get_groups(array)}:
-                self.contractions[c].append(product)
+        for op in graph.matmuls:
+            for group in {group for array in op.arrays for group in dim_groups.get_groups(array)}:
+                self.contractions[group].append(op)
         for weight in graph.weights:
-            for c in set(classes.get_groups(weight)):
-                self.weights[c].append(weight)
-        for exchange in classes.collectives:
-            self.other_exchanges[classes.group_by_dim[exchange.dim]].append(exchange)
+            for group in set(dim_groups.get_groups(weight)):
+                self.weights[group].append(weight)
+        for exchange in dim_groups.collectives:
+            self.other_exchanges[dim_groups.group_by_dim[exchange.dim]].append(exchange)
         for exchange in self._find_slice_exchanges():
-            self.other_exchanges[classes.group_by_dim[exchange.dim]].append(exchange)
-        if parts > 1:
+            self.other_exchanges[dim_groups.group_by_dim[exchange.dim]].append(exchange)
+        if axis_size > 1:
             self._run()
 
     def _run(self) -> None:
-        """Splits all that can be split, and then again without the classes that cost too much."""
-        neighbors = self._find_conflicts()
-        candidates = [c for c in self._find_candidates() if c not in neighbors[c]]
-        prices = self._choose_cheapest(candidates, neighbors, max_cost=math.inf)
-        mean_price = (
+        """Searches twice: without a cost limit, then with a limit derived from the first result."""
+        conflicts = self._find_conflicts()
+        candidates = [group for group in self._find_candidates() if group not in conflicts[group]]
+        costs = self._choose_cheapest(candidates, conflicts, max_cost=math.inf)
+        mean_cost = (
             count_exchange_bytes(self.exchanges)
             * max(self.flops, 1)
             / max(self.count_sharded_flops(), 1)
         )
-        # A large vocabulary is so cheap to split that the mean alone would exclude the layers. So a
-        # class also stays split if its price is near the median, as heads are beside hidden units.
-        max_price = max(
-            _MAX_RELATIVE_COST * mean_price, 1.25 * statistics.median_low(prices or [0])
-        )
-        self._choose_cheapest(candidates, neighbors, max_price)
+        # A large vocabulary is so cheap to shard that a limit based on the mean alone would exclude
+        # the layers. So costs near the median are accepted too, which keeps the attention heads
+        # along with the hidden units.
+        max_cost = max(_MAX_RELATIVE_COST * mean_cost, 1.25 * statistics.median_low(costs or [0]))
+        self._choose_cheapest(candidates, conflicts, max_cost)
 
     def count_sharded_flops(self) -> int:
-        """Operations of the products that the chosen classes divide."""
-        return sum(product.flops for product in self.graph.matmuls if self.is_sharded(product))
+        """Returns the FLOPs of the contractions that the chosen groups partition."""
+        return sum(op.flops for op in self.graph.matmuls if self.is_sharded(op))
 
     def _choose_cheapest(
-        self, candidates: list[DimId], neighbors: dict[DimId, set[DimId]], max_cost: float
+        self, candidates: list[DimId], conflicts: dict[DimId, set[DimId]], max_cost: float
     ) -> list[float]:
-        """Chooses classes up to this price, the cheapest first; returns their prices."""
-        self.sharded_groups, self.exchanges, prices = {}, [], []
-        queue = sorted((self._compute_cost(c), c) for c in candidates)
+        """Chooses groups from scratch, cheapest first, up to ``max_cost``; returns their costs."""
+        self.sharded_groups, self.exchanges, costs = {}, [], []
+        queue = sorted((self._compute_cost(group), group) for group in candidates)
         while queue:
-            known_price, c = heapq.heappop(queue)
-            price = self._compute_cost(c)
-            if price > known_price:  # another class has divided some of its products since
-                heapq.heappush(queue, (price, c))
+            queued_cost, group = heapq.heappop(queue)
+            cost = self._compute_cost(group)
+            # A queued cost is stale if another group has since sharded some of the same
+            # contractions.
+            if cost > queued_cost:
+                heapq.heappush(queue, (cost, group))
             elif (
-                price <= max_cost
-                and price < math.inf
-                and neighbors[c].isdisjoint(self.sharded_groups)
+                cost <= max_cost
+                and cost < math.inf
+                and conflicts[group].isdisjoint(self.sharded_groups)
             ):
-                self.exchanges += self._find_exchanges(c)
-                self.sharded_groups[c] = len(self.sharded_groups)
-                prices.append(price)
-        return prices
+                self.exchanges += self._find_exchanges(group)
+                self.sharded_groups[group] = len(self.sharded_groups)
+                costs.append(cost)
+        return costs
 
     def make_spec(
-        self, weight: GraphArray, fsdp: int, min_size: int, wanted: int | None = None
+        self, weight: GraphArray, fsdp: int, min_size: int, preferred_dim: int | None = None
     ) -> P:
-        """``model`` on the weight's best class, and ``fsdp`` on the wanted dim or the largest."""
-        classes = self.dim_groups.get_groups(weight)
-        axes: list[tuple[str, ...]] = [()] * len(classes)
-        if (position := _find_model_dim(classes, self.sharded_groups)) is not None:
+        """Returns a spec with ``model`` on the weight's best group, and ``fsdp`` on one dim.
+
+        In order of priority, ``fsdp`` picks ``preferred_dim``, a dim without ``model``, a dim that
+        occurs in a contraction, and the largest dim.
+        """
+        groups = self.dim_groups.get_groups(weight)
+        axes: list[tuple[str, ...]] = [()] * len(groups)
+        if (position := _find_model_dim(groups, self.sharded_groups)) is not None:
             axes[position] = ("model",)
         if divisible := self.get_weight_shard(weight, min_size).fsdp_dims(fsdp):
             best = max(
                 divisible,
                 key=lambda i: (
-                    i == wanted,
+                    i == preferred_dim,
                     not axes[i],
-                    classes[i] in self.contractions,
+                    groups[i] in self.contractions,
                     weight.shape[i],
                 ),
             )
@@ -236,97 +275,116 @@ class _TensorParallelSearch:
         return P(*map(axes_to_entry, axes)) if any(axes) else P()
 
     def get_weight_shard(self, weight: GraphArray, min_size: int) -> WeightShard:
-        """What the chosen classes leave of a weight for ``fsdp``."""
-        classes = self.dim_groups.get_groups(weight)
-        position = _find_model_dim(classes, self.sharded_groups)
+        """Returns the shard of ``weight`` that remains after sharding the chosen groups."""
+        groups = self.dim_groups.get_groups(weight)
+        position = _find_model_dim(groups, self.sharded_groups)
         shape = [n // self.axis_size if i == position else n for i, n in enumerate(weight.shape)]
-        # A loop would gather all layers in each iteration if the dim that it runs over were split.
+        # If the dim that a scan runs over were sharded, every iteration would gather all layers.
         sizes = tuple(
-            1 if c in self.unsplittable or weight.size < min_size else size
-            for c, size in zip(classes, shape, strict=True)
+            1 if group in self.unsplittable or weight.size < min_size else size
+            for group, size in zip(groups, shape, strict=True)
         )
         return WeightShard(weight.num_bytes / (1 if position is None else self.axis_size), sizes)
 
-    def is_sharded(self, product: MatmulOp) -> bool:
-        """Whether one of the chosen classes divides the product."""
+    def is_sharded(self, op: MatmulOp) -> bool:
+        """Checks whether one of the chosen groups partitions ``op``."""
         return any(
-            c in self.sharded_groups
-            for array in product.arrays
-            for c in self.dim_groups.get_groups(array)
+            group in self.sharded_groups
+            for array in op.arrays
+            for group in self.dim_groups.get_groups(array)
         )
 
     def _find_slice_exchanges(self) -> Iterator[ImpliedCollective]:
-        """XLA carries the split of a slice back to the whole, even if no weight has a use for it.
+        """Yields the all-gathers of full arrays that sharding one of their slices would cause.
 
-        The low modes of a spectrum are such a slice: the whole spectrum is gathered for its FFT.
+        XLA propagates a slice's sharding back to the full array, even if no weight benefits. For
+        example, sharding the low modes of a spectrum makes XLA gather the full spectrum for its
+        FFT.
         """
         for scope in self.graph.scope.walk():
-            for cut in scope.slices.values():
-                *parts, whole = sorted((*cut.operands, *cut.results), key=lambda array: array.size)
-                for part in parts:
-                    for dim, c in zip(part.dims, self.dim_groups.get_groups(whole), strict=False):
-                        if c != self.dim_groups.group_by_dim[dim] and c not in self.weights:
-                            yield ImpliedCollective(dim, whole, scope.repeats, is_sum=False)
+            for slice_op in scope.slices.values():
+                *slices, full = sorted(
+                    (*slice_op.operands, *slice_op.results), key=lambda array: array.size
+                )
+                for sliced in slices:
+                    for dim, group in zip(
+                        sliced.dims, self.dim_groups.get_groups(full), strict=False
+                    ):
+                        if group != self.dim_groups.group_by_dim[dim] and group not in self.weights:
+                            yield ImpliedCollective(dim, full, scope.repeats, is_sum=False)
 
     def _find_candidates(self) -> list[DimId]:
-        """The classes of weights that take part in a product and can be split."""
-        graph, classes = self.graph, self.dim_groups
+        """Returns the shardable groups that occur in both a weight and a contraction."""
+        graph, dim_groups = self.graph, self.dim_groups
         indivisible = [dim for dim, size in enumerate(graph.sizes) if size % self.axis_size]
         excluded = (
-            {classes.group_by_dim[dim] for dim in indivisible} | self.unsplittable | classes.batch
+            {dim_groups.group_by_dim[dim] for dim in indivisible}
+            | self.unsplittable
+            | dim_groups.batch
         )
-        for product in graph.matmuls:
-            weights = [array for array in product.arrays if not classes.has_batch_dim(array)]
-            if len(weights) == 1:  # dims that its weight lacks, such as positions, number samples
-                excluded |= set(classes.get_groups(product.result)) - set(
-                    classes.get_groups(weights[0])
-                )
-                smallest = min(x.size for x in product.arrays if x not in weights)
-                if product.flops and product.result.size >= _MAX_EXPANSION * smallest:
-                    excluded |= set(classes.get_groups(weights[0])) - set(
-                        classes.get_groups(product.result)
-                    )
-        return [c for c in self.weights if c in self.contractions and c not in excluded]
+        for op in graph.matmuls:
+            weights = [array for array in op.arrays if not dim_groups.has_batch_dim(array)]
+            if len(weights) == 1:
+                result_groups = set(dim_groups.get_groups(op.result))
+                weight_groups = set(dim_groups.get_groups(weights[0]))
+                # Result dims that the weight lacks, such as the sequence, act as batch dims.
+                excluded |= result_groups - weight_groups
+                smallest = min(x.size for x in op.arrays if x not in weights)
+                if op.flops and op.result.size >= _MAX_EXPANSION * smallest:
+                    excluded |= weight_groups - result_groups
+        return [
+            group for group in self.weights if group in self.contractions and group not in excluded
+        ]
 
     def _find_conflicts(self) -> dict[DimId, set[DimId]]:
-        """The classes that share an activation with each class; one axis cannot split both."""
-        neighbors: dict[DimId, set[DimId]] = collections.defaultdict(set)
-        for classes in {tuple(self.dim_groups.get_groups(array)) for array in self.graph.arrays}:
-            if not self.dim_groups.batch.isdisjoint(classes):
-                for position, c in enumerate(classes):
-                    neighbors[c].update(classes[:position], classes[position + 1 :])
-        return neighbors
+        """Maps each group to the groups that share an activation with it.
 
-    def _compute_cost(self, c: DimId) -> float:
-        """Bytes for each share of the work, and of the weights, that only this class divides."""
-        undivided = [product for product in self.contractions[c] if not self.is_sharded(product)]
-        benefit = sum(product.flops for product in undivided) / max(self.flops, 1)
-        # Memory alone is no reason to split a class that other products need whole; FSDP saves it.
-        if len(undivided) == len(self.contractions[c]):
-            benefit += sum(weight.size for weight in self.weights[c]) / self.num_weights
-        return count_exchange_bytes(self._find_exchanges(c)) / benefit if benefit else math.inf
+        One mesh axis cannot shard two dims of the same array, so such groups exclude each other.
+        """
+        conflicts: dict[DimId, set[DimId]] = collections.defaultdict(set)
+        for groups in {tuple(self.dim_groups.get_groups(array)) for array in self.graph.arrays}:
+            if not self.dim_groups.batch.isdisjoint(groups):
+                for position, group in enumerate(groups):
+                    conflicts[group].update(groups[:position], groups[position + 1 :])
+        return conflicts
 
-    def _find_exchanges(self, c: DimId) -> list[ImpliedCollective]:
-        """What splitting this class would add to the exchanges."""
-        by_array: dict[
-            GraphArray, ImpliedCollective
-        ] = {}  # queries, keys and values share their input's sum
-        for product in self.contractions[c]:
-            having = [array for array in product.arrays if c in self.dim_groups.get_groups(array)]
-            lacking = [array for array in product.arrays if array not in having]
-            activations = [array for array in having if self.dim_groups.has_batch_dim(array)]
-            if self.is_sharded(product):  # by another class, which needs this one whole
+    def _compute_cost(self, group: DimId) -> float:
+        """Returns the bytes that sharding ``group`` would send, divided by its benefit.
+
+        The benefit is the fraction of all FLOPs that the group newly partitions, plus the fraction
+        of all weight elements that it shards.
+        """
+        unsharded = [op for op in self.contractions[group] if not self.is_sharded(op)]
+        benefit = sum(op.flops for op in unsharded) / max(self.flops, 1)
+        # Saved memory only counts if no contraction needs this group unsharded, because FSDP can
+        # save the same memory.
+        if len(unsharded) == len(self.contractions[group]):
+            benefit += sum(weight.size for weight in self.weights[group]) / self.num_weights
+        return count_exchange_bytes(self._find_exchanges(group)) / benefit if benefit else math.inf
+
+    def _find_exchanges(self, group: DimId) -> list[ImpliedCollective]:
+        """Returns the additional collectives that sharding ``group`` would require."""
+        # Keyed by array: the query, key and value projections share their input's all-reduce.
+        by_array: dict[GraphArray, ImpliedCollective] = {}
+        for op in self.contractions[group]:
+            with_group = [
+                array for array in op.arrays if group in self.dim_groups.get_groups(array)
+            ]
+            without_group = [array for array in op.arrays if array not in with_group]
+            activations = [array for array in with_group if self.dim_groups.has_batch_dim(array)]
+            if self.is_sharded(op):
+                # Another group already partitions the contraction, so this one must be gathered.
                 sent, is_sum = activations, False
-            elif any(
-                self.dim_groups.get_groups(array).count(c) > 1 for array in having
-            ):  # a recurrent kernel
+            elif any(self.dim_groups.get_groups(array).count(group) > 1 for array in with_group):
+                # The group occurs twice in one array, as in a recurrent kernel.
                 sent, is_sum = activations[:1], True
-            elif product.kind == "lookup" or self.graph.has_gradients:
-                # Indices have no gradient, and those of a differentiated graph are results too.
-                sent, is_sum = [array for array in lacking if array is product.result], True
+            elif op.kind == "lookup" or self.graph.has_gradients:
+                # Count only the result. Indices have no gradient, and in a differentiated graph the
+                # gradients are results of other contractions.
+                sent, is_sum = [array for array in without_group if array is op.result], True
             else:
-                sent, is_sum = lacking, True
+                sent, is_sum = without_group, True
             by_array |= {
-                array: ImpliedCollective(c, array, product.repeats, is_sum) for array in sent
+                array: ImpliedCollective(group, array, op.repeats, is_sum) for array in sent
             }
-        return [*by_array.values(), *self.other_exchanges[c]]
+        return [*by_array.values(), *self.other_exchanges[group]]

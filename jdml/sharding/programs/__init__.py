@@ -1,1 +1,1 @@
-"""Reads compiled programs: their collectives, operations, launches and overlap."""
+"""Analyzes the HLO of compiled programs: collectives, FLOPs, memory, kernel launches, overlap."""

@@ -1,4 +1,7 @@
-"""Calls a jitted function, and counts what its compiled program sends to other processes."""
+"""Calls a jitted function and records the bytes that it sends to other processes.
+
+The bytes are read from the collectives in the compiled program, once per argument signature.
+"""
 
 import weakref
 from collections.abc import Hashable
@@ -12,23 +15,23 @@ from jdml.sharding.host_arrays import axes_across_processes
 from jdml.sharding.programs.collectives import bytes_per_axis, collectives
 
 _BYTES_CACHE: weakref.WeakKeyDictionary[Any, dict[Hashable, int]] = weakref.WeakKeyDictionary()
-"""The bytes of each function, by its arguments."""
+"""Jitted function → argument signature → bytes that a device sends per call."""
 
 
 def call_and_count_bytes(jitted: Any, mesh: Mesh, *args: Any) -> Any:
-    """``jitted(*args)``; its bytes go to :mod:`jdml.runtime.sent_bytes`.
+    """Returns ``jitted(*args)``, and adds its traffic to :mod:`jdml.runtime.sent_bytes`.
 
-    Arguments that are no arrays must be hashable. The call reuses the program that is read.
+    Non-array arguments must be hashable. The call reuses the program compiled for counting.
     """
     leaves, structure = jax.tree.flatten(args)
     is_traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
-    if jax.process_count() > 1 and not is_traced and (across := axes_across_processes(mesh)):
-        known, key = _BYTES_CACHE.setdefault(jitted, {}), (structure, *map(_signature, leaves))
-        if key not in known:
-            listed = collectives(jitted.lower(*args).compile(), mesh)
-            crossing = [x for x in listed if set(across) & set(x.axes or ())]
-            known[key] = sum(bytes_per_axis(crossing, unknown_count=1).values())
-        sent_bytes.add(known[key])
+    if jax.process_count() > 1 and not is_traced and (process_axes := axes_across_processes(mesh)):
+        cache, key = _BYTES_CACHE.setdefault(jitted, {}), (structure, *map(_signature, leaves))
+        if key not in cache:
+            all_collectives = collectives(jitted.lower(*args).compile(), mesh)
+            crossing = [x for x in all_collectives if set(process_axes) & set(x.axes or ())]
+            cache[key] = sum(bytes_per_axis(crossing, unknown_count=1).values())
+        sent_bytes.add(cache[key])
     return jitted(*args)
 
 

@@ -1,8 +1,9 @@
-"""Keeps JAX before 0.12.1 from loading CPU programs that it would run wrongly.
+"""Works around a compilation cache bug that affects CPU programs in JAX before 0.12.1.
 
-These versions lose the order of collectives in loops and branches when they load a program from the
-compilation cache. Devices then meet in different collectives, and hang, abort, or mix up their
-arrays without an error. A program that was just compiled is right, so such entries count as misses.
+These versions lose the order of collectives inside loops and branches when they load a program from
+the cache. Devices then enter different collectives, and hang, abort, or silently mix up their
+arrays. A freshly compiled program is correct, so the affected cache entries are treated as misses.
+Importing ``jdml.sharding`` installs the workaround.
 """
 
 import jax
@@ -12,7 +13,7 @@ from jdml.sharding.programs.collectives import KINDS
 
 
 def install() -> None:
-    """Guards all later reads of the cache in this process, if this JAX has the fault."""
+    """Filters all later cache reads in this process, if this JAX version has the bug."""
     if jax.__version_info__ < (0, 12, 1):
         reject_cached_programs(_has_nested_collectives)
 

@@ -65,8 +65,9 @@ class Collective:
       between_slices: whether the data is sent over the network between TPU slices, and not over the
         links within a slice.
       name: name of the instruction in ``compiled.as_text()``.
-      share: the share of ``count`` in which the device runs it, if the branches and loops around it
-        state theirs, as those of a pipeline do (:func:`counted_branches`); otherwise 1.
+      share: the fraction of the ``count`` executions that really run, if the enclosing branches and
+        loops are annotated with their counts, as in a pipeline (:func:`counted_branches`);
+        otherwise 1.
     """
 
     kind: str
@@ -142,15 +143,15 @@ def collectives(
       mesh: the mesh for which the program was compiled; without it, ``axes`` is None.
 
     Raises:
-      ValueError: the argument is no compiled program, or ``mesh`` has other devices.
+      ValueError: the argument is not a compiled program, or ``mesh`` has different devices.
     """
     mesh = None if mesh is None else as_any_mesh("collectives", mesh)
     module = hlo.parse(compiled)
-    found = list(_walk(module.entry_frame, set()))
-    places = (
-        MeshPositions(module, mesh, _device_order(compiled)) if found and mesh is not None else None
+    sites = list(_walk(module.entry_frame, set()))
+    positions = (
+        MeshPositions(module, mesh, _device_order(compiled)) if sites and mesh is not None else None
     )
-    return [_make_collective(*one, places) for one in found]
+    return [_make_collective(*site, positions) for site in sites]
 
 
 def bytes_per_axis(
@@ -161,10 +162,10 @@ def bytes_per_axis(
 ) -> dict[tuple[str, ...] | None, int]:
     """Sums ``sent_bytes · count · share`` by mesh axes: bytes that a device sends per call.
 
-    Collectives in branches are counted as if every branch ran, except for branches that state their
-    share or that ``taken`` excludes. Permutations are counted as if this device sent data in each.
-    A key contains all axes of one exchange: a mean over data and fsdp together is stored under
-    ``("data", "fsdp")``. Without a mesh the only key is None.
+    Collectives in branches are counted as if every branch ran, except for branches that are
+    annotated with their counts or that ``taken`` excludes. Permutations are counted as if this
+    device sent data in each. A key contains all axes of one exchange: a mean over data and fsdp
+    together is stored under ``("data", "fsdp")``. Without a mesh the only key is None.
 
     Args:
       listed: the result of ``collectives``, or a selection of it.
@@ -192,66 +193,75 @@ def bytes_per_axis(
 
 
 def counted_branches(name: str, runs: Iterable[int], iterations: int) -> Any:
-    """The scope ``branch.NAME`` for a ``switch`` in a loop whose branches are known in advance.
+    """Returns a named scope that records how often each branch of a ``switch`` in a loop runs.
 
-    Branch i runs in ``runs[i]`` of the loop's ``turns``. The compiled program keeps these numbers
-    in the names of its instructions, from which :func:`collectives` reads ``Collective.share``.
+    Branch i runs in ``runs[i]`` of the loop's ``iterations``. The scope ``branch.NAME`` carries
+    these numbers into the compiled program's metadata, from which :func:`collectives` computes
+    ``Collective.share``.
     """
     return jax.named_scope(f"branch.{name}.runs-{'-'.join(map(str, runs))}-of-{iterations}")
 
 
 def counted_loop(trip_counts: Iterable[int]) -> Any:
-    """The same for a loop whose length varies; ``turns`` has the length of each of its runs."""
+    """Returns a named scope that records the trip counts of a loop whose length varies.
+
+    ``trip_counts`` has one entry per execution of the loop. See :func:`counted_branches`.
+    """
     trip_counts = list(trip_counts)
     return jax.named_scope(
-        f"loop.most-{max(trip_counts)}.runs-{sum(trip_counts)}-of-{max(trip_counts) * len(trip_counts)}"
+        f"loop.most-{max(trip_counts)}.runs-{sum(trip_counts)}"
+        f"-of-{max(trip_counts) * len(trip_counts)}"
     )
 
 
 # --- Finding collectives ----------------------------------------------------------------------
 
 
-def _communicates(this: hlo.Instruction) -> bool:
-    if this.opcode == "send":
-        return "_xla_megascale_transfer_type" in this.attributes
+def _communicates(instr: hlo.Instruction) -> bool:
+    if instr.opcode == "send":
+        return "_xla_megascale_transfer_type" in instr.attributes
     # A start that calls a computation represents a collective inside it, which is listed there.
-    return this.opcode.removesuffix("-start") in KINDS and not (
-        this.opcode.endswith("-start") and this.get_references("calls")
+    return instr.opcode.removesuffix("-start") in KINDS and not (
+        instr.opcode.endswith("-start") and instr.get_references("calls")
     )
 
 
 def _walk(
     frame: hlo.CallFrame, started: set[str]
 ) -> Iterator[tuple[hlo.CallFrame, hlo.Instruction]]:
-    """All frames share ``started``, because a chain may start before a loop and continue inside."""
-    for this in frame.computation.instructions.values():
-        if _communicates(this):
-            yield frame, this
-        for name, role in hlo.get_callees(this):
-            inner = frame.enter(this, name)
+    """Yields each collective in ``frame`` and its callees once, with the frame that contains it.
+
+    ``started`` holds the ids of the fused asynchronous collectives seen so far. All frames share
+    it, because such a collective may start before a loop and continue inside.
+    """
+    for instr in frame.computation.instructions.values():
+        if _communicates(instr):
+            yield frame, instr
+        for name, role in hlo.get_callees(instr):
+            inner = frame.enter(instr, name)
             for item in _walk(inner, started):
                 key = get_async_chain_id(item[1])
                 if role != "fusion" or key is None or _is_first_copy(inner, key, started):
                     yield item
 
 
-def get_async_chain_id(this: hlo.Instruction) -> str | None:
-    """An identifier that all copies of one of TPU's fused asynchronous collectives share."""
-    if "async_collective_fusion_config" not in this.attributes:
+def get_async_chain_id(instr: hlo.Instruction) -> str | None:
+    """Returns the id shared by all copies of a fused asynchronous TPU collective; else None."""
+    if "async_collective_fusion_config" not in instr.attributes:
         return None
-    channel = re.search(r"channel_id=\d+", this.attributes)
-    chain = re.search(r'chain_id="\d+"', this.attributes)
-    return " ".join(m[0] for m in (channel, chain) if m) + " " + this.opcode
+    channel = re.search(r"channel_id=\d+", instr.attributes)
+    chain = re.search(r'chain_id="\d+"', instr.attributes)
+    return " ".join(m[0] for m in (channel, chain) if m) + " " + instr.opcode
 
 
 def _is_first_copy(inner: hlo.CallFrame, key: str, started: set[str]) -> bool:
-    """Whether to count this copy: the one that starts the collective, or else the first found.
+    """Checks whether to count this copy: it starts the collective, or is the first one found.
 
     TPU programs repeat the collective in the fusion that starts it, in each fusion that computes in
     the meantime, and in the fusion that waits for it.
     """
     inside = inner.computation.instructions.values()
-    starts = any(this.target == "AsyncCollectiveStart" for this in inside)
+    starts = any(instr.target == "AsyncCollectiveStart" for instr in inside)
     first = starts or key not in started
     started.add(key)
     return first
@@ -260,61 +270,61 @@ def _is_first_copy(inner: hlo.CallFrame, key: str, started: set[str]) -> bool:
 # --- Describing each collective ---------------------------------------------------------------
 
 
-def _get_operand_arrays(frame: hlo.CallFrame, this: hlo.Instruction) -> list[hlo.HloArray]:
-    inline = hlo.parse_arrays(this.arguments)
+def _get_operand_arrays(frame: hlo.CallFrame, instr: hlo.Instruction) -> list[hlo.HloArray]:
+    inline = hlo.parse_arrays(instr.arguments)
     if inline:
         return inline
-    return [a for name in this.operands for a in hlo.parse_arrays(frame.look_up(name).type)]
+    return [a for name in instr.operands for a in hlo.parse_arrays(frame.look_up(name).type)]
 
 
-def _is_fused_reduce_scatter(frame: hlo.CallFrame, this: hlo.Instruction) -> bool:
-    """Whether each device keeps only its slice of an all-reduce: a reduce-scatter on TPUs."""
-    if this.opcode != "all-reduce" or frame.call is None or frame.call.opcode != "fusion":
+def _is_fused_reduce_scatter(frame: hlo.CallFrame, instr: hlo.Instruction) -> bool:
+    """Checks for an all-reduce fused with a slice, which is how TPUs express a reduce-scatter."""
+    if instr.opcode != "all-reduce" or frame.call is None or frame.call.opcode != "fusion":
         return False
-    users = [i for i in frame.computation.instructions.values() if this.name in i.operands]
+    users = [i for i in frame.computation.instructions.values() if instr.name in i.operands]
     return bool(users) and all(i.opcode == "dynamic-slice" for i in users)
 
 
 def _make_collective(
-    frame: hlo.CallFrame, this: hlo.Instruction, places: MeshPositions | None
+    frame: hlo.CallFrame, instr: hlo.Instruction, positions: MeshPositions | None
 ) -> Collective:
-    between_slices = this.opcode == "send"
+    between_slices = instr.opcode == "send"
     if between_slices:  # one send to the host's runtime for each collective between TPU slices
-        transfer = re.search(r'_xla_megascale_transfer_type="(\w+)"', this.attributes)
+        transfer = re.search(r'_xla_megascale_transfer_type="(\w+)"', instr.attributes)
         kind = transfer[1].lower().replace("_", "-") if transfer else "send"
         kind = "collective-permute" if kind == "one-to-one" else kind
-        operands = hlo.parse_arrays(frame.look_up(this.operands[0]).type)[:1]
-        written = parse_slice_groups(this.attributes)
-        groups = () if places is None else places.from_device_ids(written)
+        operands = hlo.parse_arrays(frame.look_up(instr.operands[0]).type)[:1]
+        hlo_groups = parse_slice_groups(instr.attributes)
+        groups = () if positions is None else positions.from_device_ids(hlo_groups)
     else:
-        kind, operands = this.opcode.removesuffix("-start"), _get_operand_arrays(frame, this)
-        attributes = re.sub(r'"(?:[^"\\]|\\.)*"', '""', this.attributes)
+        kind, operands = instr.opcode.removesuffix("-start"), _get_operand_arrays(frame, instr)
+        attributes = re.sub(r'"(?:[^"\\]|\\.)*"', '""', instr.attributes)
         if kind == "ragged-all-to-all" or "slice_sizes=" in attributes:
             operands = operands[:1]  # the other operands are the output buffer, offsets and sizes
-        written = parse_groups(frame.module, kind, attributes)
-        groups = written if places is None else places.from_device_numbers(written)
+        hlo_groups = parse_groups(frame.module, kind, attributes)
+        groups = hlo_groups if positions is None else positions.from_device_numbers(hlo_groups)
     permutes = kind == "collective-permute"
     axes, partial = None, False
-    if places is not None and (groups or not between_slices):
-        axes, partial = places.find_axes(groups, check_coverage=not permutes)
-    starts = any(x is not None and x.opcode.endswith("-start") for x in (this, frame.call))
+    if positions is not None and (groups or not between_slices):
+        axes, partial = positions.find_axes(groups, check_coverage=not permutes)
+    starts = any(x is not None and x.opcode.endswith("-start") for x in (instr, frame.call))
     loops, conditional, share = _find_control_flow(frame)
-    branches, share_of_branches = _find_named_branches(frame, this)
+    branches, branch_share = _find_named_branches(frame, instr)
     return Collective(
-        kind="reduce-scatter" if _is_fused_reduce_scatter(frame, this) else kind,
+        kind="reduce-scatter" if _is_fused_reduce_scatter(frame, instr) else kind,
         axes=axes,
         partial=partial,
         dtypes=tuple(a.dtype for a in operands),
         operand_bytes=tuple(a.num_bytes for a in operands),
-        group_size=longest_chain(written) if permutes else max(map(len, written), default=1),
+        group_size=longest_chain(hlo_groups) if permutes else max(map(len, hlo_groups), default=1),
         groups=groups,
         loops=loops,
         conditional=conditional,
         branches=branches,
-        asynchronous=between_slices or starts or get_async_chain_id(this) is not None,
+        asynchronous=between_slices or starts or get_async_chain_id(instr) is not None,
         between_slices=between_slices,
-        name=this.name,
-        share=share * share_of_branches,
+        name=instr.name,
+        share=share * branch_share,
     )
 
 
@@ -324,49 +334,56 @@ _LOOP = re.compile(r'\bloop\.most-(\d+)\.runs-(\d+)-of-(\d+)/while"')
 
 
 def _find_named_branches(
-    frame: hlo.CallFrame, this: hlo.Instruction
+    frame: hlo.CallFrame, instr: hlo.Instruction
 ) -> tuple[tuple[tuple[str, int], ...], float]:
-    """An instruction's named branches and their share, from its metadata or its callers'."""
-    found, share = _BRANCH.findall(this.attributes), 1.0
-    while not found and frame.call is not None and frame.parent is not None:
-        found = _BRANCH.findall(_get_branch_name(frame) or frame.call.attributes)
+    """Returns ``Collective.branches``, and the fraction of executions that take these branches.
+
+    The names come from the instruction's metadata, or else from the metadata of its callers.
+    """
+    matches, share = _BRANCH.findall(instr.attributes), 1.0
+    while not matches and frame.call is not None and frame.parent is not None:
+        matches = _BRANCH.findall(_get_branch_name(frame) or frame.call.attributes)
         frame = frame.parent
     branches = []
-    for name, index in found:
+    for name, index in matches:
         if counted := _COUNTED.fullmatch(name):
-            name, runs, turns = counted.groups()
-            share *= int(runs.split("-")[int(index)]) / int(turns)
+            name, runs, iterations = counted.groups()
+            share *= int(runs.split("-")[int(index)]) / int(iterations)
         branches.append((name, int(index)))
     return tuple(branches), share
 
 
 def _find_control_flow(frame: hlo.CallFrame) -> tuple[tuple[int | None, ...], bool, float]:
-    """``loops`` and ``conditional`` of a frame, and the ``share`` of its counted loops."""
+    """Returns ``(loops, conditional, share)`` as in ``Collective``; ``share`` covers only loops."""
     if frame.call is None or frame.parent is None:
         return (), False, 1.0
     call, (loops, conditional, share) = frame.call, _find_control_flow(frame.parent)
     if call.opcode != "while":
         return loops, conditional or call.opcode == "conditional", share
-    stated = _LOOP.search(call.attributes)
-    trips = int(stated[1]) if stated else trip_count(frame.parent, call)
+    annotation = _LOOP.search(call.attributes)
+    trips = int(annotation[1]) if annotation else trip_count(frame.parent, call)
     if trips is not None and frame.computation.name in call.get_references("condition"):
         trips += 1  # the condition runs once more than the body
-    return (*loops, trips), conditional, share * (int(stated[2]) / int(stated[3]) if stated else 1)
+    return (
+        (*loops, trips),
+        conditional,
+        share * (int(annotation[2]) / int(annotation[3]) if annotation else 1),
+    )
 
 
 def _get_branch_name(frame: hlo.CallFrame) -> str | None:
-    """JAX's name for the instructions of the frame, if the frame is a named branch."""
+    """Returns jAX's name for the instructions of the frame, if the frame is a named branch."""
     call = frame.call
     if call is None or call.opcode != "conditional":
         return None
     name = re.search(r'op_name="([^"]*\bbranch\.[\w.\-]+/cond)"', call.attributes)
     numbered = call.get_references("branch_computations")
-    ways = numbered or call.get_references("false_computation", "true_computation")
-    return name and f"{name[1]}/branch_{ways.index(frame.computation.name)}_fun"
+    branch_names = numbered or call.get_references("false_computation", "true_computation")
+    return name and f"{name[1]}/branch_{branch_names.index(frame.computation.name)}_fun"
 
 
 def _device_order(compiled: Any) -> list[jax.Device] | None:
-    """Devices in the order in which the program numbers them, if a sharding contains it."""
+    """Returns the devices in the program's order, or None if no sharding has a concrete mesh."""
     for attribute in ("input_shardings", "output_shardings"):
         for sharding in jax.tree.leaves(getattr(compiled, attribute, None)):
             mesh = getattr(sharding, "mesh", None)

@@ -18,32 +18,32 @@ Dims = tuple[int, ...]
 _CUBLAS = ("__cublas$gemm", "__cublas$lt$matmul")
 
 
-def instruction_flops(frame: CallFrame, this: Instruction) -> int:
-    """Operations of one instruction, with all computations that it calls; exact, without padding.
+def instruction_flops(frame: CallFrame, instr: Instruction) -> int:
+    """Returns the exact FLOPs of an instruction and its callees, excluding padding.
 
-    The body of a loop is multiplied by its trip count (by one, if the count is unknown). Of several
-    branches the most expensive one counts.
+    A loop body is multiplied by its trip count, or by 1 if that is unknown. For a conditional, the
+    most expensive branch counts.
     """
-    if this.opcode == "dot" or this.target.startswith(_CUBLAS):
-        return _dot_flops(frame, this)
-    if this.opcode == "convolution":
-        return _convolution_flops(frame, this)
+    if instr.opcode == "dot" or instr.target.startswith(_CUBLAS):
+        return _dot_flops(frame, instr)
+    if instr.opcode == "convolution":
+        return _convolution_flops(frame, instr)
     total = 0
     branches = [0]
-    for name, role in get_callees(this):
-        inside = _frame_flops(frame.enter(this, name))
+    for name, role in get_callees(instr):
+        callee_flops = _frame_flops(frame.enter(instr, name))
         if role == "branch":
-            branches.append(inside)
+            branches.append(callee_flops)
         elif role == "body":
-            iterations = trip_count(frame, this)
-            total += inside * (1 if iterations is None else iterations)
+            iterations = trip_count(frame, instr)
+            total += callee_flops * (1 if iterations is None else iterations)
         else:
-            total += inside
+            total += callee_flops
     return total + max(branches)
 
 
 def program_flops(compiled: Any) -> int:
-    """Operations of matmuls and convolutions, on one device, per call of the program."""
+    """Returns the matmul and convolution FLOPs per device for one call of a compiled program."""
     return _frame_flops(parse(compiled).entry_frame)
 
 
@@ -57,38 +57,45 @@ def _parse_shape(type_text: str) -> Dims:
     return tuple(int(d) for d in re.findall(r"\d+", match[1]))
 
 
-def _dot_flops(frame: CallFrame, this: Instruction) -> int:
-    left = _parse_shape(frame.look_up(this.operands[0]).type)
+def _dot_flops(frame: CallFrame, instr: Instruction) -> int:
+    left = _parse_shape(frame.look_up(instr.operands[0]).type)
     # A dot has lhs_contracting_dims={1}, a call of cuBLAS "lhs_contracting_dimensions":["1"].
-    contracted = re.search(r'lhs_contracting_dim\w+"?[=:] ?[{\[]([^}\]]*)', this.attributes)
+    contracted = re.search(r'lhs_contracting_dim\w+"?[=:] ?[{\[]([^}\]]*)', instr.attributes)
     dims = [] if contracted is None else [int(d) for d in re.findall(r"\d+", contracted[1])]
-    return 2 * math.prod(_parse_shape(this.type)) * math.prod(left[d] for d in dims)
+    return 2 * math.prod(_parse_shape(instr.type)) * math.prod(left[d] for d in dims)
 
 
-def _convolution_flops(frame: CallFrame, this: Instruction) -> int:
-    """Counts like XLA's cost analysis: only products with input elements, not with padding."""
-    labels = re.search(r"dim_labels=(\w+)_(\w+)->(\w+)", this.attributes)
+def _convolution_flops(frame: CallFrame, instr: Instruction) -> int:
+    """Counts FLOPs as XLA's cost analysis does, without multiplications by padding."""
+    labels = re.search(r"dim_labels=(\w+)_(\w+)->(\w+)", instr.attributes)
     assert labels is not None
-    image, kernel = (_parse_shape(frame.look_up(name).type) for name in this.operands)
-    output = _parse_shape(this.type)
+    image, kernel = (_parse_shape(frame.look_up(name).type) for name in instr.operands)
+    output = _parse_shape(instr.type)
     products = kernel[labels[2].index("i")]
     products *= output[labels[3].index("b")] * output[labels[3].index("f")]
-    window = re.search(r"window=\{([^}]*)\}", this.attributes)
+    window = re.search(r"window=\{([^}]*)\}", instr.attributes)
     options = dict(o.split("=") for o in window[1].split()) if window else {}
-    for number in range(len(output) - 2):
+    for dim in range(len(output) - 2):
 
-        def option(key: str, default: str, number: int = number) -> str:
-            return options[key].split("x")[number] if key in options else default
+        def option(key: str, default: str, dim: int = dim) -> str:
+            return options[key].split("x")[dim] if key in options else default
 
-        label = str(number)
+        label = str(dim)
         size, stride = int(option("size", "1")), int(option("stride", "1"))
-        low = int(option("pad", "0_0").split("_")[0])
-        spread, apart = int(option("lhs_dilate", "1")), int(option("rhs_dilate", "1"))
-        length = (image[labels[1].index(label)] - 1) * spread + 1
-        starts = np.arange(output[labels[3].index(label)]) * stride - low
+        low_padding = int(option("pad", "0_0").split("_")[0])
+        input_dilation, kernel_dilation = (
+            int(option("lhs_dilate", "1")),
+            int(option("rhs_dilate", "1")),
+        )
+        length = (image[labels[1].index(label)] - 1) * input_dilation + 1
+        starts = np.arange(output[labels[3].index(label)]) * stride - low_padding
         taps = 0
         for tap in range(size):
-            at = starts + tap * apart
-            taps += int(np.count_nonzero((at >= 0) & (at < length) & (at % spread == 0)))
+            positions = starts + tap * kernel_dilation
+            taps += int(
+                np.count_nonzero(
+                    (positions >= 0) & (positions < length) & (positions % input_dilation == 0)
+                )
+            )
         products *= taps
     return 2 * products

@@ -1,6 +1,6 @@
-"""NVIDIA GPUs to compile for, on a machine without a GPU and without a driver.
+"""Ahead-of-time compilation for NVIDIA GPUs on a machine without a GPU or driver.
 
-XLA's GPU compiler needs only a description of the chip. Its programs can be read, but not run:
+XLA's GPU compiler needs only a description of the chip. The programs can be inspected, but not run:
 
     with compiling_without_gpus():
         mesh = make_mesh({"data": 8}, devices=gpu_devices("h100", 8))
@@ -32,21 +32,21 @@ FAST_COMPILE_OPTIONS: dict[str, Any] = {
     "xla_backend_optimization_level": 0,
     "xla_gpu_disable_gpuasm_optimizations": True,
 }
-"""Compiler options that leave matmuls to cuBLAS, and the code of the other kernels unoptimized."""
+"""Options that compile faster: matmuls go to cuBLAS, and other kernels are not optimized."""
 
 
 class _GpuSpec(NamedTuple):
     name: str
     capability: tuple[int, int]
     multiprocessors: int
-    f32_units: int  # of a multiprocessor
-    shared_kib: int  # of a multiprocessor
+    f32_units: int  # per multiprocessor
+    shared_kib: int  # per multiprocessor
     gigahertz: float
-    memory_gib: float  # what error correction leaves
+    memory_gib: float  # usable memory, after error correction
     gigabytes_per_second: int
     cache_mib: int
     nvlinks: int  # 0 for a card that has only PCIe
-    threads: int = 2048  # of a multiprocessor
+    threads: int = 2048  # per multiprocessor
 
 
 _GPUS = {
@@ -65,23 +65,23 @@ KNOWN_GPUS = tuple(_GPUS)
 
 
 def get_gpu_generation(device_kind: str) -> int:
-    """The major compute capability of a described GPU; 0 for any other device."""
+    """Returns the major compute capability of a known GPU, or 0 for any other device."""
     return next((gpu.capability[0] for gpu in _GPUS.values() if gpu.name == device_kind), 0)
 
 
 def has_cuda_plugin() -> bool:
-    """Whether JAX's plugin for CUDA is installed; does not load it."""
+    """Checks whether JAX's CUDA plugin is installed, without loading it."""
     plugins = importlib.metadata.entry_points(group="jax_plugins")
     return any(plugin.name.startswith("xla_cuda") for plugin in plugins)
 
 
 def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.Device]:
-    """GPUs that need not be attached, for ``make_mesh(..., devices=)``.
+    """Returns compile-only GPU devices for ``make_mesh(..., devices=)``; no GPU is needed.
 
     On a machine without a driver, set ``JAX_PLATFORMS=cpu``, so that the plugin opens no device.
 
     Args:
-      chip: One of ``DESCRIBED``.
+      chip: One of ``KNOWN_GPUS``, such as ``"a100"`` or ``"h100"``.
       num_gpus: Up to eight in one node, or whole nodes of eight.
 
     Raises:
@@ -91,7 +91,8 @@ def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.D
         raise ValueError(f"cannot compile for {chip!r}: expected one of {', '.join(_GPUS)}")
     if num_gpus < 1 or (num_gpus > GPUS_PER_NODE and num_gpus % GPUS_PER_NODE):
         raise ValueError(
-            f"num_gpus: expected 1 to {GPUS_PER_NODE} or whole nodes of {GPUS_PER_NODE}, got {num_gpus}"
+            f"num_gpus: expected 1 to {GPUS_PER_NODE} or whole nodes of {GPUS_PER_NODE}, "
+            f"got {num_gpus}"
         )
     if not has_cuda_plugin():
         raise ValueError(
@@ -99,15 +100,15 @@ def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.D
         )
     # NVLink domains × hosts in each × GPUs in each host
     shape = f"{-(-num_gpus // GPUS_PER_NODE)}x1x{min(num_gpus, GPUS_PER_NODE)}"
-    described = topologies.get_topology_desc(
+    topology = topologies.get_topology_desc(
         platform="cuda", target_config=_target_config(_GPUS[chip]), topology=shape
     )
-    return list(described.devices)
+    return list(topology.devices)
 
 
 @contextlib.contextmanager
 def compiling_without_gpus() -> Iterator[None]:
-    """Lower and compile for :func:`gpu_devices` inside this block, with ``WITHOUT_GPUS``.
+    """Enables lowering and compiling for :func:`gpu_devices`; compile with ``WITHOUT_GPUS``.
 
     cuDNN cannot build a kernel without the driver. Its attention therefore gets a name that XLA
     does not know, ``opaque_cudnn_…``, and the options make XLA accept unknown calls. JAX's checks,
@@ -115,18 +116,18 @@ def compiling_without_gpus() -> Iterator[None]:
     The compilation cache is off, because JAX cannot read such a program back.
     """
 
-    def described_is_at_least(capability: str) -> bool:
+    def has_capability(capability: str) -> bool:
         kind = first_device().device_kind
         wanted = tuple(map(int, capability.split(".")))
         return any(gpu.name == kind and gpu.capability >= wanted for gpu in _GPUS.values())
 
-    cached = jax.config.values["jax_enable_compilation_cache"]
+    was_cache_enabled = jax.config.values["jax_enable_compilation_cache"]
     _use_cache(False)
     try:
-        with opaque_cudnn(described_is_at_least):
+        with opaque_cudnn(has_capability):
             yield
     finally:
-        _use_cache(cached)
+        _use_cache(was_cache_enabled)
 
 
 def _use_cache(enabled: bool) -> None:
@@ -135,10 +136,10 @@ def _use_cache(enabled: bool) -> None:
 
 
 def _target_config(gpu: _GpuSpec) -> str:
-    """XLA's ``GpuTargetConfigProto`` as text."""
+    """Returns XLA's ``GpuTargetConfigProto`` for the GPU, in text format."""
     major, minor = gpu.capability
     features = "feature_extension: ACCELERATED_FEATURES" if major >= 9 else ""
-    reserved_kib = 1 if major >= 8 else 0  # of the shared memory, for each block
+    reserved_kib = 1 if major >= 8 else 0  # shared memory reserved per block
     return f"""
     platform_name: "CUDA"  device_description_str: "{gpu.name}"
     dnn_version_info {{ major: 9 minor: 26 }}  runtime_version {{ major: 13 minor: 2 }}

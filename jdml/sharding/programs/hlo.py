@@ -28,7 +28,7 @@ class Instruction(NamedTuple):
     attributes: str  # the text after the parentheses
 
     def get_references(self, *keys: str) -> tuple[str, ...]:
-        """Names of the computations in attributes such as ``body=%f`` or ``calls={%f, %g}``."""
+        """Returns the computations named by attributes like ``body=%f`` or ``calls={%f, %g}``."""
         names: list[str] = []
         for key in keys:
             for match in re.finditer(rf"\b{key}=(\{{[^}}]*\}}|%?[\w.\-]+)", self.attributes):
@@ -38,14 +38,14 @@ class Instruction(NamedTuple):
     @property
     def target(self) -> str:
         """The function that a ``custom-call`` calls; empty for other instructions."""
-        found = re.search(r'custom_call_target="([^"]+)"', self.attributes)
-        return found[1] if found else ""
+        match = re.search(r'custom_call_target="([^"]+)"', self.attributes)
+        return match[1] if match else ""
 
     @property
     def source(self) -> str:
         """JAX's name for the operation, with its named scopes: ``jit(step)/…/while``; or empty."""
-        found = re.search(r'op_name="([^"]*)"', self.attributes)
-        return found[1] if found else ""
+        match = re.search(r'op_name="([^"]*)"', self.attributes)
+        return match[1] if match else ""
 
     @property
     def num_bytes(self) -> int:
@@ -67,7 +67,7 @@ class HloModule(NamedTuple):
 
     @property
     def entry_frame(self) -> "CallFrame":
-        """The frame of the whole program."""
+        """The call frame of the entry computation."""
         return CallFrame(self, self.computations[self.entry])
 
 
@@ -83,7 +83,7 @@ class CallFrame(NamedTuple):
         return self.computation.instructions[name]
 
     def enter(self, call: Instruction, name: str) -> "CallFrame":
-        """The frame of the computation with this name, which ``call`` runs."""
+        """Returns the frame of the computation ``name``, as called by the instruction ``call``."""
         return CallFrame(self.module, self.module.computations[name], self, call)
 
     @property
@@ -100,20 +100,20 @@ _ARRAY = re.compile(r"([a-z]\w*)\[([\d,<= ]*)\](\{[^}]*\})?")
 
 
 def parse_arrays(type_text: str) -> list[HloArray]:
-    """The arrays of an HLO type, with tuples flattened; tokens and contexts have no bytes.
+    """Returns the arrays of an HLO type, with tuples flattened; tokens and contexts have no bytes.
 
     ``pred`` takes one byte. Like XLA, this counts one byte per element for a dtype of fewer than
     eight bits, unless the layout marks it as packed (``E(4)``).
     """
-    found = []
+    arrays = []
     for dtype, dims, layout in _ARRAY.findall(type_text):
         width = re.match(r"[a-z]+(\d+)", dtype)
         bits = 8 if dtype == "pred" else int(width[1]) if width else 0
         packed = re.search(r"E\((\d+)\)", layout)
         bits = int(packed[1]) if packed else max(bits, 8) if bits else 0
         size = math.prod(map(int, re.findall(r"\d+", dims)))
-        found.append(HloArray(dtype, (size * bits + 7) // 8))
-    return found
+        arrays.append(HloArray(dtype, (size * bits + 7) // 8))
+    return arrays
 
 
 _HEADER = re.compile(r"^(ENTRY )?%?([\w.\-]+) (?:\(.*)?\{$")
@@ -126,7 +126,7 @@ _COMMENT = re.compile(r"/\*.*?\*/")
 
 
 def _skip_parentheses(text: str, start: int) -> int:
-    """Index just past the parenthesis that closes the one at ``start``; strings are skipped."""
+    """Returns the index after the parenthesis that closes ``text[start]``, ignoring strings."""
     depth = 0
     for token in _STRING_OR_PARENTHESIS.finditer(text, start):
         depth += (token[0] == "(") - (token[0] == ")")
@@ -150,7 +150,7 @@ def _parse_instruction(name: str, rest: str) -> Instruction:
 
 
 def get_text(compiled: Any) -> str:
-    """The text of ``jitted.lower(...).compile()``; a text stays as it is."""
+    """Returns the HLO text of ``jitted.lower(...).compile()``; a string is returned unchanged."""
     text = compiled if isinstance(compiled, str) else compiled.as_text()
     if not text:
         raise ValueError("expected a compiled program with HLO text, got one without any text")
@@ -189,11 +189,13 @@ def _parse(text: str) -> HloModule:
             f"{text[:60]!r}…; pass jitted.lower(...).compile(), not the lowered program"
         )
 
-    def number(key: str) -> int:
+    def read_header_count(key: str) -> int:
         match = re.search(rf"\b{key}=(\d+)", text.partition("\n")[0])
         return int(match[1]) if match else 1
 
-    return HloModule(computations, entry, number("replica_count"), number("num_partitions"))
+    return HloModule(
+        computations, entry, read_header_count("replica_count"), read_header_count("num_partitions")
+    )
 
 
 _CALLEE_ATTRIBUTES: dict[str, dict[str, tuple[str, ...]]] = {
@@ -208,12 +210,12 @@ _CALLEE_ATTRIBUTES: dict[str, dict[str, tuple[str, ...]]] = {
 }
 
 
-def get_callees(this: Instruction) -> Iterator[tuple[str, str]]:
-    """``(computation, role)`` for every computation that the instruction may run.
+def get_callees(instr: Instruction) -> Iterator[tuple[str, str]]:
+    """Yields ``(computation name, role)`` for every computation that the instruction may run.
 
     Roles: ``"condition"`` and ``"body"`` of a loop, ``"branch"``, ``"fusion"``, ``"call"``.
     Computations applied to single elements (``to_apply`` of a reduction) are left out.
     """
-    for role, keys in _CALLEE_ATTRIBUTES.get(this.opcode, {}).items():
-        for name in this.get_references(*keys):
+    for role, keys in _CALLEE_ATTRIBUTES.get(instr.opcode, {}).items():
+        for name in instr.get_references(*keys):
             yield name, role

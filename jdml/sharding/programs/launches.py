@@ -28,7 +28,7 @@ class ExecutedInstruction:
     @property
     def count(self) -> int:
         """Executions per call of the program; a loop of unknown length counts as one iteration."""
-        return math.prod(turns for turns in self.loops if turns is not None)
+        return math.prod(trips for trips in self.loops if trips is not None)
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class HostWait:
 
 @dataclass(frozen=True)
 class Launches:
-    """What the host does in one call of a program.
+    """The kernel launches and host waits in one call of a program.
 
     Every branch counts as if it ran, and a loop of unknown length counts as one iteration.
 
@@ -67,37 +67,37 @@ class Launches:
 
 
 def launches(compiled: Any) -> Launches:
-    """The launches and the waits of ``jax.jit(f).lower(...).compile()``, or of its HLO text.
+    """Counts the launches and host waits of ``jax.jit(f).lower(...).compile()``, or of HLO text.
 
     Raises:
-      ValueError: the argument is no compiled program.
+      ValueError: the argument is not a compiled program.
     """
     total, targets, waits = 0, Counter[str](), []
-    for one in iter_executed_instructions(compiled):
-        this = one.instruction
-        if this.opcode == "conditional":
-            waits.append(HostWait("conditional", one.loops, this.source, this.name))
-        elif this.opcode == "while" and known_trip_count(this) is None:
-            waits.append(HostWait("loop", one.loops, this.source, this.name))
-        elif this.opcode not in _NO_KERNEL and not this.opcode.endswith(("-done", "-update")):
-            total += one.count
-            if this.target:
-                targets[this.target] += one.count
+    for executed in iter_executed_instructions(compiled):
+        instr = executed.instruction
+        if instr.opcode == "conditional":
+            waits.append(HostWait("conditional", executed.loops, instr.source, instr.name))
+        elif instr.opcode == "while" and known_trip_count(instr) is None:
+            waits.append(HostWait("loop", executed.loops, instr.source, instr.name))
+        elif instr.opcode not in _NO_KERNEL and not instr.opcode.endswith(("-done", "-update")):
+            total += executed.count
+            if instr.target:
+                targets[instr.target] += executed.count
     return Launches(total, dict(targets), tuple(waits))
 
 
 def iter_executed_instructions(compiled: Any) -> Iterator[ExecutedInstruction]:
-    """Every instruction outside of kernels, in scheduled order, through loops and branches."""
+    """Yields every instruction outside of kernels in scheduled order, entering control flow."""
     return _walk(hlo.parse(compiled).entry_frame, ())
 
 
 def _walk(frame: hlo.CallFrame, loops: tuple[int | None, ...]) -> Iterator[ExecutedInstruction]:
-    for this in frame.computation.instructions.values():
-        yield ExecutedInstruction(this, loops)
-        if this.opcode not in _CONTROL:
+    for instr in frame.computation.instructions.values():
+        yield ExecutedInstruction(instr, loops)
+        if instr.opcode not in _CONTROL:
             continue
-        turns = known_trip_count(this)
-        inside = (*loops, turns) if this.opcode == "while" else loops
-        for name, role in hlo.get_callees(this):
-            if role != "condition" or turns is None:  # with a known count the condition never runs
-                yield from _walk(frame.enter(this, name), inside)
+        trips = known_trip_count(instr)
+        inner_loops = (*loops, trips) if instr.opcode == "while" else loops
+        for name, role in hlo.get_callees(instr):
+            if role != "condition" or trips is None:  # with a known count the condition never runs
+                yield from _walk(frame.enter(instr, name), inner_loops)

@@ -1,7 +1,11 @@
-"""Determines the trip counts of loops from the HLO text of a compiled program.
+"""Determines the trip counts of ``while`` loops from the HLO text of a compiled program.
 
-A value is represented as ``element + offset``: element k of the state of the nearest enclosing loop
-(None for a constant) plus a known integer. A result of None means that the value is unknown.
+Trip counts are needed to total the collectives and FLOPs inside loops. Where XLA has not annotated
+a loop with its count, a small symbolic evaluator finds the counter's start, step and limit.
+
+A symbolic integer ``(k, offset)`` means ``state[k] + offset``, where ``state`` is the tuple carried
+by the nearest enclosing loop. ``k`` is None for a constant, and -1 if the state is a scalar rather
+than a tuple. None in place of the pair means that the value is unknown.
 """
 
 import re
@@ -30,7 +34,7 @@ def _is_loop(frame: CallFrame) -> bool:
 
 
 def _evaluate_parameter(frame: CallFrame, index: int, element: int | None) -> _SymbolicInt:
-    """The value of parameter ``index`` of the frame (or of one of its elements) in the caller."""
+    """Evaluates parameter ``index`` of the frame, or one of its tuple elements, in the caller."""
     if _is_loop(frame):
         return (-1 if element is None else element, 0)
     if frame.parent is None or frame.call is None:
@@ -45,31 +49,31 @@ def _evaluate_parameter(frame: CallFrame, index: int, element: int | None) -> _S
 
 
 def _evaluate(frame: CallFrame, name: str, element: int | None = None) -> _SymbolicInt:
-    """Traces an integer scalar (or an element of a tuple) through copies, tuples, fusions, sums."""
-    this = frame.look_up(name)
-    op = this.opcode
+    """Evaluates an integer scalar or tuple element through copies, tuples, fusions and sums."""
+    instr = frame.look_up(name)
+    op = instr.opcode
     if op == "parameter":
-        return _evaluate_parameter(frame, int(this.arguments), element)
-    if op in _IDENTITY_OPCODES and this.operands:
-        return _evaluate(frame, this.operands[0], element)
+        return _evaluate_parameter(frame, int(instr.arguments), element)
+    if op in _IDENTITY_OPCODES and instr.operands:
+        return _evaluate(frame, instr.operands[0], element)
     if op in ("fusion", "call"):
-        inner = _enter_callee(frame, this, "calls" if op == "fusion" else "to_apply")
+        inner = _enter_callee(frame, instr, "calls" if op == "fusion" else "to_apply")
         return _evaluate(inner, inner.computation.root, element)
     if element is not None:
         if op == "tuple":
-            return _evaluate(frame, this.operands[element])
-        if op == "while" and _is_invariant(frame, this, element):
-            return _evaluate(frame, this.operands[0], element)
+            return _evaluate(frame, instr.operands[element])
+        if op == "while" and _is_invariant(frame, instr, element):
+            return _evaluate(frame, instr.operands[0], element)
         return None
     if op == "constant":
-        integer = re.fullmatch(r"-?\d+", this.arguments.strip())
+        integer = re.fullmatch(r"-?\d+", instr.arguments.strip())
         return (None, int(integer[0])) if integer else None
     if op == "get-tuple-element":
-        index = re.search(r"\bindex=(\d+)", this.attributes)
-        return _evaluate(frame, this.operands[0], int(index[1])) if index else None
+        index = re.search(r"\bindex=(\d+)", instr.attributes)
+        return _evaluate(frame, instr.operands[0], int(index[1])) if index else None
     if op in ("add", "subtract"):
-        left = _evaluate(frame, this.operands[0])
-        right = _evaluate(frame, this.operands[1])
+        left = _evaluate(frame, instr.operands[0])
+        right = _evaluate(frame, instr.operands[1])
         if left is None or right is None:
             return None
         if op == "subtract":
@@ -81,7 +85,7 @@ def _evaluate(frame: CallFrame, name: str, element: int | None = None) -> _Symbo
 
 
 def _evaluate_iteration(frame: CallFrame, loop: Instruction, element: int) -> _SymbolicInt:
-    """An element of the loop state after one iteration, in terms of the state before it."""
+    """Returns an element of the loop state after one iteration, in terms of the previous state."""
     body = _enter_callee(frame, loop, "body")
     return _evaluate(body, body.computation.root, None if element < 0 else element)
 
@@ -91,20 +95,20 @@ def _is_invariant(frame: CallFrame, loop: Instruction, element: int) -> bool:
 
 
 def _resolve_constant(frame: CallFrame, value: _SymbolicInt) -> int | None:
-    """The integer, if it can be traced to constants through loops that do not change it."""
+    """Returns ``value`` as a constant by following loop-invariant state outward, or None."""
     if value is None or value[0] is None:
         return None if value is None else value[1]
     while not _is_loop(frame):
         if frame.parent is None:
             return None
         frame = frame.parent
-    loop, outside, element = frame.call, frame.parent, value[0]
+    loop, caller, element = frame.call, frame.parent, value[0]
     assert loop is not None
-    assert outside is not None
-    if not _is_invariant(outside, loop, element):
+    assert caller is not None
+    if not _is_invariant(caller, loop, element):
         return None
-    start = _evaluate(outside, loop.operands[0], None if element < 0 else element)
-    base = _resolve_constant(outside, start)
+    start = _evaluate(caller, loop.operands[0], None if element < 0 else element)
+    base = _resolve_constant(caller, start)
     return None if base is None else base + value[1]
 
 
@@ -112,33 +116,33 @@ _MIRRORED = {"LT": "GT", "GT": "LT", "LE": "GE", "GE": "LE", "NE": "NE"}
 
 
 def known_trip_count(loop: Instruction) -> int | None:
-    """The trip count that XLA has noted on a loop, if any."""
+    """Returns XLA's ``known_trip_count`` annotation on a loop, or None."""
     known = re.search(r"known_trip_count\W+n\W+(\d+)", loop.attributes)
     return int(known[1]) if known else None
 
 
 def trip_count(frame: CallFrame, loop: Instruction) -> int | None:
-    """The trip count of ``loop`` (a ``while`` in ``frame``); None if it is unknown.
+    """Returns the trip count of ``loop`` (a ``while`` in ``frame``); None if it is unknown.
 
     CPU and GPU programs contain XLA's ``known_trip_count``. For TPU programs the count is derived
     from the condition, if it compares a counter that changes by a constant with a constant integer.
     """
     if (known := known_trip_count(loop)) is not None:
         return known
-    test = _enter_callee(frame, loop, "condition")
-    compare = test.root
+    condition = _enter_callee(frame, loop, "condition")
+    compare = condition.root
     while compare.opcode in ("fusion", "call", *_IDENTITY_OPCODES):
         if compare.opcode in _IDENTITY_OPCODES:
-            compare = test.look_up(compare.operands[0])
+            compare = condition.look_up(compare.operands[0])
         else:
-            test = _enter_callee(
-                test, compare, "calls" if compare.opcode == "fusion" else "to_apply"
+            condition = _enter_callee(
+                condition, compare, "calls" if compare.opcode == "fusion" else "to_apply"
             )
-            compare = test.root
+            compare = condition.root
     direction = re.search(r"\bdirection=(\w+)", compare.attributes)
     if compare.opcode != "compare" or direction is None or direction[1] not in _MIRRORED:
         return None
-    sides = [_evaluate(test, operand) for operand in compare.operands]
+    sides = [_evaluate(condition, operand) for operand in compare.operands]
     for counter, bound, relation in (
         (sides[0], sides[1], direction[1]),
         (sides[1], sides[0], _MIRRORED[direction[1]]),
@@ -146,21 +150,22 @@ def trip_count(frame: CallFrame, loop: Instruction) -> int | None:
         if counter is None or counter[0] is None:
             continue
         element: int = counter[0]
-        turned = _evaluate_iteration(frame, loop, element)
-        if turned is None or turned[0] != element or turned[1] == 0:
+        next_value = _evaluate_iteration(frame, loop, element)
+        if next_value is None or next_value[0] != element or next_value[1] == 0:
             continue
         begin = _evaluate(frame, loop.operands[0], None if element < 0 else element)
-        first, limit = _resolve_constant(frame, begin), _resolve_constant(test, bound)
+        first, limit = _resolve_constant(frame, begin), _resolve_constant(condition, bound)
         if first is None or limit is None:
             return None
-        return _num_steps(first + counter[1], limit, turned[1], relation)
+        return _num_steps(first + counter[1], limit, next_value[1], relation)
     return None
 
 
 def _num_steps(first: int, limit: int, step: int, relation: str) -> int | None:
+    """Returns the trip count of ``for (i = first; i <relation> limit; i += step)``, if finite."""
     if relation == "NE":
-        turns, rest = divmod(limit - first, step)
-        return turns if rest == 0 and turns >= 0 else None
+        trips, rest = divmod(limit - first, step)
+        return trips if rest == 0 and trips >= 0 else None
     if relation in ("GT", "GE"):
         first, limit, step = -first, -limit, -step
     limit += relation in ("LE", "GE")

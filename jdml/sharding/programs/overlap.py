@@ -33,7 +33,10 @@ combines those of small arrays itself. No tested option splits a reduce-scatter.
 """
 
 SCHEDULER_ON_GPU = "xla_gpu_enable_latency_hiding_scheduler"
-"""With this option, a step also gets the barriers of ``jdml.train.step.overlap``."""
+"""The option that enables XLA's latency-hiding scheduler.
+
+If it is set, ``make_step`` also inserts the barriers of ``jdml.train.step.overlap``.
+"""
 
 ASYNCHRONOUS_ON_GPU = {
     SCHEDULER_ON_GPU: True,
@@ -44,10 +47,10 @@ ASYNCHRONOUS_ON_GPU = {
 """Compiler options with which GPU programs compute between the start and the done of a collective.
 
 By default XLA (jax 0.12.1) uses this scheduler for H100, but not for A100. It also combines
-reduce-scatters up to 30 MB of results, which can be all of a layer's under FSDP. Such a collective
+reduce-scatters up to 30 MB of results, which under FSDP can cover a full layer. Such a collective
 starts after the layer's last matmul, so here only small ones are combined. The same holds for the
 all-reduces of several layers. Likewise only small matmuls are merged: one matmul for queries, keys
-and values, or for two of them, waits for all its kernels, and copies them in every pass.
+and values, or for two of them, waits for all its weights, and copies them in every pass.
 """
 
 _CHEAP_OPCODES = hlo.NO_OP_OPCODES | {
@@ -86,41 +89,42 @@ class Overlap:
 
 
 def overlap_options(mesh: jax.sharding.Mesh | Sizes) -> dict[str, Any]:
-    """Compiler options with which collectives overlap with computation on the mesh's platform.
+    """Returns compiler options that overlap collectives with computation on the mesh's platform.
 
-    ``ASYNCHRONOUS_ON_TPU`` or ``ASYNCHRONOUS_ON_GPU``; none for CPUs, or for a single device. Pass
-    them to ``make_step(..., compiler_options=)``, ``jax.jit`` or ``lower(...).compile``.
+    The result is ``ASYNCHRONOUS_ON_TPU``, ``ASYNCHRONOUS_ON_GPU``, or empty for CPUs and for a
+    single device. Pass it to ``make_step(..., compiler_options=)``, ``jax.jit`` or
+    ``lower(...).compile``.
 
-    All-to-alls stay synchronous on more than eight TPUs. On a v5e slice of 8 × 8, libtpu refuses a
+    All-to-alls stay synchronous on more than eight TPUs. On a v5e slice of 8 × 8, libtpu rejects a
     decoder's step with "Async all-to-all not supported on limited ICI", and the devices do not
-    tell which slices have this limit.
+    report which slices have this limit.
     """
     mesh = as_mesh("overlap_options", mesh)
     if mesh.devices.size == 1:
         return {}
     options: dict[str, Any] = {"tpu": ASYNCHRONOUS_ON_TPU, "gpu": ASYNCHRONOUS_ON_GPU}
-    found = dict(options.get(platform(mesh), {}))
+    selected = dict(options.get(platform(mesh), {}))
     if mesh.devices.size > 8:
-        found.pop("xla_tpu_enable_async_all_to_all", None)
-    return found
+        selected.pop("xla_tpu_enable_async_all_to_all", None)
+    return selected
 
 
 def overlap(
     compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | Sizes | None = None
 ) -> list[Overlap]:
-    """For every collective of a program, in order, the computation that overlaps with it.
+    """Returns, for each collective of a program in order, the computation that overlaps with it.
 
     Args:
       compiled: ``jax.jit(f).lower(...).compile()``, or its HLO text.
       mesh: As for :func:`jdml.sharding.collectives`.
 
     Raises:
-      ValueError: the argument is no compiled program, or its text is not in scheduled order.
+      ValueError: the argument is not a compiled program, or its text is not in scheduled order.
     """
     mesh = None if mesh is None else as_any_mesh("overlap", mesh)
     text = hlo.get_text(compiled)
-    listed = collectives(compiled, mesh)
-    if not listed:
+    all_collectives = collectives(compiled, mesh)
+    if not all_collectives:
         return []
     if "is_scheduled=true" not in text.partition("\n")[0]:
         raise ValueError(
@@ -130,15 +134,15 @@ def overlap(
         )
     module = hlo.parse(text)
     frames = [hlo.CallFrame(module, computation) for computation in module.computations.values()]
-    places = {name: frame for frame in frames for name in frame.computation.instructions}
+    frame_by_name = {name: frame for frame in frames for name in frame.computation.instructions}
     callers = {
-        name: (frame, this)
+        name: (frame, instr)
         for frame in frames
-        for this in frame.computation.instructions.values()
-        for name, role in hlo.get_callees(this)
+        for instr in frame.computation.instructions.values()
+        for name, role in hlo.get_callees(instr)
         if role in ("fusion", "call")
     }
-    return [_find_overlap(item, places[item.name], callers) for item in listed]
+    return [_find_overlap(item, frame_by_name[item.name], callers) for item in all_collectives]
 
 
 def _find_overlap(
@@ -148,64 +152,66 @@ def _find_overlap(
 ) -> Overlap:
     module = frame.module
     start = frame.look_up(item.name)
-    chain = get_async_chain_id(start)
-    if item.asynchronous and (chain is not None or not start.opcode.endswith(("-start", "send"))):
+    chain_id = get_async_chain_id(start)
+    if item.asynchronous and (
+        chain_id is not None or not start.opcode.endswith(("-start", "send"))
+    ):
         # The collective is in a fusion or a computation of its own, whose caller is the start.
         frame, start = callers[frame.computation.name]
     order = list(frame.computation.instructions.values())
     first = order.index(start)
-    last = _find_done_index(module, order, first, chain) if item.asynchronous else first
+    last = _find_done_index(module, order, first, chain_id) if item.asynchronous else first
     between = tuple(
-        (this.name, instruction_flops(frame, this))
-        for this in order[first + 1 : last]
-        if this.opcode not in _CHEAP_OPCODES and not _is_collective(module, this)
+        (instr.name, instruction_flops(frame, instr))
+        for instr in order[first + 1 : last]
+        if instr.opcode not in _CHEAP_OPCODES and not _is_collective(module, instr)
     )
     return Overlap(item, start.name, order[last].name, between)
 
 
 def _find_done_index(
-    module: hlo.HloModule, order: list[hlo.Instruction], first: int, chain: str | None
+    module: hlo.HloModule, order: list[hlo.Instruction], first: int, chain_id: str | None
 ) -> int:
-    """Position of the wait for what ``order[first]`` starts; ``first`` if it is not found."""
+    """Returns the index of the "done" that matches ``order[first]``, or ``first`` if none does."""
     names = {order[first].name}
-    for place, this in enumerate(order[first + 1 :], first + 1):
-        if chain is None:
-            if not names & set(this.operands):
+    for index, instr in enumerate(order[first + 1 :], first + 1):
+        if chain_id is None:
+            if not names & set(instr.operands):
                 continue
-            if this.opcode.endswith("-done"):
+            if instr.opcode.endswith("-done"):
                 # The result of a send to the host's runtime arrives by a separate receive.
-                return place
-            if this.opcode.endswith("-update"):
-                names.add(this.name)
-        elif chain in map(
-            get_async_chain_id, _get_fused_instructions(module, this)
-        ) and _has_async_marker(module, this, "Done"):
-            return place
+                return index
+            if instr.opcode.endswith("-update"):
+                names.add(instr.name)
+        elif chain_id in map(
+            get_async_chain_id, _get_fused_instructions(module, instr)
+        ) and _has_async_marker(module, instr, "Done"):
+            return index
     return first
 
 
-def _get_fused_instructions(module: hlo.HloModule, this: hlo.Instruction) -> list[hlo.Instruction]:
-    if this.opcode not in ("fusion", "fusion-start"):
+def _get_fused_instructions(module: hlo.HloModule, instr: hlo.Instruction) -> list[hlo.Instruction]:
+    if instr.opcode not in ("fusion", "fusion-start"):
         return []
     return [
         i
-        for name in this.get_references("calls")
+        for name in instr.get_references("calls")
         for i in module.computations[name].instructions.values()
     ]
 
 
-def _has_async_marker(module: hlo.HloModule, this: hlo.Instruction, *ends: str) -> bool:
-    """Whether a TPU's fusion holds the ``"Start"`` or the ``"Done"`` of a collective."""
+def _has_async_marker(module: hlo.HloModule, instr: hlo.Instruction, *markers: str) -> bool:
+    """Checks whether a TPU fusion contains the ``"Start"`` or ``"Done"`` of a collective."""
     return any(
         i.target == f"AsyncCollective{end}"
-        for i in _get_fused_instructions(module, this)
-        for end in ends
+        for i in _get_fused_instructions(module, instr)
+        for end in markers
     )
 
 
-def _is_collective(module: hlo.HloModule, this: hlo.Instruction) -> bool:
-    """Whether this is a collective, its start or its done, and not a fusion that also computes."""
+def _is_collective(module: hlo.HloModule, instr: hlo.Instruction) -> bool:
+    """Checks for a collective, its start or its done; fusions that also compute do not count."""
     kinds = ("all-", "collective-", "reduce-scatter", "ragged-all-to-all", "send", "recv")
-    if this.opcode == "fusion-start":
-        return any(i.opcode.startswith(kinds) for i in _get_fused_instructions(module, this))
-    return this.opcode.startswith(kinds) or _has_async_marker(module, this, "Start", "Done")
+    if instr.opcode == "fusion-start":
+        return any(i.opcode.startswith(kinds) for i in _get_fused_instructions(module, instr))
+    return instr.opcode.startswith(kinds) or _has_async_marker(module, instr, "Start", "Done")

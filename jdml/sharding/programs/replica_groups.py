@@ -28,7 +28,7 @@ def _iota(dims: str, transpose: str | None) -> np.ndarray:
 
 
 def _parse_mesh_groups(match: re.Match[str]) -> list[list[int]]:
-    """Groups of ``mesh['a'=2,'b'=4], device_ids=([4,2]T(1,0)) {'a','b':(2)2}``.
+    """Parses groups written as ``mesh['a'=2,'b'=4], device_ids=([4,2]T(1,0)) {'a','b':(2)2}``.
 
     ``'b':(p)s`` is the factor of size s of b that has p positions to its left (major) side.
     """
@@ -49,8 +49,8 @@ def _parse_mesh_groups(match: re.Match[str]) -> list[list[int]]:
     grouped: list[int] = []
     for name, size in sizes.items():
         parts = chosen.get(name, [])
-        cuts = sorted({1, size, *(p for p, _ in parts), *(p * s for p, s in parts)})
-        for low, high in itertools.pairwise(cuts):
+        boundaries = sorted({1, size, *(p for p, _ in parts), *(p * s for p, s in parts)})
+        for low, high in itertools.pairwise(boundaries):
             if any(p <= low and high <= p * s for p, s in parts):
                 grouped.append(len(split))
             split.append(high // low)
@@ -69,7 +69,7 @@ _MESH = re.compile(
 
 
 def _parse_replica_groups(attributes: str) -> list[list[int]] | None:
-    """The groups with the numbers in the text; None stands for one group of all devices."""
+    """Returns the ids in a ``replica_groups`` attribute; None means one group of all devices."""
     if match := _MESH.search(attributes):
         return _parse_mesh_groups(match)
     if match := _IOTA.search(attributes):
@@ -88,7 +88,7 @@ def _parse_replica_groups(attributes: str) -> list[list[int]] | None:
 def _to_device_numbers(
     module: HloModule, attributes: str, ids: list[list[int]] | None, kind: str
 ) -> DeviceGroups:
-    """Positions for the numbers in the text, which count replicas, partitions or both (in HLO)."""
+    """Converts HLO group ids, which count replicas, partitions or both, to device numbers."""
     replicas, partitions = module.num_replicas, module.num_partitions
     if "use_global_device_ids=true" in attributes:
         return tuple(map(tuple, ids or [list(range(replicas * partitions))]))
@@ -103,7 +103,7 @@ def _to_device_numbers(
 
 
 def parse_groups(module: HloModule, kind: str, attributes: str) -> DeviceGroups:
-    """Groups of positions that exchange with one another (pairs for ``collective-permute``)."""
+    """Returns a collective's groups of device numbers; (source, target) pairs for a permute."""
     if kind != "collective-permute":
         return _to_device_numbers(module, attributes, _parse_replica_groups(attributes), kind)
     match = re.search(r"\bsource_target_pairs=\{([\d,{}\s]*?)\}(?:,\s*[a-z_]|\s*$|\s)", attributes)
@@ -112,7 +112,7 @@ def parse_groups(module: HloModule, kind: str, attributes: str) -> DeviceGroups:
 
 
 def parse_slice_groups(attributes: str) -> DeviceGroups:
-    """Groups (or pairs) of an exchange between TPU slices, as device ids: 100000·slice + device.
+    """Returns the groups or pairs of a transfer between TPU slices, as ids 100000·slice + device.
 
     The text contains ``"{1,2}x{0:15}"`` (each device with its counterparts in the other slices),
     lists of ids, or ``{a->b}`` pairs.
@@ -127,16 +127,16 @@ def parse_slice_groups(attributes: str) -> DeviceGroups:
 
 
 def longest_chain(pairs: Sequence[Sequence[int]]) -> int:
-    """Devices in the longest cycle or chain of a permutation; 1 if no device sends to another."""
+    """Returns the number of devices in a permutation's longest cycle or chain; at least 1."""
     following = {source: target for source, target in pairs if source != target}
     heads = set(following) - set(following.values())
-    longest, left = 1, set(following)
+    longest, unvisited = 1, set(following)
     for start in [*heads, *following]:
-        length, place = 1, start
-        while place in left:
-            left.remove(place)
-            place = following[place]
-            length += place != start
+        length, device = 1, start
+        while device in unvisited:
+            unvisited.remove(device)
+            device = following[device]
+            length += device != start
         longest = max(longest, length)
     return longest
 
@@ -154,7 +154,7 @@ class MeshPositions:
         self.names = tuple(mesh.axis_names)
         self.sizes = tuple(mesh.shape[name] for name in self.names)
         num_devices = module.num_replicas * module.num_partitions
-        places = np.arange(math.prod(self.sizes))
+        positions = np.arange(math.prod(self.sizes))
         devices = list(mesh.devices.flat) if isinstance(mesh, jax.sharding.Mesh) else None
         if devices is not None and order is not None:
             if set(order) != set(devices):
@@ -164,36 +164,36 @@ class MeshPositions:
                     f"{list(order)[:2]}…; pass that program's own mesh"
                 )
             index = {device: i for i, device in enumerate(devices)}
-            places = np.array([index[device] for device in order])
+            positions = np.array([index[device] for device in order])
         slices = np.array([getattr(d, "slice_index", None) or 0 for d in devices or []])
-        if num_devices * len(set(slices.tolist())) == places.size > num_devices:
+        if num_devices * len(set(slices.tolist())) == positions.size > num_devices:
             # On TPU each slice runs its own program, which numbers only the devices of the slice.
-            places = places[slices[places] == slices[places[0]]]
-        if places.size != num_devices:
+            positions = positions[slices[positions] == slices[positions[0]]]
+        if positions.size != num_devices:
             raise ValueError(
                 f"expected a mesh of {num_devices} devices, as many as the program runs on, got "
-                f"{dict(zip(self.names, self.sizes, strict=True))} = {places.size}"
+                f"{dict(zip(self.names, self.sizes, strict=True))} = {positions.size}"
             )
-        self.positions = places.tolist()
+        self.positions = positions.tolist()
         self._axes_cache: dict[tuple[DeviceGroups, bool], tuple[tuple[str, ...], bool]] = {}
         self.by_id = {device.id: i for i, device in enumerate(devices or [])}
 
     def from_device_ids(self, ids: DeviceGroups) -> DeviceGroups:
-        """Positions in ``mesh.devices.flat`` of device ids; empty if the mesh lacks one of them."""
+        """Converts device ids to positions in ``mesh.devices.flat``; empty if an id is missing."""
         if not all(i in self.by_id for group in ids for i in group):
             return ()
         return tuple(tuple(self.by_id[i] for i in group) for group in ids)
 
     def from_device_numbers(self, groups: DeviceGroups) -> DeviceGroups:
-        """Positions in ``mesh.devices.flat`` of the program's device numbers."""
+        """Converts the program's device numbers to positions in ``mesh.devices.flat``."""
         return tuple(tuple(self.positions[i] for i in group) for group in groups)
 
     def find_axes(
         self, positions: DeviceGroups, *, check_coverage: bool
     ) -> tuple[tuple[str, ...], bool]:
-        """The axes along which members of a group differ, and whether the group only covers a part.
+        """Returns the mesh axes that the groups span, and whether a group covers them only partly.
 
-        Use ``product=False`` for the pairs of a permutation, which never cover their axes fully.
+        Pass ``check_coverage=False`` for the pairs of a permutation, which never cover their axes.
         """
         if (
             positions,

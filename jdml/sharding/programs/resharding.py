@@ -44,7 +44,7 @@ class FullGather(NamedTuple):
 
 
 def full_gathers(compiled: Any, min_bytes: int = 2**16) -> list[FullGather]:
-    """The arrays that XLA gathers only to reshard them, the largest first.
+    """Returns the arrays that XLA gathers only to reshard them, the largest first.
 
     XLA's log can contain more warnings of "involuntary full rematerialization" than this list has
     arrays. For a gather or scatter (indexing with an array, ``x[i]`` and ``x.at[i].add``), XLA
@@ -59,83 +59,86 @@ def full_gathers(compiled: Any, min_bytes: int = 2**16) -> list[FullGather]:
       min_bytes: smaller arrays are ignored.
     """
     text = hlo.get_text(compiled)
-    lines = _SourceMap(text)
-    found = set()
+    source_map = _SourceMap(text)
+    gathers = set()
     module = hlo.parse(text)
     for computation in module.computations.values():
-        known = computation.instructions
-        for this in known.values():
-            sliced = _find_sliced_operands(this, module)
-            if not sliced or not _depends_on_device(this, known):
+        instructions = computation.instructions
+        for instr in instructions.values():
+            sliced = _find_sliced_operands(instr, module)
+            if not sliced or not _depends_on_device(instr, instructions):
                 continue
             for name, slice_ in sliced.items():
-                gathered = _find_all_gather(name, known)
+                gathered = _find_all_gather(name, instructions)
                 if gathered is None or gathered.num_bytes < min_bytes:
                     continue
-                where = lines.locate(gathered)
+                where = source_map.locate(gathered)
                 if where == "?":  # an argument of the program has no line
-                    where = lines.locate(slice_)
+                    where = source_map.locate(slice_)
                 array = gathered.type.split("{")[0]
-                found.add(FullGather(where, gathered.source or "?", array, gathered.num_bytes))
-    return sorted(found, key=lambda move: (-move.num_bytes, move))
+                gathers.add(FullGather(where, gathered.source or "?", array, gathered.num_bytes))
+    return sorted(gathers, key=lambda gather: (-gather.num_bytes, gather))
 
 
 def find_source_locations(text: str, names: Iterable[str]) -> list[tuple[str, str]]:
-    """``(where, operation)``, as in :class:`FullGather`, of the instructions with these names."""
-    lines, computations = _SourceMap(text), hlo.parse(text).computations.values()
-    instructions = {name: x for one in computations for name, x in one.instructions.items()}
-    return [(lines.locate(instructions[name]), instructions[name].source) for name in names]
+    """Returns ``(where, operation)``, as in :class:`FullGather`, for each named instruction."""
+    source_map, computations = _SourceMap(text), hlo.parse(text).computations.values()
+    instructions = {
+        name: x for computation in computations for name, x in computation.instructions.items()
+    }
+    return [(source_map.locate(instructions[name]), instructions[name].source) for name in names]
 
 
 def _find_sliced_operands(
-    this: hlo.Instruction, module: hlo.HloModule
+    instr: hlo.Instruction, module: hlo.HloModule
 ) -> dict[str, hlo.Instruction]:
-    """The operands that an instruction slices, directly or in a fusion, each with its slice."""
-    if this.opcode == "dynamic-slice":
-        return {this.operands[0]: this}
-    found: dict[str, hlo.Instruction] = {}
-    for name in this.get_references("calls") if this.opcode == "fusion" else ():
+    """Maps each operand that ``instr`` slices, directly or in a fusion, to its dynamic-slice."""
+    if instr.opcode == "dynamic-slice":
+        return {instr.operands[0]: instr}
+    sliced: dict[str, hlo.Instruction] = {}
+    for name in instr.get_references("calls") if instr.opcode == "fusion" else ():
         fused = module.computations[name].instructions
         for inner in fused.values():
             if inner.opcode == "dynamic-slice":
                 for source in _iter_ancestors(inner.operands[:1], fused):
                     if source.opcode == "parameter":
-                        found.setdefault(this.operands[int(source.arguments)], inner)
-    return found
+                        sliced.setdefault(instr.operands[int(source.arguments)], inner)
+    return sliced
 
 
-def _depends_on_device(this: hlo.Instruction, known: dict[str, hlo.Instruction]) -> bool:
-    """Whether an operand is the device's number, or an offset that is computed from it."""
-    sources = _iter_ancestors(this.operands, known, lambda source: source.num_bytes <= 64)
+def _depends_on_device(instr: hlo.Instruction, instructions: dict[str, hlo.Instruction]) -> bool:
+    """Checks whether an operand is the partition id, or an offset computed from it."""
+    sources = _iter_ancestors(instr.operands, instructions, lambda source: source.num_bytes <= 64)
     return any(source.opcode == "partition-id" for source in sources)
 
 
 def _iter_ancestors(
     names: Iterable[str],
-    known: dict[str, hlo.Instruction],
+    instructions: dict[str, hlo.Instruction],
     follow: Callable[[hlo.Instruction], bool] = lambda _: True,
 ) -> Iterator[hlo.Instruction]:
-    """The named instructions, and all from which those that ``follow`` accepts are computed."""
-    reached, open_ = set(), list(names)
-    while open_:
-        name = open_.pop()
-        if name in reached or name not in known:
+    """Yields the named instructions and their transitive operands, as far as ``follow`` allows."""
+    reached, pending = set(), list(names)
+    while pending:
+        name = pending.pop()
+        if name in reached or name not in instructions:
             continue
         reached.add(name)
-        yield known[name]
-        if follow(known[name]):
-            open_ += known[name].operands
+        yield instructions[name]
+        if follow(instructions[name]):
+            pending += instructions[name].operands
 
 
-def _find_all_gather(name: str, known: dict[str, hlo.Instruction]) -> hlo.Instruction | None:
-    """The all-gather that produced an operand, if the partitioner has added one."""
-    while name in known:
-        this = known[name]
-        if this.opcode in ("all-gather", "all-gather-start"):
-            return None if this.source.endswith("all_gather") else this  # the user's own
-        if this.opcode not in _SAME_ARRAY or len(this.operands) != 1:
+def _find_all_gather(name: str, instructions: dict[str, hlo.Instruction]) -> hlo.Instruction | None:
+    """Returns the all-gather that produced an operand, if the partitioner has added one."""
+    while name in instructions:
+        instr = instructions[name]
+        if instr.opcode in ("all-gather", "all-gather-start"):
+            # An all_gather that the user wrote is intentional.
+            return None if instr.source.endswith("all_gather") else instr
+        if instr.opcode not in _SAME_ARRAY or len(instr.operands) != 1:
             return None
-        name = this.operands[0]
+        name = instr.operands[0]
     return None
 
 
@@ -153,29 +156,33 @@ class _SourceMap:
             )
         }
         self._frames = {
-            int(number): (self._locations.get(place, ("?", "0")), int(parent or 1) - 1)
-            for number, place, parent in re.findall(
+            int(number): (self._locations.get(location, ("?", "0")), int(parent or 1) - 1)
+            for number, location, parent in re.findall(
                 r"^(\d+) \{file_location_id=(\d+)(?: parent_frame_id=(\d+))?",
                 _extract_table(text, "StackFrames"),
                 re.M,
             )
         }
 
-    def locate(self, this: hlo.Instruction) -> str:
-        """``FullGather.where`` of an instruction."""
-        frame = re.search(r"stack_frame_id=(\d+)", this.attributes)
-        direct = re.search(r'source_file="([^"]*)" source_line=(\d+)', this.attributes)
-        places = [(direct[1], direct[2])] if direct else []
+    def locate(self, instr: hlo.Instruction) -> str:
+        """Returns the ``file:line`` of an instruction; see ``FullGather.where``."""
+        frame = re.search(r"stack_frame_id=(\d+)", instr.attributes)
+        direct = re.search(r'source_file="([^"]*)" source_line=(\d+)', instr.attributes)
+        locations = [(direct[1], direct[2])] if direct else []
         number = int(frame[1]) if frame else 0
         while number in self._frames:
-            place, parent = self._frames[number]
-            places.append(place)
+            location, parent = self._frames[number]
+            locations.append(location)
             number = parent if parent < number else 0
-        users = [place for place in places if not place[0].startswith((*_LIBRARIES, _JDML_ROOT))]
-        file, line = (users or places or [("?", "")])[0]
+        user_locations = [
+            location
+            for location in locations
+            if not location[0].startswith((*_LIBRARIES, _JDML_ROOT))
+        ]
+        file, line = (user_locations or locations or [("?", "")])[0]
         return f"{file}:{line}" if line else file
 
 
 def _extract_table(text: str, name: str) -> str:
-    found = re.search(rf"^{name}\n(.*?)\n\n", text, re.M | re.S)
-    return found[1] + "\n" if found else ""
+    match = re.search(rf"^{name}\n(.*?)\n\n", text, re.M | re.S)
+    return match[1] + "\n" if match else ""
