@@ -1,1 +1,1 @@
-"""What a run shows: the log of its metrics, trackers, a report, a trace."""
+"""Monitoring of a run: the metrics log, progress output, trackers, plots and profiling."""

@@ -18,21 +18,21 @@ _log = logging.getLogger(__name__)
 
 
 class MetricsLog:
-    """Appends rows ``{"step": ..., ...}`` to a JSON-lines file.
+    """A JSON-lines log with one record ``{"step": ..., ...}`` per step, listed in ``rows``.
 
-    If the file stops taking rows, as on a full disk, one line says so. The rows are kept, and are
-    written as soon as that is possible.
+    If writing fails, as on a full disk, one warning is logged. The records stay in memory, and are
+    written as soon as possible.
 
     Args:
-      path: The file; its folder is created if needed. ``None`` keeps rows only in memory. In a
+      path: The file; its folder is created if needed. ``None`` keeps records only in memory. In a
         bucket the whole file is rewritten about every half minute and by :meth:`flush`.
-      resume_step: Step at which the run is resumed. Rows of later steps are removed, because those
-        steps will be repeated.
+      resume_step: Step at which the run is resumed. Records of later steps are removed, because
+        those steps will be repeated.
       write: Whether this process writes the file; True for one process only. The others only read
         it.
-      trackers: Objects that also get every row, such as
-        :class:`jdml.train.monitor.trackers.TensorBoard`. Once they have begun, an error of theirs
-        is only logged, once.
+      trackers: Objects that also get every record, such as
+        :class:`jdml.train.monitor.trackers.TensorBoard`. After their initial ``begin``, their
+        errors are logged once instead of raised.
 
     Raises:
       ValueError: the file has other contents. It is not changed.
@@ -58,23 +58,23 @@ class MetricsLog:
             if write:
                 self._lock = self.path.with_name(f".{self.path.name}.in-use")
                 acquire(self._lock, str(self.path))
-                self.rows = _read_up_to(resume_step, self.path)  # rows of the run that is resumed
+                self.rows = _read_up_to(resume_step, self.path)  # reread now that it is locked
                 self._file = self._rewrite_file(self.path)
         for tracker in self._trackers:
             tracker.begin(self.rows)
 
     def append(self, row: Row) -> None:
-        """Adds a row and writes it to the file."""
+        """Adds a record and writes it to the file."""
         self.rows.append(row)
         self._write(lambda file: file.append(_to_json_line(row)))
         self._call_trackers(lambda tracker: tracker.append(row))
 
     def flush(self) -> None:
-        """Stores the rows that the file lacks; ``fit`` calls this before it saves a checkpoint."""
+        """Writes any buffered records. ``fit`` calls this before it saves a checkpoint."""
         self._write(lambda file: file.flush())
 
     def back_to(self, step: int) -> None:
-        """Removes the rows of later steps, because the run will repeat them."""
+        """Removes the records after ``step``, because the run will repeat those steps."""
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self._file is not None and self.path is not None:
             self._write(lambda file: file.close())
@@ -82,7 +82,7 @@ class MetricsLog:
         self._call_trackers(lambda tracker: tracker.begin(self.rows))
 
     def _write(self, call: Callable[["_DiskFile | _BucketFile"], None]) -> None:
-        """Calls the file, if any. An error is only logged, or the unsaved steps would be lost."""
+        """Applies ``call`` to the file, if any. Errors only warn, to not lose unsaved training."""
         try:
             if self._file is not None:
                 call(self._file)
@@ -90,21 +90,21 @@ class MetricsLog:
             if not self._has_warned:
                 self._has_warned = True
                 _log.warning(
-                    "%s cannot be written: %s. The run goes on, and adds the missing rows if there "
-                    "is room before it ends.",
+                    "%s cannot be written: %s. The run continues, and writes the missing records "
+                    "if space is freed before it ends.",
                     self.path,
                     error.strerror or error,
                 )
 
     def _call_trackers(self, call: Callable[[Tracker], object]) -> None:
-        """Calls each tracker; one that fails must not end the run, whose log has every row."""
+        """Applies ``call`` to each tracker. Errors only warn, since the log has every record."""
         for tracker in self._trackers:
             try:
                 call(tracker)
             except Exception as error:
                 if type(tracker) not in self._failed:
                     self._failed.add(type(tracker))
-                    _log.warning("%s fails; the run goes on: %r", type(tracker).__name__, error)
+                    _log.warning("%s fails; the run continues: %r", type(tracker).__name__, error)
 
     def _rewrite_file(self, path: Path) -> "_DiskFile | _BucketFile":
         kind = _BucketFile if storage.scheme_of(path) else _DiskFile
@@ -128,7 +128,7 @@ class MetricsLog:
 
 
 class _DiskFile:
-    """A log file on a disk. It holds only whole lines; on a full disk the rest waits in memory."""
+    """A local log file that only holds complete lines. If the disk is full, lines are buffered."""
 
     def __init__(self, path: Path, text: str) -> None:
         self._pending = bytearray()
@@ -137,7 +137,7 @@ class _DiskFile:
         except OSError as error:
             if not is_full(error):
                 raise
-            # There is no room for a copy, so the file keeps the lines that it has right.
+            # There is no space for a new copy, so truncate the file to the lines that still match.
             old = path.read_bytes().splitlines(keepends=True) if path.exists() else []
             pairs = zip(old, text.encode().splitlines(keepends=True), strict=False)
             size = sum(len(x) for x, _ in itertools.takewhile(lambda x: x[0] == x[1], pairs))
@@ -156,10 +156,10 @@ class _DiskFile:
             while written < len(self._pending):
                 written += self._file.write(memoryview(self._pending)[written:])
         finally:
-            whole = self._pending.rfind(b"\n", 0, written) + 1
-            del self._pending[:whole]
-            if whole < written:
-                self._file.truncate(size + whole)
+            complete = self._pending.rfind(b"\n", 0, written) + 1
+            del self._pending[:complete]
+            if complete < written:
+                self._file.truncate(size + complete)
 
     def close(self) -> None:
         with self._file:
@@ -180,21 +180,21 @@ class _BucketFile:
             self.flush()
 
     def flush(self) -> None:
-        began = time.monotonic()
+        start = time.monotonic()
         self._text = ["".join(self._text)]
         try:
             storage.replace_text(self._path, self._text[0])
         finally:
             now = time.monotonic()
             # Writing takes at most 2 % of the time.
-            self._next_flush = now + max(30.0, 50 * (now - began))
+            self._next_flush = now + max(30.0, 50 * (now - start))
 
     def close(self) -> None:
         self.flush()
 
 
 def read_metrics(path: str | os.PathLike[str]) -> list[Row]:
-    """The rows of a metrics file, without an incomplete last line; empty if there is no file.
+    """Returns a metrics file's records, ignoring a truncated last line; ``[]`` if it is missing.
 
     Raises:
       ValueError: the file has other contents.
@@ -223,7 +223,7 @@ def read_metrics(path: str | os.PathLike[str]) -> list[Row]:
 
 
 def _is_truncated_record(text: str) -> bool:
-    """Whether the text may be what a crash has left of a row; lost data can read as zeros."""
+    """Returns whether ``text`` could be a record truncated by a crash, possibly zero-filled."""
     start = '{"step": '
     return start.startswith(text.rstrip("\0")[: len(start)])
 

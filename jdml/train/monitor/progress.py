@@ -1,4 +1,4 @@
-"""Shows the progress of a run."""
+"""Displays training progress: the loss, other metrics, throughput and the estimated time left."""
 
 import contextlib
 import datetime
@@ -20,13 +20,13 @@ FIRST_LINE_STEPS = 4
 """The first line is printed after this many steps, for an early estimate of the time left."""
 
 MAX_METRICS = 6
-"""The progress shows so many metrics of the loss; the log has all."""
+"""The maximum number of the loss function's metrics to display. The log has all of them."""
 
 
 class ProgressDisplay:
     """A progress bar on a terminal, or occasional lines of progress in other outputs.
 
-    Every evaluation leaves a line in both.
+    Every evaluation prints a line in either case.
     """
 
     def __init__(
@@ -66,21 +66,21 @@ class ProgressDisplay:
         metrics: Collection[str] = (),
         samples_per_second: float = 0.0,
     ) -> None:
-        """Shows a row of metrics.
+        """Displays the metrics of one step.
 
         Args:
-          row: The row.
-          own: Whether its loss is only that of this process.
-          evaluated: The names of its entries that an evaluation gave, if there was one.
-          metrics: The names of those that the loss gave.
-          samples_per_second: Shown if the row has no ``tokens_per_second``.
+          row: The step's record in the metrics log.
+          is_local_loss: Whether the loss covers only this process's workers.
+          evaluated: The keys of ``row`` that come from an evaluation, or None if there was none.
+          metrics: The keys of ``row`` that come from the loss function.
+          samples_per_second: The throughput to display if ``row`` has no ``tokens_per_second``.
         """
         speed, step = row.get("tokens_per_second", samples_per_second), row["step"]
         if speed:  # times are averaged, because one short step would dominate a mean of rates
             self._weight = 0.9 * self._weight + 1
             self._weighted_seconds = 0.9 * self._weighted_seconds + 1 / speed
             self._speed = self._weight / self._weighted_seconds
-        left = self._seconds_left(step, evaluated is not None)
+        seconds_left = self._seconds_left(step, evaluated is not None)
         is_due = step % self._every == 0 or step in (
             self._first_step + FIRST_LINE_STEPS,
             self._num_steps,
@@ -89,9 +89,9 @@ class ProgressDisplay:
         if not prints_line and self._progress is None:
             return
         parts = [f"loss {format_value(row['loss'])}" + " (this process)" * is_local_loss]
-        numbers = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
-        numbers += [k for k in evaluated or () if isinstance(row[k], int | float)]
-        parts += [f"{k} {format_value(row[k])}" for k in numbers]
+        names = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
+        names += [k for k in evaluated or () if isinstance(row[k], int | float)]
+        parts += [f"{k} {format_value(row[k])}" for k in names]
         parts += [
             f"{k} {row[k]:.2f}" for k in ("epoch", "epsilon") if isinstance(row.get(k), float)
         ]
@@ -102,8 +102,8 @@ class ProgressDisplay:
             parts.append(f"MFU {row['share_of_peak'] * self._speed / speed:.0%}")
         if row["bytes_sent"]:
             parts.append(f"{format_bytes(row['bytes_sent'])} sent")
-        if left:
-            parts.append(f"{datetime.timedelta(seconds=round(left))} left")
+        if seconds_left:
+            parts.append(f"{datetime.timedelta(seconds=round(seconds_left))} left")
         text = "  ".join(parts)
         if self._progress is not None:
             self._progress.update(self._task, completed=step, text=text)
@@ -135,7 +135,7 @@ class ProgressDisplay:
 
 @contextlib.contextmanager
 def log_if_slow(log: Callable[[str], object], what: str, seconds: float = 10) -> Iterator[None]:
-    """Prints a line once the block has lasted ``seconds``, and whenever that time has doubled."""
+    """Logs "still <what>" once the block has run for ``seconds``, and each time that doubles."""
     done = threading.Event()
 
     def remind() -> None:
@@ -153,5 +153,5 @@ def log_if_slow(log: Callable[[str], object], what: str, seconds: float = 10) ->
 
 
 def format_value(value: float) -> str:
-    """Three decimals, or three digits of a small value, such as the loss of a regression."""
+    """Formats a value with three decimals, or three significant digits if it is small."""
     return f"{value:#.3g}" if 0 < abs(value) < 0.1 else f"{value:.3f}"

@@ -37,13 +37,13 @@ def plot_runs(
     If the runs have sent different numbers of bytes, a second panel has the loss against these.
 
     Args:
-      runs: Names of the runs, each with the rows of its metrics log. A name stands at the end of
-        its line, with the last value; an empty one says which kind of value that is.
+      runs: The records of each run's metrics log, by name. Each curve is labeled with the name and
+        its last value. An empty name becomes "training" or "validation".
       path: The file to write, on a disk or in a bucket.
       unit: Unit of the loss; may be empty.
-      title: Title of the picture.
-      saved_steps: By run, the step whose model was kept. If that is not the last, it gets a ring,
-        and its value stands in the legend.
+      title: Title of the figure.
+      saved_steps: For each run, the step whose model was saved. If it is not the last step, it is
+        circled, and its value is shown in the legend.
       metrics: Results of evaluations, such as ``val_accuracy``, which each get a further panel.
     """
     keys = {key for rows in runs.values() for row in rows for key in row}
@@ -55,9 +55,9 @@ def plot_runs(
         name = metric.removeprefix("val_")
         curves.append(_PanelSpec("step", name, metric, name))
     figure, panels = make_panels(len(curves), 1, {1: 3.6, 2: 2.9}.get(len(curves), 2.4))
-    for panel, drawn in zip(panels[:, 0], curves, strict=True):
-        _draw_panel(panel, runs, drawn, saved_steps or {})
-        if drawn.x == "step":
+    for panel, spec in zip(panels[:, 0], curves, strict=True):
+        _draw_panel(panel, runs, spec, saved_steps or {})
+        if spec.x == "step":
             panel.set_xlabel("steps")
             panel.locator_params("x", integer=True)
             panel.set_xlim(panels[0, 0].get_xlim())
@@ -70,7 +70,7 @@ def plot_runs(
 
 
 class _PanelSpec(NamedTuple):
-    """A panel: the log's columns for its x axis, its steps and its evaluations, and its label."""
+    """A panel's log keys for the x axis, the training curve and evaluations, and its y label."""
 
     x: str
     train_key: str
@@ -81,36 +81,36 @@ class _PanelSpec(NamedTuple):
 def _draw_panel(
     panel: Any, runs: Mapping[str, Rows], curves: _PanelSpec, saved_steps: Mapping[str, int]
 ) -> None:
-    """Each run's evaluations with marks, and the values of its steps as a faint line."""
-    x, trained, evaluated, label = curves
+    """Plots each run's evaluations with markers, and its training values as a faint line."""
+    x, train_key, eval_key, label = curves
     keys = {key for rows in runs.values() for row in rows for key in row}
-    has_steps = trained in keys and trained != evaluated
+    has_steps = train_key in keys and train_key != eval_key
     names: list[Named] = []
-    shown: list[float] = []
+    visible_values: list[float] = []
     saved: list[str] = []
     for number, (name, rows) in enumerate(runs.items()):
-        colour = colour_of(number)
-        look = {"color": colour, "linestyle": "--" if number else "-"}  # lines may overlap
-        steps, training = _points(rows if has_steps else (), x, trained)
-        evaluations, validation = _points(rows, x, evaluated)
-        panel.plot(steps, training, **(_FAINT if evaluated in keys else {"linewidth": 1}), **look)
-        panel.plot(evaluations, validation, **_MARKED, **look)
+        color = colour_of(number)
+        style = {"color": color, "linestyle": "--" if number else "-"}  # lines may overlap
+        steps, training = _points(rows if has_steps else (), x, train_key)
+        evaluations, validation = _points(rows, x, eval_key)
+        panel.plot(steps, training, **(_FAINT if eval_key in keys else {"linewidth": 1}), **style)
+        panel.plot(evaluations, validation, **_MARKED, **style)
         # The first training losses are far above all others, and would flatten the curves.
-        shown += validation + training[len(training) // 20 :]
+        visible_values += validation + training[len(training) // 20 :]
         best = [row for row in rows[:-1] if row["step"] == saved_steps.get(name)]
-        place, kept = _points(best, x, evaluated)
-        if kept:
-            saved.append(format_value(kept[0]))
-            panel.plot(place, kept, **_RING, color=colour)
+        best_x, best_y = _points(best, x, eval_key)
+        if best_y:
+            saved.append(format_value(best_y[0]))
+            panel.plot(best_x, best_y, **_RING, color=color)
         if values := validation or training:
             text = textwrap.fill(name or ("validation" if validation else "training"), 16)
-            names.append(Named(f"{text}\n{format_value(values[-1])}", colour, values[-1]))
-    if shown and (spread := max(shown) - min(shown)):
-        panel.set_ylim(min(shown) - spread / 15, max(shown) + spread / 15)
+            names.append(Named(f"{text}\n{format_value(values[-1])}", color, values[-1]))
+    if visible_values and (spread := max(visible_values) - min(visible_values)):
+        panel.set_ylim(min(visible_values) - spread / 15, max(visible_values) + spread / 15)
     panel.set_xlim(left=0)
     panel.set_ylabel(label, parse_math=False)
-    if evaluated in keys:
-        kind = "evaluation" if evaluated == "train_loss" else "validation"
+    if eval_key in keys:
+        kind = "evaluation" if eval_key == "train_loss" else "validation"
         entries = {"training": _FAINT} if has_steps else {}
         entries[kind] = _MARKED
         if saved:
@@ -120,7 +120,7 @@ def _draw_panel(
 
 
 def _add_legend(panel: Any, entries: Mapping[str, _Style], color: str) -> None:
-    """One row above the panel, where it covers no curve."""
+    """Adds a one-row legend above the panel, where it covers no curve."""
     from matplotlib.lines import Line2D
 
     panel.legend(
@@ -136,22 +136,22 @@ def _add_legend(panel: Any, entries: Mapping[str, _Style], color: str) -> None:
 
 
 def _points(rows: Rows, x: str, y: str) -> tuple[list[float], list[float]]:
-    """Two columns of the rows in which the second is a finite number."""
-    kept = [row for row in rows if row.get(y) is not None and math.isfinite(row[y])]
-    return [row[x] for row in kept], [row[y] for row in kept]
+    """Returns the ``x`` and ``y`` values of the records in which ``y`` is finite."""
+    finite = [row for row in rows if row.get(y) is not None and math.isfinite(row[y])]
+    return [row[x] for row in finite], [row[y] for row in finite]
 
 
 def comparison(name: str, rows: Rows, baseline: str, baseline_rows: Rows, unit: str) -> str:
-    """One line that compares a run's final validation loss and bytes with those of a baseline."""
-    mine, theirs = rows[-1], baseline_rows[-1]
-    gap = mine["val_loss"] / theirs["val_loss"] - 1
+    """Returns a line that compares a run's final validation loss and bytes with a baseline's."""
+    final, reference = rows[-1], baseline_rows[-1]
+    gap = final["val_loss"] / reference["val_loss"] - 1
     traffic = "; a single worker sends nothing"
-    if theirs["bytes_sent"]:
-        traffic = f" and {mine['bytes_sent'] / theirs['bytes_sent']:.3f} × in bytes"
+    if reference["bytes_sent"]:
+        traffic = f" and {final['bytes_sent'] / reference['bytes_sent']:.3f} × in bytes"
     return (
-        f"{name}: validation loss {mine['val_loss']:.4f} {unit} with "
-        f"{format_bytes(mine['bytes_sent'])} sent per device; {baseline}: "
-        f"{theirs['val_loss']:.4f} with {format_bytes(theirs['bytes_sent'])}. "
+        f"{name}: validation loss {final['val_loss']:.4f} {unit} with "
+        f"{format_bytes(final['bytes_sent'])} sent per device; {baseline}: "
+        f"{reference['val_loss']:.4f} with {format_bytes(reference['bytes_sent'])}. "
         f"{name} is {gap:+.2%} in loss{traffic}."
     )
 
@@ -159,7 +159,7 @@ def comparison(name: str, rows: Rows, baseline: str, baseline_rows: Rows, unit: 
 def write_report(
     folder: str | os.PathLike[str], runs: Mapping[str, Rows], lines: Sequence[str], **plot: Any
 ) -> Path:
-    """Writes ``metrics.jsonl`` (all rows), ``loss.png`` and ``summary.txt``; returns the folder.
+    """Writes ``metrics.jsonl`` (all records), ``loss.png`` and ``summary.txt``; returns the folder.
 
     Raises:
       ValueError: the folder has a ``metrics.jsonl`` with other contents. Nothing is written.

@@ -1,7 +1,11 @@
-"""Turns the calls of a step into the rows of a run's log.
+"""Turns the outputs of the training step into log records, with timings and bytes sent.
 
-The metrics of local steps stay on their workers. If these are in several processes, a mean makes
-every process wait for the slowest, so rows are held back until the workers have met in a round.
+The metrics log has one record (``row``) per step, although one *call* may run several steps.
+
+With methods such as local SGD, workers only communicate at the end of a *round* of steps, and each
+holds its own metrics until then. Averaging them in every step would make all processes wait for the
+slowest, so calls are buffered until a round ends. The exchange is in a named conditional branch of
+the program, and the metric ``branch.<name>`` shows which branch ran.
 """
 
 import contextlib
@@ -32,16 +36,16 @@ from jdml.train.step.make import TrainStep
 _Evaluate = Callable[[], dict[str, Any]]
 
 EVALUATION_FAILED = "evaluation_failed"
-"""Marks a row whose evaluation has raised an error, so that a resumed run repeats it."""
+"""Flags a record whose evaluation raised an error, so that a resumed run repeats it."""
 
 MIN_BUFFERED_STEPS = 10
-"""Rows are held for at least this many steps, or every short round would add an all-gather."""
+"""At least this many steps are buffered, so that short rounds do not each add an all-gather."""
 
 FALLBACK_BUFFERED_STEPS = 100
-"""Rows are held for this many steps if the metrics do not say when the workers exchange."""
+"""The number of steps to buffer if the metrics do not show when the workers exchange."""
 
 _RESERVED_KEYS = {"step", "seconds", "bytes_sent"}
-"""Columns that a resumed run reads from its log, so no metric may overwrite them."""
+"""Keys that a resumed run reads from its log, so no metric may overwrite them."""
 
 
 class StepTraffic:
@@ -51,9 +55,9 @@ class StepTraffic:
     are those of one step.
 
     Attributes:
-      collectives: The list of them.
-      always: Bytes that are sent outside of named branches (``jdml.communicate.branch.choose``).
-      at_most: Bytes that are sent if every branch runs.
+      collectives: The collectives over those axes.
+      unconditional_bytes: Bytes sent outside named branches (``jdml.communicate.branch.choose``).
+      max_bytes: Bytes sent if every branch runs.
       is_local: Whether the workers along some axis communicate only inside of branches.
     """
 
@@ -72,26 +76,28 @@ class StepTraffic:
         self._bytes_cache: dict[tuple[tuple[str, int], ...], int] = {}
         self.max_bytes = self._sum_bytes({})
         self.unconditional_bytes = self._sum_bytes(dict.fromkeys(self._branch_names, -1))
-        apart = {axis for axis in entry_to_axes(workers) if mesh.shape[axis] > 1}
-        between = [c for c in self.collectives if apart & set(c.axes or ())]
-        self._rounds = {c.branches for c in between if c.branches}
-        every_step = {axis for c in between if not c.conditional for axis in c.axes or ()}
-        self.is_local = not apart or not apart <= every_step
+        worker_axes = {axis for axis in entry_to_axes(workers) if mesh.shape[axis] > 1}
+        cross_worker = [c for c in self.collectives if worker_axes & set(c.axes or ())]
+        self._rounds = {c.branches for c in cross_worker if c.branches}
+        every_step_axes = {axis for c in cross_worker if not c.conditional for axis in c.axes or ()}
+        self.is_local = not worker_axes or not worker_axes <= every_step_axes
 
     def count_bytes_sent(self, metrics: Mapping[str, Any]) -> int:
-        """Bytes sent in a step, whose metrics say which branches of the program were executed."""
-        told = [name for name in sorted(self._branch_names) if f"branch.{name}" in metrics]
-        taken = {name: round(metrics[f"branch.{name}"]) for name in told}
+        """Returns the bytes sent in a step, given metrics that show which branches ran."""
+        reported = [name for name in sorted(self._branch_names) if f"branch.{name}" in metrics]
+        taken = {name: round(metrics[f"branch.{name}"]) for name in reported}
         key = tuple(taken.items())
         if key not in self._bytes_cache:
             self._bytes_cache[key] = self._sum_bytes(taken)
         return self._bytes_cache[key]
 
     def had_round(self, metrics: Mapping[str, Any]) -> bool | None:
-        """Whether the workers exchanged in a named branch; None if the metrics name none."""
-        rounds = [[(f"branch.{name}", index) for name, index in own] for own in self._rounds]
-        told = [[metrics[key] == index for key, index in own if key in metrics] for own in rounds]
-        return any(all(taken) for taken in told if taken) if any(told) else None
+        """Returns whether the workers exchanged in a step; None if its metrics do not show it."""
+        rounds = [[(f"branch.{name}", index) for name, index in path] for path in self._rounds]
+        matches = [
+            [metrics[key] == index for key, index in path if key in metrics] for path in rounds
+        ]
+        return any(all(taken) for taken in matches if taken) if any(matches) else None
 
     def _sum_bytes(self, taken: dict[str, int]) -> int:
         total = sum(bytes_per_axis(self.collectives, unknown_count=1, taken=taken).values())
@@ -99,7 +105,17 @@ class StepTraffic:
 
 
 class CallRecord(NamedTuple):
-    """A call of the step that ended at step ``number``, and what was done after it."""
+    """One call of the step that is waiting to be logged.
+
+    Attributes:
+      number: The step number after the call.
+      metrics: The step's metrics, which the devices may still be computing.
+      row: Extra entries for the record of the call's last step, such as a hook's.
+      bytes_sent: Bytes that a hook sent outside the compiled step.
+      traffic: The collectives of the program that ran.
+      num_samples: The number of examples per step, or 0 if unknown.
+      seconds: The duration of the call, set once it has finished.
+    """
 
     number: int
     metrics: dict[str, Any]
@@ -111,9 +127,10 @@ class CallRecord(NamedTuple):
 
 
 class StepLogger:
-    """Times the calls of a step, checks their losses, and logs and shows their rows.
+    """A logger that times each call, checks its loss, and updates the log and the progress bar.
 
-    Every process makes the same calls. A resumed run continues the totals of its ``last`` row.
+    All processes must make the same calls. A resumed run continues the totals in ``last``, its last
+    log record.
     """
 
     def __init__(
@@ -135,7 +152,7 @@ class StepLogger:
         self._not_shown = {"loss", *step.program.get_unweighted_metrics()}
         self._has_written = False
         self.skips = SkipCounter(self._name, step, metrics_log.rows)
-        self._metrics_bytes = 0  # those of the means that no row has yet
+        self._metrics_bytes = 0  # bytes sent to average metrics, not yet added to a record
         self.restart_clock()
 
     def add(self, call: CallRecord) -> None:
@@ -143,16 +160,16 @@ class StepLogger:
         self._running.append(call)
 
     def finish(self, flush: bool, evaluate: _Evaluate | None = None, ahead: int = 0) -> None:
-        """Waits for the running calls, and logs the rows that need not be held.
+        """Waits for the running calls, and logs those that need not stay buffered.
 
         Args:
-          now: Whether to log all rows, because the processes are about to meet anyway.
-          evaluate: Gives further entries of the last row; its time is not counted.
-          ahead: The number of newest calls that are left running.
+          flush: Whether to log all buffered calls, because the processes will synchronize anyway.
+          evaluate: Returns extra entries for the last record. Its time is not counted.
+          ahead: The number of most recent calls to leave running.
 
         Raises:
-          NotFiniteError: a loss is not finite, or too many steps were skipped. That step's row is
-            the last one that was logged.
+          NotFiniteError: a loss is not finite, or too many steps were skipped. The failing step is
+            the last one logged.
         """
         count = len(self._running) - ahead
         if count > 0:
@@ -160,11 +177,11 @@ class StepLogger:
         # Calls that ran without a wait between them get equal shares of their time.
         share = (time.perf_counter() - self._clock) / max(count, 1)
         for _ in range(count):
-            began, call = time.perf_counter(), self._running.popleft()
+            start, call = time.perf_counter(), self._running.popleft()
             self._buffered.append(call)
             is_last = flush and not self._running
             steps = self._mean_metrics() if is_last or self._should_flush() else []
-            call = self._buffered[-1] = call._replace(seconds=share + time.perf_counter() - began)
+            call = self._buffered[-1] = call._replace(seconds=share + time.perf_counter() - start)
             self.restart_clock()
             if steps:
                 self._write(steps, evaluate if is_last else None)
@@ -182,7 +199,7 @@ class StepLogger:
         return means
 
     def rewind_to(self, number: int) -> None:
-        """Removes the rows and the calls after step ``number``; earlier calls are held."""
+        """Discards the records and calls after step ``number``. Earlier calls stay buffered."""
         share = (time.perf_counter() - self._clock) / max(len(self._running), 1)
         calls = *self._buffered, *(call._replace(seconds=share) for call in self._running)
         self._buffered = [call for call in calls if call.number <= number]
@@ -192,36 +209,38 @@ class StepLogger:
         self.restart_clock()
 
     def restart_clock(self) -> None:
-        """Leaves the time since the last call out of the rows."""
+        """Excludes the time since the last call from the logged step times."""
         self._clock = time.perf_counter()
 
     @contextlib.contextmanager
     def clock_paused(self) -> Iterator[None]:
-        """Leaves the time of the block out of the rows."""
-        began = time.perf_counter()
+        """Excludes the time spent in the block from the logged step times."""
+        start = time.perf_counter()
         yield
-        self._clock += time.perf_counter() - began
+        self._clock += time.perf_counter() - start
 
     def _should_flush(self) -> bool:
-        """Whether the held rows are logged now; the answer is the same in all processes."""
-        # The first mean also connects the workers, which on CPUs must happen within 30 s in all.
+        """Returns whether to log the buffered calls now. All processes get the same answer."""
+        # The first average also sets up connections. On CPU, all processes must do that within 30
+        # s, so it is not delayed.
         if not self._uses_buffer or not self._has_written:
             return True
         per_call, call = self._step.steps_per_call, self._buffered[-1]
-        num_held = len(self._buffered) * per_call
-        if num_held < MIN_BUFFERED_STEPS:
+        num_buffered = len(self._buffered) * per_call
+        if num_buffered < MIN_BUFFERED_STEPS:
             return False
         taken = {k: np.ravel(x) for k, x in call.metrics.items() if k.startswith("branch.")}
         rounds = [
             call.traffic.had_round({k: x[i] for k, x in taken.items()}) for i in range(per_call)
         ]
-        return num_held >= FALLBACK_BUFFERED_STEPS if rounds[0] is None else any(rounds)
+        return num_buffered >= FALLBACK_BUFFERED_STEPS if rounds[0] is None else any(rounds)
 
     def _write(self, steps: list[dict[str, Any]], evaluate: _Evaluate | None) -> None:
+        """Logs a record for each buffered step, given the metrics averaged over the workers."""
         calls, self._buffered, self._has_written = self._buffered, [], True
         per_call = self._step.steps_per_call
         for n, metrics in enumerate(steps):
-            call, left = calls[n // per_call], per_call - 1 - n % per_call
+            call, steps_left = calls[n // per_call], per_call - 1 - n % per_call
             is_last, elapsed = n == len(steps) - 1, call.seconds / per_call
             values = _flatten_metrics(metrics)
             for name in sorted(values.keys() & _RESERVED_KEYS):
@@ -229,52 +248,52 @@ class StepLogger:
                 warn_once_per_job(f"{self._name}: {message}.")
                 values[f"metric_{name}"] = values.pop(name)
             self._seconds += elapsed
-            row = {"step": call.number - left, **values, "seconds": self._seconds}
+            row = {"step": call.number - steps_left, **values, "seconds": self._seconds}
             row |= self._speed(elapsed)
             row |= self._extra_entries(row["step"]) if self._extra_entries else {}
             sent = call.traffic.count_bytes_sent(values)
-            if not left:
+            if not steps_left:
                 row |= call.row
                 sent += call.bytes_sent
             if is_last:
                 sent, self._metrics_bytes = sent + self._metrics_bytes, 0
             self._bytes_sent += sent
             row |= {"bytes_per_step": sent, "bytes_sent": self._bytes_sent}
-            fault = self.skips.add(row)
+            failure = self.skips.add(row)
             evaluated = None
-            if not fault and evaluate is not None and is_last:
+            if not failure and evaluate is not None and is_last:
                 before = sent_bytes.total()
                 try:
                     row |= (evaluated := evaluate())
                 except BaseException:
                     self._metrics_log.append(row | {EVALUATION_FAILED: True})
                     raise
-                self._bytes_sent += (more := sent_bytes.total() - before)
-                row |= {"bytes_per_step": sent + more, "bytes_sent": self._bytes_sent}
+                self._bytes_sent += (eval_bytes := sent_bytes.total() - before)
+                row |= {"bytes_per_step": sent + eval_bytes, "bytes_sent": self._bytes_sent}
             self._metrics_log.append(row)
-            if call is calls[-1]:  # the others were shown when they were held
+            if call is calls[-1]:  # earlier calls were displayed when they were buffered
                 shown = [x for x in values if x not in self._not_shown and not is_diagnostic(x)]
                 rate = call.num_samples / elapsed
                 self._bar.update(row, evaluated=evaluated, metrics=shown, samples_per_second=rate)
-            if fault:
-                raise NotFiniteError(fault)
+            if failure:
+                raise NotFiniteError(failure)
 
     def _show_local_progress(self, call: CallRecord) -> None:
-        """Shows a call whose rows are held, with the loss of this process's workers."""
+        """Displays a buffered call, using the loss of this process's workers only."""
         per_call = self._step.steps_per_call
         for i, losses in enumerate(fetch_local_shards(call.metrics["loss"]).reshape(per_call, -1)):
-            known = losses[np.isfinite(losses)]
+            finite = losses[np.isfinite(losses)]
             row = {"step": call.number - per_call + 1 + i, "bytes_sent": self._bytes_sent}
-            loss = {"loss": float(known.mean()) if known.size else np.nan}
+            loss = {"loss": float(finite.mean()) if finite.size else np.nan}
             elapsed = call.seconds / per_call
-            more = self._extra_entries(row["step"]) if self._extra_entries else {}
-            shown = {**row, **loss, **self._speed(elapsed), **more, **call.row}
+            extra = self._extra_entries(row["step"]) if self._extra_entries else {}
+            shown = {**row, **loss, **self._speed(elapsed), **extra, **call.row}
             self._bar.update(
                 shown, is_local_loss=True, samples_per_second=call.num_samples / elapsed
             )
 
     def _speed(self, seconds: float) -> dict[str, float]:
-        """A row's entries for the speed of a step that took this many seconds."""
+        """Returns the throughput entries for a step that took ``seconds``."""
         if not self._tokens:
             return {}
         rate = self._tokens / seconds
@@ -283,7 +302,7 @@ class StepLogger:
 
 
 def _flatten_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
-    """The metrics as Python's numbers and lists; a nested one is called ``outer/inner``."""
+    """Converts metrics to Python numbers and lists. Nested keys become ``outer/inner``."""
     is_flat = jax.tree_util.all_leaves(metrics.values())  # paths are slow to build in every step
     named = metrics.items() if is_flat else leaves_with_paths(metrics)
     return {name: x.tolist() for name, x in named}

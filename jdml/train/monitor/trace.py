@@ -18,7 +18,7 @@ WARMUP_CALLS = 2
 def profile_calls(
     call: Callable[..., Any], folder: str | os.PathLike[str] | None, num_calls: int = 3
 ) -> Iterator[Callable[..., Any]]:
-    """Yields ``call`` with tracing of ``num_calls`` calls, from the third on.
+    """Yields a wrapper of ``call`` that profiles ``num_calls`` calls, starting with the third.
 
     Nothing is recompiled. The folder then contains a trace for TensorBoard (``pip install xprof``)
     and, below ``plugins/profile``, ``perfetto_trace.json.gz`` for https://ui.perfetto.dev. Every
@@ -32,15 +32,15 @@ def profile_calls(
     if folder is None:
         yield call
         return
-    numbers = itertools.count()
-    with staged(folder) as here, contextlib.ExitStack() as tracing:
+    counter = itertools.count()
+    with staged(folder) as root, contextlib.ExitStack() as tracing:
         # JAX names a trace by the time and the host, so processes would write to the same file.
-        own = os.path.join(here, f"process_{me}") if (me := jax.process_index()) else here
+        trace_dir = os.path.join(root, f"process_{rank}") if (rank := jax.process_index()) else root
 
         def run(*args: Any, **keywords: Any) -> Any:
-            number = next(numbers)
+            number = next(counter)
             if number == WARMUP_CALLS:
-                tracing.enter_context(jax.profiler.trace(own, create_perfetto_trace=True))
+                tracing.enter_context(jax.profiler.trace(trace_dir, create_perfetto_trace=True))
             with jax.profiler.StepTraceAnnotation("step", step_num=number):
                 result = call(*args, **keywords)
             if number == WARMUP_CALLS + num_calls - 1:

@@ -1,6 +1,7 @@
 """Sends metrics to TensorBoard and Weights & Biases, in addition to ``metrics.jsonl``.
 
-Pass a tracker to :class:`jdml.train.MetricsLog`, which forwards every row to it::
+Pass a tracker to :class:`jdml.train.MetricsLog`, which forwards each step's record (``row``) to
+it::
 
     board = TensorBoard(out / "tensorboard")
     with MetricsLog(out / "metrics.jsonl", step, trackers=[board]) as log:
@@ -29,16 +30,16 @@ class Tracker(Protocol):
     """Interface for receivers of a run's metrics; all calls are from one process and thread."""
 
     def begin(self, rows: Sequence[Row]) -> None:
-        """Receives all rows so far, which are none for a new run.
+        """Receives all records so far; a new run has none.
 
         It is called again when the run returns to an earlier step.
         """
 
     def append(self, row: Row) -> None:
-        """Receives a new row, with the step number as ``"step"``."""
+        """Receives a new record, with the step number as ``"step"``."""
 
     def close(self) -> None:
-        """Called after the last row."""
+        """Called after the last record."""
 
 
 class TensorBoard:
@@ -68,17 +69,20 @@ class TensorBoard:
     def begin(self, rows: Sequence[Row]) -> None:
         self.close()
         earlier = _event_files(self._folder)
-        here = self._open.enter_context(staged(self._folder))
-        here.mkdir(parents=True, exist_ok=True)
+        local_dir = self._open.enter_context(staged(self._folder))
+        local_dir.mkdir(parents=True, exist_ok=True)
         # TensorBoard's EventFileWriter has a thread, which ends with a traceback on a full disk.
-        name = f"events.out.tfevents.{int(time.time()):010d}.{uuid.uuid4().hex[:12]}{_EVENT_FILE_SUFFIX}"
-        self._writer = self._make(self._open.enter_context((here / name).open("wb")))
+        name = (
+            f"events.out.tfevents.{int(time.time()):010d}."
+            f"{uuid.uuid4().hex[:12]}{_EVENT_FILE_SUFFIX}"
+        )
+        self._writer = self._make(self._open.enter_context((local_dir / name).open("wb")))
         self._write(file_version="brain.Event:2")
         for row in rows:
             self.append(row)
         self._writer.flush()
         if scheme_of(self._folder):
-            for file in _event_files(here):
+            for file in _event_files(local_dir):
                 upload(file, self._folder / file.name)
         for file in earlier:
             file.unlink()
@@ -87,7 +91,7 @@ class TensorBoard:
         assert self._writer is not None
         for name, value in _flatten_scalars(row):
             if not isinstance(value, numbers.Real):
-                warn(f"TensorBoard leaves out {name!r}: it is no number.")
+                warn(f"TensorBoard leaves out {name!r}: it is not a number.")
             elif name != "step":
                 self._write(step=row["step"], summary=self._scalar(name, float(value)))
         self._writer.flush()
@@ -102,7 +106,7 @@ class TensorBoard:
 
 
 def _event_files(folder: Path) -> list[Path]:
-    """The event files that :class:`TensorBoard` has written to the folder."""
+    """Returns the event files that :class:`TensorBoard` has written to the folder."""
     refresh(folder)
     files = folder.iterdir() if folder.is_dir() else ()
     return [
@@ -113,7 +117,7 @@ def _event_files(folder: Path) -> list[Path]:
 
 
 def _flatten_scalars(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Names and values of a row; the entries of a list, array or dict are called ``name/key``."""
+    """Yields ``(name, value)`` pairs. Entries of a list, array or dict are named ``name/key``."""
     for key, value in values.items():
         if hasattr(value, "tolist"):
             value = value.tolist()
@@ -129,8 +133,9 @@ class WeightsAndBiases:
     """Logs to https://wandb.ai, or with ``WANDB_MODE=offline`` only to the folder.
 
     It needs ``pip install wandb`` and ``wandb login``. A resumed run continues in the same plots,
-    whose x-axis is the metric ``step``. The service cannot remove rows, so a step that is repeated
-    after a resume appears with both values. A metric with several values becomes ``name/0``, ….
+    whose x-axis is the metric ``step``. The service cannot remove records, so a step that is
+    repeated after a resume appears with both values. A metric with several values becomes
+    ``name/0``, ….
 
     Args:
       project: Name of the project at Weights & Biases.
@@ -158,16 +163,17 @@ class WeightsAndBiases:
         if self._run is not None:
             return
         self._folder.mkdir(parents=True, exist_ok=True)
-        known = self._folder / "wandb-run-id"
-        run_id = known.read_text().strip() if rows and known.exists() else None
-        here = tempfile.gettempdir() if scheme_of(self._folder) else str(self._folder)
+        id_file = self._folder / "wandb-run-id"
+        run_id = id_file.read_text().strip() if rows and id_file.exists() else None
+        local_dir = tempfile.gettempdir() if scheme_of(self._folder) else str(self._folder)
         self._run = self._wandb.init(
-            dir=here, id=run_id, resume="allow" if run_id else None, **self._arguments
+            dir=local_dir, id=run_id, resume="allow" if run_id else None, **self._arguments
         )
-        # The service drops rows that set its own step counter back, so the step is a metric.
+        # The service drops records whose built-in step decreases, so the step is logged as a
+        # metric.
         self._run.define_metric("step")
         self._run.define_metric("*", step_metric="step")
-        replace_text(known, f"{self._run.id}\n")
+        replace_text(id_file, f"{self._run.id}\n")
 
     def append(self, row: Row) -> None:
         self._run.log(dict(_flatten_scalars(row)))

@@ -1,8 +1,11 @@
-"""The ε of DP-SGD on Poisson samples, for adding or removing one row, from ``dp-accounting``.
+"""Computes the ε of DP-SGD with Poisson sampling, using the ``dp-accounting`` package.
 
-Privacy loss distributions give a tight upper bound (Doroshenko et al., "Connect the Dots", 2022).
-If a run cuts a sample with probability p, it differs from a run without cuts by p in total
-variation, which adds ``(1 + e^ε) p`` to δ (Chua et al., "Scalable DP-SGD", 2024).
+Neighboring datasets differ by adding or removing one example. Privacy loss distributions give a
+tight upper bound (Doroshenko et al., "Connect the Dots", 2022).
+
+Batches have a fixed size, so a Poisson sample that exceeds it is truncated (``cut_probability``).
+If that happens in a run with probability p, the run is within total variation distance p of an
+untruncated one, which adds ``(1 + e^ε) p`` to δ (Chua et al., "Scalable DP-SGD", 2024).
 """
 
 import dataclasses
@@ -17,19 +20,19 @@ from jdml._checks import check_number
 from jdml.runtime.extras import require
 
 _TRUNCATION_FRACTIONS = (1e-3, 1e-2, 0.1, 0.5)
-"""Shares of δ, of which the smallest that suffices is set aside for cut samples."""
+"""Candidate fractions of δ to reserve for truncation. The smallest that suffices is used."""
 
 _MIN_NOISE, _MAX_NOISE, _PRECISION = 0.3, 1000.0, 1.002
 _FINE, _COARSE = 1e-4, 2e-3
-"""Grids of the privacy loss. The coarse one takes less time, and gives a larger bound."""
+"""Discretization intervals of the privacy loss. The coarse one is faster, with a looser bound."""
 
 
 @dataclasses.dataclass(frozen=True)
 class PrivateSteps:
-    """Steps of DP-SGD with the same settings; :meth:`PoissonSampler.steps` fills them in.
+    """Steps of DP-SGD with the same settings; :meth:`PoissonSampler.steps` creates them.
 
     Attributes:
-      sampling_rate: The probability with which a step uses a row.
+      sampling_rate: The probability with which a step uses a given example.
       noise_multiplier: As in :class:`Privacy`.
       num_steps: Includes steps that were later repeated, if anybody may have seen their results.
       cut_probability: The probability that a step's sample exceeds the batch's fixed size.
@@ -49,7 +52,7 @@ class PrivateSteps:
 
 
 def epsilon_of(steps: Iterable[PrivateSteps], delta: float) -> float:
-    """The ε that these steps spend together at this δ; infinite if they guarantee nothing.
+    """Returns the total ε of these steps at ``delta``, or infinity if there is no guarantee.
 
     Examples:
       >>> from jdml.train import PrivateSteps, epsilon_of
@@ -69,14 +72,14 @@ def _epsilon(steps: Iterable[PrivateSteps], delta: float, grid: float) -> float:
         return 0.0
     if any(x.noise_multiplier == 0 for x in taken):
         return math.inf
-    losses = _compose_distributions(taken, grid)
-    cut = sum(x.num_steps * x.cut_probability for x in taken)
-    if not cut:
-        return float(losses.get_epsilon_for_delta(delta))
-    for share in _TRUNCATION_FRACTIONS:
-        epsilon = float(losses.get_epsilon_for_delta((1 - share) * delta))
-        # (1 + e^ε) · cut <= share · δ, in logarithms.
-        if np.logaddexp(0, epsilon) + math.log(cut) <= math.log(share * delta):
+    distribution = _compose_distributions(taken, grid)
+    p_truncated = sum(x.num_steps * x.cut_probability for x in taken)
+    if not p_truncated:
+        return float(distribution.get_epsilon_for_delta(delta))
+    for fraction in _TRUNCATION_FRACTIONS:
+        epsilon = float(distribution.get_epsilon_for_delta((1 - fraction) * delta))
+        # Check (1 + e^ε) · p_truncated <= fraction · δ in log space.
+        if np.logaddexp(0, epsilon) + math.log(p_truncated) <= math.log(fraction * delta):
             return epsilon
     return math.inf
 
@@ -84,10 +87,11 @@ def _epsilon(steps: Iterable[PrivateSteps], delta: float, grid: float) -> float:
 def epsilon_curve(
     planned: PrivateSteps, delta: float, spent: Iterable[PrivateSteps] = ()
 ) -> Callable[[int], float]:
-    """A fast function from n to the ε of ``spent`` and n steps like ``planned``, for a log.
+    """Returns a fast function from n to the ε of ``spent`` plus n steps like ``planned``.
 
-    It rounds n up by at most 1/16, but not past the planned number, and remembers its results. It
-    is therefore never below :func:`epsilon_of`, and equal at the end of the plan.
+    The function is meant for logging. It rounds n up by at most 1/16, but not past the planned
+    number, and caches its results. It is therefore never below :func:`epsilon_of`, and equal at
+    the end of the plan.
     """
     before = tuple(spent)
 
@@ -112,7 +116,7 @@ def noise_for(
     cut_probability: float = 0.0,
     spent: Iterable[PrivateSteps] = (),
 ) -> float:
-    """The smallest noise multiplier, to 0.2 %, with which a run stays within (ε, δ).
+    """Returns the smallest noise multiplier, to 0.2 %, with which a run stays within (ε, δ).
 
     It is at least 0.3, below which the guarantee means little and takes long to compute.
 
@@ -122,7 +126,7 @@ def noise_for(
       spent: Earlier steps on the same data, which count towards the budget.
 
     Raises:
-      ValueError: no noise is enough.
+      ValueError: no amount of noise meets the budget.
     """
     check_number("", "epsilon", epsilon, above=0)
     before = tuple(spent)
@@ -131,7 +135,7 @@ def noise_for(
         planned = PrivateSteps(sampling_rate, noise, num_steps, cut_probability)
         return _epsilon([*before, planned], delta, grid) <= epsilon
 
-    def least(low: float, high: float, grid: float) -> float:
+    def bisect(low: float, high: float, grid: float) -> float:
         while high > _PRECISION * low:
             middle = math.sqrt(low * high)
             low, high = (low, middle) if is_enough(middle, grid) else (middle, high)
@@ -143,19 +147,19 @@ def noise_for(
             f"{epsilon_of(before, delta):.3g} is spent already. Raise epsilon or delta, or take "
             "fewer steps."
         )
-    # The coarse grid's noise is enough, and usually near the least; go down in growing steps.
-    high, factor = least(_MIN_NOISE, _MAX_NOISE, _COARSE), _PRECISION
+    # The coarse result suffices and is usually near the minimum. Search downward in growing steps.
+    high, factor = bisect(_MIN_NOISE, _MAX_NOISE, _COARSE), _PRECISION
     while (low := high / factor) > _MIN_NOISE and is_enough(low):
         high, factor = low, factor**4
-    return least(max(low, _MIN_NOISE), high, _FINE)
+    return bisect(max(low, _MIN_NOISE), high, _FINE)
 
 
 @functools.lru_cache(maxsize=4)
 def _compose_distributions(steps: tuple[PrivateSteps, ...], grid: float) -> Any:
-    """The privacy loss distribution of all steps."""
+    """Returns the privacy loss distribution of all steps."""
     *before, last = steps
-    one = _make_step_distribution(last.sampling_rate, last.noise_multiplier, grid)
-    losses = one.self_compose(int(last.num_steps))
+    single_step = _make_step_distribution(last.sampling_rate, last.noise_multiplier, grid)
+    losses = single_step.self_compose(int(last.num_steps))
     return _compose_distributions(tuple(before), grid).compose(losses) if before else losses
 
 

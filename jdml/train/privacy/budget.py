@@ -1,9 +1,9 @@
-"""Counts a private run's steps over all its starts, and ends it before ε is exceeded.
+"""Enforces the privacy budget of a DP-SGD run across restarts, by stopping before ε is exceeded.
 
-The noise and the sampling rate never change, so a budget is a number of steps that is known in
-advance, however the run is killed or resumed. Each start of the run has a file in ``privacy/``, and
-records steps there before their results are saved or sent. A step that is repeated after a kill
-thus counts twice.
+The noise and the sampling rate never change, so the budget amounts to a fixed number of steps. Each
+launch of the script, called a *start*, has a ledger file in the run's ``privacy/`` folder. It
+records steps there before their results are saved or sent, so a step that is repeated after a crash
+counts twice.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ from jdml.train.state import TrainState
 FORMAT = "jdml.privacy.1"
 
 _WRITES_PER_RUN = 100
-"""A run records its steps ahead, in about this many writes; a kill wastes the rest of one."""
+"""Steps are reserved in about this many blocks per run. A crash wastes the rest of a block."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,9 +33,9 @@ class PrivacyLedger:
     """The steps that all starts of a run have recorded.
 
     Attributes:
-      starts: The names of all starts.
-      steps: The steps that they have taken, or may have.
-      terms: The settings of the start with the largest ε; None before the first step.
+      starts: The ids of all starts.
+      steps: The total number of steps that they took or reserved.
+      config: The settings of the start with the largest ε; None before the first step.
     """
 
     starts: list[str]
@@ -44,21 +44,21 @@ class PrivacyLedger:
 
 
 def read_ledger(run: Path) -> PrivacyLedger:
-    """The ledger of a run's folder; call it on every process.
+    """Reads the ledger in a run's folder. All processes must call this.
 
     Raises:
-      ValueError: an entry is damaged, so that what was spent is not known.
+      ValueError: an entry is damaged, so the spent budget is unknown.
     """
 
-    def entries() -> dict[str, Any]:
+    def read_entries() -> dict[str, Any]:
         storage.refresh(folder := run / "privacy")
         files = [x for x in folder.iterdir() if x.suffix == ".json"] if folder.is_dir() else []
         return {file.stem: _read_entry(file) for file in files}
 
-    found = run_on_rank0(entries)
-    used = [DPConfig(**terms) for steps, terms in found.values() if steps]
-    terms = max(used, key=lambda x: x.epsilon, default=None)
-    return PrivacyLedger(sorted(found), sum(steps for steps, _ in found.values()), terms)
+    entries = run_on_rank0(read_entries)
+    used = [DPConfig(**config) for steps, config in entries.values() if steps]
+    config = max(used, key=lambda x: x.epsilon, default=None)
+    return PrivacyLedger(sorted(entries), sum(steps for steps, _ in entries.values()), config)
 
 
 def _read_entry(file: Path) -> tuple[int, dict[str, Any]]:
@@ -73,12 +73,12 @@ def _read_entry(file: Path) -> tuple[int, dict[str, Any]]:
 
 
 class PrivacyBudget:
-    """The budget of one start. Every process makes the same calls, and process 0 writes.
+    """The budget of the current start. All processes make the same calls, and process 0 writes.
 
     Attributes:
-      terms: The settings.
-      spent: The steps of earlier starts and of this one.
-      most: The steps that the budget allows.
+      config: The privacy settings.
+      spent: The number of steps charged so far, including those of earlier starts.
+      max_steps: The number of steps that the budget allows.
     """
 
     def __init__(self, run: Path, config: DPConfig, ledger: PrivacyLedger, num_steps: int) -> None:
@@ -91,28 +91,28 @@ class PrivacyBudget:
 
     @property
     def steps_left(self) -> int:
-        """The steps that may still be taken."""
+        """The number of steps that may still be taken."""
         return max(0, self.max_steps - self.spent)
 
     @property
     def epsilon(self) -> float:
-        """An upper bound on what has been spent."""
+        """An upper bound on the ε spent so far."""
         return min(self._curve(self.spent), self.config.epsilon)
 
     def guarantee(self) -> dict[str, float]:
-        """The privacy parameters that checkpoints, exports and a store of islands record."""
+        """Returns the privacy parameters to publish with checkpoints, exports and island jobs."""
         steps = self.config.steps(self.max_steps)
         return {
             "epsilon": self.config.epsilon,
             "delta": self.config.delta,
-            # Three digits suffice for a check, and tell less of the number of documents.
+            # Three digits suffice for a check, and reveal less about the dataset size.
             "noise_multiplier": float(f"{steps.noise_multiplier:.3g}"),
             "sampling_rate": float(f"{steps.sampling_rate:.3g}"),
             "steps": steps.num_steps,
         }
 
     def join(self) -> dict[str, Any]:
-        """An island's entry in its store: the guarantee, and the names of the run's starts."""
+        """Records this start, and returns its entry for a ``jdml.islands`` job's shared store."""
         self._record_steps(self.spent)
         return self.guarantee() | {"start": self._start_id, "earlier": self._ledger.starts}
 
@@ -134,41 +134,42 @@ class PrivacyBudget:
                 self._begin()
             else:
                 self.spent += 1
-                # Further steps are entered ahead. The first is entered only now, before its result
-                # is used, so that a start which ends while it compiles has spent nothing.
+                # Reserve the next block of steps. The first step is only recorded now, before its
+                # result is used, so a start that is killed while compiling spends nothing.
                 if self.spent >= self._recorded:
                     before_message()
                     self._record_steps(
                         self.spent
                         + min(self.steps_left, max(1, self._num_steps // _WRITES_PER_RUN))
                     )
-            turn = None if inner is None else inner(state, number, metrics, stopping)
-            turn = turn or HookResult(state, number)
-            goes_on = metrics is None or (turn.step < self._num_steps and not turn.stop)
-            row = {**turn.row, "epsilon": self.epsilon}
-            return turn._replace(row=row, stop=turn.stop or (goes_on and not self.steps_left))
+            result = None if inner is None else inner(state, number, metrics, stopping)
+            result = result or HookResult(state, number)
+            continues = metrics is None or (result.step < self._num_steps and not result.stop)
+            row = {**result.row, "epsilon": self.epsilon}
+            return result._replace(row=row, stop=result.stop or (continues and not self.steps_left))
 
         return between
 
     def release_unused(self) -> None:
-        """After an orderly end, returns the steps that were recorded ahead and not taken."""
+        """After a clean exit, refunds the steps that were reserved but not taken."""
         if self._recorded > self.spent:
             self._record_steps(self.spent)
 
     def _begin(self) -> None:
-        # Only now does this start own the folder.
+        # The ledger was read before the folder was locked, so it may have changed since.
         if read_ledger(self._folder).steps != self._recorded:
             raise ValueError(f"Another start has trained in {self._folder} meanwhile; start again.")
         if not self.steps_left:
             raise ValueError(
-                f"The privacy budget of {self._folder}, ε = {self.terms.epsilon:g}, is spent; only a "
-                "larger ε allows further steps."
+                f"The privacy budget of {self._folder}, ε = {self.config.epsilon:g}, is spent; "
+                "only a larger ε allows further steps."
             )
         self._record_steps(
             self.spent
         )  # a ledger that cannot be written fails before the first step
 
     def _record_steps(self, total: int) -> None:
+        """Durably writes this start's ledger file, so that all starts add up to ``total`` steps."""
         entry = {"format": FORMAT, "steps": total - self._ledger.steps, "terms": vars(self.config)}
 
         def write() -> None:
@@ -182,7 +183,7 @@ class PrivacyBudget:
 
 
 def _fsync_folder(folder: Path) -> None:
-    """Makes a renaming survive the loss of power, where the file system can."""
+    """Makes a rename in ``folder`` survive a power loss, if the file system supports that."""
     with contextlib.suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)
         try:

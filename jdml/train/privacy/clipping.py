@@ -1,9 +1,14 @@
-"""The sum of the clipped gradients of one worker's rows.
+"""Computes the sum of clipped per-example gradients on one worker, for DP-SGD.
 
-A row's gradient is kept as two vectors where it is their outer product: for a dense layer that the
-row passes once, as one vector. Its norm is the product of the vectors' norms, and the sum over the
-rows is one matrix product, so no matrix is stored for each row (Goodfellow, "Efficient Per-Example
-Gradient Computations", 2015).
+If an example passes through a dense layer once, as a single vector, its weight gradient is an outer
+product. Such gradients are found in the jaxpr and left as two factors, so no matrix is stored per
+example (Goodfellow, "Efficient Per-Example Gradient Computations", 2015)::
+
+    before:  g[i] = outer(x[i], dy[i]);  norm[i] = |g[i]|;   total = sum(c[i] * g[i])
+    after:   norm[i] = |x[i]| * |dy[i]|;                     total = (c[:, None] * x).T @ dy
+
+Here ``c`` holds the clipping factors. The result is the same up to rounding. A gradient that is
+computed in any other way is materialized for each example.
 """
 
 import math
@@ -27,11 +32,11 @@ from jdml.train.step.loss.gradients import GradientResult, Metrics, SharedInputs
 CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
 
 Factors = tuple[jax.Array, ...]
-"""A gradient: one array, or two vectors of which it is the outer product."""
+"""A gradient, as either ``(array,)`` or the two vectors whose outer product it is."""
 
 
 class ClippedSums(NamedTuple):
-    """Sums over the used rows, in at least float32, and the counts of used and non-finite rows."""
+    """Sums over the used examples, in at least float32, and counts of used and non-finite ones."""
 
     gradients: list[jax.Array]
     loss: jax.Array
@@ -46,49 +51,59 @@ def make_clipped_sum(
     batch_axes: tuple[str, ...],
     example_axes: frozenset[str],
 ) -> Callable[..., GradientResult]:
-    """Returns ``(params, (), sample, key, shared) -> Gradients`` for one worker.
+    """Returns one worker's function ``(params, (), sample, key, shared) -> GradientResult``.
 
-    The sample's arrays are ``[micro-batches, rows, ...]``, and only the first ``shared.num_parts``
-    micro-batches are read. The gradients are a sum; loss and metrics are means with a count.
+    The sample's arrays have shape ``[micro-batches, examples, ...]``, and only the first
+    ``shared.num_micro_batches`` micro-batches are read. The function returns the summed gradients,
+    the mean loss, the mean metrics with their count, and the number of non-finite examples.
 
     Args:
-      of_batch: Differentiates the loss on one micro-batch.
-      clip_norm: The largest norm of a row's gradient.
-      batch_axes: The axes over which a worker's rows are sharded.
-      row_axes: All mesh axes along which devices hold different rows.
+      grad_fn: Differentiates the loss on a batch. It is called with one example at a time.
+      clip_norm: The maximum norm of an example's gradient.
+      batch_axes: The mesh axes over which a worker's examples are sharded.
+      example_axes: All mesh axes along which devices hold different examples.
     """
 
-    def of_worker(
+    def worker_sum(
         params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
     ) -> GradientResult:
-        def plain(row: PyTree, key: jax.Array) -> PyTree:
-            return grad_fn(params, (), row, key, SharedInputs(None, shared.frozen))[:3]
+        def example_grad(example: PyTree, key: jax.Array) -> PyTree:
+            return grad_fn(params, (), example, key, SharedInputs(None, shared.frozen))[:3]
 
-        def of_row(row: PyTree, key: jax.Array) -> tuple[list[Factors], jax.Array, Metrics]:
+        def factored_grad(
+            example: PyTree, key: jax.Array
+        ) -> tuple[list[Factors], jax.Array, Metrics]:
             # Traced inside the vmap, whose axes the derivative of a shard_map must know.
-            traced, (gradients, *others) = jax.make_jaxpr(plain, return_shape=True)(row, key)
+            traced, (gradients, *others) = jax.make_jaxpr(example_grad, return_shape=True)(
+                example, key
+            )
             _check_example_loss(traced, others[1], example_axes)
-            factors, found = _evaluate_factored(traced, len(jax.tree.leaves(gradients)), row, key)
-            return factors, *jax.tree.unflatten(jax.tree.structure(others), found)
+            factors, outputs = _evaluate_factored(
+                traced, len(jax.tree.leaves(gradients)), example, key
+            )
+            return factors, *jax.tree.unflatten(jax.tree.structure(others), outputs)
 
         @jax.jit  # traced once, for the shapes and for the loop
-        def of_part(number: jax.Array) -> ClippedSums:
-            rows, present = jax.tree.map(lambda x: x[number], sample)
-            keys = jax.random.split(jax.random.fold_in(key, number), len(present))
-            # None leaves the rows' dim of a constraint open, which needs an automatic axis.
+        def micro_batch_sum(index: jax.Array) -> ClippedSums:
+            examples, present = jax.tree.map(lambda x: x[index], sample)
+            keys = jax.random.split(jax.random.fold_in(key, index), len(present))
+            # With spmd_axis_name=None, sharding constraints leave the example dim unconstrained,
+            # which requires an Auto mesh axis.
             is_manual = jax.sharding.get_abstract_mesh().are_all_axes_manual
-            mapped = jax.vmap(of_row, spmd_axis_name=batch_axes or (() if is_manual else None))
-            found = mapped(jax.tree.map(lambda x: x[:, None], rows), keys)
-            return _clip_and_sum(*found, present, clip_norm)
+            mapped = jax.vmap(
+                factored_grad, spmd_axis_name=batch_axes or (() if is_manual else None)
+            )
+            outputs = mapped(jax.tree.map(lambda x: x[:, None], examples), keys)
+            return _clip_and_sum(*outputs, present, clip_norm)
 
-        def add(number: jax.Array, sums: ClippedSums) -> ClippedSums:
-            return jax.tree.map(jnp.add, sums, of_part(jnp.int32(number)))
+        def add(index: jax.Array, sums: ClippedSums) -> ClippedSums:
+            return jax.tree.map(jnp.add, sums, micro_batch_sum(jnp.int32(index)))
 
         if len(sample.present) == 1:
-            sums = of_part(jnp.int32(0))
+            sums = micro_batch_sum(jnp.int32(0))
         else:
             zeros = jax.tree.map(
-                lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(of_part, jnp.int32(0))
+                lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(micro_batch_sum, jnp.int32(0))
             )
             last = (
                 len(sample.present)
@@ -102,7 +117,7 @@ def make_clipped_sum(
         )
         return gradients, loss, with_count(metrics, sums.used), sums.not_finite
 
-    return of_worker
+    return worker_sum
 
 
 def _clip_and_sum(
@@ -112,9 +127,9 @@ def _clip_and_sum(
     present: jax.Array,
     clip_norm: float,
 ) -> ClippedSums:
-    """Clips each row's gradient and sums over the rows, which are dim 0 of all arrays."""
+    """Clips each example's gradient, and sums over the examples, which are dim 0 of all arrays."""
     metrics, counts = split_count(metrics)
-    if counts is not None:  # a row whose loss counted nothing is like padding
+    if counts is not None:  # an example whose loss has a count of 0 is treated as padding
         present &= counts != 0
     gradients = jax.tree.map(lambda g: g.astype(jnp.promote_types(g.dtype, jnp.float32)), gradients)
     norms = jnp.sqrt(sum(math.prod(map(_squared_norms, factors)) for factors in gradients))
@@ -122,28 +137,31 @@ def _clip_and_sum(
     used = (present & finite).astype(jnp.float32)
     weights = jnp.where(present & finite, clip_norm / jnp.maximum(norms, clip_norm), 0.0)
 
-    def total(factors: Factors) -> jax.Array:
-        weighed = multiply_by_weight(factors[0], weights)  # also turns NaN into 0
+    def sum_examples(factors: Factors) -> jax.Array:
+        weighted = multiply_by_weight(factors[0], weights)  # also turns NaN into 0
         if len(factors) == 1:
-            return jnp.sum(weighed, axis=0)
+            return jnp.sum(weighted, axis=0)
         # Accelerators would otherwise round the factors, and with them the bound, to 8 or 11 bits.
-        return jnp.matmul(weighed.T, multiply_by_weight(factors[1], used), precision="highest")
+        return jnp.matmul(weighted.T, multiply_by_weight(factors[1], used), precision="highest")
 
-    terms = multiply_by_weight((losses, metrics | {CLIPPED: norms > clip_norm}), used)
-    loss, metrics = jax.tree.map(lambda x: jnp.sum(x, axis=0), terms)
+    masked = multiply_by_weight((losses, metrics | {CLIPPED: norms > clip_norm}), used)
+    loss, metrics = jax.tree.map(lambda x: jnp.sum(x, axis=0), masked)
     not_finite = jnp.sum(present & ~finite, dtype=jnp.float32)
-    return ClippedSums(list(map(total, gradients)), loss, metrics, jnp.sum(used), not_finite)
+    return ClippedSums(list(map(sum_examples, gradients)), loss, metrics, jnp.sum(used), not_finite)
 
 
 def _squared_norms(x: jax.Array) -> jax.Array:
-    """Each row's squared norm, plus a bound on what underflows: another factor may be huge."""
+    """Returns each example's squared norm, plus an upper bound on the underflow.
+
+    The bound matters because the norm may be multiplied by a huge second factor.
+    """
     return jnp.sum(x * x, range(1, x.ndim)) + math.prod(x.shape[1:]) * jnp.finfo(x.dtype).tiny
 
 
 def _check_example_loss(
     traced: ClosedJaxpr, metrics: Metrics, example_axes: frozenset[str]
 ) -> None:
-    """Refuses a loss that communicates with other rows, or uses a name of the step's metrics."""
+    """Rejects a loss that communicates across examples, or uses a reserved metric name."""
     if taken := sorted({CLIPPED, NOT_FINITE} & set(metrics)):
         raise ValueError(f"loss_fn: a private step has its own metric {taken[0]!r}; rename yours.")
     for equation in walk_equations(traced):
@@ -154,27 +172,29 @@ def _check_example_loss(
         if crossed := sorted(example_axes & get_named_axes(equation)):
             raise ValueError(
                 f"step: privacy does not work with {equation.primitive.name} over "
-                f"{crossed[0]!r} in the loss, which makes a row's gradient depend on other rows; "
-                "compute the loss of each row alone."
+                f"{crossed[0]!r} in the loss, which makes an example's gradient depend on others; "
+                "compute the loss of each example alone."
             )
 
 
 def _evaluate_factored(
     traced: ClosedJaxpr, num_gradients: int, *args: PyTree
 ) -> tuple[list[Factors], list[Any]]:
-    """Evaluates a jaxpr; returns its first results as factors, and the others as they are."""
+    """Evaluates a jaxpr. Returns its first ``num_gradients`` outputs as factors, and the rest."""
     jaxpr = traced.jaxpr
-    made_by = {id(out): equation for equation in jaxpr.eqns for out in equation.outvars}
-    wanted = [_find_outer_factors(out, made_by) or (out,) for out in jaxpr.outvars[:num_gradients]]
+    producers = {id(out): equation for equation in jaxpr.eqns for out in equation.outvars}
+    wanted = [
+        _find_outer_factors(out, producers) or (out,) for out in jaxpr.outvars[:num_gradients]
+    ]
     outvars, structure = jax.tree.flatten((wanted, list(jaxpr.outvars[num_gradients:])))
     jaxpr = with_results(jaxpr, outvars)
-    found = jax.core.eval_jaxpr(jaxpr, traced.consts, *jax.tree.leaves(args))
-    gradients, others = jax.tree.unflatten(structure, found)
+    outputs = jax.core.eval_jaxpr(jaxpr, traced.consts, *jax.tree.leaves(args))
+    gradients, others = jax.tree.unflatten(structure, outputs)
     return [x if len(x) == 1 else (x[0].ravel(), x[1].ravel()) for x in gradients], others
 
 
 def _find_outer_factors(matrix: Atom, producers: dict[int, JaxprEqn]) -> tuple[Atom, ...]:
-    """The two variables of which ``matrix`` is the outer product, or ``()``."""
+    """Returns the two variables whose outer product is ``matrix``, or ``()``."""
     equation = producers.get(id(matrix))
     if equation is None or get_aval(matrix).ndim != 2:
         return ()
@@ -183,6 +203,6 @@ def _find_outer_factors(matrix: Atom, producers: dict[int, JaxprEqn]) -> tuple[A
     if equation.primitive.name != "dot_general":
         return ()
     _, (batch_dims, _) = equation.params["dimension_numbers"]
-    # Then nothing is summed, and each operand gives one dim of the result.
+    # If each operand's size equals one dim of the result, nothing is contracted.
     is_outer = not batch_dims and tuple(get_size(x) for x in equation.invars) == get_shape(matrix)
     return tuple(equation.invars) if is_outer else ()

@@ -1,4 +1,8 @@
-"""Remembers, in checkpoints and exports, that a private run has gone on without its privacy."""
+"""Tracks whether a run's differential privacy guarantee still holds.
+
+If a private run is resumed without ``privacy=``, its later steps add no noise, and the guarantee is
+*void* from then on. Checkpoints and exports record this, so that loading such weights warns.
+"""
 
 import dataclasses
 from pathlib import Path
@@ -13,6 +17,7 @@ FORMAT = "jdml.guarantee.1"
 VOID_MESSAGE = (
     "these weights come from a private run that has gone on without its privacy=, so no ε holds"
 )
+"""The warning for weights without a guarantee. Exports store this text in their metadata."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -20,8 +25,9 @@ class PrivacyGuarantee:
     """The last step of a run for which its privacy guarantee holds.
 
     Attributes:
-      is_private: Whether the run has, or had, privacy. Any other run has no guarantee to lose.
-      last_step: The last private step, if others follow; -1 if the run began with void weights.
+      is_private: Whether the run is or was private. Other runs have no guarantee to lose.
+      last_step: The last private step, or None if no other steps follow it. -1 if the initial
+        weights had already lost their guarantee.
     """
 
     is_private: bool = False
@@ -29,9 +35,9 @@ class PrivacyGuarantee:
 
     @classmethod
     def from_record(cls, record: Json) -> "PrivacyGuarantee":
-        """The guarantee of a checkpoint; raises ``ValueError`` for a later format."""
+        """Reads the guarantee from checkpoint metadata; a newer format raises ``ValueError``."""
         if (entry := record.get("guarantee")) is None:
-            # Up to 0.5, only the position of its sampler shows a private run.
+            # Up to jdml 0.5, a private run can only be recognized by its sampler's saved state.
             position = record.get("data")
             return cls(isinstance(position, dict) and {"num_rows", "sampling_rate"} <= {*position})
         if entry["format"] != FORMAT:
@@ -39,17 +45,17 @@ class PrivacyGuarantee:
         return cls(entry["is_private"], entry["last_step"])
 
     def to_record(self, privacy: Privacy | None) -> Json:
-        """The entries of the checkpoints that a step with this ``privacy`` saves."""
+        """Returns the metadata entries for checkpoints saved by a step with this ``privacy``."""
         if privacy is None and not self.is_private:
             return {}
         return {"guarantee": {"format": FORMAT, **dataclasses.asdict(self)}}
 
     def is_void(self, step: int) -> bool:
-        """Whether the weights of this step have lost the guarantee."""
+        """Returns whether the weights of this step have lost the guarantee."""
         return self.last_step is not None and step > self.last_step
 
     def continue_from(self, step: int, privacy: Privacy | None) -> "PrivacyGuarantee":
-        """The guarantee of the run, if it goes on from this step with this ``privacy``."""
+        """Returns the guarantee if the run continues from ``step`` with this ``privacy``."""
         if self.is_void(step):
             return self
         if privacy is not None and privacy.noise_multiplier > 0:
@@ -62,7 +68,7 @@ class PrivacyGuarantee:
             warn_once_per_job(f"{caller}: {VOID_MESSAGE}.")
 
     def warn_on_resume(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
-        """Warns if a run that goes on from this step has lost the guarantee, or is about to."""
+        """Warns if a run that resumes at ``step`` has lost its guarantee, or is about to."""
         if self.is_void(step):
             self.warn_if_void(caller, step)
         elif self.continue_from(step, privacy).last_step is not None:
@@ -75,10 +81,10 @@ class PrivacyGuarantee:
 
 
 def inherit_guarantee(are_void: bool) -> PrivacyGuarantee:
-    """The guarantee of a new run from loaded weights, which only inherits a lost guarantee."""
+    """Returns the guarantee of a new run from loaded weights. Only a void one is inherited."""
     return PrivacyGuarantee(True, -1) if are_void else PrivacyGuarantee()
 
 
 def is_void(record: Json) -> bool:
-    """Whether the weights of a checkpoint have lost their guarantee."""
+    """Returns whether the weights of a checkpoint have lost their guarantee."""
     return PrivacyGuarantee.from_record(record).is_void(record.get("step", 0))

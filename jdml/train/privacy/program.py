@@ -1,7 +1,8 @@
-"""The program of a private step: the workers' clipped sums, noise, and then the chain.
+"""The DP-SGD training step: sums clipped per-example gradients, adds noise, and runs the optimizer.
 
-A chain may do anything with a worker's gradient, so that gradient is private by itself: either it
-is the noisy mean of all workers, or it has the whole noise (``Privacy.per_worker``).
+The Optax chain may do anything with a worker's gradient, including sending it, so each gradient
+that it receives must already be private. It is either the noisy mean over all data-parallel
+workers, or one worker's gradient with the full noise added (``Privacy.per_worker``).
 """
 
 import functools
@@ -44,9 +45,9 @@ class PrivateProgram(StepProgram):
         self.keys = SecretKeys("noise", privacy.insecure_seed)
         sizes = config.mesh.shape
         inner = {axis for axis in sizes if sizes[axis] > 1} - set(entry_to_axes(config.workers))
-        # XLA's partitioner can abort on rows that are sharded in a region with two automatic axes.
-        shards_rows = bool(inner & set(config.batch_axes))
-        may_abort = config.num_workers > 1 and len(inner) > 1 and shards_rows
+        # XLA's partitioner can abort if examples are sharded in a shard_map with two Auto axes.
+        shards_examples = bool(inner & set(config.batch_axes))
+        may_abort = config.num_workers > 1 and len(inner) > 1 and shards_examples
         reject_unsupported(
             {
                 "in_backward": config.in_backward is not None,
@@ -80,7 +81,7 @@ class PrivateProgram(StepProgram):
 
     @property
     def passes_per_step(self) -> int:
-        return 1  # clipped_sum_of has its own loop over micro-batches
+        return 1  # make_clipped_sum loops over the micro-batches itself
 
     @property
     def num_keys(self) -> int:
@@ -93,10 +94,13 @@ class PrivateProgram(StepProgram):
     def step(
         self, state: TrainState, batch: PyTree, *extra_args: Any
     ) -> tuple[TrainState, Metrics]:
-        """One step on a ``PoissonSample``; the secret is uint32 ``[num_keys, 4]``."""
+        """Runs one step on a ``PoissonSample``.
+
+        ``extra_args`` are the frozen weights and the secret random keys, uint32 ``[num_keys, 4]``.
+        """
         frozen, secret = extra_args
-        # The host draws all keys: on CPUs a chain of splits of such keys makes a step take minutes.
-        # The step's number separates the steps of one call.
+        # The host generates all keys, because on CPU repeatedly splitting such keys makes a step
+        # take minutes. XOR with the step number gives each step of a call different keys.
         secret ^= state.step.astype(jnp.uint32)
         sums, losses, metrics, not_finite = self._clipped_sums(state, batch, frozen, secret[0])
         gradients = self._add_noise(sums, unwrap_lookahead(state.params), secret[1:])
@@ -119,9 +123,10 @@ class PrivateProgram(StepProgram):
         frozen: tuple[jax.Array, ...],
         secret: jax.Array,
     ) -> GradientResult:
-        """The results of ``clipped_sum_of``, with a leading worker dim."""
+        """Runs ``make_clipped_sum`` on each worker. The results have a leading worker dim."""
         config, layout = self.config, self.layout
-        # With public keys for dropout, a row that moves the others would change their gradients.
+        # The dropout key must be secret too: adding an example can shift the others to positions
+        # with different masks, which changes their gradients.
         key = jax.random.wrap_key_data(secret[:2], impl="threefry2x32")
         keys = jax.random.split(key, config.num_workers)
         loss = DifferentiatedLoss(config.loss_fn, layout.join, config.loss_takes_state)
@@ -132,30 +137,31 @@ class PrivateProgram(StepProgram):
             frozenset(axis for axis in config.all_batch_axes if config.mesh.shape[axis] > 1),
         )
 
-        def of_worker(
+        def run_worker(
             params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
         ) -> GradientResult:
-            def of_weights(weights: PyTree, sample: PoissonSample) -> GradientResult:
+            def compute_sum(weights: PyTree, sample: PoissonSample) -> GradientResult:
                 return clipped_sum(weights[0], (), sample, key, shared._replace(frozen=weights[1]))
 
             specs = jax.tree.leaves((layout.param_specs, layout.frozen_specs))
             weights, dims = (params, shared.frozen), resolve_sample_dims("step", sample, 1)
             call = self.loss.activations.call
-            return call(of_weights, weights, sample, specs=specs, sample_dims=dims)
+            return call(compute_sum, weights, sample, specs=specs, sample_dims=dims)
 
         sample = self._split_micro_batches(sample)
-        # All workers run as many micro-batches, unless they may not communicate to agree on it.
-        turns = None if config.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
+        # Skip the micro-batches that are padding on all workers. Agreeing on their number takes
+        # communication, so local steps run all of them.
+        num_used = None if config.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
         arguments = (
             state.params,
             (),
             sample,
             keys,
-            SharedInputs(None, frozen, num_micro_batches=turns),
+            SharedInputs(None, frozen, num_micro_batches=num_used),
         )
         try:
             flags = layout.weight_flags
-            return run_on_workers(config, of_worker, arguments, flags, mapped=config.batch_axes)
+            return run_on_workers(config, run_worker, arguments, flags, mapped=config.batch_axes)
         except Exception as error:
             # JAX cannot infer the types in a shard_map under two sharded vmaps.
             may_be_vmap = config.num_workers > 1 and config.mapping != "shard_map"
@@ -164,7 +170,7 @@ class PrivateProgram(StepProgram):
             raise
 
     def _add_noise(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
-        """The estimate of the mean gradient from ``sums[workers, ...]``, or each worker's."""
+        """Returns the noisy mean gradient from ``sums[workers, ...]``, or one for each worker."""
         config, layout = self.config, self.layout
         privacy, (totals, treedef) = self.privacy, jax.tree.flatten(sums)
         specs = jax.tree.leaves(filter_like_trainable(unwrap_lookahead(layout.zero_specs), params))
@@ -172,10 +178,8 @@ class PrivateProgram(StepProgram):
         if self.sums_workers:
             totals = [jnp.sum(x, axis=0) for x in totals]
         else:
-            specs, scale = (
-                [P(config.workers, *spec) for spec in specs],
-                scale * config.num_workers,
-            )
+            specs = [P(config.workers, *spec) for spec in specs]
+            scale = scale * config.num_workers
         shapes = [
             jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(config.mesh, spec))
             for x, spec in zip(totals, specs, strict=True)
@@ -188,7 +192,7 @@ class PrivateProgram(StepProgram):
         return optax.tree.cast_like(jax.tree.unflatten(treedef, noisy), filter_trainable(params))
 
     def _apply_update(self, state: TrainState, gradients: PyTree) -> tuple[PyTree, PyTree]:
-        """The new parameters and state of the chain, which does not get the loss."""
+        """Returns the new parameters and optimizer state. The optimizer does not see the loss."""
         flags = (self.layout.flags.params, self.layout.flags.opt_state)
         update = functools.partial(self.chain.update, skip_ignored=True, averaged=self.sums_workers)
         opt_state = fetch_from_host(state.opt_state, self.layout.opt_shardings)
@@ -209,7 +213,7 @@ class PrivateProgram(StepProgram):
             raise
 
     def _split_micro_batches(self, sample: PoissonSample) -> PoissonSample:
-        """``[size, ...]`` as ``[workers, micro-batches, rows, ...]``, padding last."""
+        """Reshapes ``[size, ...]`` to ``[workers, micro-batches, examples, ...]``, padding last."""
         config = self.config
         if not isinstance(sample, PoissonSample):
             raise ValueError(
@@ -223,24 +227,24 @@ class PrivateProgram(StepProgram):
                 f"step: present is {sample.present.dtype}{list(sample.present.shape)}, and the "
                 f"rows' shapes begin with {sorted(sizes)}; expected one bool for each row."
             )
-        workers, parts, within = (
+        workers, num_micro_batches, batch_axes = (
             config.num_workers,
             config.accumulate,
             config.batch_axes,
         )
-        inner = count_shards(within, config.mesh)
-        check_batch(sample, config.mesh, config.workers, parts, within)
-        # On each device the present rows come first, so that whole micro-batches are padding.
-        order = jnp.argsort(~sample.present.reshape(workers * inner, -1), axis=1)
+        shards_per_worker = count_shards(batch_axes, config.mesh)
+        check_batch(sample, config.mesh, config.workers, num_micro_batches, batch_axes)
+        # Sort each device's real examples first, so that padding fills entire micro-batches.
+        order = jnp.argsort(~sample.present.reshape(workers * shards_per_worker, -1), axis=1)
 
         def split(x: jax.Array) -> jax.Array:
             rest = x.shape[1:]
             x = x.reshape(*order.shape, *rest)
-            if parts > 1:
-                x = self.constrain(x, P((*entry_to_axes(config.workers), *within)))
-                x = jax.vmap(lambda rows, order: rows[order])(x, order)
-            x = x.reshape(workers, inner, parts, -1, *rest).swapaxes(1, 2)
-            x = x.reshape(workers, parts, -1, *rest)
-            return self.constrain(x, P(config.workers, None, within or None))
+            if num_micro_batches > 1:
+                x = self.constrain(x, P((*entry_to_axes(config.workers), *batch_axes)))
+                x = jax.vmap(lambda examples, order: examples[order])(x, order)
+            x = x.reshape(workers, shards_per_worker, num_micro_batches, -1, *rest).swapaxes(1, 2)
+            x = x.reshape(workers, num_micro_batches, -1, *rest)
+            return self.constrain(x, P(config.workers, None, batch_axes or None))
 
         return jax.tree.map(split, sample)

@@ -1,4 +1,8 @@
-"""Poisson samples in batches of a fixed shape."""
+"""Poisson sampling for DP-SGD, padded to a fixed batch shape.
+
+The privacy analysis requires that each example (a row of the dataset) is included in a step
+independently. The size of a sample therefore varies, so it is padded to avoid recompilation.
+"""
 
 import functools
 from collections.abc import Iterator, Mapping
@@ -17,11 +21,11 @@ from jdml.train.privacy.terms import DPConfig
 
 
 class PoissonSample(NamedTuple):
-    """The batch of a private step. ε holds only for rows as :class:`PoissonSampler` drew them.
+    """The batch of a private step. ε holds only for unmodified :class:`PoissonSampler` output.
 
     Attributes:
-      rows: What ``loss_fn`` takes as its batch: arrays ``[size, ...]``.
-      present: bool ``[size]``, False for padding, whose rows may hold anything.
+      rows: The examples, as ``loss_fn`` expects its batch: a pytree of arrays ``[size, ...]``.
+      present: A bool mask ``[size]`` that is False for padding, whose values are arbitrary.
     """
 
     rows: PyTree
@@ -29,12 +33,12 @@ class PoissonSample(NamedTuple):
 
 
 class PoissonSampler(Iterator[PoissonSample]):
-    """Endless :class:`PoissonSample`s, each of which has every row with the same probability.
+    """An endless iterator of samples, each including every example with the same probability.
 
-    The rows get random places in the batch. One row more therefore moves no other row to another
-    worker, which the guarantee of ``Privacy(per_worker=True)`` needs. Samples are secret and new
-    after a restart. Every process creates the sampler with the same data, and gets the same
-    samples. The number of rows is taken to be public.
+    Examples get random positions in the batch, so adding one never moves another to a different
+    worker, as ``Privacy(per_worker=True)`` requires. Samples are secret, and are not reproduced
+    after a restart. All processes create the sampler with the same data, and get the same samples.
+    The dataset size is assumed to be public.
 
     Examples:
       >>> import numpy as np
@@ -44,17 +48,18 @@ class PoissonSampler(Iterator[PoissonSample]):
       (408, 3)
 
     Args:
-      data: Arrays whose dim 0 are the rows; ``np.arange(n)`` gives samples of indices.
-      expected_batch_size: The mean number of rows in a sample.
-      multiple_of: Divides ``size``: the number of devices that share a batch, times ``accumulate``.
-      cut_probability: The largest probability with which a sample exceeds ``size`` and is cut to
-        it. The default takes a thousandth of δ = 1e-6 in 300,000 steps at ε = 8.
+      data: Arrays whose dim 0 indexes the examples; ``np.arange(n)`` gives samples of indices.
+      expected_batch_size: The mean number of examples in a sample.
+      multiple_of: ``size`` is a multiple of this. Pass the number of devices that share a batch,
+        times ``accumulate``.
+      cut_probability: The largest probability with which a sample exceeds ``size`` and is
+        truncated. The default uses up a thousandth of δ = 1e-6 in 300,000 steps at ε = 8.
       insecure_seed: Fixes the samples, for tests. ε does not hold against whoever knows it.
 
     Attributes:
-      sampling_rate: The probability with which a sample has a row.
-      size: The number of rows in a batch, with padding.
-      cut_probability: The probability of a cut at this size.
+      sampling_rate: The probability with which a sample includes a given example.
+      size: The number of examples in a batch, with padding.
+      cut_probability: The probability of truncation at this size.
       step: The number of samples so far.
     """
 
@@ -84,7 +89,7 @@ class PoissonSampler(Iterator[PoissonSample]):
             raise ValueError(f"PoissonSampler: multiple_of={multiple_of!r}; expected an int >= 1.")
         self.expected_batch_size = expected_batch_size
         self.sampling_rate = expected_batch_size / self.num_rows
-        # The guarantee also speaks of the data with one row more.
+        # The guarantee also covers the neighboring dataset with one more example.
         exceeds = binom(self.num_rows + 1, self.sampling_rate).sf
         self.size = int(-(-expected_batch_size // multiple_of) * multiple_of)
         while exceeds(self.size) > cut_probability:
@@ -102,7 +107,7 @@ class PoissonSampler(Iterator[PoissonSample]):
         clip_norm: float = 1.0,
         per_worker: bool = False,
     ) -> Privacy:
-        """The settings with which ``num_steps`` steps on these samples spend at most (ε, δ)."""
+        """Returns settings with which ``num_steps`` steps on these samples spend at most (ε, δ)."""
         rate, cut = self.sampling_rate, self.cut_probability
         noise = noise_for(epsilon, delta, rate, num_steps, cut_probability=cut)
         size = self.expected_batch_size
@@ -114,20 +119,20 @@ class PoissonSampler(Iterator[PoissonSample]):
         return PrivateSteps(self.sampling_rate, noise_multiplier, num_steps, self.cut_probability)
 
     def __next__(self) -> PoissonSample:
-        draws = np.random.Generator(np.random.Philox(key=self._keys.take(1)[0].view(np.uint64)))
-        # A uniform subset of binomial size has every row independently.
-        number = min(draws.binomial(self.num_rows, self.sampling_rate), self.size)
-        present = draws.permutation(self.size) < number
+        rng = np.random.Generator(np.random.Philox(key=self._keys.take(1)[0].view(np.uint64)))
+        # A uniform subset with a binomially distributed size includes each example independently.
+        count = min(rng.binomial(self.num_rows, self.sampling_rate), self.size)
+        present = rng.permutation(self.size) < count
         indices = np.zeros(self.size, np.int64)
-        indices[present] = draws.choice(self.num_rows, number, replace=False)
+        indices[present] = rng.choice(self.num_rows, count, replace=False)
         self.step += 1
         return PoissonSample(jax.tree.map(lambda x: x[indices], self._data), present)
 
     def state(self) -> dict[str, Any]:
-        """The number of samples and the settings that ε depends on; nothing secret."""
+        """Returns the number of samples and the settings that ε depends on; nothing secret."""
         return {"step": self.step, "num_rows": self.num_rows, "sampling_rate": self.sampling_rate}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Goes on counting from a :meth:`state`; raises ``ValueError`` if its settings differ."""
+        """Restores the count from a :meth:`state`. Raises ``ValueError`` if settings differ."""
         hint = "Resume with the same data and expected_batch_size, or start a new run."
         self.step = check_state(state, self.state(), hint)

@@ -1,4 +1,8 @@
-"""Secret random keys that are equal in all processes and are never stored, and their noise."""
+"""Generates secret random keys and Gaussian noise for DP-SGD.
+
+Anyone who knows the keys can subtract the noise, so they come from the operating system's entropy
+and are never stored. They are equal in all processes.
+"""
 
 import hashlib
 import itertools
@@ -17,8 +21,8 @@ from jdml.sharding.host_arrays import broadcast_from_first
 class SecretKeys:
     """Keys of 128 bits: SHAKE-256 of a counter and of 256 bits from the operating system.
 
-    Every process must create it at the same point of the program, and take as many keys. Process 0
-    sends the secret over the job's own network, which is not encrypted.
+    Every process must create it at the same point of the program, and take the same number of keys.
+    Process 0 sends the secret over the job's own network, which is not encrypted.
 
     Args:
       purpose: Separates the keys of several uses of one ``insecure_seed``.
@@ -36,17 +40,18 @@ class SecretKeys:
         self._numbers = itertools.count()
 
     def take(self, num_keys: int) -> npt.NDArray[np.uint32]:
-        """New keys, uint32 ``[num_keys, 4]``."""
+        """Returns new keys, uint32 ``[num_keys, 4]``."""
         keyed = self._hash.copy()
         keyed.update(next(self._numbers).to_bytes(8, "little"))
         return np.frombuffer(keyed.digest(16 * num_keys), np.uint32).reshape(num_keys, 4)
 
 
 def normal_from_bits(words: jax.Array, dtype: jax.typing.DTypeLike) -> jax.Array:
-    """Standard normal numbers from random uint32 ``[..., 4]``, by the inverse distribution.
+    """Converts random uint32 ``[..., 4]`` to standard normal values with the inverse CDF.
 
-    A sum beyond the largest noise proves that a row was used. ``jax.random.normal`` ends at 5.4,
-    where that happens more often than δ allows; these end at 12.9.
+    Bounded noise leaks: an output beyond the bound proves that an example was used.
+    ``jax.random.normal`` is bounded at 5.4 standard deviations, where that happens more often than
+    δ allows. These values reach 12.9.
     """
     tail = jnp.zeros((), dtype)  # becomes uniform in [0, 1/2], with full precision also near 0
     for word in (words[..., 3], words[..., 2], words[..., 1], words[..., 0] >> 1):
@@ -56,23 +61,23 @@ def normal_from_bits(words: jax.Array, dtype: jax.typing.DTypeLike) -> jax.Array
 
 
 def normal_noise(secret: jax.Array, shapes: Sequence[jax.ShapeDtypeStruct]) -> list[jax.Array]:
-    """Standard normal arrays of these shapes and shardings; array i has the key ``secret[i]``.
+    """Returns standard normal arrays with these shapes and shardings; array i uses ``secret[i]``.
 
-    A number is a function of its position in the whole array, so that shards get different numbers
-    and replicas the same.
+    Each value depends on its index in the global array, so different shards get different noise and
+    replicas get the same.
     """
-    alike: dict[jax.ShapeDtypeStruct, list[int]] = {}
+    by_shape: dict[jax.ShapeDtypeStruct, list[int]] = {}
     for i, shape in enumerate(shapes):
-        alike.setdefault(shape, []).append(i)
-    found: dict[int, jax.Array] = {}
-    for shape, numbers in alike.items():
+        by_shape.setdefault(shape, []).append(i)
+    arrays: dict[int, jax.Array] = {}
+    for shape, indices in by_shape.items():
 
         def draw(bits: jax.Array, x: jax.ShapeDtypeStruct = shape) -> jax.Array:
             key = jax.random.wrap_key_data(bits, impl="threefry4x32")
-            # A split keeps all four words of the generator's block, which random.bits makes one.
+            # split() returns all four words of a Threefry block; random.bits folds them into one.
             noise = normal_from_bits(jax.random.key_data(jax.random.split(key, x.shape)), x.dtype)
             return jax.lax.with_sharding_constraint(noise, x.sharding)
 
-        # In a loop, because each copy of the generator takes half a second to compile.
-        found.update(zip(numbers, jax.lax.map(draw, secret[np.array(numbers)]), strict=True))
-    return [found[i] for i in range(len(shapes))]
+        # Loop over equal shapes, because each copy of the generator takes 0.5 s to compile.
+        arrays.update(zip(indices, jax.lax.map(draw, secret[np.array(indices)]), strict=True))
+    return [arrays[i] for i in range(len(shapes))]

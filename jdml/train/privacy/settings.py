@@ -1,4 +1,4 @@
-"""The settings of a private step, and the options of ``make_step`` that it refuses."""
+"""The settings of DP-SGD, and the errors for ``make_step`` options that it does not support."""
 
 import dataclasses
 
@@ -12,30 +12,32 @@ class Privacy:
 
     ``g = (sum_x g_x min(1, C / |g_x|) + N(0, σ²C² I)) / expected_batch_size``
 
-    The unit is a row x of the batch, which is a :class:`PoissonSample`. ``loss_fn`` is called on
-    each row alone, as a batch of one, and ``|g_x|`` is the norm over all trained parameters. Every
-    row weighs the same, whatever it counted (:func:`with_count`). Padding, a row that counted 0,
-    and a row whose loss or gradient is not finite add nothing.
+    The unit of privacy is one example x of the batch, which is a :class:`PoissonSample`.
+    ``loss_fn`` is called on each example as a batch of one, and ``|g_x|`` is the norm over all
+    trainable parameters. All examples have equal weight, regardless of their counts
+    (:func:`with_count`). Padding, examples with a count of 0, and examples with a non-finite loss
+    or gradient contribute nothing.
 
-    The chain gets g and not the loss, so parameters, optimizer state and the chain's metrics are
-    covered by the guarantee. **The step's other metrics and its duration are not.** ``loss`` and
-    the loss's metrics are exact means over the rows (0 without any), ``clipped`` is the share of
-    these rows that were clipped, and ``rows_not_finite`` the number of rows that were left out.
+    The Optax chain receives g but not the loss, so the parameters, the optimizer state and the
+    chain's metrics are covered by the guarantee. **The step's other metrics and its duration are
+    not.** ``loss`` and the loss's metrics are exact means over the examples (0 if there are none),
+    ``clipped`` is the fraction that was clipped, and ``rows_not_finite`` is the number of examples
+    that were dropped.
 
     The noise of each leaf comes from 128 secret bits, which are new in every call of the step and
-    are in no state or compiled program; the key of ``loss_fn`` is secret too. The generator is
-    JAX's Threefry, which is not cryptographic, and the noise is not exactly Gaussian: it is rounded
-    to float32, and ends at 12.9 standard deviations.
+    are never stored in a state or a compiled program; the key of ``loss_fn`` is secret too. The
+    generator is JAX's Threefry, which is not cryptographic, and the noise is not exactly Gaussian:
+    it is rounded to float32, and bounded at 12.9 standard deviations.
 
-    A device stores a gradient for each of its rows of a micro-batch. ``accumulate`` reduces this
-    memory, and the time too, because micro-batches of padding are skipped.
+    A device stores a gradient for each of its examples in a micro-batch. ``accumulate`` reduces
+    this memory, and the time too, because micro-batches of padding are skipped.
 
     Attributes:
       noise_multiplier: σ, such as that of :func:`noise_for`. With 0 nothing is private.
-      clip_norm: C, the largest norm of a row's gradient.
-      expected_batch_size: The mean number of rows in a sample, without padding.
+      clip_norm: C, the largest norm of an example's gradient.
+      expected_batch_size: The mean number of examples in a sample, without padding.
       per_worker: With False, the step sums all workers' gradients exactly and adds the noise once,
-        before the chain. With True, each worker adds the whole noise to its own sum, so that local
+        before the chain. With True, each worker adds the full noise to its own sum, so that local
         steps, gossip or a codec can save traffic. ε is the same, but the mean of K workers has √K
         times the noise.
       insecure_seed: Fixes the noise, for tests. Whoever knows it can subtract the noise.
@@ -59,22 +61,22 @@ class Privacy:
 
 
 _UNSUPPORTED = {
-    "model_state": "which would learn from the rows without noise; use LayerNorm or GroupNorm in "
+    "model_state": "which would learn from the data without noise; use LayerNorm or GroupNorm in "
     "place of BatchNorm, and the key of loss_fn for dropout",
     "in_backward": "which exchanges gradients before they are clipped; put the mean into the chain",
-    "a pipeline": "which sums the gradients of its rows before they are clipped; use FSDP",
+    "a pipeline": "which sums the gradients of its examples before they are clipped; use FSDP",
     "a codec of FSDP": "which sums gradients before they are clipped; leave out compress_fsdp",
-    "skip_not_finite": "because a skipped step would reveal a row; leave it out, since a row that "
-    "is not finite adds nothing",
-    "dynamic_loss_scale": "whose scale would have to follow the rows without noise; compute in "
+    "skip_not_finite": "because a skipped step would reveal an example; leave it out, since a "
+    "non-finite example adds nothing",
+    "dynamic_loss_scale": "whose scale would have to follow the data without noise; compute in "
     "bfloat16 or float32",
     "a chain that reads the loss": "which has no noise; use a schedule that does not need it",
     "experts or a shard_map": "on several workers that also have batch_axes; give the devices to "
     "the workers or to batch_axes alone",
     "mapping='shard_map'": "on a mesh with workers, batch_axes and a third axis; leave mapping out",
-    "workers whose parameters differ": "unless each adds the whole noise; begin the chain with "
+    "workers whose parameters differ": "unless each adds the full noise; begin the chain with "
     "mean_gradients, or pass Privacy(..., per_worker=True)",
-    "local_steps": "unless each worker adds the whole noise; pass Privacy(..., per_worker=True)",
+    "local_steps": "unless each worker adds the full noise; pass Privacy(..., per_worker=True)",
 }
 
 

@@ -1,4 +1,4 @@
-"""The settings of a privacy budget, and the number of steps that they allow."""
+"""The settings of a DP-SGD privacy budget, and the number of steps that they allow."""
 
 import bisect
 import dataclasses
@@ -13,7 +13,18 @@ _MAX_EXACT_EPSILON = 1000
 
 @dataclasses.dataclass(frozen=True)
 class DPConfig:
-    """The settings of a private run. Only ``epsilon`` may change, and only upwards."""
+    """The settings of a private run. On a resume only ``epsilon`` may change, and only upward.
+
+    The run's privacy ledger stores the field names as JSON keys.
+
+    Attributes:
+      epsilon, delta: The privacy budget.
+      clip_norm: The maximum norm of an example's gradient.
+      batch: The expected batch size.
+      num_documents: The number of examples in the dataset.
+      noise_multiplier: The standard deviation of the noise, divided by ``clip_norm``.
+      cut_probability: The probability that a Poisson sample is truncated to the fixed batch size.
+    """
 
     epsilon: float
     delta: float
@@ -29,17 +40,17 @@ class DPConfig:
         return PrivateSteps(rate, self.noise_multiplier, number, self.cut_probability)
 
     def epsilon_after(self, number: int) -> float:
-        """The ε that ``number`` steps spend."""
+        """Returns the ε that ``number`` steps spend."""
         steps = self.steps(number)
         rate, noise = steps.sampling_rate, self.noise_multiplier
-        # ε is then far above any budget, and the accountant would need gigabytes. The Rényi
-        # divergence of order 2 also gives a bound (Mironov, "Rényi Differential Privacy", 2017).
+        # If ε is far above any budget, the accountant would need gigabytes. Use the cheaper bound
+        # from the Rényi divergence of order 2 (Mironov, "Rényi Differential Privacy", 2017).
         if number * (rate / noise) ** 2 > max(_MAX_EXACT_EPSILON, 10 * self.epsilon):
             return number * math.log1p(rate**2 * math.expm1(noise**-2)) - math.log(self.delta)
         return _cached_epsilon(steps, self.delta)
 
     def most_steps(self, guess: int) -> int:
-        """The largest number of steps within the budget."""
+        """Returns the largest number of steps within the budget, searching from ``guess``."""
         low, high = 0, guess
         # Each try takes the accountant some time, so the distance from the guess doubles from 1.
         while self.epsilon_after(high) <= self.epsilon:
@@ -50,5 +61,5 @@ class DPConfig:
 
 @functools.lru_cache(maxsize=64)
 def _cached_epsilon(steps: PrivateSteps, delta: float) -> float:
-    """Cached, because a run asks for the same ε in its checks, at its start and in its report."""
+    """Returns ε, cached because a run needs it for its checks, at its start and in its report."""
     return epsilon_of([steps], delta)

@@ -1,1 +1,1 @@
-"""A run: the loop around a step, its batches, and its recovery. Begin with ``runs``."""
+"""The training loop, with its data loading and error recovery. Start reading at ``runs``."""

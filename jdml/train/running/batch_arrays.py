@@ -1,4 +1,4 @@
-"""Converts what a data loader gives, such as tensors and lists, to the arrays that a step takes."""
+"""Converts a data loader's output, such as PyTorch tensors and lists, to pytrees of arrays."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -13,13 +13,13 @@ from jdml.runtime.warn import warn
 from jdml.sharding.paths import path_str
 
 _ALIGNMENT = 64
-"""On CPUs JAX copies a host's array once more, unless its address is a multiple of this."""
+"""On CPU, JAX makes an extra copy of a host array unless its address is a multiple of this."""
 
 
 def copy_buffers(batch: PyTree) -> PyTree:
     """Copies the batch's NumPy arrays, because a loader may overwrite them for its next batch.
 
-    JAX reads a host's array in the background, and on CPUs may go on using its memory.
+    JAX transfers host arrays asynchronously, and on CPU it may keep using their memory.
     """
     return jax.tree.map(lambda x: _aligned_copy(x) if isinstance(x, np.ndarray) else x, batch)
 
@@ -34,12 +34,13 @@ def _aligned_copy(x: np.ndarray) -> np.ndarray:
 
 
 def as_arrays(batch: Any, log: Callable[[str], object] = warn) -> PyTree:
-    """The batch with arrays in place of PyTorch's tensors and of lists of values.
+    """Returns the batch with PyTorch tensors and lists of numbers converted to arrays.
 
-    A column of text is left out of a dict, and is None in a tuple; ``say`` is told of it.
+    Text cannot be passed to a jitted step. A text column is dropped from a dict and replaced by
+    None in a tuple, and ``log`` receives a message about it.
     """
 
-    def is_kept(path: Any, x: Any) -> bool:
+    def should_keep(path: Any, x: Any) -> bool:
         if not is_text(x):
             return True
         if not path:
@@ -47,15 +48,19 @@ def as_arrays(batch: Any, log: Callable[[str], object] = warn) -> PyTree:
         log(f"the batch's entry {path_str(path)!r} holds text, and is left out")
         return False
 
-    def converted(path: Any, x: Any) -> Any:
+    def convert_leaf(path: Any, x: Any) -> Any:
         if _needs_no_conversion(x):
             return x
-        if not is_kept(path, x):
+        if not should_keep(path, x):
             return None
         # A DataFrame of numbers is a matrix; one with text is a dict of its columns.
         if isinstance(x, Mapping) or (is_table(x) and any(is_text(x[key]) for key in x)):
             entries = ((key, (*path, jax.tree_util.DictKey(key))) for key in x)
-            return {key: below(at, x[key]) for key, at in entries if is_kept(at, x[key])}
+            return {
+                key: convert_tree(key_path, x[key])
+                for key, key_path in entries
+                if should_keep(key_path, x[key])
+            }
         if hasattr(x, "detach"):
             x = x.detach().cpu()
             # PyTorch does not convert bfloat16 to NumPy.
@@ -70,38 +75,38 @@ def as_arrays(batch: Any, log: Callable[[str], object] = warn) -> PyTree:
         warn_of_wide_integers(name, array)
         return array
 
-    def below(root: Any, tree: Any) -> PyTree:
-        # Mappings that are no pytrees, such as transformers' BatchEncoding, are leaves anyway.
+    def convert_tree(root: Any, tree: Any) -> PyTree:
+        # Mappings that are not pytrees, such as transformers' BatchEncoding, are leaves anyway.
         return jax.tree.map_with_path(
-            lambda path, x: converted((*root, *path), x),
+            lambda path, x: convert_leaf((*root, *path), x),
             tree,
             is_leaf=lambda x: type(x) is dict or _is_column(x) or is_text(x),
         )
 
-    return below((), batch)
+    return convert_tree((), batch)
 
 
 def _needs_no_conversion(x: Any) -> bool:
-    """Whether this is an array that needs no check; NumPy's 64-bit integers may not fit."""
+    """Returns whether ``x`` can be used as is. NumPy's 64-bit integers need a range check."""
     if type(x) is np.ndarray:
         return x.dtype.kind in "bf" or (x.dtype.kind in "iu" and x.itemsize < 8)
     return isinstance(x, jax.Array)
 
 
 def _is_column(x: Any) -> bool:
-    """Whether this is a list of numbers or of such lists, unlike ``[inputs, labels]``."""
+    """Returns whether ``x`` is a (nested) list of numbers, unlike ``[inputs, labels]``."""
     if not (isinstance(x, list) and x):
         return False
     return _is_column(x[0]) or (isinstance(x[0], int | float | np.generic) and not is_text(x[0]))
 
 
 def is_table(x: Any) -> bool:
-    """Whether this is a mapping, or a DataFrame of pandas."""
+    """Returns whether ``x`` is a mapping or a pandas DataFrame."""
     return isinstance(x, Mapping) or (hasattr(x, "columns") and hasattr(x, "iloc"))
 
 
 def is_text(x: Any) -> bool:
-    """Whether this is a string, or a list, an array or a Series of strings and missing values."""
+    """Returns whether ``x`` is a string, or a sequence of only strings and missing values."""
     if (kind := getattr(getattr(x, "dtype", None), "kind", None)) is not None:
         if kind != "O":
             return kind in "SUT"
@@ -119,12 +124,13 @@ def _is_missing(x: Any) -> bool:
 
 
 def warn_of_wide_integers(name: str, x: Any) -> None:
-    """Warns of NumPy's integers that JAX would cut to 32 bits."""
+    """Warns if ``x`` has NumPy integers that overflow when JAX narrows them to 32 bits."""
     if not (isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "iu" and x.size):
         return
-    kept = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
-    if kept.dtype != x.dtype and not kept.min <= x.min() <= x.max() <= kept.max:
+    limits = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
+    if limits.dtype != x.dtype and not limits.min <= x.min() <= x.max() <= limits.max:
         warn(
-            f"{name} has integers beyond {kept.dtype}, which wrap around in JAX. Number them from "
-            "0, keep them on the host, or call jax.config.update('jax_enable_x64', True) first."
+            f"{name} has integers beyond {limits.dtype}, which wrap around in JAX. Number them "
+            "from 0, keep them on the host, or call jax.config.update('jax_enable_x64', True) "
+            "first."
         )

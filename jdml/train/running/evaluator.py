@@ -1,4 +1,8 @@
-"""Evaluates the state of a run, with one result for all processes."""
+"""Runs the user's evaluation function during training, with one result for all processes.
+
+An evaluation that fails, or that is skipped because a signal stops the run, is flagged in the
+metrics log and runs when training resumes.
+"""
 
 import functools
 from collections.abc import Callable
@@ -13,11 +17,11 @@ from jdml.train.running.live_state import LiveState
 from jdml.train.running.settings import EvalSettings
 
 _EVALUATION_DUE = "evaluation_due"
-"""Marks a row whose evaluation a signal has put off until the run resumes."""
+"""Flags a log record whose evaluation a stop signal has deferred until the run resumes."""
 
 
 class RunEvaluator:
-    """Calls ``settings.function`` on the training state. Every process makes the same calls."""
+    """The evaluations of a training loop. All processes must make the same calls."""
 
     def __init__(
         self,
@@ -32,43 +36,52 @@ class RunEvaluator:
         self._differing_metrics: set[str] = set()
 
     def evaluate(self) -> dict[str, Any]:
-        """The metrics of process 0; if the function fails in one process, all raise an error."""
+        """Evaluates the current state, and returns the metrics of process 0.
+
+        If the evaluation function raises in one process, all processes raise.
+        """
         assert self._settings.function is not None
         step = self._live.step
         with self._times.measure("evaluating"):
             state = step.for_caller(self._live.read())
             evaluate = functools.partial(self._settings.function, state)
             metrics = raising_in_all(evaluate, "an evaluation") or {}
-            own = {name: x.tolist() if hasattr(x, "tolist") else x for name, x in metrics.items()}
-        return self._get_process0_metrics(own) if step.placer.is_active else own
+            local_metrics = {
+                name: x.tolist() if hasattr(x, "tolist") else x for name, x in metrics.items()
+            }
+        return self._get_process0_metrics(local_metrics) if step.placer.is_active else local_metrics
 
     def stops_early(self) -> bool:
-        """Whether the evaluations so far finish the run."""
+        """Returns whether the early stopping condition is met."""
         return self._settings.stop_when is not None and self._settings.stop_when(
             self._metrics_log.rows
         )
 
     def defer(self) -> None:
-        """Leaves the evaluation of the last step to :meth:`catch_up`."""
+        """Flags the last step, so that :meth:`run_pending` evaluates it after a resume."""
         self._replace_last_row(self._metrics_log.rows[-1] | {_EVALUATION_DUE: True})
 
     def run_pending(self) -> None:
-        """On a resume, evaluates the last step if that has failed or was put off."""
+        """After a resume, evaluates the last step if its evaluation failed or was deferred."""
         row = dict(self._metrics_log.rows[-1]) if self._metrics_log.rows else {}
         is_missing = row.pop(EVALUATION_FAILED, False) or row.pop(_EVALUATION_DUE, False)
         if is_missing and row["step"] == self._live.number and self._settings.function:
             self._replace_last_row(row | self.evaluate())
 
     def _get_process0_metrics(self, local_metrics: dict[str, Any]) -> dict[str, Any]:
-        """The log decides when a run stops early, so all processes need the same one."""
+        """Returns the metrics of process 0, and reports those that differ in other processes.
+
+        Early stopping is decided from the metrics log, so all processes must log the same values.
+        """
         first, *others = all_gather(local_metrics, "the results of an evaluation")
-        # repr, because NaN does not equal itself
+        # Values are compared by repr, because NaN does not equal itself.
         names = {name for x in others for name in x if repr(x[name]) != repr(first.get(name))}
         if new := sorted(names - self._differing_metrics):
             self._differing_metrics.update(new)
             self._log(
-                f"evaluate gives each process another {abridged(new, 3)}, and the run uses that of "
-                "process 0; for one value of all rows, pass the same batches in all processes"
+                f"evaluate gives each process a different {abridged(new, 3)}, and the run uses "
+                "that of process 0; for one value over all examples, pass the same batches in all "
+                "processes"
             )
         return first
 

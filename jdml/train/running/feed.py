@@ -1,4 +1,14 @@
-"""Gives the training loop its batches, on which all processes have agreed."""
+"""Reads batches for the training loop, places them on devices, and tracks the data position.
+
+In a multi-process job, a step hangs if one process has no batch, or a batch of another shape. The
+processes therefore first *vote*: they exchange a short summary of their batches through the step's
+``BatchPlacer``. One vote can cover a *group* of consecutive calls of the step (see
+``call_groups``).
+
+Batches may be read ahead of training, so the feed records the data position before each one. A
+checkpoint stores the position of the first batch that has not been trained on. Positions are passed
+around as functions, because gathering one across processes is only needed for a save.
+"""
 
 import collections
 import contextlib
@@ -31,7 +41,7 @@ from jdml.train.running.positions import DataProgress, gather_iterator_states, w
 from jdml.train.running.sources import is_safe_to_prefetch
 
 MAX_GROUP_BYTES = 64_000_000
-"""The processes read no further batches for a group if its global batches would exceed this."""
+"""The maximum total size of a group's global batches. A group has at least one batch."""
 
 
 class DataEndedError(JobError):
@@ -43,7 +53,7 @@ class PlacedBatch(NamedTuple):
 
     Attributes:
       arrays: The global batch, or one for each step of the call, stacked along a new leading dim.
-      epoch: The epochs read up to it; None if the data has no length.
+      epoch: The fractional number of epochs read up to this batch; None if the data has no length.
     """
 
     arrays: PyTree
@@ -51,25 +61,26 @@ class PlacedBatch(NamedTuple):
 
 
 _PendingBatches = list[tuple[Callable[[], PyTree], float | None]]
-"""For each batch that was drawn, the result of ``BatchPlacer.begin`` and the epoch."""
+"""For each batch that was read: a function that finishes placing it, and its epoch."""
 
 
 class BatchFeed:
-    """Draws the batch for each call of the step, and tracks the data's position for checkpoints.
+    """The source of batches for a training loop.
 
-    If the data fails or ends in one process, all raise an error, and can save together.
+    If the data fails or ends in one process, all processes raise, so they can still save together.
 
     Args:
       data: The result of :func:`jdml.train.running.loaders.make_resumable`.
-      progress: Is saved with its position.
-      live: The state that the batches train.
-      say: Shows a line.
-      is_saved: Whether the run has checkpoints.
-      times: Counts the time in which the devices wait for the data.
+      progress: Bookkeeping that is saved along with the data position.
+      live: The training state.
+      log: Prints a message.
+      has_checkpoints: Whether the run saves checkpoints. If not, positions are not tracked.
+      times: Accumulates the time that the devices spend waiting for data.
 
     Attributes:
-      may_read_ahead: Whether all processes may read a batch before the steps that precede it.
-      before_last_used: The position before the batch of the last call, if the run is saved.
+      may_read_ahead: Whether it is safe in all processes to read a batch before the preceding steps
+        have run.
+      position_before_last_call: The position before the last call's batch, if it is tracked.
     """
 
     def __init__(
@@ -93,12 +104,12 @@ class BatchFeed:
         self._prefetched: _PendingBatches = []
         self._failure: BaseException | None = None
         self._largest_bytes = 1
-        # The positions before the batches that were drawn, and that no step has taken yet.
+        # The data position before each batch that has been read but not yet trained on.
         self._unused_positions = collections.deque[Callable[[], Any]]()
         self._has_host_arrays = False
         self._is_first = True
-        self._logged_messages: list[str] = []  # the loaders' notes, which only process 0 prints
-        # An iterator with a state of its own checks its batch size itself.
+        self._logged_messages: list[str] = []  # from the loaders; only process 0 prints them
+        # An iterator that implements state() and restore() checks its batch size itself.
         self._saves_batch_sizes = isinstance(data, ResumableLoader | NumberedBatches)
         self._saved_batch_sizes: set[int] = (
             data.saved_batch_sizes if self._saves_batch_sizes else set()
@@ -112,10 +123,16 @@ class BatchFeed:
     def next(
         self, count: int, is_last: bool, local_steps: LocalStepTracker | None
     ) -> list[PlacedBatch]:
-        """The batches of the next ``count`` calls, after one vote; fewer if they are large.
+        """Returns the batches for the next calls of the step, after a single vote.
 
-        If the data fails or ends, the result has the batches before, and the next call raises.
-        Calls that ``silent`` knows to exchange nothing need no vote.
+        If the data fails or ends partway, the batches before that point are returned, and the next
+        call of this method raises.
+
+        Args:
+          count: The number of calls. Fewer batches are returned if they are large.
+          is_last: Whether these calls finish the run, so that nothing is prefetched.
+          local_steps: Identifies calls without communication between workers, which need no vote
+            among all processes.
         """
         if self._failure is not None:
             raise self._failure
@@ -123,27 +140,29 @@ class BatchFeed:
         with self._placer.reading(
             local_steps.get_independent_groups(count) if local_steps else None
         ):
-            begun, self._prefetched = self._prefetched or self._start_placement(count), []
+            pending, self._prefetched = self._prefetched or self._start_placement(count), []
         group: list[PlacedBatch] = []
         try:
-            for finish, epoch in begun:
+            for finish, epoch in pending:
                 group.append(PlacedBatch(finish(), epoch))
         except (Exception, SystemExit) as error:
             if not group:
                 raise
             self._failure = error
-        if len(group) > 1:  # placing may have collectives, which must not run beside a step's
+        # Placement may run collectives, which must not overlap with the step's collectives.
+        if len(group) > 1:
             jax.block_until_ready(group)
         self._after_placement()
-        # On accelerators the vote on the following batch goes to the devices before this step
-        # does, so it needs no coordinator.
-        votes = self._placer.is_active and not self._step.local_steps
-        goes_on = not is_last and self._failure is None
-        if votes and goes_on and self.may_read_ahead and vote.host_runs_ahead():
+        # On accelerators, the vote on the next batch is enqueued on the devices before this step,
+        # so it does not need the coordination service.
+        needs_vote = self._placer.is_active and not self._step.local_steps
+        has_more_steps = not is_last and self._failure is None
+        if needs_vote and has_more_steps and self.may_read_ahead and vote.host_runs_ahead():
             self._prefetched = self._start_placement(1, is_early=True)
         return group
 
     def _after_placement(self) -> None:
+        """Logs pending messages, and informs the loader how its batches are sharded."""
         placer = self._placer
         if self._is_first and self._has_host_arrays and placer.is_active and not placer.is_local:
             self._log("all processes pass the same batch, which is the global batch")
@@ -153,33 +172,34 @@ class BatchFeed:
             loader.short_batches.shard_over(count_shards(placer.axes, placer.mesh), placer.is_local)
 
     def record_batch_size(self, batch: PyTree) -> None:
-        """Records the size of a batch of a new shape, and says if a resume has changed it."""
+        """Records the size of a batch with a new shape, and reports a change since the resume."""
         self._largest_bytes = max(self._largest_bytes, tree_nbytes(batch))
         if not self._saves_batch_sizes:
             return
         pairs = zip(jax.tree.leaves(batch), self._placer.get_sample_dims(batch), strict=True)
-        rows = next((np.shape(x)[dim] for x, dim in pairs if dim is not None), 0)
-        before, self._saved_batch_sizes = self._saved_batch_sizes, set()
-        if before and rows not in before:
+        size = next((np.shape(x)[dim] for x, dim in pairs if dim is not None), 0)
+        saved_sizes, self._saved_batch_sizes = self._saved_batch_sizes, set()
+        if saved_sizes and size not in saved_sizes:
             self._log(
-                f"the global batch has {rows} rows, but had {abridged(sorted(before), 4)} before "
-                "the resume; the run goes on with the new size, and may repeat or skip rows"
+                f"the global batch has {size} examples, but had {abridged(sorted(saved_sizes), 4)} "
+                "before the resume; the run continues with the new size, and may repeat or skip "
+                "examples"
             )
         else:
-            self._batch_sizes |= before
-        self._batch_sizes.add(rows)
+            self._batch_sizes |= saved_sizes
+        self._batch_sizes.add(size)
 
     def log_all_loader_messages(self) -> None:
         """Prints the messages of the other processes' loaders; every process must call it."""
         if self._loader is None or not self._placer.is_active:
             return
         self._log_loader_messages(self._loader)
-        notes = all_gather(self._logged_messages, "the notes on its data")
-        for line in dict.fromkeys(line for own in notes for line in own):
-            if line not in self._logged_messages:
-                numbers = [number for number, own in enumerate(notes) if line in own]
-                self._logged_messages.append(line)
-                self._log(f"process {abridged(numbers, 8)}: {line}")
+        per_process = all_gather(self._logged_messages, "the notes on its data")
+        for message in dict.fromkeys(message for messages in per_process for message in messages):
+            if message not in self._logged_messages:
+                ranks = [rank for rank, messages in enumerate(per_process) if message in messages]
+                self._logged_messages.append(message)
+                self._log(f"process {abridged(ranks, 8)}: {message}")
 
     def _log_loader_messages(self, loader: ResumableLoader) -> None:
         while loader.notes:
@@ -187,17 +207,17 @@ class BatchFeed:
             self._log(self._logged_messages[-1])
 
     def mark_used(self) -> None:
-        """Notes that a step has taken the oldest unused batch of :meth:`next`."""
+        """Records that a step has consumed the oldest unused batch from :meth:`next`."""
         if self._has_checkpoints:
             self.position_before_last_call = self._unused_positions.popleft()
 
     def rewind_to(self, position: Callable[[], Any]) -> None:
-        """Makes an earlier value of ``before_last_used`` the position for checkpoints."""
+        """Makes checkpoints store an earlier value of ``position_before_last_call``."""
         self._unused_positions.appendleft(position)
 
     @contextlib.contextmanager
     def track_position(self) -> Iterator[None]:
-        """Lets ``live.position`` follow the used batches, and fixes it when the block ends."""
+        """Keeps ``live.position`` up to date within the block, and freezes it on exit."""
         if not self._has_checkpoints:
             yield
             return
@@ -208,26 +228,26 @@ class BatchFeed:
             self._live.position = self._snapshot_position()
 
     def _snapshot_position(self) -> Callable[[], Any]:
-        """Copies the position after the used batches; the result gathers it in all processes."""
-        of_source, progress = self._snapshot_source_position(), self._progress
-        return lambda: with_progress(of_source(), progress)
+        """Snapshots the data position, and returns a function that gathers it across processes."""
+        source_position, progress = self._snapshot_source_position(), self._progress
+        return lambda: with_progress(source_position(), progress)
 
     def _snapshot_source_position(self) -> Callable[[], Any]:
-        own = self._unused_positions[0] if self._unused_positions else self._bookmark()
+        bookmark = self._unused_positions[0] if self._unused_positions else self._bookmark()
         if not self._saves_batch_sizes:
-            return lambda: gather_iterator_states(own())
+            return lambda: gather_iterator_states(bookmark())
         sizes = {"global_rows": sorted(self._batch_sizes or self._saved_batch_sizes)}
         if self._loader is None:
-            return lambda: gather_iterator_states(own() | sizes)
+            return lambda: gather_iterator_states(bookmark() | sizes)
         is_same = jax.process_count() == 1 or (self._has_host_arrays and not self._placer.is_local)
-        return lambda: own() | sizes | {"same_batches": is_same}
+        return lambda: bookmark() | sizes | {"same_batches": is_same}
 
     def _start_placement(self, count: int, is_early: bool = False) -> _PendingBatches:
-        """Draws batches, and starts to compare them with those of the other processes."""
+        """Reads up to ``count`` batches, and starts the vote on them."""
         # A process that has no batch must still vote if the others do.
-        always = self._loader is not None or self._has_host_arrays or self._is_first
+        must_vote = self._loader is not None or self._has_host_arrays or self._is_first
         batches, epochs, error = list[PyTree](), [], None
-        # Reading that ends before the running call does has kept no device waiting.
+        # Reading only counts as waiting if the devices are idle by the time it ends.
         with self._times.measure("waiting for batches", only_if=self._live.is_ready):
             while len(batches) < count and error is None:
                 if self._has_checkpoints:
@@ -238,14 +258,14 @@ class BatchFeed:
                         self._placer.get_sample_dims(batch)  # raises for a malformed batch
                     batches.append(batch)
                 except (Exception, SystemExit) as caught:
-                    if type(caught) is JobError:  # the loader has met the others, so all know it
+                    if type(caught) is JobError:  # all processes already know of this error
                         raise
                     error = caught
                 epochs.append(None if self._loader is None else self._loader.epochs_read)
         if batches:
             self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batches)))
-        begun = self._placer.start_placing(batches, error, always, is_early, are_copies=True)
-        return list(zip(begun, epochs, strict=True))
+        finishers = self._placer.start_placing(batches, error, must_vote, is_early, are_copies=True)
+        return list(zip(finishers, epochs, strict=True))
 
     def _bookmark(self) -> Callable[[], Any]:
         if self._loader is not None:
@@ -254,6 +274,7 @@ class BatchFeed:
         return lambda: position
 
     def _read_batch(self) -> PyTree:
+        """Reads the batch for one call, stacking several if a call runs several steps."""
         try:
             batches = [copy_buffers(next(self._data)) for _ in range(self._step.steps_per_call)]
         except StopIteration:
@@ -284,6 +305,6 @@ def _stack(*xs: Any) -> Any:
 def _make_stack_fn(sharding: jax.sharding.Sharding) -> Callable[[Any], jax.Array]:
     if not isinstance(sharding, NamedSharding):
         return jnp.stack
-    # The stacked batches have the same sharding, so that no row moves to another device.
+    # Stacking preserves the sharding, so that no example moves to another device.
     stacked = NamedSharding(sharding.mesh, PartitionSpec(None, *sharding.spec))
     return jax.jit(jnp.stack, out_shardings=stacked)

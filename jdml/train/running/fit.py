@@ -1,4 +1,4 @@
-"""``fit``: the training loop for a caller who has the step, the state and the checkpointer."""
+"""``fit``: trains with a step, a state and a checkpointer that the caller has created."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ from jdml.train.step.make import TrainStep
 
 
 class FitResult(NamedTuple):
-    """What :func:`fit` returns.
+    """The result of :func:`fit`.
 
     Attributes:
       state: The training state after the last step.
@@ -67,7 +67,7 @@ def fit(
 ) -> FitResult:
     """Trains from ``state`` until ``state.step == num_steps``.
 
-    Each row of the log holds:
+    The metrics log gets one record per step, with:
 
     - ``step``, ``loss`` and the other metrics of the step, and the results of ``evaluate``;
     - ``seconds``, the time spent in steps since the start of the run, including the time before it
@@ -80,29 +80,30 @@ def fit(
     (``jdml.communicate.branch``). A collective in a loop of unknown length counts once. What an
     evaluation sends to other processes counts in its step.
 
-    If ``step`` takes several steps per call, it gets as many batches at once. The log still has a
-    row for each step, with an equal share of the call's time. Checkpoints, evaluations and stops
+    If ``step`` takes several steps per call, each call gets that many batches. The log still has a
+    record for each step, with an equal share of the call's time. Checkpoints, evaluations and stops
     happen after the call in which they are due.
 
     With ``make_step(..., local_steps=True)`` and workers in several processes, the processes do not
-    wait for each other between rounds. The rows are the same, but they are logged and checked
-    later: after the first round that is at least ten steps after the last row, and before an
+    wait for each other between rounds. The records are the same, but they are logged and checked
+    later: after the first round that is at least ten steps after the last record, and before an
     evaluation, a checkpoint or a stop. The bytes of their all-gather count in that step.
 
-    Between CPU processes, short steps on a list's batches run in groups, which change no result
-    and no row (:mod:`jdml.train.running.call_groups`).
+    In multi-process CPU jobs, short steps are dispatched in groups if their batches can be read
+    ahead. This changes neither the results nor the log (:mod:`jdml.train.running.call_groups`).
 
-    The batches may have different shapes, such as bucketed lengths; each is compiled when it
-    first comes. :func:`make_step` says what each of several processes passes as its batch.
+    The batches may have different shapes, such as bucketed lengths; the step is compiled when a
+    shape first appears. See :func:`make_step` for what each process passes in a multi-process job.
 
-    If the data, ``evaluate`` or ``between`` raises an error, the finished steps are saved before it
-    is passed on. A resumed run first repeats an evaluation that has failed.
+    If the data, ``evaluate`` or ``between`` raises an error, the finished steps are saved before
+    the error propagates. A resumed run first repeats an evaluation that has failed.
 
     Args:
       step: The step from :func:`jdml.train.make_step`.
       state: The training state from ``init`` or from a checkpoint.
-      data: Batches with ``state()``, at the position that belongs to ``state``; or any others that
-        :func:`run` takes, which go on from the checkpoint of ``state.step`` if there is one.
+      data: An iterator with ``state()``, already at the position that matches ``state``. Any other
+        source that :func:`run` accepts resumes from the checkpoint of ``state.step``, if there is
+        one.
       num_steps: Total number of steps of the run, including those before it was resumed.
       mesh: The mesh of the step.
       workers: The worker axis of the mesh, or a tuple of axes.
@@ -112,7 +113,7 @@ def fit(
       evaluate: Function of the state that is called every ``eval_every`` steps and at the end. It
         is not called when a signal stops the run, because time may be short.
       eval_every: Number of steps between evaluations; 0 evaluates only at the end.
-      log: Log that gets a row for each step.
+      log: Log that gets a record for each step.
       tokens_per_step: Number of tokens (or samples) in a global batch, for ``tokens_per_second``.
       name: Name shown before the progress bar.
       console: Where to print; by default the standard output of process 0.
@@ -124,9 +125,9 @@ def fit(
       profile_calls: Number of calls of the step to trace.
       between: Function that is called between steps, and may replace the state, change the step
         number or stop the run (:data:`jdml.train.running.settings.StepHook`). Its time counts as
-        the step's.
-      peak_tokens_per_second: The rate at which the devices would compute at their peak. Rows then
-        have ``share_of_peak``, the model FLOPs utilization.
+        step time.
+      peak_tokens_per_second: The rate at which the devices would compute at their peak. Records
+        then have ``share_of_peak``, the model FLOPs utilization.
       counted_axes: Mesh axes besides the workers' whose bytes count, such as ``("fsdp",)``.
       if_resharded, restart_data: See :func:`run`.
 
@@ -159,9 +160,9 @@ def fit(
         data, position = make_resumable(data), None
         if checkpointer is not None and live.number in checkpointer.steps():
             position = checkpointer.metadata(live.number)["data"] or None
-        progress, lines = resume_data(data, live, position, num_steps, saving, monitoring.log)
-        for line in lines:
-            monitoring.log(line)
+        progress, messages = resume_data(data, live, position, num_steps, saving, monitoring.log)
+        for message in messages:
+            monitoring.log(message)
     loop = TrainingLoop(
         live=live,
         data=data,

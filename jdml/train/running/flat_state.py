@@ -1,8 +1,8 @@
 """Passes a training state from one call of a compiled step to the next as a list of arrays.
 
-JAX flattens the arguments of each call, and rebuilds the tree of its results. For every variable of
-an NNX model, and again for each of its moments, that runs Python code: together most of the host's
-time in a short step. The tree is therefore only built when somebody reads the state.
+JAX flattens the arguments of each call and unflattens its results. This runs Python code for every
+variable of an NNX model, and again for each optimizer moment, which dominates the host time of a
+short step. The training loop therefore rebuilds the pytree only when the state is read.
 """
 
 import dataclasses
@@ -17,7 +17,7 @@ from jdml.train.step.loss.gradients import Metrics
 
 @dataclasses.dataclass(frozen=True)
 class FlatState:
-    """The leaves of a state, of which the first is the number of its step, and its structure."""
+    """A flattened training state: its leaves and its treedef. Leaf 0 is the step counter."""
 
     leaves: list[jax.Array]
     structure: Any
@@ -27,7 +27,7 @@ class FlatState:
 
 
 class FlatStep:
-    """Calls a compiled step on a state in either form, and returns a flat one where it can."""
+    """A compiled step that takes a pytree or a ``FlatState``, and returns a flat one if it can."""
 
     def __init__(self, compiled: jax.stages.Compiled) -> None:
         self._compiled = compiled
@@ -41,8 +41,9 @@ class FlatStep:
     ) -> tuple[AnyState | FlatState, Metrics]:
         flat = state if isinstance(state, FlatState) else FlatState(*jax.tree.flatten(state))
         # A comparison of equal structures visits each variable, so identity is tried first.
-        fits = flat.structure is self._structure or flat.structure == self._structure
-        if self._flat_call is None or not fits:  # JAX names the part of a state that does not fit
+        matches = flat.structure is self._structure or flat.structure == self._structure
+        # On a mismatch, the regular call lets JAX report which subtree differs.
+        if self._flat_call is None or not matches:
             return self._compiled(flat.tree(), *arguments)
         leaves, metrics = self._flat_call(flat.leaves, *arguments)
         return FlatState(leaves, self._structure), metrics

@@ -1,9 +1,9 @@
-"""Keeps what is needed to take the last steps again, after a NaN has destroyed the weights.
+"""Records recent steps, so that ``Trainer.find_nan`` can replay them after a NaN.
 
-A step reuses the memory of its state, so the weights that led to a NaN are gone when it is seen.
-But they follow from an earlier state and the batches since. The batches are only referenced. The
-earlier state is a checkpoint, or for a small model a rare copy on the host. No process waits for
-another here, and all decide alike.
+A step donates its state, so the weights that led to a NaN are gone by the time it is detected. They
+can be recomputed from an earlier state and the batches since. The batches are referenced, not
+copied. The earlier state is a checkpoint or, for a small model, an occasional copy in host memory.
+Nothing here communicates, and all processes make the same decisions.
 """
 
 import collections
@@ -25,35 +25,39 @@ from jdml.train.step.layers.stacked import AnyState
 from jdml.train.step.loss.gradients import Metrics
 
 MAX_BYTES = 100_000_000
-"""The limit for the batches together, though two are always kept; and that for a copied state."""
+"""The size limit for a copied state, and for all retained batches. Two batches always stay."""
 
 MAX_STEPS = 1_000
-"""The limit for the number of batches, and the steps between two copies of the largest state."""
+"""The maximum number of retained batches, and the copy interval for a state of ``MAX_BYTES``."""
 
 MIN_COPY_INTERVAL = 100
-"""The steps between two copies of a small state."""
+"""The number of steps between copies of a small state."""
 
 
 class PastStep(NamedTuple):
-    """A step that began with ``number`` steps behind it."""
+    """A recorded step. ``number`` counts the steps that were completed before it."""
 
     number: int
     batch: PyTree
     metrics: Metrics
 
     def has_failed_locally(self) -> bool:
-        """Whether the loss or the norm is not finite, on the workers of this process."""
+        """Returns whether the loss or the gradient norm is non-finite on this process's devices."""
         shards = (x.data for array in self.metrics.values() for x in array.addressable_shards)
         return not all(np.isfinite(jax.device_get(x)).all() for x in shards)
 
     def has_failed(self) -> bool:
-        """Whether all processes know that; after local steps they do not."""
+        """Returns whether the step failed in a way that every process can see.
+
+        After a step without communication, each process sees only its own workers' losses, so the
+        result is False.
+        """
         loss = self.metrics["loss"]
         return (loss.is_fully_replicated or loss.is_fully_addressable) and self.has_failed_locally()
 
 
 class StateCopy:
-    """A training state with ``number`` steps behind it, on the host."""
+    """A copy in host memory of the training state after ``number`` steps."""
 
     def __init__(self, state: AnyState, number: int) -> None:
         self.number = number
@@ -62,19 +66,21 @@ class StateCopy:
         )
 
     def to_devices(self) -> AnyState:
-        """The state in new arrays, which a step may delete."""
+        """Returns the state in new device arrays, which may be donated."""
         return jax.tree.map(
             lambda x: x.to_array() if isinstance(x, HostCopy) else _copy_on_device(x), self._leaves
         )
 
 
 class StepHistory:
-    """The last steps that a training state has taken; they outlast its return to a checkpoint.
+    """The most recent steps of a training state. They survive a rollback to a checkpoint.
 
     Attributes:
-      explain: Says what makes a NaN in a step from a state on a batch; false if nothing does.
-      steps: Consecutive steps, the oldest first.
-      copy: The state before the first of them or before a forgotten one, unless it is too large.
+      explain: Maps ``(step, state, batch)`` to a report on the cause of a NaN, or to a falsy value
+        if it finds none.
+      steps: Consecutive steps, oldest first.
+      copy: The state before ``steps[0]``, or before an older step that was evicted. None if the
+        state is too large to copy.
     """
 
     def __init__(self, explain: Callable[[TrainStep, TrainState, PyTree], Any]) -> None:
@@ -88,17 +94,24 @@ class StepHistory:
     def before_step(
         self, owner: object, read_state: Callable[[], AnyState], number: int, may_copy: bool
     ) -> None:
-        """Begins anew if another state trains now, or if a copy is due and may be made now."""
+        """Resets the history if this step does not follow the last one, or if a new copy is due.
+
+        Args:
+          owner: The ``LiveState`` that is being trained.
+          read_state: Returns the current state. It is only called for a reset.
+          number: The number of completed steps.
+          may_copy: Whether a periodic copy may be made now.
+        """
         last = self._last
-        goes_on = self._owner() is owner and last is not None and last.number + 1 == number
-        is_due = may_copy and self.copy is not None and number >= self._next_copy
-        # A loop may go on for long after a NaN, and must not push out the steps that led to it.
-        if not goes_on or (is_due and last is not None and not last.has_failed()):
+        is_consecutive = self._owner() is owner and last is not None and last.number + 1 == number
+        is_copy_due = may_copy and self.copy is not None and number >= self._next_copy
+        # Training may continue long after a NaN, which must not evict the steps that led to it.
+        if not is_consecutive or (is_copy_due and last is not None and not last.has_failed()):
             state = read_state()
             self.reset(owner, state, number, copy_state=tree_nbytes(state) <= MAX_BYTES)
 
     def reset(self, owner: object, state: AnyState, number: int, copy_state: bool) -> None:
-        """Forgets all steps before this state."""
+        """Discards all recorded steps, and optionally copies ``state`` to the host."""
         self.steps.clear()
         self._owner, self._last, self._bytes, self.copy = weakref.ref(owner), None, 0, None
         if copy_state:
@@ -108,8 +121,8 @@ class StepHistory:
             )
 
     def after_step(self, number: int, batch: PyTree, metrics: Metrics) -> None:
-        """Notes the step on a global batch, without waiting for it while all is finite."""
-        # Under a loss scale, gradients are meant to overflow now and then.
+        """Records a step and its global batch, without blocking on it while losses are finite."""
+        # With dynamic loss scaling, occasional gradient overflows are expected.
         names = ("loss",) if "loss_scale" in metrics else ("loss", GRAD_NORM, WORKER_GRAD_NORM)
         checked = {x: metrics[x] for x in names if isinstance(metrics.get(x), jax.Array)}
         steps, new = self.steps, PastStep(number, batch, checked)
@@ -133,5 +146,5 @@ def _copy_on_device(x: jax.Array) -> jax.Array:
 
 
 def tree_nbytes(tree: PyTree) -> int:
-    """The size of the whole arrays, which is the same in all processes."""
+    """Returns the total unsharded size of a pytree's arrays, which is equal in all processes."""
     return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))

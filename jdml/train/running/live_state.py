@@ -1,4 +1,9 @@
-"""A training state that changes in place, so that a loop and its owner see the same one."""
+"""A mutable holder of the training state, shared by the training loop and its caller.
+
+Each step donates the state's arrays, so any other reference to them becomes invalid. The loop and
+the ``Trainer`` therefore both access the current state through one ``LiveState``. The state may be
+stored flattened, or with its layers stacked for a pipeline, and is converted on demand.
+"""
 
 import contextlib
 from collections.abc import Callable
@@ -23,19 +28,18 @@ StepCall = Callable[[Any, PyTree], tuple[AnyState | FlatState, Metrics]]
 
 
 class LiveState:
-    """The state after the last whole step.
+    """The training state after the last completed step.
 
-    A step, and a conversion for a pipeline's stages, deletes the arrays that it takes. Their
-    successors are stored before any signal is handled, so Ctrl-C never finds the state deleted.
+    Running a step and stacking layers both delete their input arrays. Signals are deferred until
+    the new arrays are stored, so Ctrl-C never leaves the state deleted.
 
     Attributes:
-      step: The step that trains it.
-      number: The number of steps behind it.
-      position: Gives the position in the data, as a checkpoint stores it. Every process must call
-        it.
-      stop_signal: The signal that has stopped its last loop before the end, or 0.
-      history: Its last steps, if its owner keeps them.
-      seconds_waited: For a compilation before its next loop, which that loop shows.
+      step: The step function that updates the state.
+      number: The number of completed steps.
+      position: Returns the data position to store in a checkpoint. All processes must call it.
+      stop_signal: The signal that interrupted the last training loop, or 0.
+      history: The recent steps, if they are recorded for debugging NaNs.
+      seconds_waited: Time spent waiting for compilation before the next loop, which reports it.
     """
 
     def __init__(self, step: TrainStep, state: TrainState, position: Any = None) -> None:
@@ -65,31 +69,31 @@ class LiveState:
 
     @property
     def _step_counter(self) -> Any:
-        """The array that counts the steps; a hook may have given a host's number."""
+        """The step counter: an array, or a host number if a hook has set one."""
         held = self._state
         return held.leaves[0] if isinstance(held, FlatState) else get_unstacked_part(held).step
 
     @property
     def is_deleted(self) -> bool:
-        """Whether a program has taken the arrays and has not returned others."""
+        """Whether the arrays were donated to a program that did not return new ones."""
         return any(map(is_deleted, self._leaves))
 
     @property
     def _is_donated(self) -> bool:
-        """Like :attr:`is_deleted`, but looks at one array, for every step and every signal."""
+        """A fast :attr:`is_deleted` that checks one array, for use in every step and signal."""
         return is_deleted(self._step_counter)
 
     def is_ready(self) -> bool:
-        """Whether the devices have finished the last call."""
+        """Returns whether the devices have finished the last call."""
         step = self._step_counter
         return not hasattr(step, "is_ready") or step.is_deleted() or step.is_ready()
 
     def read(self) -> TrainState:
-        """The state with the model's own tree; the next step deletes these arrays."""
+        """Returns the state with layers unstacked, as in the model. The next step donates it."""
         return self._convert(self.step.unstacked)
 
     def for_step(self) -> AnyState:
-        """The state in the form in which the step runs best."""
+        """Returns the state with layers stacked, if the step runs faster in that form."""
         return self._convert(self.step.stacked)
 
     def _convert(self, convert: Callable[[AnyState], AnyState]) -> Any:
@@ -108,33 +112,37 @@ class LiveState:
         may_copy: bool = True,
         takes_flat: bool = False,
     ) -> Metrics:
-        """Takes a call of the step, and returns its metrics.
+        """Calls the step once, stores the new state, and returns the metrics.
 
         Args:
-          call: From the arrays and the batch to the new arrays and the metrics.
+          call: A function ``(state, batch) -> (new_state, metrics)``.
           batch: The global batch.
-          move_data: Moves the position in the data behind it.
-          waits: If False, the caller calls :meth:`wait_on_cpus` before any other program.
-          may_copy: Whether the history may forget its steps for a new copy of this state.
-          takes_flat: Whether ``call`` also takes a ``FlatState``, as it may have returned one.
+          advance_data: Moves the data position past this batch.
+          waits: If False, the caller must call :meth:`wait_on_cpus` before running another program.
+          may_copy: Whether ``history`` may discard its steps and restart from a copy of this state.
+          takes_flat: Whether ``call`` also accepts a ``FlatState``.
 
         Raises:
-          FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
+          FloatingPointError: ``jax.debug_nans`` is on and the step produces a NaN. The state is
+            left unchanged.
         """
         number = self.number
         history = None if self._is_donated else self.history
-        # JAX cannot repeat a step whose arguments are donated, and would blame a line of jdml.
-        finds_nans = history is not None and jax.debug_nans.value
-        with jax.debug_nans(False) if finds_nans else contextlib.nullcontext():
-            if history is not None and finds_nans:
+        # JAX's NaN check cannot rerun a step with donated arguments, and would point to a line
+        # inside jdml, so it is replaced by _check_step_for_nans.
+        checks_nans = history is not None and jax.debug_nans.value
+        with jax.debug_nans(False) if checks_nans else contextlib.nullcontext():
+            if history is not None and checks_nans:
                 self._check_step_for_nans(call, batch, history)
                 history = None
             elif history is not None:
                 history.before_step(self, lambda: self.arrays, number, may_copy)
-            before = self._state if takes_flat else self.arrays
+            old_state = self._state if takes_flat else self.arrays
             # Compiling can take minutes, and may be interrupted: nothing is donated yet.
-            with deferring_signals(unless=lambda: self._state is before and not self._is_donated):
-                self._state, metrics = call(before, batch)
+            with deferring_signals(
+                unless=lambda: self._state is old_state and not self._is_donated
+            ):
+                self._state, metrics = call(old_state, batch)
                 self.number += self.step.steps_per_call
                 advance_data()
             if waits:
@@ -144,7 +152,7 @@ class LiveState:
         return metrics
 
     def _check_step_for_nans(self, call: StepCall, batch: PyTree, history: StepHistory) -> None:
-        """Takes the step and undoes it; raises ``FloatingPointError`` if it makes a NaN."""
+        """Runs the step and undoes it. Raises ``FloatingPointError`` if it produces a NaN."""
         history.reset(self, self.arrays, self.number, copy_state=True)
         assert history.copy is not None
         try:
@@ -164,15 +172,15 @@ class LiveState:
                 self.arrays = history.copy.to_devices()
 
     def replace(self, state: TrainState, number: int) -> None:
-        """Takes a state that a hook or a checkpoint has given."""
+        """Replaces the state with one from a hook or a checkpoint."""
         self.arrays, self.number = state, number
         self.wait_on_cpus()
 
     def wait_on_cpus(self) -> None:
-        """Waits for the last call, if several CPU devices compute it.
+        """Blocks until the last call finishes, if it runs on several CPU devices.
 
-        Programs that run at once can take the threads that each other's collectives need, and
-        processes may start their collectives in different orders.
+        Concurrent programs could deadlock: one can occupy the threads that another's collectives
+        need, and processes may start their collectives in different orders.
         """
         if self.step.mesh.size > 1 and platform(self.step.mesh) == "cpu":
             jax.block_until_ready(self._leaves)

@@ -1,8 +1,11 @@
-"""Takes the batches of a run from a function, a data loader or any iterable, with their position.
+"""Wraps data loaders and other iterables so that their position can be saved and restored.
 
-The loop needs ``next(data)``, ``data.state()`` and ``data.restore(state)``. :func:`resumable` gives
-these to lists, to Grain, to Hugging Face's ``IterableDataset`` and to torchdata's
-``StatefulDataLoader`` without importing any of them.
+The training loop needs ``next(data)``, ``data.state()`` and ``data.restore(state)``.
+:func:`make_resumable` provides this interface for functions, lists, Grain, Hugging Face's
+``IterableDataset`` and torchdata's ``StatefulDataLoader``, without importing those libraries.
+
+The user's iterable is called the *source*. A saved *position* has one entry per process, with the
+epoch, the numbers of batches and examples read, and the source's native state if it has one.
 """
 
 import base64
@@ -33,13 +36,13 @@ from jdml.train.running.sources import (
 from jdml.train.saving.pack import pack, unpack
 
 FORMAT = "jdml.loader.2"
-"""Version 1 lacks the number of examples, and what identifies the source."""
+"""The format of a saved position. Version 1 lacks the example count and the fingerprints."""
 
 IfResharded = Literal["refuse", "restart", "continue"]
 
 _CONTINUE_HINT = (
-    " All had the same position; if_resharded='continue' goes on from it, which is exact if each "
-    "process takes every n-th row of one order, and the global batch keeps its size."
+    " All had the same position; if_resharded='continue' resumes from it, which is exact if each "
+    "process takes every n-th example of a shared order, and the global batch keeps its size."
 )
 _CANNOT_CONTINUE_HINT = (
     " if_resharded='continue' is not possible, because the processes had different positions, as "
@@ -48,7 +51,7 @@ _CANNOT_CONTINUE_HINT = (
 
 
 def make_resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
-    """The batches of :func:`jdml.train.run`, as an iterator with ``state`` and ``restore``.
+    """Returns ``batches`` as an iterator with ``state()`` and ``restore()``.
 
     ``read`` converts each batch of a loader or of a function to arrays.
     """
@@ -69,29 +72,31 @@ def make_resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) ->
 
 
 class _PeekedBatch(NamedTuple):
-    """A batch that was read early, or None at an epoch's end; and the source's state before it."""
+    """A batch that was read ahead (None at the end of an epoch), and the source state before it."""
 
     batch: PyTree | None
     position: Any
 
 
 class ResumableLoader:
-    """The batches of an iterable as arrays, with the position of each process in it.
+    """An iterator over a source's batches that repeats it for each epoch and can be checkpointed.
 
-    Each epoch is read as a ``for`` loop reads it, and the batches end with an empty epoch. Grain
-    gets one epoch, because it has its own ``repeat`` and ``num_epochs``. A source without a state
-    is resumed by reading the used batches of its epoch again.
+    Each epoch calls ``iter(source)``, and iteration stops when an epoch is empty. Unless the run
+    counts epochs, a Grain source is read only once, because Grain has ``repeat`` and
+    ``num_epochs``. A source without a native state is resumed by rereading and skipping the
+    consumed batches of its epoch.
 
     Attributes:
-      source, name, length: The iterable, the name of its class, and its batches per epoch.
-      kind: How it resumes: by its ``"state_dict"``, by Grain's ``"get_state"``, by an ``"index"``
-        into a sequence, or, if it is ``"plain"``, by reading.
-      first: Identifies the first batch of the present epoch, if that is known.
-      start: A checksum of the state in which a stream or an iterator of Grain was passed.
-      is_private: Whether checkpoints must hold no checksum of an example.
-      notes: Lines for the user that have not been shown yet.
-      short_batches: Decides which batches are left out.
-      global_rows: The sizes of the global batches before a resume, if the checkpoint has them.
+      source, name, length: The iterable, its class name, and its number of batches per epoch.
+      kind: The resume mechanism: ``"state_dict"``, Grain's ``"get_state"``, an ``"index"`` into a
+        sequence, or ``"plain"`` for rereading.
+      first: The fingerprint of the current epoch's first batch, if known.
+      start: For a stream or a Grain iterator, a checksum of its state when it was passed in.
+      is_private: Whether training is differentially private, so that checkpoints must not contain
+        checksums of examples.
+      notes: Messages for the user that have not been printed yet.
+      short_batches: Decides whether undersized batches are dropped or padded.
+      saved_batch_sizes: The global batch sizes before a resume, if the checkpoint has them.
     """
 
     def __init__(self, source: Any, read: Callable[[Any], PyTree] = as_arrays) -> None:
@@ -100,10 +105,10 @@ class ResumableLoader:
         self.first: BatchFingerprint | None = None
         self.start, self.is_private = "", False
         self._epoch = 0
-        self._num_in_epoch = 0  # batches that the source has given, also those that were left out
-        self._num_to_skip = 0  # those of them that a resumed source has yet to give again
-        self._num_examples = 0  # in those batches
-        self._examples_to_skip = 0  # of the next batch, after a change of the batch size
+        self._num_in_epoch = 0  # batches read in this epoch, including dropped ones
+        self._num_to_skip = 0  # batches that a resumed source must still reread and discard
+        self._num_examples = 0  # examples read in this epoch
+        self._examples_to_skip = 0  # in the next batch, after the batch size has changed
         self._peeked: _PeekedBatch | None = None
         self._first_batch: PyTree = None
         self._restored_state: Any = None
@@ -129,7 +134,7 @@ class ResumableLoader:
 
     @property
     def has_position(self) -> bool:
-        """False if a resumed run starts the source again."""
+        """Whether the position can be restored. If not, a resumed run restarts the source."""
         source = self.source
         # An iterator without a sign of epochs, such as a generator, may be the same object after a
         # resume. Its next batches are then new ones, which must not be skipped.
@@ -138,14 +143,14 @@ class ResumableLoader:
 
     @property
     def epochs_read(self) -> float | None:
-        """The epochs read so far, with a fraction; None if the source has no length or no end."""
+        """The fractional number of epochs read, or None if the source is unsized or endless."""
         if not self.length or self.length == sys.maxsize:
             return None
         return self._epoch + self._num_in_epoch / self.length
 
     @property
     def _counts_epochs(self) -> bool:
-        """Whether each epoch uses all its batches, and Grain is repeated too."""
+        """Whether the run counts epochs. If so, no batch is dropped, and Grain is repeated too."""
         return self.short_batches.counts_epochs
 
     def __next__(self) -> PyTree:
@@ -159,10 +164,10 @@ class ResumableLoader:
         return batch
 
     def _first_of_next_epoch(self) -> PyTree | None:
-        ended = self._epoch, self._num_in_epoch, self._num_examples
+        previous_counts = self._epoch, self._num_in_epoch, self._num_examples
         self.start_epoch(self._epoch + 1)
         if (batch := self._next_in_epoch()) is None:
-            self._epoch, self._num_in_epoch, self._num_examples = ended
+            self._epoch, self._num_in_epoch, self._num_examples = previous_counts
         elif self._epoch == 1 and not self._counts_epochs:
             if self.epochs_read is None:  # otherwise the progress shows the epoch
                 self.notes.append("the batches have ended, and start again for each epoch")
@@ -174,7 +179,7 @@ class ResumableLoader:
         return batch
 
     def start_epoch(self, epoch: int) -> None:
-        """Goes to the first batch of an epoch."""
+        """Seeks to the first batch of an epoch."""
         # A source may shuffle in each iter(), so an iterator that is still unused is kept.
         if (self._epoch, self._num_in_epoch) != (epoch, 0):
             if self._peeked is not None:  # iter() may continue where the source has stopped
@@ -187,8 +192,8 @@ class ResumableLoader:
     def _begin_epoch(self) -> None:
         source = self.source
         if self._epoch:
-            for part in find_set_epoch_targets(source):
-                part.set_epoch(self._epoch)
+            for target in find_set_epoch_targets(source):
+                target.set_epoch(self._epoch)
         self._iterator = iter(source) if isinstance(source, Iterable) else source
         if (
             self._iterator is source and self._restored_state is not None
@@ -196,27 +201,28 @@ class ResumableLoader:
             source.load_state_dict(copy.deepcopy(self._restored_state))
 
     def _next_in_epoch(self) -> PyTree | None:
-        sizes = self.short_batches
+        """Returns the epoch's next batch after padding or dropping short ones; None at its end."""
+        policy = self.short_batches
         while (batch := self._read_next()) is not None:
             if self._num_in_epoch == 0 and not is_list(self.source):
                 self.first = self.fingerprint(batch)
-            shape = sizes.get_shape(batch)
+            shape = policy.get_shape(batch)
             self._num_in_epoch += 1
             self._num_examples += shape.batch_size
-            if used := self._examples_to_skip:
+            if num_consumed := self._examples_to_skip:
                 self._examples_to_skip = 0
-                return sizes.take_examples(batch, np.arange(used, shape.batch_size))
-            if sizes.needs_lookahead(shape):
+                return policy.take_examples(batch, np.arange(num_consumed, shape.batch_size))
+            if policy.needs_lookahead(shape):
                 batch, following = copy_buffers(batch), self.peek()
-                sizes.record_lookahead(
-                    shape, None if following is None else sizes.get_shape(following)
+                policy.record_lookahead(
+                    shape, None if following is None else policy.get_shape(following)
                 )
-            if (batch := sizes.pad_or_drop(batch, shape)) is not None:
+            if (batch := policy.pad_or_drop(batch, shape)) is not None:
                 break
         return batch
 
     def _read_next(self) -> PyTree | None:
-        """The source's next batch as arrays, or None at the end of its epoch."""
+        """Returns the source's next batch as arrays, or None at the end of its epoch."""
         peeked, self._peeked = self._peeked, None
         if peeked is not None and not self._num_to_skip:
             return peeked.batch
@@ -230,76 +236,78 @@ class ResumableLoader:
         return self._read(next(self._iterator, None))
 
     def peek(self) -> PyTree | None:
-        """The source's next batch, or None at the end of its epoch; the position stays."""
+        """Returns the next batch without consuming it, or None at the end of the epoch."""
         if self._peeked is None:
             position = self._get_source_state()
             self._peeked = _PeekedBatch(self._read_next(), position)
         return self._peeked.batch
 
     def skip_examples(self, saved: Mapping[str, Any]) -> int:
-        """Goes from the start of an epoch past examples that were read with another batch size.
+        """Skips the examples of this epoch that were already consumed with another batch size.
+
+        The loader must be at the start of the epoch.
 
         Args:
-          saved: This process's part of the position that was saved after them.
+          saved: This process's entry in the saved position.
 
         Returns:
-          How many of them are trained on again, because the step needs their whole batch.
+          The number of examples that are repeated, because the position falls inside a batch that
+          cannot be shortened.
         """
-        sizes, count = self.short_batches, saved["examples"]
-        full = sizes.get_shape(self.peek())
-        sizes.reset_sizes(full)
+        policy, count = self.short_batches, saved["examples"]
+        full = policy.get_shape(self.peek())
+        policy.reset_sizes(full)
         if self.kind == "get_state" and count == saved["batches"] * saved["rows"]:
             # Grain counts batches in a MapDataset, and examples below an IterDataset's batch().
-            whole, before = (
-                min(count // full.batch_size, self.length or count),
-                _unpack_source_state(saved),
-            )
-            for old, new in (count, whole * full.batch_size), (saved["batches"], whole):
-                if before == {"next_index": old} and saved["rows"] > 1:
+            num_batches = min(count // full.batch_size, self.length or count)
+            saved_state = _unpack_source_state(saved)
+            for old, new in (count, num_batches * full.batch_size), (saved["batches"], num_batches):
+                if saved_state == {"next_index": old} and saved["rows"] > 1:
                     self._set_source_state({"next_index": new})
-                    self._num_in_epoch, self._num_examples = whole, whole * full.batch_size
+                    self._num_in_epoch = num_batches
+                    self._num_examples = num_batches * full.batch_size
         while (batch := self.peek()) is not None:
-            shape, used = sizes.get_shape(batch), count - self._num_examples
-            if used < shape.batch_size:
-                if used and not shape.is_graph and self._counts_epochs:
+            shape, remaining = policy.get_shape(batch), count - self._num_examples
+            if remaining < shape.batch_size:
+                if remaining and not shape.is_graph and self._counts_epochs:
                     self._examples_to_skip = (
-                        used if sizes.accepts_size(shape.batch_size - used) else 0
+                        remaining if policy.accepts_size(shape.batch_size - remaining) else 0
                     )
-                return used - self._examples_to_skip
+                return remaining - self._examples_to_skip
             self._read_next()
             self._num_in_epoch += 1
             self._num_examples += shape.batch_size
         return 0
 
     def fingerprint(self, batch: Any) -> BatchFingerprint:
-        """Identifies a batch of this source."""
+        """Returns the fingerprint of a batch, without a checksum if training is private."""
         batch = self._read(batch)
-        found = fingerprint_batch(batch, self.short_batches.get_batch_dims(batch))
-        return found._replace(digest="") if self.is_private else found
+        result = fingerprint_batch(batch, self.short_batches.get_batch_dims(batch))
+        return result._replace(digest="") if self.is_private else result
 
     def bookmark(self) -> Callable[[], dict[str, Any]]:
-        """Copies the present position; the result gathers :meth:`state` in all processes."""
-        position, source, number = self._get_source_state(), self.source, self._num_in_epoch
+        """Snapshots the position, and returns a function that gathers it like :meth:`state`."""
+        position, source, num_read = self._get_source_state(), self.source, self._num_in_epoch
         counts: dict[str, Any] = self.short_batches.state()
-        counts |= {"epoch": self._epoch, "batches": number, "examples": self._num_examples}
+        counts |= {"epoch": self._epoch, "batches": num_read, "examples": self._num_examples}
         counts |= {"length": self.length, "start": self.start, "first": self.first}
-        # A list may change later, so its batches are taken now, but only a save looks at them.
-        listed = {}
-        if is_list(source) and 0 < number <= len(source):
-            listed = {"first": source[0], "last": source[number - 1]}
+        # A list may be modified later, so its batches are fetched now but only hashed on a save.
+        list_batches = {}
+        if is_list(source) and 0 < num_read <= len(source):
+            list_batches = {"first": source[0], "last": source[num_read - 1]}
 
         def gather() -> dict[str, Any]:
-            seen = {name: self.fingerprint(batch) for name, batch in listed.items()}
-            return _gather_positions(self.name, self.kind, position, counts | seen)
+            fingerprints = {name: self.fingerprint(batch) for name, batch in list_batches.items()}
+            return _gather_positions(self.name, self.kind, position, counts | fingerprints)
 
         return gather
 
     def state(self) -> dict[str, Any]:
-        """The positions of all processes, as JSON; every process must call it."""
+        """Returns the positions of all processes, as JSON; every process must call it."""
         return self.bookmark()()
 
     def _get_source_state(self) -> Any:
-        """The source's own state."""
+        """Returns a copy of the source's native state, or None if it has none."""
         if self._peeked is not None:
             return self._peeked.position
         position = (
@@ -330,19 +338,19 @@ class ResumableLoader:
         """Continues from a position that :meth:`state` returned; every process must call it.
 
         Raises:
-          ValueError: it is the position of another kind of data, or of other shards of the data.
+          ValueError: the position belongs to another kind of source, or to other data shards.
         """
         is_same_kind = (
             state.get("format") in (FORMAT, "jdml.loader.1") and state["kind"] == self.kind
         )
-        # Trainer.save stores only the step if a loop of the user's own has read the batches.
+        # Trainer.save stores only the step if a custom training loop has read the batches.
         may_start_again = self.kind in ("index", "plain") or state.keys() == {"step"}
         if is_same_kind and self.kind == "plain":
             self._restore_by_count(state, if_resharded)
         elif may_start_again and not is_same_kind:
             if self.has_position:
-                line = f"the checkpoint has no position in a {self.name}; it starts again"
-                self.notes.append(line)
+                message = f"the checkpoint has no position in a {self.name}; it starts again"
+                self.notes.append(message)
         elif not is_same_kind:
             raise ValueError(
                 f"the saved position is not that of a {self.name}; resume with the kind of "
@@ -356,12 +364,13 @@ class ResumableLoader:
             self._restore_resharded(saved, state.get("same_batches", len(saved) == 1), if_resharded)
 
     def _restore_by_count(self, state: Mapping[str, Any], if_resharded: IfResharded) -> None:
-        """Resumes a source without a state: in its saved epoch, after the batches that it gave."""
+        """Resumes a stateless source by starting its saved epoch and skipping consumed batches."""
         saved = state["processes"]
-        places = [(x["epoch"], x.get("batches", 0)) for x in saved]
+        positions = [(x["epoch"], x.get("batches", 0)) for x in saved]
         is_resharded = len(saved) != jax.process_count()
-        epoch, count = min(places) if is_resharded else places[jax.process_index()]
-        if self._first_batch is not None:  # an island has only looked at the first batch
+        epoch, count = min(positions) if is_resharded else positions[jax.process_index()]
+        # jdml.islands reads the first batch before restoring, without training on it. Put it back.
+        if self._first_batch is not None:
             self._peeked, self._first_batch = _PeekedBatch(self._first_batch, None), None
             self._num_in_epoch = self._num_examples = 0
         if not (epoch or self.has_position):
@@ -374,12 +383,12 @@ class ResumableLoader:
         self.start_epoch(epoch)
         self._num_to_skip = count
         if count:
-            own = saved[places.index((epoch, count)) if is_resharded else jax.process_index()]
-            self._load_counts(own)
+            entry = saved[positions.index((epoch, count)) if is_resharded else jax.process_index()]
+            self._load_counts(entry)
             if is_resharded and not state.get("same_batches"):
                 self._adjust_for_resharding(len(saved))
             self.notes.append(
-                f"the {self.name} goes on in epoch {epoch + 1}; it has no state_dict(), so its "
+                f"the {self.name} resumes in epoch {epoch + 1}; it has no state_dict(), so its "
                 f"first {count} batches are read again and skipped"
             )
 
@@ -394,68 +403,73 @@ class ResumableLoader:
         self.start = saved.get("start", self.start)
 
     def _adjust_for_resharding(self, num_saved: int) -> None:
-        """The position was that of one of ``num_saved`` shards, and not of this process's."""
+        """Adapts the loaded counts, which describe one of ``num_saved`` former data shards."""
         self.first, self._num_examples = None, self._num_examples * num_saved // jax.process_count()
 
     def _restore_resharded(
         self, saved: Sequence[Mapping[str, Any]], was_same: bool, if_resharded: IfResharded
     ) -> None:
-        """Resumes from the positions that another number of processes has saved."""
+        """Resumes from positions that were saved by a different number of processes.
+
+        ``was_same`` is whether all those processes read identical batches.
+        """
         first = saved[0]
         if was_same and self.is_same_in_all_processes():
             self._load(first)
             self.short_batches.restore(first)
             return
-        places = [(x["epoch"], x["position"], x["arrays"]) for x in saved]
-        is_common = all(place == places[0] for place in places)
-        if if_resharded == "continue" and is_common:
+        positions = [(x["epoch"], x["position"], x["arrays"]) for x in saved]
+        all_equal = all(place == positions[0] for place in positions)
+        if if_resharded == "continue" and all_equal:
             self._load(first)
             self._adjust_for_resharding(len(saved))
-            self.notes.append(f"every process goes on from the saved position in the {self.name}")
+            self.notes.append(f"every process resumes from the saved position in the {self.name}")
             return
         epoch = min(x["epoch"] for x in saved)
-        counted = "the batches"
+        count_text = "the batches"
         if "batches" in first and all(x["epoch"] == epoch for x in saved):
             least, most = min(x["batches"] for x in saved), max(x["batches"] for x in saved)
-            counted = f"the {least} batches" if least == most else f"the {least} to {most} batches"
-        repeated = f"{counted} that each process has read since the start of epoch {epoch + 1}"
-        if self.kind == "get_state":  # Grain's epochs are its own
-            repeated = f"{counted} that each process has read so far"
+            count_text = (
+                f"the {least} batches" if least == most else f"the {least} to {most} batches"
+            )
+        repeated = f"{count_text} that each process has read since the start of epoch {epoch + 1}"
+        if self.kind == "get_state":  # Grain handles epochs internally
+            repeated = f"{count_text} that each process has read so far"
         if if_resharded != "restart":
             raise ValueError(
                 f"the run saved a position in its {self.name} for each of {len(saved)} processes, "
                 f"and now has {jax.process_count()}, with other shards of the data. Resume with "
                 f"{len(saved)}, or pass if_resharded='restart', which repeats {repeated}."
-                + (_CONTINUE_HINT if is_common else _CANNOT_CONTINUE_HINT)
+                + (_CONTINUE_HINT if all_equal else _CANNOT_CONTINUE_HINT)
             )
         self.start_epoch(epoch)
         self.notes.append(f"the {self.name} starts again, and repeats {repeated}")
 
     def is_same_in_all_processes(self) -> bool:
-        """Whether all processes would read the same next batch; it does not move the position."""
+        """Returns whether all processes would read the same next batch, without consuming it."""
         if jax.process_count() == 1:
             return True
         leaves = jax.tree.leaves(self.peek())
         # A global array does not show what each process has read for it.
-        mine = [jax.process_index() if is_global(x) else compute_checksum(x) for x in leaves]
-        return all(other == mine for other in all_gather(mine, "the position of its data"))
+        digests = [jax.process_index() if is_global(x) else compute_checksum(x) for x in leaves]
+        return all(other == digests for other in all_gather(digests, "the position of its data"))
 
 
 def _unpack_source_state(saved: Mapping[str, Any]) -> Any:
-    """The source's own state, from one process's part of a stored position."""
+    """Decodes the source's native state from one process's entry in a saved position."""
     return unpack(saved["position"], np.frombuffer(base64.b64decode(saved["arrays"]), np.uint8))
 
 
 def _gather_positions(
     name: str, kind: str, position: Any, counts: dict[str, Any]
 ) -> dict[str, Any]:
-    """What a checkpoint stores of a loader; every process must call it."""
+    """Returns the loader positions of all processes as JSON. All processes must call this."""
     try:
         outline, data = pack(position)
-    except ValueError as error:  # the weights are worth saving without it
+    except ValueError as error:  # the weights are still worth saving without the position
         message = f"A resumed run will start the {name} again: {error}"
         warn(message)
         outline, data = pack(None)
-    mine = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
-    processes = all_gather(mine, "the position of its data")
+    entry = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
+    processes = all_gather(entry, "the position of its data")
     return {"format": FORMAT, "kind": kind, "processes": processes}

@@ -1,8 +1,10 @@
-"""Finds the calls of a local step that processes may take without comparing their batches.
+"""Predicts which steps have no communication between workers, so processes need not synchronize.
 
-A collective hangs if one process never starts it, or starts it in a program for other shapes. So
-all processes compare their batches before a step that exchanges. Before any other step, only those
-that communicate in it compare theirs, such as the hosts that share one worker's model by FSDP.
+A collective hangs if one process never starts it, or runs a program for different shapes. All
+processes therefore compare their batches before a step in which workers exchange data. With methods
+such as local SGD, most steps are *local*: they have no exchange. Before a local step, batches are
+only compared within each group of processes that still communicate, such as the hosts that shard
+one worker's model with FSDP.
 """
 
 from collections.abc import Callable, Collection
@@ -24,48 +26,54 @@ from jdml.train.step.round_forecast import RoundForecast, make_forecast
 
 
 class LocalStepTracker:
-    """Knows which of the next calls are silent. Every process makes the same calls.
+    """A forecast of which upcoming calls are local. All processes must make the same calls.
 
     Attributes:
-      exist: False if the processes have to compare their batches before every call.
+      has_local_steps: False if all processes must compare their batches before every call.
     """
 
     def __init__(
         self, live: LiveState, programs: CompiledSteps, log: Callable[[str], None]
     ) -> None:
         self._live, self._programs = live, programs
-        self._num_calls: list[int] = []  # of each compiled program
-        self._example_batches: list[PyTree] = []  # a batch for each, on the host
+        self._num_calls: list[int] = []  # per compiled program
+        self._example_batches: list[PyTree] = []  # one per compiled program, in host memory
         self._local_step_counters: list[np.ndarray] | None = None
         step, traffic = live.step, programs.traffic
-        across = set(entry_to_axes(step.workers)) & set(axes_across_processes(step.mesh))
-        in_any_step = {axis for x in traffic.collectives if not x.branches for axis in x.axes or ()}
-        apart = across - in_any_step  # along these, processes communicate only in named branches
-        self._groups = find_process_groups(step.mesh, apart)
+        cross_process_axes = set(entry_to_axes(step.workers)) & set(
+            axes_across_processes(step.mesh)
+        )
+        every_step_axes = {
+            axis for x in traffic.collectives if not x.branches for axis in x.axes or ()
+        }
+        # Along these axes, processes communicate only inside named conditional branches.
+        independent_axes = cross_process_axes - every_step_axes
+        self._groups = find_process_groups(step.mesh, independent_axes)
         self._forecast: RoundForecast | None = None
         if len(self._groups) > 1:
-            rounds = {x.branches[0] for x in traffic.collectives if apart & set(x.axes or ())}
-            self._forecast = make_forecast(step.program, rounds, step.steps_per_call)
+            exchange_branches = {
+                x.branches[0] for x in traffic.collectives if independent_axes & set(x.axes or ())
+            }
+            self._forecast = make_forecast(step.program, exchange_branches, step.steps_per_call)
         self.has_local_steps = self._forecast is not None
         if self.has_local_steps:
             self.update_forecast()
-            vote_in_groups(None, self._groups)  # connects them while all processes are here
-        elif across and traffic.is_local:
+            # Set up the connections within the groups now, while all processes are in sync.
+            vote_in_groups(None, self._groups)
+        elif cross_process_axes and traffic.is_local:
             log(
                 "the processes compare their batches before every step, because any step may "
                 "exchange; see docs/local-steps.md"
             )
 
     def update_forecast(self) -> None:
-        """Forecasts the exchanges from the present state, such as one that a hook has replaced."""
+        """Recomputes the forecast from the current state, for example after a hook replaced it."""
         if self._forecast is not None:
-            self._forecast_start, self._exchanges = (
-                self._live.number,
-                self._forecast(self._live.read()),
-            )
+            self._forecast_start = self._live.number
+            self._exchanges = self._forecast(self._live.read())
 
     def get_independent_groups(self, num_calls: int) -> ProcessGroups | None:
-        """The groups that take the next calls independently; None if a call exchanges."""
+        """Returns the process groups that run the next calls independently; None on an exchange."""
         if self._forecast is None:
             return None
         done = (self._live.number - self._forecast_start) // self._live.step.steps_per_call
@@ -79,26 +87,28 @@ class LocalStepTracker:
         return self._groups
 
     def count_call(self, batch: PyTree) -> None:
-        """Notes that the chosen program has been called with this batch."""
+        """Records that the selected program was called with this batch."""
         if self._programs.index == len(self._num_calls):
             self._num_calls.append(0)
             self._example_batches.append(offload_to_host(batch))
         self._num_calls[self._programs.index] += 1
 
     def realign(self) -> None:
-        """Lets the processes exchange again, after a fault has made them take different calls.
+        """Equalizes the processes' call counts after an error, so that collectives work again.
 
-        JAX numbers the launches of each program, and a collective joins only launches with the
-        same number. So each process makes up for the calls that it lacks, with counters that lead
-        to no exchange. If it lacks any, its state is meaningless afterwards.
+        JAX numbers the launches of each program, and a collective only joins launches with the same
+        number. A process that is behind therefore runs dummy calls, with the method's counters set
+        so that no exchange happens. Its training state is meaningless after such calls.
         """
         live, forecast = self._live, self._forecast
         assert forecast is not None
         align_stop_checks()
-        most = map(max, *all_gather(self._num_calls, "counting its steps"))
-        for batch, done, needed in zip(self._example_batches, self._num_calls, most, strict=True):
+        max_calls = map(max, *all_gather(self._num_calls, "counting its steps"))
+        for batch, done, needed in zip(
+            self._example_batches, self._num_calls, max_calls, strict=True
+        ):
             for _ in range(needed - done):
-                # An error of a hook may have come before this process has asked for a silent call.
+                # A hook may have raised before this process cached the counters of a local step.
                 counters = self._local_step_counters or forecast.counters(live.read())
                 self._local_step_counters = counters
                 live.replace(forecast.with_counters(live.read(), counters), live.number)
@@ -106,7 +116,7 @@ class LocalStepTracker:
         mark_meeting()
 
     def repeat_call(self, batch: PyTree) -> None:
-        """Takes a call that is not logged, on a global batch that may be on the host."""
+        """Calls the step without logging, on a global batch that may be in host memory."""
         set_status("a repeated step", step=True)
         batch = restore_to_devices(batch)
         self._programs.select(batch)
@@ -115,7 +125,7 @@ class LocalStepTracker:
 
 
 def find_process_groups(mesh: Mesh, independent_axes: Collection[str]) -> ProcessGroups:
-    """The sets of processes that are connected by the mesh axes other than ``apart``.
+    """Returns the sets of processes connected by mesh axes other than ``independent_axes``.
 
     If the sets overlap or differ in size, all processes form one group.
     """

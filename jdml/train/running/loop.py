@@ -1,4 +1,14 @@
-"""The training loop: progress, metrics, evaluation, checkpoints and a clean stop."""
+"""The training loop behind ``jdml.train.fit``, ``jdml.train.run`` and ``Trainer.fit``.
+
+Each iteration reads batches, calls the compiled step and the user's hook, logs the metrics, and
+then evaluates, saves or stops if that is due. A non-finite loss stops the run or rolls it back to
+the last checkpoint. After any other error, the loop tries to save the completed steps.
+
+A *call* runs ``steps_per_call`` steps. A *group* is the calls of one iteration: usually one, but
+more for short steps in multi-process CPU jobs. With methods such as local SGD, workers take *local
+steps* without communication, and a *round* of these ends with an exchange.
+``step.placer.is_active`` is true if the step runs in several processes.
+"""
 
 import contextlib
 import dataclasses
@@ -50,9 +60,10 @@ from jdml.train.step.make import TrainStep
 
 @dataclasses.dataclass(kw_only=True)
 class TrainingLoop:
-    """The loop that :func:`jdml.train.fit` describes. It runs once, and advances ``live``.
+    """A single-use training loop that updates ``live``; see :func:`jdml.train.fit` for its options.
 
-    The checkpointer and the log are open, and ``evaluation.function`` takes the training state.
+    The checkpointer and the metrics log must be open, and ``evaluation.function`` must accept the
+    training state. ``between`` is the hook that runs after each call.
     """
 
     live: LiveState
@@ -70,10 +81,10 @@ class TrainingLoop:
     between: StepHook | None
 
     def __post_init__(self) -> None:
-        live, say = self.live, self.monitoring.log
+        live, log = self.live, self.monitoring.log
         self._saved_step = live.number  # the step of the newest checkpoint
         self._times = TimeBreakdown(compiling=live.seconds_waited)
-        self._evaluator = RunEvaluator(self.evaluation, live, self.metrics_log, self._times, say)
+        self._evaluator = RunEvaluator(self.evaluation, live, self.metrics_log, self._times, log)
         self._rounds = RoundTracker(self.step, self.metrics_log)
         self._schedule = RunSchedule(
             step=self.step,
@@ -84,7 +95,7 @@ class TrainingLoop:
             evaluation=self.evaluation,
             rounds=self._rounds,
         )
-        self._round_messages = RoundMessages(self._schedule, say)
+        self._round_messages = RoundMessages(self._schedule, log)
         self._local_steps: LocalStepTracker | None = None
         self._replay: ReplayLog | None = None
 
@@ -95,66 +106,69 @@ class TrainingLoop:
 
     def run(self) -> bool:
         """Trains until the run is finished or stopped; returns whether it is finished."""
-        live, saved, name = self.live, self._saved_step, self.monitoring.name
+        live, first_step, name = self.live, self._saved_step, self.monitoring.name
         live.stop_signal = 0
         self._agree_on_options()
         self._evaluator.run_pending()
-        if saved >= self.num_steps or self._evaluator.stops_early():
+        if first_step >= self.num_steps or self._evaluator.stops_early():
             skips = SkipCounter(name, self.step, self.metrics_log.rows)
-            if fault := skips.nothing_trained(name, saved):
-                raise NotFiniteError(f"{fault}. {skips.advice} Begin again in a new folder.")
+            if failure := skips.nothing_trained(name, first_step):
+                raise NotFiniteError(f"{failure}. {skips.advice} Begin again in a new folder.")
             return True
         self._rollback = Rollback(
             self.saving.if_not_finite, self.checkpointer, self.monitoring.console
         )
-        check_length(saved, self.num_steps, self.step.steps_per_call)
+        check_length(first_step, self.num_steps, self.step.steps_per_call)
         if self.checkpointer is not None:
             self.checkpointer.claim()
             self.checkpointer.track(self.step)
         # The compiled step has Auto axes. Only the user's functions get the caller's axis types.
-        live.replace(convert_axis_types(live.read()), saved)
-        logged = self.metrics_log.rows[-1] if self.metrics_log.rows else None
+        live.replace(convert_axis_types(live.read()), first_step)
+        last_record = self.metrics_log.rows[-1] if self.metrics_log.rows else None
         self._call_hook(None, lambda: 0)
-        if live.number < saved:  # the hook has set the step number back
+        if live.number < first_step:  # the hook has set the step number back
             self.metrics_log.back_to(live.number)
-        is_saved = self.checkpointer is not None
+        has_checkpoints = self.checkpointer is not None
         self._feed = BatchFeed(
-            self.data, self.progress, live, self.monitoring.log, is_saved, self._times
+            self.data, self.progress, live, self.monitoring.log, has_checkpoints, self._times
         )
         self._programs = CompiledSteps(live, self.mesh, self.workers, self.monitoring)
         with self._feed.track_position():
-            stop = self._take_steps(logged)
+            stop_signal = self._take_steps(last_record)
         set_status(f"the end of {name}")
         live.replace(self.step.for_caller(live.read()), live.number)
         if self.step.placer.is_active:
             self._times.gather_longest_wait()
-        if line := self._times.format_summary(live.number - saved):
-            self.monitoring.log(line)
+        if summary := self._times.format_summary(live.number - first_step):
+            self.monitoring.log(summary)
         finished = live.number == self.num_steps or self._evaluator.stops_early()
         if not finished:
-            live.stop_signal = stop
+            live.stop_signal = stop_signal
             return False
         self._round_messages.after_run(live.number)
-        if stop:  # the run is complete, so the signal applies to the process
-            signal.raise_signal(stop)
+        if stop_signal:  # the run is complete, so the signal applies to the process
+            signal.raise_signal(stop_signal)
         return True
 
     def _take_steps(self, last_record: Row | None) -> int:
-        """Trains on after the row ``logged``; returns a signal that has come, or 0."""
-        live, first, name = self.live, self.live.number, self.monitoring.name
-        size = GroupSizeTuner(self.step.steps_per_call)
-        group = self._next_group(size)
+        """Runs the main loop, and returns the number of a received stop signal, or 0.
+
+        ``last_record`` is the last entry of the metrics log, whose running totals are continued.
+        """
+        live, first_step, name = self.live, self.live.number, self.monitoring.name
+        tuner = GroupSizeTuner(self.step.steps_per_call)
+        group = self._next_group(tuner)
         self._compile(group[0].arrays)  # a signal may still interrupt this
         self._rounds.start(self._programs.traffic)
         self._prepare_local_steps()
-        self._round_messages.before_run(first)
+        self._round_messages.before_run(first_step)
         self._save_clock = save_clock.SaveClock()
         with (
             # On accelerators, older garbage may hold memory that an evaluation needs.
             collecting_only_new() if platform(self.mesh) == "cpu" else contextlib.nullcontext(),
             stop_on_signals() as self._stop_signal,
             ProgressDisplay(
-                self.monitoring.console, name, first, self.num_steps, self.evaluation.every
+                self.monitoring.console, name, first_step, self.num_steps, self.evaluation.every
             ) as bar,
             profile_calls(
                 live.advance, self.profile_folder, self.monitoring.profile
@@ -167,7 +181,7 @@ class TrainingLoop:
                 while True:
                     before, num_steps = live.number, len(group) * self.step.steps_per_call
                     status = f"step {before + num_steps} of {name}"
-                    set_status(status, step=True, rare=before == first)
+                    set_status(status, step=True, rare=before == first_step)
                     hook_stops = self._call_steps(group)
                     stop = self._stop_signal()
                     due = self._get_due_actions(before, num_steps, bool(stop), hook_stops)
@@ -178,13 +192,15 @@ class TrainingLoop:
                         due = DueActions()
                     self._save_if_due(due)
                     if due.end:
-                        return stop or self._stop_signal()  # also one during the last evaluation
-                    self._tune_group_size(size, before)
-                    group = self._next_group(size)
+                        # A signal may also have arrived during the last evaluation.
+                        return stop or self._stop_signal()
+                    self._tune_group_size(tuner, before)
+                    group = self._next_group(tuner)
             except (Exception, SystemExit) as error:
-                # After silent steps, another process may have unsaved ones even if this has none.
+                # After local steps, another process may have unsaved steps even if this one has
+                # none.
                 has_unsaved = (
-                    live.number > max(self._saved_step, first) or self._local_steps is not None
+                    live.number > max(self._saved_step, first_step) or self._local_steps is not None
                 )
                 if has_unsaved and not isinstance(error, NotFiniteError):
                     self._save_after_error(error)
@@ -219,7 +235,7 @@ class TrainingLoop:
 
     @property
     def _can_delay_nan_check(self) -> bool:
-        """Whether a NaN may be seen some calls later; a hook or a rollback would notice that."""
+        """Whether a NaN may be detected a few calls late, which hooks and rollbacks rule out."""
         return self.between is None and self.saving.if_not_finite == "stop"
 
     @functools.cached_property
@@ -229,7 +245,7 @@ class TrainingLoop:
 
     @functools.cached_property
     def _runs_in_groups(self) -> bool:
-        """Whether short steps do; every process's data must allow it."""
+        """Whether calls may be grouped. The data of every process must be safe to read ahead."""
         if not self.step.placer.is_active or self._runs_ahead or self.step.privacy is not None:
             return False
         return self._feed.may_read_ahead and all(all_gather(self._can_delay_nan_check, "its hooks"))
@@ -241,7 +257,8 @@ class TrainingLoop:
         return self._feed.next(calls, is_last, self._local_steps)
 
     def _tune_group_size(self, tuner: GroupSizeTuner, before: int) -> None:
-        # After local steps, new rows show that the processes have just met, so nobody must wait.
+        # Tuning needs an all-gather. New log records show that the processes have just
+        # synchronized, so it adds no waiting, even with local steps.
         if self._runs_in_groups and (row := self.metrics_log.rows[-1])["step"] > before:
             reading = self._times.seconds["waiting for batches"]
             tuner.update(TimingTotals(row["step"], row["seconds"], reading))
@@ -252,16 +269,16 @@ class TrainingLoop:
         self._feed.record_batch_size(batch)
 
     def _call_steps(self, group: Sequence[PlacedBatch]) -> bool:
-        """Takes the calls, and queues their rows; returns whether the hook stops the run."""
-        live, programs, rows = self.live, self._programs, self._step_logger
-        # Calls of one device run in their order. Those of several CPU devices would compete.
+        """Runs a group of calls and queues their metrics. Returns whether the hook asks to stop."""
+        live, programs, logger = self.live, self._programs, self._step_logger
+        # Calls on one device run in order. On several CPU devices they would compete for threads.
         waits = len(group) == 1 or len(self.mesh.local_devices) > 1
         advance = functools.partial(self._advance, waits=waits, takes_flat=True)
         try:
             for i, (batch, epoch) in enumerate(group):
                 if not programs.select(batch):
                     live.wait_on_cpus()  # the checks of a new program have collectives
-                    with rows.clock_paused():
+                    with logger.clock_paused():
                         self._compile(batch)
                 if self.step.stacking is not None:
                     self._prepare_state()
@@ -282,29 +299,29 @@ class TrainingLoop:
         return result is not None and result.stop
 
     def _prepare_state(self) -> Any:
-        """Gives the state the form that the next call gets; a hook reads it after every call."""
+        """Returns the state for the next call. Layers stay unstacked if a hook will read them."""
         return self.live.for_step() if self.between is None else self.live.read()
 
     def _call_hook(self, metrics: Any, stop_signal: Callable[[], int]) -> HookResult | None:
-        """Calls the hook, if there is one, and takes its state."""
+        """Calls the user's hook, if any, and adopts the state that it returns."""
         if self.between is None:
             return None
         state = self.live.read()
-        shown = self.step.for_caller(state)
-        result = self.between(shown, self.live.number, metrics, stop_signal)
-        if result is None:  # it has only read
+        user_state = self.step.for_caller(state)
+        result = self.between(user_state, self.live.number, metrics, stop_signal)
+        if result is None:  # the hook changed nothing
             return None
         self.live.replace(
             state if result.state is state else convert_axis_types(result.state), result.step
         )
-        if result.state is not shown and self._local_steps is not None:
+        if result.state is not user_state and self._local_steps is not None:
             self._local_steps.update_forecast()
             if self._replay is not None:
                 self._replay.close_before_last_call()
         return result
 
     def _queue_metrics(self, metrics: Any, result: HookResult | None, epoch: float | None) -> None:
-        """Notes the last call, with what the hook has added to it."""
+        """Queues the last call's metrics for logging, with any entries that the hook added."""
         row, sent = ({}, 0) if result is None else (result.row, result.bytes_sent)
         # A caller with ``of_step`` may count the epochs itself.
         if epoch is not None and self.monitoring.of_step is None and "epoch" not in metrics:
@@ -318,7 +335,7 @@ class TrainingLoop:
     def _get_due_actions(
         self, before: int, num_steps: int, has_signal: bool, hook_stops: bool
     ) -> DueActions:
-        """What is due after a group of ``num_steps`` steps, which has followed step ``before``."""
+        """Returns the actions due after a group of ``num_steps`` steps that began at ``before``."""
         number = self.live.number
         due = self._schedule.due(before, number, has_signal, hook_stops)
         if any(due):
@@ -328,23 +345,27 @@ class TrainingLoop:
             agree(self.monitoring.name, "results of between", decided, ValueError)
         self._round_messages.on_due(due, number)
 
-        def may_meet() -> bool:
+        def may_sync() -> bool:
             waits = self._schedule.waits_for_round(self.saving)
             if waits and self._rounds.last_end_up_to(number) <= before:
                 return False
             self.step.placer.check_used_batches()
             return True
 
-        if self.saving.by_clock and self._save_clock.is_due_after(num_steps, may_meet):
+        if self.saving.by_clock and self._save_clock.is_due_after(num_steps, may_sync):
             due = due._replace(checkpoint=True)
             if self._save_clock.num_due == 1:
                 self.monitoring.log(save_clock.FIRST_SAVE_MESSAGE)
         return due
 
     def _log_and_check(self, due: DueActions) -> DueActions:
-        """Logs a group and its evaluation; raises ``NotFiniteError`` if the run cannot go on."""
-        rows, evaluate = self._step_logger, self._evaluator.evaluate if due.evaluation else None
-        rows.finish(any(due), evaluate, ahead=int(self._runs_ahead and not any(due)))
+        """Logs a group, evaluates if due, and returns the actions as updated by the evaluation.
+
+        Raises:
+          NotFiniteError: the loss or the state is not finite, or too many steps were skipped.
+        """
+        logger, evaluate = self._step_logger, self._evaluator.evaluate if due.evaluation else None
+        logger.finish(any(due), evaluate, ahead=int(self._runs_ahead and not any(due)))
         if due.evaluation_on_resume:
             self._evaluator.defer()
         if due.evaluation and self.evaluation.needs_checkpoint():
@@ -354,14 +375,14 @@ class TrainingLoop:
         if due.evaluation and self._evaluator.stops_early():
             due = due._replace(end=True, checkpoint=self.checkpointer is not None)
             is_finished = True
-        if is_finished and (fault := rows.skips.nothing_trained(name, number)):
-            raise NotFiniteError(fault)
+        if is_finished and (failure := logger.skips.nothing_trained(name, number)):
+            raise NotFiniteError(failure)
         if due.checkpoint or due.end:
             check_params(name, number, self.live.read())
         return due
 
     def _roll_back(self, error: NotFiniteError, is_stopping: bool) -> None:
-        """Returns to the newest checkpoint, or raises the error with advice."""
+        """Restores the newest checkpoint, or re-raises the error with advice."""
         self._rollback.roll_back_or_raise(
             error, self.live, is_stopping, self._step_logger.skips.advice
         )
@@ -380,7 +401,8 @@ class TrainingLoop:
         # The hook may have set the step number back behind the newest checkpoint.
         if due.checkpoint and self.live.number > self._saved_step:
             self._saved_step = self.live.number
-            if self._replay is not None:  # frees its copy before the checkpoint makes another
+            # Free the replay log's host copy of the state before the checkpoint makes another.
+            if self._replay is not None:
                 self._replay.restart(is_saved=True)
             with self._save_clock.saving(), self._times.measure("saving"):
                 self._save(wait=due.end)
@@ -393,7 +415,7 @@ class TrainingLoop:
     def _save(self, wait: bool) -> None:
         assert self.checkpointer is not None
         live = self.live
-        self.metrics_log.flush()  # a resumed run needs all rows up to its checkpoint
+        self.metrics_log.flush()  # a resumed run needs all records up to its checkpoint
         if self.checkpointer.last_record.get("step") != live.number:  # a hook may have saved it
             self.checkpointer.save(live.number, live.read(), data=live.position())
         if self.saving.on_save is not None:
@@ -402,12 +424,12 @@ class TrainingLoop:
             self.checkpointer.wait()
 
     def _save_after_error(self, cause: BaseException) -> None:
-        """Saves the finished steps if it can; the caller's error stays the one that is raised."""
-        live, say, silent = self.live, self.monitoring.log, self._local_steps
-        where = "an error" if silent else f"an error after step {live.number}"
+        """Tries to save the completed steps. A failure is only logged, to not mask ``cause``."""
+        live, log, local_steps = self.live, self.monitoring.log, self._local_steps
+        where = "an error" if local_steps else f"an error after step {live.number}"
         if self.checkpointer is None:
-            if silent and report_failure(cause, where):
-                silent.realign()  # the caller may catch the error, and use the step again
+            if local_steps and report_failure(cause, where):
+                local_steps.realign()  # the caller may catch the error, and use the step again
             return
         if not report_failure(cause, where):
             return
@@ -415,8 +437,8 @@ class TrainingLoop:
         if jax.process_count() > 1 and any(all_gather(self.checkpointer.has_failed, "a last save")):
             return
         try:
-            if silent and self._replay:
-                if position := self._replay.return_to_common_step(silent, say):
+            if local_steps and self._replay:
+                if position := self._replay.return_to_common_step(local_steps, log):
                     self._feed.rewind_to(position)
                 self._step_logger.rewind_to(live.number)
             if live.number <= self._saved_step:
@@ -426,6 +448,6 @@ class TrainingLoop:
             check_params(self.monitoring.name, live.number, live.read())
             self._save(wait=True)
         except Exception as error:
-            say(f"step {live.number} could not be saved after the error: {error}")
+            log(f"step {live.number} could not be saved after the error: {error}")
         else:
-            say(f"step {live.number} was saved after an error; a resume goes on there")
+            log(f"step {live.number} was saved after an error; the run can resume from there")

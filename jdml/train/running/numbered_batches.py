@@ -1,4 +1,4 @@
-"""Batches that come from a function of the step's number."""
+"""Wraps a function ``step_number -> batch`` as an iterator whose position can be saved."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -21,10 +21,10 @@ def check_batch_function(batches: Callable[..., Any]) -> None:
 
 
 class NumberedBatches:
-    """The batches of a function from a step's number to its batch.
+    """An iterator over ``batch_at(0)``, ``batch_at(1)``, and so on.
 
     Attributes:
-      global_rows: The sizes of the global batches before a resume, if the checkpoint has them.
+      saved_batch_sizes: The global batch sizes before a resume, if the checkpoint has them.
     """
 
     def __init__(self, batch_at: Callable[[int], PyTree]) -> None:

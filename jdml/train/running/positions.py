@@ -1,4 +1,8 @@
-"""The position in the data as a checkpoint stores it, for any kind of source."""
+"""Encodes and restores the data position that is stored with each checkpoint.
+
+The position is the JSON value of the data iterator's ``state()``. This module adds two optional
+entries to it: the states of all processes, if they differ, and the run's ``DataProgress``.
+"""
 
 from typing import Any, NamedTuple
 
@@ -8,22 +12,20 @@ from jdml.runtime.messages import all_gather
 from jdml.train.running.loaders import IfResharded, ResumableLoader
 from jdml.train.running.numbered_batches import NumberedBatches
 
-_PER_PROCESS_KEY = (
-    "jdml.processes.1"  # the entry of an iterator's state with those of all processes
-)
+_PER_PROCESS_KEY = "jdml.processes.1"  # holds the list of all processes' iterator states
 _PROGRESS_KEY = "jdml.progress.1"
 
 
 class DataProgress(NamedTuple):
-    """What a run has done with its data, beyond what the source's own position says.
+    """Data bookkeeping that the iterator's state lacks. Checkpoints store these field names.
 
     Attributes:
-      steps_per_epoch: The user's argument of this name; None if an epoch is the source's length.
-      epoch_offset: A step ``n`` ends epoch ``(n + epoch_offset) / steps per epoch``. It differs
-        from 0 after batches were skipped, or after the length of an epoch has changed.
-      skipped: The value of ``skip_batches`` that has been applied, so that a resume skips no more.
-      restarted_for: The ``num_steps`` of the call whose ``restart_data=True`` has been applied.
-      origin: Identifies the checkpoint of another run from which this one has continued.
+      steps_per_epoch: The user's ``steps_per_epoch``, or None if an epoch is the source's length.
+      epoch_offset: After step ``n``, ``(n + epoch_offset) / steps per epoch`` epochs are complete.
+        It is nonzero if batches were skipped, or if the epoch length has changed.
+      skipped: The value of ``skip_batches`` that was applied, so that a resume does not skip again.
+      restarted_for: The ``num_steps`` of the call whose ``restart_data=True`` was applied.
+      origin: Identifies the checkpoint of another run from which this run continued.
     """
 
     steps_per_epoch: int | None = None
@@ -34,7 +36,7 @@ class DataProgress(NamedTuple):
 
 
 def with_progress(position: Any, progress: DataProgress) -> Any:
-    """Adds the progress to a position, unless it has nothing to say."""
+    """Returns the position with ``progress`` added, unless all its fields are defaults."""
     if progress == DataProgress():
         return position
     if isinstance(position, dict):
@@ -43,7 +45,7 @@ def with_progress(position: Any, progress: DataProgress) -> Any:
 
 
 def split_progress(stored: Any) -> tuple[Any, DataProgress]:
-    """The inverse of :func:`with_progress`."""
+    """Returns ``(position, progress)``; the inverse of :func:`with_progress`."""
     if not (isinstance(stored, dict) and _PROGRESS_KEY in stored):
         return stored, DataProgress()
     position = dict(stored)
@@ -52,7 +54,7 @@ def split_progress(stored: Any) -> tuple[Any, DataProgress]:
 
 
 def gather_iterator_states(local_state: Any) -> Any:
-    """An iterator's ``state()`` for a checkpoint, with those of all processes if they differ."""
+    """Returns an iterator's state for a checkpoint, including every process's if they differ."""
     states = all_gather(local_state, "the position of its data")
     if isinstance(local_state, dict) and any(state != states[0] for state in states):
         return {**states[0], _PER_PROCESS_KEY: states}
@@ -60,22 +62,24 @@ def gather_iterator_states(local_state: Any) -> Any:
 
 
 def advance_position(position: Any, num_steps: int) -> Any:
-    """A run's position after ``num_steps`` calls of ``Trainer.step`` on the user's own batches.
+    """Returns the position after ``num_steps`` calls of ``Trainer.step`` in a custom loop.
 
-    The position of a function of the step's number advances. That of a loader stays.
+    The position advances if batches come from a function of the step number. A loader's position is
+    unchanged.
     """
-    others = {"global_rows", _PROGRESS_KEY}
-    is_numbered = isinstance(position, dict) and position.keys() - others == {"step"}
+    extra_keys = {"global_rows", _PROGRESS_KEY}
+    is_numbered = isinstance(position, dict) and position.keys() - extra_keys == {"step"}
     return position | {"step": position["step"] + num_steps} if is_numbered else position
 
 
 def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> None:
-    """Lets a result of :func:`resumable` go on from the position in a checkpoint.
+    """Moves an iterator from :func:`make_resumable` to the position saved in a checkpoint.
 
     Raises:
-      ValueError: the position is that of other data, or of other shards of it.
+      ValueError: the position belongs to different data, or to different data shards.
     """
     if isinstance(data, ResumableLoader | NumberedBatches):
+        # "global_rows" holds the global batch sizes that the run has used.
         data.saved_batch_sizes = set(position.get("global_rows", ()))
     if isinstance(data, ResumableLoader):
         data.restore(position, if_resharded)

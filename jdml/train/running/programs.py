@@ -1,4 +1,8 @@
-"""Compiles the step of a training loop, once for each shape of its batches."""
+"""Compiles the training step ahead of time for each batch shape, and caches the programs.
+
+Explicit compilation lets the training loop check that all processes built the same program, wait
+until all have compiled it, and report the compile time and the bytes that a step sends.
+"""
 
 import functools
 import itertools
@@ -30,24 +34,24 @@ from jdml.train.state import TrainState
 from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
 
 COMPILE_SECONDS = 3600.0
-"""How long processes wait for the others to finish compiling."""
+"""The timeout for waiting until all processes have finished compiling."""
 
 MANY_SHAPES = 16
-"""A run with more shapes of batches gets one warning, in place of a line for each further one."""
+"""After this many batch shapes, one warning replaces the message for each new shape."""
 
 MAX_REPORTED_GATHERS = 3
-"""XLA reshards some arrays by gathering them whole; this many of the largest are reported."""
+"""XLA reshards some arrays by fully all-gathering them. This many of the largest are reported."""
 
-_compilation_counter = itertools.count()  # counts equally in every process
+_compilation_counter = itertools.count()  # gives barriers the same names in every process
 
 
 class CompiledSteps:
-    """The compiled steps of a run. Every process makes the same calls.
+    """A cache of compiled steps by batch shape. All processes must make the same calls.
 
     Attributes:
-      traffic: That of the chosen program.
-      num_samples: Those of one of its steps; 0 if they are unclear, or private.
-      index: Its place in the order in which the programs were compiled.
+      traffic: The collectives and byte counts of the selected program.
+      num_samples: Its number of examples per step; 0 if that is ambiguous or training is private.
+      index: Its index in compilation order.
     """
 
     traffic: StepTraffic
@@ -68,9 +72,9 @@ class CompiledSteps:
 
     def select(self, batch: PyTree) -> bool:
         """Selects the program for this batch; returns False if it has yet to be compiled."""
-        if (known := self._by_shapes.get(_get_batch_signature(batch))) is not None:
-            self._selected, self.traffic, self.num_samples, self.index = known
-        return known is not None
+        if (cached := self._by_shapes.get(_get_batch_signature(batch))) is not None:
+            self._selected, self.traffic, self.num_samples, self.index = cached
+        return cached is not None
 
     def compile(self, state: TrainState, batch: PyTree) -> None:
         """Compiles and selects the program for a batch of new shapes.
@@ -84,8 +88,8 @@ class CompiledSteps:
         self.select(batch)
 
     def call(self, state: AnyState | FlatState, batch: PyTree) -> tuple[AnyState | FlatState, Any]:
-        """Calls the chosen program."""
-        # After a fault in the data, processes may have taken different numbers of local steps.
+        """Calls the selected program."""
+        # Local steps are not counted: after a data error, their number may differ by process.
         if self._step.placer.is_active and self._step.placer.may_wait:
             order.count_step("a step")
         call = functools.partial(
@@ -102,7 +106,7 @@ class CompiledSteps:
 
     @collecting_rarely()
     def _compile(self, state: TrainState, batch: PyTree) -> tuple[jax.stages.Compiled, StepTraffic]:
-        step, name, say = self._step, self._monitoring.name, self._monitoring.log
+        step, name, log = self._step, self._monitoring.name, self._monitoring.log
         shapes = ", ".join(
             f"{path}: {format_array_type(x)}" for path, x in leaves_with_paths(batch)
         )
@@ -114,7 +118,7 @@ class CompiledSteps:
             )
         started, self._seconds_waited = time.perf_counter() - self._seconds_waited, 0.0
         set_status(f"compiling {name}", rare=True)
-        with log_if_slow(say, "compiling the step"):
+        with log_if_slow(log, "compiling the step"):
             lower = functools.cache(lambda: step.lower(state, batch))
             jitted = step.jitted_for(batch)
             jitted.check_hosts(name, lower)
@@ -123,32 +127,34 @@ class CompiledSteps:
         # On CPU, the job fails if a process reaches the first collective 30 s after the others.
         if step.placer.is_active:
             barrier(f"compiled/{next(_compilation_counter)}", timeout=COMPILE_SECONDS)
-        counted = self._monitoring.counted_axes
-        traffic = StepTraffic(compiled, self._mesh, self._workers, step.steps_per_call, counted)
+        counted_axes = self._monitoring.counted_axes
+        traffic = StepTraffic(
+            compiled, self._mesh, self._workers, step.steps_per_call, counted_axes
+        )
         waited = f"waited {time.perf_counter() - started:.1f} s for the compiler"
         if not self._by_shapes:
             self._log_program_summary(waited, state, compiled, traffic)
         elif len(self._by_shapes) < MANY_SHAPES:
-            say(f"{waited}, for batches of another shape ({shapes})")
+            log(f"{waited}, for batches of another shape ({shapes})")
         return compiled, traffic
 
     def _log_program_summary(
         self, waited: str, state: TrainState, compiled: jax.stages.Compiled, traffic: StepTraffic
     ) -> None:
-        say = self._monitoring.log
+        log = self._monitoring.log
         at_most = "" if traffic.unconditional_bytes == traffic.max_bytes else "at most "
         axes = [x for x in (self._workers, *self._monitoring.counted_axes) if x]
         sends = f"; each device sends {at_most}{format_bytes(traffic.max_bytes)} per step over "
-        say(waited + (sends + " and ".join(map(repr, axes)) if traffic.max_bytes else ""))
+        log(waited + (sends + " and ".join(map(repr, axes)) if traffic.max_bytes else ""))
         if self._step.local_steps and not traffic.is_local:
-            say(
-                "the steps are not local: the method, the weighing by counts or a collective in "
+            log(
+                "the steps are not local: the method, the weighting by counts or a collective in "
                 "the loss makes the workers wait for each other in every step"
             )
         if isinstance(get_unstacked_part(state).opt_state, DynamicLossScaleState):
-            say("the loss is scaled for float16; the workers agree on the scale in every step")
-        for move in full_gathers(compiled)[:MAX_REPORTED_GATHERS]:
-            say(str(move))
+            log("the loss is scaled for float16; the workers agree on the scale in every step")
+        for gather in full_gathers(compiled)[:MAX_REPORTED_GATHERS]:
+            log(str(gather))
 
 
 def _get_batch_signature(batch: PyTree) -> Any:

@@ -1,4 +1,4 @@
-"""Continues a run from its checkpoint: after a restart, an error, or a loss that is not finite.
+"""Detects non-finite training states, and restores a checkpoint after a restart or a failure.
 
 A state with a NaN or an infinite parameter is never saved, so that it cannot replace a good
 checkpoint. To skip such steps instead, use ``make_step(..., skip_not_finite=True)``.
@@ -49,10 +49,10 @@ def check_params(name: str, number: int, state: TrainState) -> None:
 
 
 def find_non_finite_paths(state: PyTree) -> list[str]:
-    """The paths of the ``params`` that are not finite, and of the other leaves that hold a NaN.
+    """Returns the paths of non-finite ``params``, and of other leaves that contain a NaN.
 
-    Outside the parameters an infinity may be meant, as the start of a running minimum is. Every
-    process must call this function, and gets the same result.
+    Outside the parameters an infinity may be intended, for example as the initial value of a
+    running minimum. All processes must call this function, and get the same result.
     """
     floats = {p: x for p, x in leaves_with_paths(state) if jnp.issubdtype(x.dtype, jnp.inexact)}
     # A program for thousands of leaves compiles for seconds, which a preempted job may not have.
@@ -61,14 +61,14 @@ def find_non_finite_paths(state: PyTree) -> list[str]:
     offloaded = {path: x for path, x in floats.items() if x.sharding.memory_kind == HOST}
     with jax.set_mesh(None):  # the caller's mesh may have other axis types
         is_bad = jax.device_get(_flag_invalid_arrays(drop_paths(floats, offloaded)))
-    if offloaded:  # these are read on the host, because the devices may have no room for them
-        own = [path for path, x in offloaded.items() if _is_invalid_locally(path, x)]
-        is_bad |= {path: True for paths in all_gather(own) for path in paths}
+    if offloaded:  # these are checked on the host, because they may not fit on the devices
+        local_paths = [path for path, x in offloaded.items() if _is_invalid_locally(path, x)]
+        is_bad |= {path: True for paths in all_gather(local_paths) for path in paths}
     return [path for path in floats if is_bad.get(path)]
 
 
 def _is_invalid_locally(path: str, x: jax.Array) -> bool:
-    """Reads this process's shards on the host, each without its replicas."""
+    """Checks this process's shards of a leaf on the host, skipping replicas."""
     shards = (np.asarray(s.data) for s in x.addressable_shards if s.replica_id == 0)
     return any((~np.isfinite(s) if _is_param(path) else np.isnan(s)).any() for s in shards)
 
@@ -85,7 +85,7 @@ def _is_param(path: str) -> bool:
 
 
 class Rollback:
-    """After a loss that is not finite, stops a run or returns it to its newest checkpoint."""
+    """The handler for a non-finite loss, which stops the run or restores its newest checkpoint."""
 
     def __init__(self, policy: str, checkpointer: Checkpointer | None, console: Console) -> None:
         if policy == "back" and checkpointer is None:
@@ -96,12 +96,12 @@ class Rollback:
     def roll_back_or_raise(
         self, error: NotFiniteError, live: LiveState, is_stopping: bool, advice: str = ""
     ) -> None:
-        """Replaces the state with the newest checkpoint's; the position in the data stays.
-
-        An error gives the ``advice``, or else the usual remedies for a NaN.
+        """Restores the newest checkpoint without rewinding the data, so that new batches follow.
 
         Raises:
-          NotFiniteError: the run is to stop, has no checkpoint, or has returned to it too often.
+          NotFiniteError: the policy or a signal stops the run, there is no checkpoint, or it was
+            restored too often. The message ends with ``advice``, or with the usual remedies for a
+            NaN.
         """
         latest, hint = None, advice or _HINT
         if live.history is not None:
@@ -121,20 +121,20 @@ class Rollback:
             raise NotFiniteError(
                 f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {hint}"
             ) from None
-        line = f"{error}; returning to step {latest} and continuing with the next batches"
-        self._console.print(line, markup=False)
+        message = f"{error}; returning to step {latest} and continuing with the next batches"
+        self._console.print(message, markup=False)
         reload(self._checkpointer, live)
 
 
 def reload(checkpointer: Checkpointer, live: LiveState, number: int | None = None) -> None:
     """Replaces the state with that of a checkpoint, by default the newest intact one."""
-    now = live.read()
+    current = live.read()
     shapes = jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), now
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), current
     )
-    for array in jax.tree.leaves(now):  # makes room for the checkpoint
+    for array in jax.tree.leaves(current):  # frees memory for the checkpoint
         array.delete()
-    # The checkpoint from which this start has resumed may be one of other workers.
+    # The checkpoint may have another number of workers, so reuse the policy of the first restore.
     residual = checkpointer.restored_with.get(number or checkpointer.latest_step() or 0, "mean")
     state = resume(checkpointer, shapes, live.step, residual, number)[0]
     live.replace(state, int(state.step))
@@ -149,7 +149,7 @@ _HINT = (
 
 
 def with_advice(error: NotFiniteError, advice: str, dtype: str = "--dtype") -> NotFiniteError:
-    """The error for a command: with its advice, and with the name of its option for the dtype."""
+    """Rewords the error for a command-line tool, whose dtype option is named ``dtype``."""
     text = str(error).replace(_FIND_NAN_HINT, "").replace(_HINT, advice)
     return NotFiniteError(text.replace(FLOAT16_ADVICE, f"{FLOAT16_ADVICE} The option is {dtype}."))
 
@@ -164,7 +164,7 @@ def resume(
     """Reads the checkpoint of step ``number``, or else the newest intact one.
 
     Returns:
-      The state, the position in the data, and notes on what the script has changed.
+      The state, the position in the data, and messages about changes to the training script.
     """
     notes: list[str] = []
     abstract = abstract._replace(step=AbstractStepCounter(abstract.step, step))

@@ -1,9 +1,11 @@
-"""Brings all processes back to one step, after a fault in the data was noticed some steps late.
+"""Rewinds all processes to a common step after a data error that was detected late.
 
-Between two rounds, the other processes train on after one has lost its data, and every step
-overwrites the state. But the state before the fault follows from an earlier one and the batches
-since. The earlier state is the newest checkpoint, or a copy on the host: one until the loop's first
-checkpoint, and of a small state a new one from time to time.
+With methods such as local SGD, processes do not communicate between exchanges. If one process's
+data fails, the others keep training, so no common state is left to checkpoint. That state can be
+recomputed by replaying the recorded batches from a *base state*.
+
+The base state is the newest checkpoint or a copy in host memory. A copy is used until the loop's
+first checkpoint, and a small state is copied again periodically to keep the replay short.
 """
 
 import contextlib
@@ -25,24 +27,22 @@ from jdml.train.running.local_step_tracker import LocalStepTracker
 from jdml.train.saving.checkpointer import Checkpointer
 
 MAX_BYTES = 100_000_000
-"""Per process, the limit for all kept batches, and the size up to which a state counts as small."""
+"""The per-process limit on recorded batches, and the size up to which a state counts as small."""
 
 MAX_CALLS = 10_000
-"""The limit for the number of kept batches."""
+"""The maximum number of recorded batches."""
 
 CALLS_PER_COPY = 200
 """The number of calls after which a small state is copied again."""
 
 Bookmark = Callable[[], Any]
-"""Returns a position in the data, as a checkpoint stores it."""
+"""A function that returns a data position in the form that a checkpoint stores."""
 
 
 class ReplayLog:
-    """An earlier state on which all processes agree, and the calls of the step since then.
+    """A base state on which all processes agree, and the batches trained on since then.
 
-    Args:
-      live: The state that is trained.
-      checkpointer: The run's checkpoints.
+    Once a call cannot be recorded, the log is *closed*: it ignores calls until the next restart.
     """
 
     def __init__(self, live: LiveState, checkpointer: Checkpointer) -> None:
@@ -52,7 +52,7 @@ class ReplayLog:
         self.restart(is_saved=False)
 
     def restart(self, is_saved: bool) -> None:
-        """Starts from the present state, whose batches the processes have all compared.
+        """Makes the current state the base. All processes must have verified its batches.
 
         Args:
           is_saved: Whether a checkpoint holds this state, so that it needs no copy.
@@ -70,7 +70,7 @@ class ReplayLog:
             self.restart(is_saved=False)
 
     def add(self, batch: PyTree, position: Bookmark) -> None:
-        """Records the last call, with the position before its batch."""
+        """Records the batch of the last call, and the data position before that batch."""
         if self._is_closed:
             return
         step = self._live.step
@@ -84,7 +84,7 @@ class ReplayLog:
             self.close_before_last_call()
 
     def close_before_last_call(self) -> None:
-        """Notes that the last call cannot be repeated, as when a hook has changed its result."""
+        """Drops the last call and closes the log, for example if a hook changed its result."""
         if not self._is_closed and self._batches:
             self._batches.pop()
             self._is_closed = True
@@ -92,21 +92,27 @@ class ReplayLog:
     def return_to_common_step(
         self, local_steps: LocalStepTracker, log: Callable[[str], None]
     ) -> Bookmark | None:
-        """Undoes the steps that any process has taken after a fault; every process must call it.
+        """Undoes the steps that any process took after an error. All processes must call this.
 
         Returns:
-          The position in the data that belongs to the new state, or None for the present one.
+          The data position of the rewound state, or None if the current position still applies.
         """
         live = self._live
         comparison, per_call = live.step.placer.comparison, live.step.steps_per_call
-        with contextlib.suppress(JobError):  # the error may have had another cause than the data
+        with contextlib.suppress(JobError):  # the error may not have come from the data
             comparison.check_used()
-        own = live.number, live.number - comparison.num_invalid * per_call, len(self._batches)
-        reached, valid, logged = zip(*all_gather(own, "its last valid step"), strict=True)
+        local_counts = (
+            live.number,
+            live.number - comparison.num_invalid * per_call,
+            len(self._batches),
+        )
+        reached, valid, num_recorded = zip(
+            *all_gather(local_counts, "its last valid step"), strict=True
+        )
         local_steps.realign()
         if min(valid) == max(reached):
             return None
-        num_calls = min(max(min(valid) - self._base_step, 0) // per_call, *logged)
+        num_calls = min(max(min(valid) - self._base_step, 0) // per_call, *num_recorded)
         number = self._base_step + num_calls * per_call
         log(
             f"an error was noticed after step {max(reached)}; all processes return to step {number}"
@@ -123,6 +129,6 @@ class ReplayLog:
             self._checkpointer.wait()
             recovery.reload(self._checkpointer, live, self._base_step)
         else:
-            for array in jax.tree.leaves(live.arrays):  # makes room for the copy
+            for array in jax.tree.leaves(live.arrays):  # frees memory for the copy
                 array.delete()
             live.arrays, live.number = self._copy.to_devices(), self._base_step

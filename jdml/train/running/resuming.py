@@ -1,4 +1,9 @@
-"""Decides where the data of a run continues, and keeps count of its epochs if the data changes."""
+"""Moves the data to the right position when a run starts or resumes.
+
+Normally this restores the position in the checkpoint. It also handles a changed dataset or batch
+size, applies ``restart_data`` and ``skip_batches`` only once, and keeps the epoch count correct if
+the length of an epoch has changed.
+"""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -37,80 +42,86 @@ def resume_data(
     """Moves the data to the batch of the run's next step; every process must call it.
 
     Args:
-      data: An unused result of :func:`jdml.train.running.loaders.make_resumable`.
+      data: An unread iterator from :func:`jdml.train.running.loaders.make_resumable`.
       live: The run's state.
       stored: The position in its checkpoint; None for a new run.
-      num_steps: The run's length, if all its epochs had the present number of steps.
+      num_steps: The run's length, if all its epochs had the current number of steps.
       saving: The user's options.
-      say: Shows the progress of a long search in the data.
+      log: Reports progress if seeking takes long.
 
     Returns:
-      What the next checkpoints store with the position, and lines for the user.
+      The ``DataProgress`` to store in later checkpoints, and messages for the user.
 
     Raises:
-      ValueError: the position is that of another kind of source, or of other shards; or
+      ValueError: the position belongs to another kind of source, or to other shards; or
         ``skip_batches`` leaves nothing to train on.
     """
-    position, before = split_progress(stored)
-    epochs, lines = saving.epochs, list[str]()
+    position, saved_progress = split_progress(stored)
+    epochs, messages = saving.epochs, list[str]()
     if isinstance(data, ResumableLoader):
         _configure_loader(data, live.step, position)
-    given = epochs.steps_per_epoch if epochs and epochs.is_given else None
-    lengths = _epoch_lengths(data, position, before.steps_per_epoch, given)
-    # The run's age, counted in the steps of its present epochs.
-    age = float(live.number)
+    user_length = epochs.steps_per_epoch if epochs and epochs.is_given else None
+    lengths = _epoch_lengths(data, position, saved_progress.steps_per_epoch, user_length)
+    # The steps completed so far, rescaled to the current epoch length.
+    steps_done = float(live.number)
     if lengths is not None:
-        age = (live.number + before.epoch_offset) * lengths.now / lengths.before
+        steps_done = (live.number + saved_progress.epoch_offset) * lengths.now / lengths.before
     counts_epochs = epochs is not None and epochs.ends_run
     if counts_epochs and lengths is not None and lengths.before != lengths.now:
-        lines.append(
+        messages.append(
             f"an epoch now has {counted(lengths.now, 'step')}, not {lengths.before}; "
-            f"{age / lengths.now:.4g} epochs are done"
+            f"{steps_done / lengths.now:.4g} epochs are done"
         )
     restarted_for = num_steps if saving.restart_data else None
-    has_steps = (age if counts_epochs else live.number) < num_steps
+    has_steps = (steps_done if counts_epochs else live.number) < num_steps
 
     with log_if_slow(log, "looking for the position in the data"):
         if position is None:
             pass  # a new run starts at the first batch
-        elif restarted_for not in (None, before.restarted_for):
+        elif restarted_for not in (None, saved_progress.restarted_for):
             if has_steps:
-                lines.append("restart_data=True: the data starts at its first batch")
+                messages.append("restart_data=True: the data starts at its first batch")
         elif not isinstance(data, ResumableLoader | NumberedBatches):
-            restore_position(data, position, saving.if_resharded)  # it checks its own state
+            restore_position(data, position, saving.if_resharded)  # the iterator validates it
         elif has_steps and (saved := _get_comparable_position(data, position)) is not None:
-            moved = _resume_loader(data, position, saved, saving, lines)
-            age += moved * lengths.now if lengths is not None and given is None else 0
+            epoch_shift = _resume_loader(data, position, saved, saving, messages)
+            steps_done += (
+                epoch_shift * lengths.now if lengths is not None and user_length is None else 0
+            )
         elif has_steps:
             restore_position(data, position, saving.if_resharded)
-        if has_steps and saving.skip_batches not in (0, before.skipped):
-            left = num_steps - round(age) if counts_epochs else sys.maxsize
+        if has_steps and saving.skip_batches not in (0, saved_progress.skipped):
+            steps_left = num_steps - round(steps_done) if counts_epochs else sys.maxsize
             raising_in_all(
-                lambda: _skip_batches(data, saving.skip_batches, left), "skipping batches"
+                lambda: _skip_batches(data, saving.skip_batches, steps_left), "skipping batches"
             )
-            age += saving.skip_batches
-            lines.append(f"skipped {counted(saving.skip_batches, 'batch', 'batches')}")
+            steps_done += saving.skip_batches
+            messages.append(f"skipped {counted(saving.skip_batches, 'batch', 'batches')}")
 
     progress = DataProgress(
-        given, round(age) - live.number, saving.skip_batches, restarted_for, before.origin
+        user_length,
+        round(steps_done) - live.number,
+        saving.skip_batches,
+        restarted_for,
+        saved_progress.origin,
     )
-    if progress.skipped and progress.skipped == before.skipped:
-        lines.append(
-            f"this run has applied skip_batches={before.skipped} before, and skips no more"
+    if progress.skipped and progress.skipped == saved_progress.skipped:
+        messages.append(
+            f"this run has applied skip_batches={saved_progress.skipped} before, and skips no more"
         )
-    if restarted_for and restarted_for == before.restarted_for:
-        lines.append("this run has applied restart_data=True before, so its data continues")
-    return progress, lines
+    if restarted_for and restarted_for == saved_progress.restarted_for:
+        messages.append("this run has applied restart_data=True before, so its data continues")
+    return progress, messages
 
 
 def _configure_loader(loader: ResumableLoader, step: TrainStep, position: Any) -> None:
-    """Tells a loader what it must know of the step before it reads a batch."""
-    placer, sizes = step.placer, loader.short_batches
-    loader.is_private, sizes.sample_dims = step.privacy is not None, step.sample_dims
-    # Only the first batch shows whether the processes pass their own rows.
+    """Passes the step's sharding and privacy settings to a loader before it reads a batch."""
+    placer, policy = step.placer, loader.short_batches
+    loader.is_private, policy.sample_dims = step.privacy is not None, step.sample_dims
+    # Only the first batch shows whether each process passes just its shard, so guess until then.
     was_same = isinstance(position, dict) and position.get("same_batches", False)
     is_local = placer.is_active and placer.host_batch != "global" and not was_same
-    sizes.shard_over(count_shards(placer.axes, placer.mesh), is_local)
+    policy.shard_over(count_shards(placer.axes, placer.mesh), is_local)
 
 
 def _has_source_info(position: Any) -> bool:
@@ -120,7 +131,10 @@ def _has_source_info(position: Any) -> bool:
 def _epoch_lengths(
     data: Any, position: Any, given_before: int | None, given_now: int | None
 ) -> _EpochLengths | None:
-    """None unless both lengths are the user's ``steps_per_epoch``, or both those of the source."""
+    """Returns the saved and the current epoch length, or None if they are not comparable.
+
+    They are comparable if both are the user's ``steps_per_epoch``, or both are source lengths.
+    """
     if given_before or given_now:
         return _EpochLengths(given_before, given_now) if given_before and given_now else None
     if not (isinstance(data, ResumableLoader) and _has_source_info(position)):
@@ -132,7 +146,7 @@ def _epoch_lengths(
 
 
 def _get_comparable_position(data: Any, position: Any) -> Mapping[str, Any] | None:
-    """This process's part of a position, if it should describe this very source."""
+    """Returns this process's entry in a saved position, if the source can be compared with it."""
     if not (isinstance(data, ResumableLoader) and _has_source_info(position)):
         return None
     saved = position["processes"]
@@ -150,14 +164,16 @@ def _resume_loader(
     saving: SaveSettings,
     messages: list[str],
 ) -> float:
-    """Continues or restarts a loader, and adds a line unless it is seen to be unchanged.
+    """Resumes or restarts a loader, and appends a message unless it is known to be unchanged.
 
     Returns:
-      The epochs by which the same place lies further on in the present source, as when the source
-      has grown, or the place is now inside a batch.
+      The new fractional epoch count minus the saved one. They differ if, for example, the dataset
+      has grown, or the saved position now falls inside a batch.
     """
-    own = raising_in_all(lambda: find_source_change(loader, saved), "reading the first batch")
-    changes = [SourceChange(*x) for x in all_gather(own, "the changes of its data")]
+    local_change = raising_in_all(
+        lambda: find_source_change(loader, saved), "reading the first batch"
+    )
+    changes = [SourceChange(*x) for x in all_gather(local_change, "the changes of its data")]
     worst = max(changes, key=lambda x: (x.is_other_data, x.is_rebatched, bool(x.differences)))
     name = f"the {loader.name}" + f" of process {changes.index(worst)}" * (len(changes) > 1)
     finding = f"{name} has changed ({worst.differences})"
@@ -169,31 +185,31 @@ def _resume_loader(
         )
         return 0
 
-    place = f"after {counted(saved['examples'], 'example')} of epoch {saved['epoch'] + 1}"
+    where = f"after {counted(saved['examples'], 'example')} of epoch {saved['epoch'] + 1}"
     if all(x.is_rebatched for x in changes) and saving.restart_data is not False:
         repeated = raising_in_all(lambda: loader.skip_examples(saved), "skipping examples")
-        place += f", and repeats {repeated} of them to fill a batch" * bool(repeated)
+        where += f", and repeats {repeated} of them to fill a batch" * bool(repeated)
     else:
         restore_position(loader, position, saving.if_resharded)
-        if own.is_rebatched:
-            place = f"after {counted(saved['batches'], 'batch', 'batches')}"
-            loader.short_batches.forget()
-        if saved["size_varies"]:  # a new size is no news
+        if local_change.is_rebatched:
+            where = f"after {counted(saved['batches'], 'batch', 'batches')}"
+            loader.short_batches.reset_sizes()
+        if saved["size_varies"]:  # a new batch size is expected, so it is not reported
             loader.saved_batch_sizes = set()
-    if own.first is not None:
-        loader.first, loader.short_batches.may_be_resized = own.first, False
+    if local_change.first is not None:
+        loader.first, loader.short_batches.may_be_resized = local_change.first, False
     is_known = all(x.is_known_data for x in changes)
     advice = "" if is_known else ". If it is a new dataset, pass restart_data=True"
     if worst.differences:
-        messages.append(f"{finding}, and continues {place}{advice}")
+        messages.append(f"{finding}, and continues {where}{advice}")
     elif not is_known:
-        messages.append(f"the {loader.name} resumes from the state that it had {place}{advice}")
+        messages.append(f"the {loader.name} resumes from the state that it had {where}{advice}")
 
-    moved = 0.0
+    epoch_shift = 0.0
     if loader.epochs_read is not None and saved["length"]:
-        moved = loader.epochs_read - (saved["epoch"] + saved["batches"] / saved["length"])
+        epoch_shift = loader.epochs_read - (saved["epoch"] + saved["batches"] / saved["length"])
     # The process with the most batches defines an epoch.
-    return max(all_gather([loader.length or 0, moved], "the position of its data"))[1]
+    return max(all_gather([loader.length or 0, epoch_shift], "the position of its data"))[1]
 
 
 def _skip_batches(data: Any, count: int, num_left: int) -> None:

@@ -1,7 +1,9 @@
-"""Follows the rounds of a method whose workers train models of their own between exchanges.
+"""Tracks which training steps end a round, so that evaluations and saves can align with them.
 
-A method counts its own steps, and these differ from the run's if it was added on a resume, or if
-steps were skipped. So the ends of rounds are read from the metrics, which say what a step has run.
+In distributed training methods such as local SGD and DiLoCo, workers train separate models for a
+*round* of steps, and then exchange them. The method has a step counter of its own, which differs
+from the run's if the method was added on a resume or if steps were skipped. Round ends are
+therefore read from the ``branch.*`` metrics, which show whether a step ran the exchange.
 """
 
 from collections import deque
@@ -17,9 +19,10 @@ from jdml.train.step.make import TrainStep
 
 
 def find_method_with_rounds(step: TrainStep) -> MethodDescription | None:
-    """The method that exchanges most often, if the weights differ and none does so in each step.
+    """Returns the step's method with the shortest rounds, or None if there are no rounds.
 
-    Nothing is known of a method without a description, so it has no rounds.
+    There are none if all workers share their weights, or if some method exchanges in every step.
+    Methods without a ``MethodDescription`` are ignored.
     """
     methods = [x.description for x in step.methods]
     if not any(jax.tree.leaves(step.per_worker.params)) or any(x.period == 1 for x in methods):
@@ -28,7 +31,7 @@ def find_method_with_rounds(step: TrainStep) -> MethodDescription | None:
 
 
 def last_exchange_step(method: MethodDescription, num_steps: int) -> int | None:
-    """The last of so many steps in which a method exchanges; 0 without one, None if unknown."""
+    """Returns the last step up to ``num_steps`` with an exchange: 0 if none, None if unknown."""
     if (first := method.first_exchange or method.period) is not None and num_steps < first:
         return 0
     if first is None or method.period is None:
@@ -37,15 +40,11 @@ def last_exchange_step(method: MethodDescription, num_steps: int) -> int | None:
 
 
 class RoundTracker:
-    """The steps that have ended a round. Every process makes the same calls, with equal results.
-
-    Args:
-      step: The run's step.
-      log: The run's log.
+    """The observed ends of rounds. All processes make the same calls and get the same results.
 
     Attributes:
-      method: The step's method with rounds, if it has one.
-      are_known: Whether the metrics show the ends of its rounds. A single worker has none.
+      method: The step's method with rounds, or None.
+      ends_are_known: Whether the metrics show when rounds end. False for a single worker.
     """
 
     def __init__(self, step: TrainStep, metrics_log: MetricsLog) -> None:
@@ -57,22 +56,24 @@ class RoundTracker:
         self._undoes_steps = step.program.config.skip_not_finite and not step.local_steps
 
     def start(self, traffic: StepTraffic) -> None:
-        """Goes on after the last row of the log, with the traffic of a compiled step."""
+        """Starts tracking after the last logged step, given the compiled step's collectives."""
         branches = dict.fromkeys(self._step.program.get_unweighted_metrics(), 0)
-        are_named = traffic.had_round(branches) is not None and self._step.steps_per_call == 1
-        self._traffic, self.ends_are_known = traffic, self.method is not None and are_named
+        has_branch_metrics = (
+            traffic.had_round(branches) is not None and self._step.steps_per_call == 1
+        )
+        self._traffic, self.ends_are_known = traffic, self.method is not None and has_branch_metrics
         self._unread.clear()
         rows = reversed(self._metrics_log.rows) if self.ends_are_known else ()
         self._last_end = next((row["step"] for row in rows if self._had_round(row)), 0)
         self._has_seen_end = False
 
     def add(self, number: int, metrics: Mapping[str, Any]) -> None:
-        """Notes a step, which the devices may still be computing."""
+        """Queues the metrics of step ``number`` without waiting for the devices."""
         if self.ends_are_known:
             self._unread.append((number, metrics))
 
     def last_end_up_to(self, number: int) -> int:
-        """The last step that has ended a round, or 0; this waits for the steps up to ``number``."""
+        """Returns the last step that ended a round, or 0. Blocks on the steps up to ``number``."""
         while self._unread and self._unread[0][0] <= number:
             step, metrics = self._unread.popleft()
             if self._had_round(metrics):
@@ -80,22 +81,22 @@ class RoundTracker:
         return self._last_end
 
     def is_end(self, number: int) -> bool:
-        """Whether the newest step, of this number, has ended a round."""
+        """Returns whether the latest step, ``number``, ended a round."""
         return self.last_end_up_to(number) == number
 
     def next_possible_end(self, number: int) -> int:
-        """The first step after the newest one that may end a round."""
+        """Returns the first step after the latest one, ``number``, that may end a round."""
         last, period = self.last_end_up_to(number), self.method and self.method.period
-        # The rounds in the log may be those of another method, or of another period.
+        # Rounds logged before a resume may belong to another method, or have another period.
         return max(last + period, number + 1) if period and self._has_seen_end else number + 1
 
     def last_expected_end(self, number: int, end: int) -> int:
-        """The last step up to ``end`` that should end a round, or ``end`` if none is to come."""
+        """Predicts the last round end in ``(number, end]``, or returns ``end`` if there is none."""
         if self.method is None or self.method.period is None:
             return end
         last = self.last_end_up_to(number)
-        seen = end - (end - last) % self.method.period
-        expected = seen if self._has_seen_end else last_exchange_step(self.method, end) or 0
+        extrapolated = end - (end - last) % self.method.period
+        expected = extrapolated if self._has_seen_end else last_exchange_step(self.method, end) or 0
         return expected if expected > number else end
 
     def _had_round(self, metrics: Mapping[str, Any]) -> bool:

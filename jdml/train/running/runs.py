@@ -1,4 +1,9 @@
-"""A whole run in a folder: it resumes or starts, trains, evaluates, saves, and stops on signals."""
+"""``run``: manages a complete training run in a folder.
+
+It locks the folder, restores the newest checkpoint or initializes a state, positions the data,
+opens the metrics log, runs ``TrainingLoop``, and returns the final or the best model.
+``Trainer.fit`` uses the same code through :func:`run_with_settings`.
+"""
 
 import contextlib
 import dataclasses
@@ -42,12 +47,12 @@ from jdml.train.step.make import Step, TrainStep
 
 
 class RunResult(NamedTuple):
-    """What :func:`run` returns.
+    """The result of :func:`run`.
 
     Attributes:
       params: All parameters, frozen ones included, without a worker dim.
       model_state: The state that the model updates without gradients, without a worker dim.
-      rows: The log of the whole run, one row for each step.
+      rows: The metrics log of the entire run, with one record per step.
       finished: False if Ctrl-C or SIGTERM has stopped the run; the same call then continues it.
       step: The step to which the parameters belong.
     """
@@ -69,9 +74,9 @@ def run(
 ) -> RunResult:
     """Trains until ``num_steps``, from the newest checkpoint in ``folder`` if there is one.
 
-    The folder gets ``checkpoints/`` and ``metrics.jsonl`` (:func:`fit` describes its rows). Every
-    process of a job makes the same call. If another number of workers resumes the run, each goes on
-    from the mean of the former workers' models and optimizer states.
+    The folder gets ``checkpoints/`` and ``metrics.jsonl`` (:func:`fit` describes its records).
+    Every process of a job makes the same call. If the run resumes with a different number of
+    workers, each starts from the mean of the former workers' models and optimizer states.
 
     Examples:
       >>> import tempfile, jax.numpy as jnp, optax
@@ -93,13 +98,13 @@ def run(
 
     Args:
       made: The result of :func:`make_step`.
-      params: The parameters with which the run starts.
+      params: The initial parameters.
       batches: A function from the number of a step, from 0, to its batch; an iterator with
         ``state()`` and ``restore(state)``, such as :class:`jdml.text.Batches`; a dataset,
         loader or iterator of Grain; a list; or an iterable with ``state_dict()`` and
         ``load_state_dict``. Any other iterable is resumed by reading the used batches of its epoch
         again, except for an iterator such as a generator, which is read from where it is.
-      folder: The run's own folder, on a disk or in a bucket.
+      folder: A folder for this run only, on a disk or in a bucket.
       num_steps: Steps of the whole run. A larger number continues a finished run.
 
     Keyword Args:
@@ -119,26 +124,27 @@ def run(
         ``restart_data=True`` it acts once, so the same call resumes without skipping more.
       best: A metric of ``evaluate``. The parameters for which it was smallest are kept in
         ``best/``, and a finished run returns them. If ``best`` is first given when a run is
-        resumed, the earlier parameters are gone; a line says so if they were better.
+        resumed, the earlier parameters are gone; a message reports if they were better.
       best_mode: ``"max"`` keeps the parameters with the largest value instead, as for an accuracy.
       config, defaults_of, may_change: The settings that a resumed run must share with its
         checkpoint; see :class:`Checkpointer`.
-      resume: ``"never"`` refuses a folder with a checkpoint, ``"must"`` one without. The
-        default, ``"auto"``, takes both.
+      resume: ``"never"`` raises if the folder has a checkpoint, and ``"must"`` if it has none. The
+        default, ``"auto"``, accepts both.
       residual: See :meth:`Checkpointer.restore`.
       if_resharded: What to do if another number of processes resumes the run, and they read other
         shards of a loader's data than those whose positions were saved. ``"refuse"``, the default,
-        says what would be repeated; ``"restart"`` begins the epoch again; ``"continue"`` gives all
-        processes the saved position, if all had the same.
+        raises an error that explains what would be repeated; ``"restart"`` begins the epoch again;
+        ``"continue"`` gives all processes the saved position, if all had the same.
       trackers: Further destinations of the metrics.
       profile: Number of calls of the step that JAX's profiler traces into ``profile/``.
       tokens_per_step: See :func:`fit`; by default ``batches.tokens_per_batch``, if it has that.
-      donate: Whether to delete the trained arrays of ``params`` once the run has its own, which
+      donate: Whether to delete the trained arrays of ``params`` once the run has copied them, which
         saves their memory.
-      stop_when: Gets the rows of the log after each evaluation, and when the run resumes. If it
-        returns True, the run is finished.
-      of_step: From the number of a step to further entries of its row.
-      on_start: Called by every process once the run owns its folder, to write other files there.
+      stop_when: Called with the log's records after each evaluation, and when the run resumes. If
+        it returns True, the run is finished.
+      of_step: Function from a step number to extra entries for that step's log record.
+      on_start: Called by every process once the run has locked its folder, to write other files
+        there.
       if_not_finite, peak_tokens_per_second, name, console, between, counted_axes: See :func:`fit`.
 
     Raises:
@@ -153,7 +159,7 @@ def run(
 
 
 StartFn = Callable[[Checkpointer, jax.Array | int], tuple[LiveState, list[str]]]
-"""Gets the run's locked checkpointer and its key; returns the first state, and lines to print."""
+"""A function from the locked checkpointer and the random key to the starting state and messages."""
 
 
 def run_with_settings(
@@ -172,75 +178,81 @@ def run_with_settings(
     donate: bool = False,
     begin: StartFn | None = None,
 ) -> RunResult:
-    """:func:`run`, with its settings in groups.
+    """Implements :func:`run`, with the options grouped into settings objects.
 
-    A caller that owns the training state gives it by ``begin``; ``params`` may then be shapes.
+    A caller that manages the training state itself supplies it through ``begin``. ``params`` may
+    then be abstract.
     """
     _, step = step_fns
-    place = storage.as_path(folder)
+    root = storage.as_path(folder)
     data = make_resumable(batches)
     _check_processes(step, saving, evaluation)
     _check_saving(step, saving)
-    start = {"params": params, "key": key, "model_state": model_state}
-    start = sync_across_hosts("run", start, step.mesh)  # also on a resume, for the frozen ones
-    check_resume(_open_checkpointer(place / "checkpoints", saving, read_only=True), saving.resume)
-    read_metrics(place / "metrics.jsonl")  # refuses a file with other contents
+    init_args = {"params": params, "key": key, "model_state": model_state}
+    # This is also needed on a resume, because frozen parameters are not in the checkpoint.
+    init_args = sync_across_hosts("run", init_args, step.mesh)
+    check_resume(_open_checkpointer(root / "checkpoints", saving, read_only=True), saving.resume)
+    read_metrics(root / "metrics.jsonl")  # raises if the file is not a metrics log
     if evaluation.best is not None:
-        _open_checkpointer(
-            place / "best", saving, read_only=True
-        )  # refuses the model of another run
+        _open_checkpointer(root / "best", saving, read_only=True)  # raises if it is another run's
     with contextlib.ExitStack() as stack:
         checkpointer = stack.enter_context(
             _open_checkpointer(
-                place / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every
+                root / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every
             )
         )
         checkpointer.claim()
         if begin is None:
-            live, notes = _restore_or_init(step_fns, checkpointer, saving, donate, **start)
+            live, messages = _restore_or_init(step_fns, checkpointer, saving, donate, **init_args)
         else:
-            live, notes = begin(checkpointer, start["key"])
-        first, is_resumed = live.number, checkpointer.latest_step() is not None
+            live, messages = begin(checkpointer, init_args["key"])
+        first_step, is_resumed = live.number, checkpointer.latest_step() is not None
         position = (live.position() or {}) if is_resumed else None
-        progress, on_data = resume_data(data, live, position, num_steps, saving, monitoring.log)
+        progress, data_messages = resume_data(
+            data, live, position, num_steps, saving, monitoring.log
+        )
         if (epochs := saving.epochs) is not None:
             epochs.offset = progress.epoch_offset
-            num_steps = max(epochs.last_step(num_steps), first if epochs.offset else 0)
+            num_steps = max(epochs.last_step(num_steps), first_step if epochs.offset else 0)
             if evaluation.every == epochs.steps_per_epoch:
                 evaluation = dataclasses.replace(evaluation, offset=epochs.offset)
         if is_resumed:
-            if first > num_steps:
-                notes.append(
-                    f"the checkpoint overrules num_steps={num_steps}: nothing is trained or "
+            if first_step > num_steps:
+                messages.append(
+                    f"the checkpoint overrides num_steps={num_steps}: nothing is trained or "
                     "undone; for a shorter run, give another folder"
                 )
-            elif first == num_steps and saving.config is None:  # nothing has compared the settings
-                notes.append(
+            elif (
+                first_step == num_steps and saving.config is None
+            ):  # nothing has compared the settings
+                messages.append(
                     "this run is finished, so nothing is trained; for another optimizer, loss or "
                     "data, give another folder"
                 )
-            for line in (f"resumed at step {first} of {num_steps}", *notes):
-                monitoring.log(line)
-        for line in on_data:
-            monitoring.log(line)
-        check_length(first, num_steps, step.steps_per_call)
+            for message in (f"resumed at step {first_step} of {num_steps}", *messages):
+                monitoring.log(message)
+        for message in data_messages:
+            monitoring.log(message)
+        check_length(first_step, num_steps, step.steps_per_call)
         if saving.on_start is not None:
             saving.on_start()
 
-        log = stack.enter_context(
+        metrics_log = stack.enter_context(
             MetricsLog(
-                place / "metrics.jsonl", first, jax.process_index() == 0, monitoring.trackers
+                root / "metrics.jsonl", first_step, jax.process_index() == 0, monitoring.trackers
             )
         )
         best = None
         if evaluation.best is not None:
-            saved = stack.enter_context(_open_checkpointer(place / "best", saving))
-            saved.about_model = checkpointer.about_model
-            best = BestModelKeeper(saved, evaluation.best, evaluation.best_mode, monitoring.log)
-            again = evaluation.recheck and functools.partial(
+            best_checkpointer = stack.enter_context(_open_checkpointer(root / "best", saving))
+            best_checkpointer.about_model = checkpointer.about_model
+            best = BestModelKeeper(
+                best_checkpointer, evaluation.best, evaluation.best_mode, monitoring.log
+            )
+            recheck_fn = evaluation.recheck and functools.partial(
                 _evaluate_model, evaluation.recheck, step
             )
-            best.resume(live, log.rows, again, is_finished=first >= num_steps)
+            best.resume(live, metrics_log.rows, recheck_fn, is_finished=first_step >= num_steps)
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
         last_model: dict[int, PyTree] = {}
         finished = TrainingLoop(
@@ -251,8 +263,8 @@ def run_with_settings(
             mesh=step.mesh,
             workers=step.workers,
             checkpointer=checkpointer,
-            metrics_log=log,
-            profile_folder=place / "profile" if monitoring.profile else None,
+            metrics_log=metrics_log,
+            profile_folder=root / "profile" if monitoring.profile else None,
             saving=saving,
             evaluation=_wrap_evaluation(evaluation, live, best, num_steps, last_model),
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
@@ -260,20 +272,20 @@ def run_with_settings(
         ).run()
         model, number = last_model.pop(live.number, None) or get_model(live), live.number
         has_time = not live.stop_signal
-        del live  # the best model can take the memory of the optimizer's state
+        del live  # frees the optimizer state before the best model is loaded
         if has_time and best is not None:
             if number < num_steps and 0 < evaluation.patience <= best.count_evals_since_best(
-                log.rows
+                metrics_log.rows
             ):
-                misses = counted(best.count_evals_since_best(log.rows), "evaluation")
+                misses = counted(best.count_evals_since_best(metrics_log.rows), "evaluation")
                 monitoring.log(
                     f"stopped early at step {number}, after {misses} without a better "
                     f"{evaluation.best}; raise patience= to continue"
                 )
             model, number = best.select_model(number, model)
-            monitoring.log(best.summary(number, log.rows))
+            monitoring.log(best.summary(number, metrics_log.rows))
     return RunResult(
-        step.with_frozen(model["params"]), model["model_state"], log.rows, finished, number
+        step.with_frozen(model["params"]), model["model_state"], metrics_log.rows, finished, number
     )
 
 
@@ -286,7 +298,7 @@ def _restore_or_init(
     key: jax.Array | int,
     model_state: PyTree,
 ) -> tuple[LiveState, list[str]]:
-    """The state of the newest checkpoint, or else a new one."""
+    """Returns the newest checkpoint's state or a new state, and messages about script changes."""
     init_state, step = step_fns
     abstract = init_state.abstract(params, key, model_state)
     if is_new := checkpointer.latest_step() is None:
@@ -295,17 +307,17 @@ def _restore_or_init(
     checkpointer.track(step, params, key, model_state)
     if donate:
         delete_trainable_arrays(params, abstract.params)
-    position, notes, saved = None, list[str](), PrivacyGuarantee()
+    position, messages, guarantee = None, list[str](), PrivacyGuarantee()
     if not is_new:
-        state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
+        state, position, messages = recovery.resume(checkpointer, abstract, step, saving.residual)
         intact = set(checkpointer.steps()) - checkpointer.damaged
-        saved = PrivacyGuarantee.from_record(checkpointer.metadata(max(intact)))
+        guarantee = PrivacyGuarantee.from_record(checkpointer.metadata(max(intact)))
     live = LiveState(step, state, position)
-    saved.warn_on_resume("run", checkpointer.folder.parent, live.number, step.privacy)
-    checkpointer.about_model = saved.continue_from(live.number, step.privacy).to_record(
+    guarantee.warn_on_resume("run", checkpointer.folder.parent, live.number, step.privacy)
+    checkpointer.about_model = guarantee.continue_from(live.number, step.privacy).to_record(
         step.privacy
     )
-    return live, notes
+    return live, messages
 
 
 def _check_saving(step: TrainStep, saving: SaveSettings) -> None:
@@ -319,7 +331,7 @@ def _check_saving(step: TrainStep, saving: SaveSettings) -> None:
 
 
 def _check_processes(step: TrainStep, saving: SaveSettings, evaluation: EvalSettings) -> None:
-    """All processes write the run's checkpoints, so all must take part, with the same options."""
+    """Checks that all processes are in the mesh and have equal options, since all of them save."""
     if jax.process_count() > 1 and not step.placer.is_active:
         raise ValueError(
             f"run: the mesh {dict(step.mesh.shape)} has no device of some of the "
@@ -352,14 +364,15 @@ def _wrap_evaluation(
     num_steps: int,
     last_model: dict[int, PyTree],
 ) -> EvalSettings:
-    """Wraps the evaluation for the loop, and keeps the model if it is the best.
+    """Returns settings that also track the best model and apply early stopping.
 
-    ``last_model`` gets that of step ``num_steps``, so that the workers need not average it again.
+    The model of step ``num_steps`` is cached in ``last_model``, so that it need not be averaged
+    over the workers again.
     """
     if (function := evaluation.function) is None:
         return evaluation
 
-    def measure(_: TrainState) -> dict[str, float]:
+    def evaluate(_: TrainState) -> dict[str, float]:
         model = get_model(live)
         if live.number == num_steps:
             last_model[num_steps] = model
@@ -371,15 +384,17 @@ def _wrap_evaluation(
     def stop_when(rows: Sequence[Row]) -> bool:
         if best is not None and 0 < evaluation.patience <= best.count_evals_since_best(rows):
             return True
-        # The rows have each process's own clock, so the first decides for all.
-        given = evaluation.stop_when
-        return given is not None and run_on_rank0(lambda: bool(rows and given(rows)))
+        # The logged times differ between processes, so process 0 decides for all.
+        user_stop_when = evaluation.stop_when
+        return user_stop_when is not None and run_on_rank0(
+            lambda: bool(rows and user_stop_when(rows))
+        )
 
     def needs_checkpoint() -> bool:
         return best is not None and evaluation.saves_with_best and best.is_best_step(live.number)
 
     return dataclasses.replace(
-        evaluation, function=measure, stop_when=stop_when, needs_checkpoint=needs_checkpoint
+        evaluation, function=evaluate, stop_when=stop_when, needs_checkpoint=needs_checkpoint
     )
 
 
@@ -387,14 +402,14 @@ def _evaluate_model(
     function: Callable[..., Any], step: TrainStep, model: PyTree
 ) -> dict[str, float]:
     arguments = [step.with_frozen(model["params"])]
-    # Of a model without statistics the state is empty, and evaluate may take it or not.
+    # If the model state is empty, the function may or may not have a parameter for it.
     if jax.tree.leaves(model["model_state"]) or not can_take(inspect.unwrap(function), 1):
         arguments.append(model["model_state"])
     return function(*arguments)
 
 
 def delete_trainable_arrays(params: PyTree, trained: PyTree) -> None:
-    """Frees those arrays of ``params`` whose paths ``trained`` has."""
+    """Frees the arrays of ``params`` whose paths also occur in ``trained``."""
     paths = {path for path, _ in leaves_with_paths(trained)}
     for path, leaf in leaves_with_paths(params):
         if path in paths and isinstance(leaf, jax.Array):

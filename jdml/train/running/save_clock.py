@@ -1,4 +1,8 @@
-"""Schedules a run's checkpoints by the clock, in place of a number of steps."""
+"""Schedules checkpoints by wall-clock time instead of by step count.
+
+All processes must save after the same step, so they follow the clock of process 0. Sharing it costs
+an all-gather, so it is checked only every 10 to 100 steps.
+"""
 
 import contextlib
 import math
@@ -11,7 +15,7 @@ FIRST_SECONDS, MAX_SECONDS = 60.0, 600.0
 """The first and the longest interval between checkpoints; it doubles after each checkpoint."""
 
 MAX_OVERHEAD = 0.02
-"""Checkpoints become still rarer if they would stop training for more than this share."""
+"""The interval grows further if saving would block training for more than this fraction of it."""
 
 _MIN_CHECK_STEPS, _MAX_CHECK_STEPS = 10, 100
 """Bounds on the steps between two readings of the clock, each of which is an all-gather."""
@@ -19,11 +23,11 @@ _MIN_CHECK_STEPS, _MAX_CHECK_STEPS = 10, 100
 FIRST_SAVE_MESSAGE = (
     "saving a checkpoint every 1 to 10 minutes; pass save_every= for a number of steps"
 )
-"""Printed at the first such checkpoint, so a short run does not show it."""
+"""Logged at the first time-based checkpoint, so a short run does not show it."""
 
 
 class SaveClock:
-    """Follows the clock of process 0. Every process makes the same calls."""
+    """The timer for the next checkpoint. All processes must make the same calls."""
 
     def __init__(self) -> None:
         self.num_due = 0  # the checkpoints that the clock has asked for
@@ -37,26 +41,31 @@ class SaveClock:
     def is_due_after(self, num_steps: int, may_sync: Callable[[], bool] = lambda: True) -> bool:
         """Counts ``num_steps`` more steps, and returns whether a checkpoint is due.
 
-        The processes wait for each other to read the clock, so they do it only if ``may_meet()``.
+        Checking the clock synchronizes the processes, so it is done only if ``may_sync()`` is true.
         """
         self._steps += num_steps
         if self._steps < self._next_check or not may_sync():
             return False
-        passed = all_gather(
+        elapsed_fraction = all_gather(
             (monotonic() - self._start_time) / self._seconds, "a look at the clock"
         )[0]
-        if passed >= 1:
+        if elapsed_fraction >= 1:
             self.num_due += 1
             self._interval = min(2 * self._interval, MAX_SECONDS)
             self._start(self._interval)
             return True
-        left = min(self._steps * (1 / passed - 1) if passed else math.inf, _MAX_CHECK_STEPS)
-        self._next_check = self._steps + _MIN_CHECK_STEPS * max(round(left / _MIN_CHECK_STEPS), 1)
+        steps_left = min(
+            self._steps * (1 / elapsed_fraction - 1) if elapsed_fraction else math.inf,
+            _MAX_CHECK_STEPS,
+        )
+        self._next_check = self._steps + _MIN_CHECK_STEPS * max(
+            round(steps_left / _MIN_CHECK_STEPS), 1
+        )
         return False
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
         """Times a save and restarts the interval, also if the clock has not asked for the save."""
-        began = monotonic()
+        start = monotonic()
         yield
-        self._start(max(self._interval, (monotonic() - began) / MAX_OVERHEAD))
+        self._start(max(self._interval, (monotonic() - start) / MAX_OVERHEAD))

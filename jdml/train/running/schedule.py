@@ -1,4 +1,8 @@
-"""The steps after which a run saves, evaluates and ends."""
+"""Decides after which steps the training loop saves, evaluates and ends.
+
+Saves and evaluations are due at multiples of their intervals. With a method such as local SGD,
+whose workers only communicate at the end of a *round* of steps, they can be postponed until then.
+"""
 
 import dataclasses
 from typing import NamedTuple
@@ -9,7 +13,10 @@ from jdml.train.step.make import TrainStep
 
 
 class DueActions(NamedTuple):
-    """What the loop must do after a call of the step."""
+    """The actions that the loop must take after a call of the step.
+
+    ``evaluation_on_resume`` means that an evaluation is due, but a stop signal defers it.
+    """
 
     end: bool = False
     checkpoint: bool = False
@@ -19,7 +26,10 @@ class DueActions(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RunSchedule:
-    """What follows from the steps' numbers and their rounds, and is the same in all processes."""
+    """The schedule of a run, which is the same in all processes.
+
+    ``keep_every`` is the interval of the checkpoints that are never deleted, or 0.
+    """
 
     step: TrainStep
     num_steps: int
@@ -30,7 +40,7 @@ class RunSchedule:
     keep_every: int = 0
 
     def due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> DueActions:
-        """What is due after the steps from ``before`` to ``number``."""
+        """Returns the actions that are due after advancing from step ``before`` to ``number``."""
         finished, keeps_best = number == self.num_steps, self.evaluation.best is not None
         end = finished or has_signal or hook_stops
         last_round = self.rounds.last_end_up_to(before)
@@ -43,44 +53,45 @@ class RunSchedule:
             return has_passed and self.rounds.is_end(number)
 
         saves = end or is_due(self.saving) or _crosses_multiple(before, number, self.keep_every)
-        is_regular = is_due(self.evaluation)
+        is_eval_step = is_due(self.evaluation)
         can_evaluate = self.evaluation.function is not None
-        # After a signal time may be short, so the resumed run takes an evaluation that is due.
-        evaluates = finished or (keeps_best and not has_signal if end else is_regular)
+        # Time may be short after a signal, so a due evaluation is deferred until the run resumes.
+        wants_final_eval = keeps_best and not has_signal
+        evaluates = finished or (wants_final_eval if end else is_eval_step)
         return DueActions(
             end,
             checkpoint=saves and self.has_checkpointer,
             evaluation=evaluates and can_evaluate,
-            evaluation_on_resume=has_signal and is_regular and can_evaluate and not evaluates,
+            evaluation_on_resume=has_signal and is_eval_step and can_evaluate and not evaluates,
         )
 
     def calls_in_group(self, number: int, max_calls: int) -> int:
-        """How many calls may follow step ``number`` at once; nothing is due before the last one."""
+        """Returns the number of calls to dispatch after step ``number`` until an action is due."""
         per_call = self.step.steps_per_call
         due = [self._next_due(number, x) for x in (self.saving, self.evaluation) if x.every > 0]
         if self.keep_every:
             due.append(number + self.keep_every - number % self.keep_every)
         end = min(number + max_calls * per_call, self.num_steps, *due)
-        # The processes gather the metrics of local steps after a group. They wait for each other
-        # in a round anyway, so a group that has one ends with one.
+        # The processes gather their metrics after each group. They synchronize at the end of a
+        # round anyway, so a group that contains a round end should stop at one.
         end = self.rounds.last_expected_end(number, end)
         return max(-(-(end - number) // per_call), 1)
 
     def waits_for_round(self, settings: SaveSettings | EvalSettings) -> bool:
-        """Whether these wait for the end of a round; not in a run that is shorter than one."""
+        """Returns whether this action waits for a round to end. It does not if none ever will."""
         method = self.rounds.method
         has_round = method is not None and last_exchange_step(method, self.num_steps) != 0
         return settings.in_round == "wait" and self.rounds.ends_are_known and has_round
 
     def _next_due(self, number: int, settings: SaveSettings | EvalSettings) -> int:
-        """The first step after ``number`` at which these may be due."""
+        """Returns the first step after ``number`` at which this save or evaluation may be due."""
         since = self.rounds.last_end_up_to(number) if self.waits_for_round(settings) else number
         multiple = since + settings.every - (since + _get_offset(settings)) % settings.every
         return multiple if multiple > number else self.rounds.next_possible_end(number)
 
 
 def check_length(first: int, num_steps: int, per_call: int) -> None:
-    """Raises ``ValueError`` if the steps that are left do not fill whole calls of the step."""
+    """Raises ``ValueError`` unless the remaining steps are a multiple of the steps per call."""
     if first < num_steps and (num_steps - first) % per_call:
         raise ValueError(
             f"fit: {num_steps - first} steps are left from step {first} to num_steps={num_steps}, "

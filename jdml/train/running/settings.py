@@ -1,4 +1,8 @@
-"""The options of a run, which :func:`jdml.train.run` describes, and the hook between its steps."""
+"""The options of a training run, grouped into dataclasses, and the type of its step hook.
+
+:func:`jdml.train.run` documents the user-facing options. The classes here document only the
+additional fields that are set internally.
+"""
 
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -21,13 +25,13 @@ from jdml.train.state import TrainState
 
 
 class HookResult(NamedTuple):
-    """How a run continues; the same in all processes, except for ``row``.
+    """The result of a :data:`StepHook`. Except for ``row``, it must be equal in all processes.
 
     Attributes:
       state: The state, with the shapes and shardings that it had before.
       step: The number of steps taken so far, equal to ``state.step``. It may jump, in
         multiples of the steps per call. The run is finished when it reaches ``num_steps``.
-      row: Additional entries for the last step's row of the log.
+      row: Additional entries for the last step's log record.
       bytes_sent: Bytes that were sent outside the compiled step since the last call.
       stop: Whether the run is saved and ends unfinished. With ``best`` it is evaluated once more,
         and returns its best model.
@@ -43,26 +47,30 @@ class HookResult(NamedTuple):
 StepHook = Callable[
     [TrainState, int, Mapping[str, Any] | None, Callable[[], int]], HookResult | None
 ]
-"""Every process calls the hook with ``(state, step, metrics, stopping)`` after each call of a step.
+"""A function ``(state, step, metrics, stopping)`` that every process calls after each step call.
 
-``metrics`` are those of the call, as the step returns them; the devices may still be computing
-them. They are None when the state is not the result of a step: before the first batch is drawn, and
-after a return to a checkpoint. Only ``state`` and ``step`` of that result are used, and ``step``
-must leave a call to do. A hook that changes nothing may return None.
+``metrics`` are the step's outputs, which the devices may still be computing. They are None before
+the first batch is read and after a rollback to a checkpoint. In those two cases only ``state`` and
+``step`` of the result are used, and at least one call must remain after ``step``. A hook that
+changes nothing may return None.
 
-A function that waits should return when ``stopping()`` gives the number of a signal. All processes
-must call it equally often.
+``stopping()`` returns the number of a received stop signal, or 0. A hook that blocks should poll it
+and return after a signal. All processes must call it equally often.
 """
 
 
 Resume = Literal["auto", "never", "must"]
 BestMode = Literal["min", "max"]
 MidRoundPolicy = Literal["take", "say", "wait"]
-"""In a method's round a run takes what is due, also says its cost, or waits for the end."""
+"""The handling of a save or evaluation that is due between two exchanges, as in local SGD.
+
+``"take"`` runs it immediately, ``"say"`` also logs its cost, and ``"wait"`` postpones it until the
+next exchange, which ends the *round*.
+"""
 
 
 def default_console() -> Console:
-    """The standard output of process 0."""
+    """Returns a console that prints to standard output in process 0, and is quiet elsewhere."""
     return PortableConsole(quiet=jax.process_index() != 0, highlight=False)
 
 
@@ -71,8 +79,8 @@ class EpochCounter:
     """Converts the steps of a run to its epochs.
 
     Attributes:
-      steps_per_epoch: The present length of an epoch.
-      is_given: Whether the user has given that length, and not the source of the batches.
+      steps_per_epoch: The current length of an epoch.
+      is_given: Whether the user specified that length, rather than the data source.
       ends_run: Whether the run's length is a number of epochs.
       offset: ``DataProgress.epoch_offset``, which the run sets when it resumes.
     """
@@ -83,26 +91,26 @@ class EpochCounter:
     offset: int = 0
 
     def epoch_at(self, step: int) -> float:
-        """The epochs after a step, with a fraction."""
+        """Returns the fractional number of epochs completed after ``step``."""
         return round((step + self.offset) / self.steps_per_epoch, 6)
 
     def last_step(self, num_steps: int) -> int:
-        """The end of a run that would take ``num_steps`` if all its epochs had this length."""
+        """Returns the run's final step: ``num_steps``, less ``offset`` if the run counts epochs."""
         return num_steps - self.offset if self.ends_run else num_steps
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SaveSettings:
-    """When a run saves checkpoints, and how it goes on from one.
+    """The options for saving checkpoints and resuming from them.
 
     Attributes:
       by_clock: Whether :class:`jdml.train.running.save_clock.SaveClock` asks for checkpoints.
-      in_round: What happens to a checkpoint that is due inside a round.
-      epochs: Is adapted to the checkpoint, if the run counts epochs.
-      on_start: Called by every process when the folder is claimed and its checkpoint and the
-        data's position are accepted, before the run writes anything else. An island has joined its
-        job by then. A finished run calls it too.
-      on_save: Called by every process when the loop has begun to write a checkpoint.
+      in_round: The policy for a checkpoint that is due inside a round.
+      epochs: The epoch counter, if the run has one. Resuming updates its offset.
+      on_start: Called by every process when the folder is locked and its checkpoint and the
+        data's position are accepted, before the run writes anything else. Under ``jdml.islands``,
+        the job has been joined by then. A finished run calls it too.
+      on_save: Called by every process when the loop has started to write a checkpoint.
     """
 
     every: int = 100
@@ -140,14 +148,15 @@ class SaveSettings:
 
 @dataclasses.dataclass(frozen=True)
 class EvalSettings:
-    """What a run measures besides its loss, and when; ``function`` is the option ``evaluate``.
+    """The options for evaluation and early stopping. ``function`` is the user's ``evaluate``.
 
     Attributes:
       patience: The run is finished after this many evaluations without a new best model.
       recheck: Evaluates the best model again on a resume, as the validation data may be new.
       saves_with_best: Whether each new best model gets a checkpoint, from which a run can resume.
-      needs_checkpoint: The loop asks this after each evaluation, for ``saves_with_best``.
-      in_round: What happens to an evaluation that is due inside a round.
+      needs_checkpoint: Called after each evaluation; True requests a checkpoint. This implements
+        ``saves_with_best``.
+      in_round: The policy for an evaluation that is due inside a round.
       offset: An evaluation is due if the step plus this number is a multiple of ``every``.
     """
 
@@ -175,7 +184,10 @@ class EvalSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class MonitorSettings:
-    """What a run shows and logs; ``of_step`` gives further entries for the row of a step."""
+    """The options for progress output, logging and profiling.
+
+    ``of_step`` maps a step number to extra entries for that step's log record.
+    """
 
     name: str = "training"
     console: Console = dataclasses.field(default_factory=default_console)
@@ -187,7 +199,7 @@ class MonitorSettings:
     of_step: Callable[[int], Mapping[str, float]] | None = None
 
     def log(self, message: str) -> None:
-        """Prints a line after the run's name."""
+        """Prints a message, prefixed with the run's name."""
         self.console.print(f"{self.name}: {message}", markup=False, soft_wrap=True)
 
 
@@ -227,15 +239,18 @@ class RunKeywords(TypedDict, total=False):
 
 
 def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
-    """The keywords for ``run_with``: the three groups, and the given options that are in none."""
+    """Groups flat options into the keyword arguments of ``run_with_settings``.
+
+    Options that belong to none of the three settings classes are passed through.
+    """
     if unknown := sorted(options.keys() - RunKeywords.__annotations__.keys()):
         raise TypeError(f"{caller}() got an unexpected keyword argument {unknown[0]!r}")
     rest: dict[str, Any] = {**options, "console": options.get("console") or default_console()}
 
-    def group(kind: Any, **keywords: str) -> Any:
-        """Takes the group's options out of ``rest``; ``keywords`` are those named otherwise."""
-        names = {x.name: keywords.get(x.name, x.name) for x in dataclasses.fields(kind)}
-        return kind(**{field: rest.pop(name) for field, name in names.items() if name in rest})
+    def group(cls: Any, **keywords: str) -> Any:
+        """Builds a settings class from ``rest``. ``keywords`` maps field names to option names."""
+        names = {x.name: keywords.get(x.name, x.name) for x in dataclasses.fields(cls)}
+        return cls(**{field: rest.pop(name) for field, name in names.items() if name in rest})
 
     groups = {
         "saving": group(SaveSettings, every="save_every"),

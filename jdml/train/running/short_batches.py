@@ -1,4 +1,10 @@
-"""Tells the short batch at the end of an epoch from batches whose size is meant to vary."""
+"""Drops or pads the undersized batch at the end of an epoch.
+
+Such a batch would cause a recompilation, and might not shard evenly. It must be recognized by its
+shape, because an endless source, such as Grain's ``repeat()``, does not mark the end of an epoch. A
+batch is *short* if it has fewer examples than an earlier batch whose examples were at least as
+long. This allows length bucketing, in which longer sequences come in smaller batches.
+"""
 
 import math
 import sys
@@ -13,43 +19,46 @@ from jdml.sharding.samples import resolve_sample_dims
 
 
 class BatchShape(NamedTuple):
-    """The size of the batch dimension of each array that has one, and the elements of one row."""
+    """A summary of a batch's shapes.
+
+    Attributes:
+      sizes: The size of the batch dimension of each array that has one.
+      length: The number of elements in one example, summed over these arrays.
+    """
 
     sizes: tuple[int, ...]
     length: int
 
     @property
     def batch_size(self) -> int:
-        """The number of examples, by the first array."""
+        """The number of examples, according to the first array."""
         return self.sizes[0]
 
     @property
     def is_graph(self) -> bool:
-        """Whether the arrays differ in size, as nodes and edges do; no row can then be copied."""
+        """Whether the arrays differ in size, like nodes and edges. Such a batch is never padded."""
         return len(set(self.sizes)) > 1
 
 
 class ShortBatchPolicy:
-    """Leaves out or fills up a batch with fewer rows than one whose rows were at least as long.
+    """The batch sizes seen so far, and the rules for dropping or padding short batches.
 
-    Short batches are recognized by their shapes, because an endless source, such as Grain's
-    ``repeat()``, does not say where an epoch ends. In a Trainer, a source whose batch size varies
-    for any other reason, as under a token budget, loses no batch.
+    With a Trainer, no batch is dropped if the batch size varies by design, as under a token budget.
 
     Args:
-      name: The source, for messages.
-      say: Shows a line.
+      name: The name of the data source, for messages.
+      log: Prints a message.
 
     Attributes:
-      sample_dims: The step's argument of this name.
-      multiple: The number of devices that share the rows of a batch.
-      is_shard: Whether a batch holds only this process's rows of the global one.
-      step_takes: For a Trainer, whether its step takes a global batch of a given number of rows.
-      counts_epochs: Whether the last batch of an epoch is trained on too.
-      may_repeat: Whether the source may begin further epochs by itself.
-      size_varies: Whether the source has shown that; None in a run that jdml 0.6 has started,
-        which leaves out the same batches as before.
-      may_be_resized: Whether the run has just resumed, perhaps with a smaller batch size.
+      sample_dims: The batch dimension of each leaf, as passed to ``make_step``.
+      multiple: The number of devices over which a batch is sharded.
+      is_shard: Whether a batch is only this process's shard of the global batch.
+      step_takes: With a Trainer, returns whether its step accepts a given global batch size.
+      counts_epochs: Whether the run counts epochs, and so also trains on each epoch's last batch.
+      may_repeat: Whether the source may start further epochs by itself.
+      size_varies: Whether the batch size was found to vary by design. None disables the detection,
+        so that a run started by jdml 0.6 drops the same batches as before.
+      may_be_resized: Whether the run has just resumed, possibly with a smaller batch size.
     """
 
     def __init__(self, name: str, log: Callable[[str], object]) -> None:
@@ -65,106 +74,116 @@ class ShortBatchPolicy:
     def reset_sizes(self, full: BatchShape | None = None) -> None:
         """Forgets the sizes seen so far; ``full`` is a batch of the new size, if one is known."""
         self._size_by_length = {full.length: full.batch_size} if full else {}
-        self._surplus = 0  # of kept batches over those that were left out
+        self._surplus = 0  # the number of accepted batches minus the number of dropped ones
         self.may_be_resized = False
 
     def shard_over(self, num_shards: int, is_local: bool) -> None:
-        """Notes the shards of a global batch, and whether each process passes only its rows."""
+        """Sets the shard count of a global batch, and whether processes pass only local shards."""
         self.is_shard = is_local
         self.multiple = max(1, num_shards // (jax.process_count() if is_local else 1))
 
     def get_shape(self, batch: PyTree) -> BatchShape:
-        """The sizes of a batch."""
+        """Returns a summary of the batch's shapes."""
         pairs = zip(jax.tree.leaves(batch), self.get_batch_dims(batch), strict=True)
         shapes = [(x.shape, dim) for x, dim in pairs if dim is not None]
         length = sum(math.prod(shape[:dim] + shape[dim + 1 :]) for shape, dim in shapes)
         return BatchShape(tuple(shape[dim] for shape, dim in shapes) or (0,), length)
 
     def get_batch_dims(self, batch: PyTree) -> list[int | None]:
-        """The batch dimension of each leaf."""
+        """Returns the batch dimension of each leaf."""
         return resolve_sample_dims("step", batch, self.sample_dims)
 
     def accepts_size(self, batch_size: int) -> bool:
-        """Whether the step is known to take this number of rows, whatever other processes have."""
+        """Returns whether the step is known to accept this size, regardless of other processes."""
         return self.step_takes is not None and not self.is_shard and self.step_takes(batch_size)
 
     def needs_lookahead(self, shape: BatchShape) -> bool:
-        """Whether only the next batch can tell if this one is the rest of an epoch."""
+        """Returns whether the next batch is needed to decide if this one ends an epoch."""
         known = self._size_by_length
-        is_open = self.may_be_resized or self._detects_varying_size
+        is_undecided = self.may_be_resized or self._detects_varying_size
         has_one_size = len(set(known.values())) == 1 and not shape.is_graph
-        return is_open and has_one_size and 0 < shape.batch_size < max(known.values())
+        return is_undecided and has_one_size and 0 < shape.batch_size < max(known.values())
 
     def record_lookahead(self, shape: BatchShape, following: BatchShape | None) -> None:
-        """Takes note of the batch after a short one; None stands for the end of the epoch."""
+        """Classifies a short batch by the ``following`` one, which is None if the epoch ends."""
         if following is None:
             return
         if self.may_be_resized and following.batch_size == shape.batch_size:
             self.reset_sizes()
         elif self._detects_varying_size:
-            # A repeating source follows the rest of an epoch with a full batch of the same length.
-            is_rest = self.may_repeat and self._size_by_length == {
+            # In a repeating source, a full batch of the same length follows an epoch's remainder.
+            is_remainder = self.may_repeat and self._size_by_length == {
                 shape.length: following.batch_size
             }
-            self.size_varies = not is_rest
+            self.size_varies = not is_remainder
 
     @property
     def _detects_varying_size(self) -> bool:
         return self.step_takes is not None and self.size_varies is False
 
     def pad_or_drop(self, batch: PyTree, shape: BatchShape) -> PyTree | None:
-        """The batch, perhaps filled up with copies of its rows; or None if it is left out.
+        """Returns the batch, padded with repeated examples if necessary, or None to drop it.
 
         Raises:
-          ValueError: most batches are left out.
+          ValueError: most batches are dropped.
         """
-        known, rows = self._size_by_length, shape.batch_size
+        known, batch_size = self._size_by_length, shape.batch_size
         self.may_be_resized = False
-        if self._detects_varying_size and known and rows not in known.values():
-            self.size_varies = rows > max(known.values()) or shape.length > max(known)
-        if self.size_varies and rows and not shape.is_graph:
+        if self._detects_varying_size and known and batch_size not in known.values():
+            self.size_varies = batch_size > max(known.values()) or shape.length > max(known)
+        if self.size_varies and batch_size and not shape.is_graph:
             return self._pad_varying_batch(batch, shape)
-        is_shareable = all(size % self.multiple == 0 for size in shape.sizes)
-        comparable = (n for other, n in known.items() if other >= shape.length or not is_shareable)
-        full = max(comparable, default=0)
+        is_divisible = all(size % self.multiple == 0 for size in shape.sizes)
+        comparable = (
+            n for length, n in known.items() if length >= shape.length or not is_divisible
+        )
+        full_size = max(comparable, default=0)
         # Graphs are bucketed by their numbers of nodes and edges.
-        if rows >= full or (is_shareable and shape.is_graph):
-            known[shape.length] = max(rows, full)
+        if batch_size >= full_size or (is_divisible and shape.is_graph):
+            known[shape.length] = max(batch_size, full_size)
             self._surplus += 1
             return batch
         if self.counts_epochs:
             return (
-                batch if shape.is_graph or self.accepts_size(rows) else self._pad(batch, rows, full)
+                batch
+                if shape.is_graph or self.accepts_size(batch_size)
+                else self._pad(batch, batch_size, full_size)
             )
         self._surplus -= 1
         # Each bucket may end an epoch with a short batch, also just after a resume.
         if self._surplus < -len(known):
             raise ValueError(
-                f"the {self._name} gives a batch of {rows} rows after batches of {full}, and most "
-                "of its batches are that short; keep one batch size for each length."
+                f"the {self._name} gives a batch of {batch_size} examples after batches of "
+                f"{full_size}, and most of its batches are that short; keep one batch size for "
+                "each length."
             )
-        self._log_once(f"a batch has {rows} of {full} rows; such short batches are left out")
+        self._log_once(
+            f"a batch has {batch_size} of {full_size} examples; such short batches are dropped"
+        )
         return None
 
     def _pad_varying_batch(self, batch: PyTree, shape: BatchShape) -> PyTree:
-        """The batch with the fewest added rows that the step needs, usually none."""
-        known, rows = self._size_by_length, shape.batch_size
-        known[shape.length] = max(known.get(shape.length, 0), rows)
+        """Pads a batch to the smallest size that the step accepts. Usually no padding is needed."""
+        known, batch_size = self._size_by_length, shape.batch_size
+        known[shape.length] = max(known.get(shape.length, 0), batch_size)
         self._surplus += 1
         # Another process may have a full batch of this length, and all need the same shape.
-        usual = -(-known[shape.length] // self.multiple) * self.multiple
-        needed = next(filter(self.accepts_size, range(rows, rows + max(known.values()))), usual)
-        return batch if needed == rows else self._pad(batch, rows, needed)
+        default_size = -(-known[shape.length] // self.multiple) * self.multiple
+        padded_size = next(
+            filter(self.accepts_size, range(batch_size, batch_size + max(known.values()))),
+            default_size,
+        )
+        return batch if padded_size == batch_size else self._pad(batch, batch_size, padded_size)
 
     def _pad(self, batch: PyTree, batch_size: int, full_size: int) -> PyTree:
         self._log_once(
-            f"a batch has {batch_size} of {full_size} rows, which the step cannot divide; such batches "
-            "are filled up with copies of their rows"
+            f"a batch has {batch_size} of {full_size} examples, which the step cannot shard; such "
+            "batches are padded with copies of their examples"
         )
         return self.take_examples(batch, np.arange(full_size) % batch_size)
 
     def take_examples(self, batch: PyTree, indices: np.ndarray) -> PyTree:
-        """The batch of the rows with these indices."""
+        """Returns a batch of the examples at ``indices``."""
         leaves, structure = jax.tree.flatten(batch)
         pairs = zip(leaves, self.get_batch_dims(batch), strict=True)
         taken = (x if dim is None else x.take(indices, dim) for x, dim in pairs)
@@ -176,7 +195,7 @@ class ShortBatchPolicy:
             self._log(message)
 
     def state(self) -> dict[str, Any]:
-        """The sizes seen so far, by which a resumed run leaves out the same batches."""
+        """Returns the sizes seen so far, so that a resumed run drops the same batches."""
         return {
             "rows": max(self._size_by_length.values(), default=0),
             "sizes": [list(pair) for pair in self._size_by_length.items()],
@@ -184,6 +203,6 @@ class ShortBatchPolicy:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Restores a :meth:`state`. One without ``sizes`` is of a run with a single shape."""
+        """Restores a :meth:`state`. A state without ``sizes`` comes from a run with one shape."""
         self._size_by_length = dict(state.get("sizes", [(sys.maxsize, state["rows"])]))
         self.size_varies, self.may_be_resized = state.get("size_varies"), True

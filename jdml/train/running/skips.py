@@ -1,8 +1,9 @@
-"""Ends a run that skips so many steps that it does not train.
+"""Detects runs that skip so many steps that they no longer train.
 
-A loss scale skips the steps whose gradients overflow, and falls until they no longer do. No scale
-helps if the loss itself overflows in float16, so such steps are tolerated only if they are rare.
-``skip_not_finite`` tolerates all of them, up to ``MAX_SKIPPED`` in a row.
+Dynamic loss scaling skips a step whose gradients overflow, and lowers the scale until they stop
+overflowing. Such a step has the metric ``branch.finite == 0``. No scale helps if the loss itself
+overflows in float16, so that is tolerated only if it is rare. With ``skip_not_finite``, any
+non-finite step is tolerated, up to ``MAX_SKIPPED`` consecutive ones.
 """
 
 import math
@@ -13,13 +14,13 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.train.step.make import TrainStep
 
 MAX_SKIPPED = 100
-"""A run fails when it has skipped so many steps in a row."""
+"""A run fails after this many consecutive skipped steps."""
 
 MAX_OVERFLOWS = 3
-"""Under a loss scale, it also fails when so many of its last ``MAX_SKIPPED`` losses overflow."""
+"""With loss scaling, a run also fails if this many of its last ``MAX_SKIPPED`` losses overflow."""
 
 _MANY_SKIPPED = 30
-"""After so many skipped steps, a loss scale has fallen from its largest value to its least."""
+"""After this many skipped steps, a loss scale has fallen from its maximum to its minimum."""
 
 FLOAT16_ADVICE = (
     "The likely cause is float16, which overflows above 65,504; compute in bfloat16 or float32."
@@ -33,12 +34,12 @@ _Row = Mapping[str, Any]
 
 
 class SkipCounter:
-    """Counts a run's skipped steps, from rows with ``step`` and :data:`METRICS`.
+    """A counter of skipped steps, fed with log records that have ``step`` and :data:`METRICS`.
 
     Args:
       name: The prefix of messages.
       step: The run's step.
-      earlier: The rows so far, so that a resumed run fails where an uninterrupted one does.
+      earlier: The records so far, so that resuming does not change the step at which a run fails.
     """
 
     def __init__(self, name: str, step: TrainStep, earlier: Iterable[_Row] = ()) -> None:
@@ -60,38 +61,43 @@ class SkipCounter:
         return _SKIP_ADVICE if self._consecutive_skips else ""
 
     def add(self, row: _Row) -> str | None:
-        """Notes a step; returns why the run cannot go on after it, or None."""
+        """Counts a step. Returns an error message if the run must stop, and otherwise None."""
         self._count(row)
         step, loss = row["step"], row["loss"]
-        fault = f"{self._name}: the loss of step {step} is {loss}"
+        message = f"{self._name}: the loss of step {step} is {loss}"
         if not self._consecutive_skips:
-            return None if math.isfinite(loss) else fault
+            return None if math.isfinite(loss) else message
         if self._consecutive_skips >= MAX_SKIPPED:
-            return f"{self._name}: up to step {step}, {self._consecutive_skips} steps in a row {self._describe_skips()}"
+            return (
+                f"{self._name}: up to step {step}, {self._consecutive_skips} steps in a row "
+                f"{self._describe_skips()}"
+            )
         if self._has_overflowed(row):
             if len(self._overflows) >= MAX_OVERFLOWS:
                 earlier = " and ".join(map(str, self._overflows[-MAX_OVERFLOWS:-1]))
-                return f"{fault}, and those of the skipped steps {earlier} were not finite either"
+                return f"{message}, and those of the skipped steps {earlier} were not finite either"
             if not self._has_warned:
                 self._has_warned = True
-                warn_once_per_job(f"{fault}, so the step is skipped. {self.advice}")
+                warn_once_per_job(f"{message}, so the step is skipped. {self.advice}")
         elif self._consecutive_skips == _MANY_SKIPPED and "branch.finite" in row:
             warn_once_per_job(
-                f"{self._name}: {_MANY_SKIPPED} steps in a row {self._describe_skips()}. {self.advice}"
+                f"{self._name}: {_MANY_SKIPPED} steps in a row {self._describe_skips()}. "
+                f"{self.advice}"
             )
         return None
 
     def nothing_trained(self, caller: str, number: int) -> str | None:
-        """An error message if all ``number`` steps of the run were skipped; otherwise None."""
+        """Returns an error message if all ``number`` steps of the run were skipped, else None."""
         if not 0 < number <= self._consecutive_skips:
             return None
-        fault = f"{caller}: nothing was trained: all {number} steps {self._describe_skips()}"
+        message = f"{caller}: nothing was trained: all {number} steps {self._describe_skips()}"
         may_settle = math.isfinite(self._last["loss"]) and self._last.get("loss_scale", 0) > 1
-        return f"{fault} (a longer run may find a scale that fits)" if may_settle else fault
+        return f"{message} (a longer run may find a scale that fits)" if may_settle else message
 
     def _count(self, row: _Row) -> None:
         self._last = row
-        is_skipped = self._skips_not_finite and row.get("skipped") == 1  # or it is a user's metric
+        # Without skip_not_finite, a metric named "skipped" is user-defined.
+        is_skipped = self._skips_not_finite and row.get("skipped") == 1
         is_skipped |= row.get("branch.finite") == 0
         self._consecutive_skips = self._consecutive_skips + 1 if is_skipped else 0
         if self._has_overflowed(row):
@@ -106,6 +112,6 @@ class SkipCounter:
         return f"were skipped{falling}, because the gradients are not finite"
 
     def _has_overflowed(self, row: _Row) -> bool:
-        """Whether the loss scale skipped a non-finite loss, without ``skip_not_finite``."""
-        is_unasked = row.get("branch.finite") == 0 and not self._skips_not_finite
-        return is_unasked and not math.isfinite(row["loss"])
+        """Returns whether loss scaling skipped a non-finite loss, without ``skip_not_finite``."""
+        skipped_by_scaling = row.get("branch.finite") == 0 and not self._skips_not_finite
+        return skipped_by_scaling and not math.isfinite(row["loss"])

@@ -1,8 +1,8 @@
-"""Finds out whether a resumed loader has the dataset and the batch size of its saved position.
+"""Detects whether a loader's dataset or batch size has changed since its position was saved.
 
-The evidence is the source's length, and the first batch of the saved epoch; of a list also the last
-batch that was read. Other examples alone show a new dataset only in a list, because a loader may
-shuffle or augment without a seed.
+The checkpoint stores the loader's length and a fingerprint of the epoch's first batch. For a list,
+it also stores a fingerprint of the last batch read. Different examples alone prove a new dataset
+only for a list, because other loaders may shuffle or augment without a fixed seed.
 """
 
 import sys
@@ -15,14 +15,14 @@ from jdml.train.running.sources import BatchFingerprint, is_list
 
 
 class SourceChange(NamedTuple):
-    """How a source differs from the one whose position was saved.
+    """The differences between a data source and the one whose position was saved.
 
     Attributes:
-      differences: In words; empty if none was found.
-      is_other_data: Whether the saved position means nothing in it.
-      is_rebatched: Whether it has another batch size.
-      is_known_data: Whether it is seen to have the same examples.
-      first: Its first batch, if that could be looked at.
+      differences: A description for the user; empty if none was found.
+      is_other_data: Whether it is a different dataset, in which the saved position is meaningless.
+      is_rebatched: Whether the batch size has changed.
+      is_known_data: Whether there is positive evidence that the examples are the same.
+      first: The fingerprint of the first batch, if that could be read.
     """
 
     differences: str = ""
@@ -33,47 +33,50 @@ class SourceChange(NamedTuple):
 
 
 def find_source_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChange:
-    """Compares an unused loader with its part of a saved position; it goes to the saved epoch."""
+    """Compares an unread loader with this process's entry in a saved position.
+
+    As a side effect, the loader may be moved to the start of the saved epoch.
+    """
     has_other_length = loader.length != saved["length"]
-    found = [
+    differences = [
         f"{_format_length(loader.length)}, not {_format_length(saved['length'])}"
     ] * has_other_length
     if not _can_peek(loader, saved):
-        return SourceChange("".join(found))
+        return SourceChange("".join(differences))
     loader.start_epoch(saved["epoch"])
     if (batch := loader.peek()) is None:
-        return SourceChange("".join(found))
-    now = loader.fingerprint(batch)
+        return SourceChange("".join(differences))
+    current = loader.fingerprint(batch)
     if not saved["first"]:
-        return SourceChange("".join(found), first=now)
-    before, is_listed = BatchFingerprint(*saved["first"]), is_list(loader.source)
+        return SourceChange("".join(differences), first=current)
+    previous, is_list_source = BatchFingerprint(*saved["first"]), is_list(loader.source)
 
-    is_same = _has_same_example(before, now)
-    # Shuffling changes the sizes and the number of batches whose size varies.
-    may_be_shuffled = bool(saved["size_varies"]) and not (is_listed or is_same)
-    is_rebatched = now.batch_size != before.batch_size and not may_be_shuffled
+    is_same = _has_same_example(previous, current)
+    # If batch sizes vary, a new shuffle alone changes the sizes and the number of batches.
+    may_be_shuffled = bool(saved["size_varies"]) and not (is_list_source or is_same)
+    is_rebatched = current.batch_size != previous.batch_size and not may_be_shuffled
     is_past_end = not is_rebatched and saved["batches"] > (loader.length or sys.maxsize)
-    if is_same and is_listed and "last" in saved and not (is_rebatched or is_past_end):
+    if is_same and is_list_source and "last" in saved and not (is_rebatched or is_past_end):
         last = loader.fingerprint(loader.source[saved["batches"] - 1])
         is_same = last == BatchFingerprint(*saved["last"])
     has_other_size = has_other_length and not may_be_shuffled
     if is_rebatched:
-        found = [f"batches of {now.batch_size} rows, not {before.batch_size}"]
+        differences = [f"batches of {current.batch_size} examples, not {previous.batch_size}"]
         has_other_size = not saved["size_varies"] and _dataset_sizes_differ(
-            (saved["length"], before.batch_size), (loader.length, now.batch_size)
+            (saved["length"], previous.batch_size), (loader.length, current.batch_size)
         )
-        found += ["another number of examples"] * has_other_size
+        differences += ["another number of examples"] * has_other_size
     if is_same is False:
-        found.append("other examples, or a new shuffle")
+        differences.append("other examples, or a new shuffle")
     is_other_data = (
-        is_past_end or (has_other_size and not is_same) or (is_listed and is_same is False)
+        is_past_end or (has_other_size and not is_same) or (is_list_source and is_same is False)
     )
     is_known_data = bool(is_same) and not has_other_size
-    return SourceChange("; ".join(found), is_other_data, is_rebatched, is_known_data, now)
+    return SourceChange("; ".join(differences), is_other_data, is_rebatched, is_known_data, current)
 
 
 def _can_peek(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:
-    """Whether the source's next batch is the first of an epoch, and reading it does no harm."""
+    """Returns whether the next batch is the first of an epoch, and can be read safely."""
     # Another iter() may reshuffle a loader whose state is only an index.
     if loader.kind == "state_dict" and loader.length is not None:
         return loader.length != saved["length"]
@@ -81,20 +84,24 @@ def _can_peek(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:
 
 
 def _has_same_example(before: BatchFingerprint, now: BatchFingerprint) -> bool | None:
-    """None if the batches cannot tell, as when each is padded to its longest row."""
+    """Returns whether two batches start with the same example, or None if that is unknown.
+
+    It is unknown, for example, if batches of different sizes are each padded to their longest
+    sequence.
+    """
     if before.shapes != now.shapes:
         return False if before.batch_size == now.batch_size else None
     return before.digest == now.digest if before.digest and now.digest else None
 
 
 def _dataset_sizes_differ(*sources: tuple[int | None, int]) -> bool:
-    """Whether no dataset gives both these numbers of batches, at these batch sizes."""
-    sized = [(count, rows) for count, rows in sources if count and count != sys.maxsize]
+    """Returns whether no single dataset size explains all ``(num_batches, batch_size)`` pairs."""
+    sized = [(count, size) for count, size in sources if count and count != sys.maxsize]
     if len(sized) < len(sources):
         return False
     # The last batch may be short, or the loader may have dropped a short one.
-    least = max((count - 1) * rows + 1 for count, rows in sized)
-    return any((count + 1) * rows <= least for count, rows in sized)
+    min_examples = max((count - 1) * size + 1 for count, size in sized)
+    return any((count + 1) * size <= min_examples for count, size in sized)
 
 
 def _format_length(length: int | None) -> str:

@@ -1,4 +1,8 @@
-"""What can be told about a source of batches without importing its library."""
+"""Inspects data sources, such as PyTorch and Grain loaders, without importing their libraries.
+
+``ResumableLoader`` uses these helpers to find a source's length, to reshuffle it for each epoch,
+and to recognize the same dataset after a resume.
+"""
 
 import sys
 from collections.abc import Iterable, Sequence, Sized
@@ -12,12 +16,14 @@ from jdml.sharding.host_arrays import compute_checksum, is_global, is_key
 
 
 class BatchFingerprint(NamedTuple):
-    """Identifies a batch by its size and by its first example, which other batch sizes share.
+    """A batch's size and first example. Checkpoints store the fields as a list, in this order.
+
+    Only the first example is used, so that a dataset is still recognized with another batch size.
 
     Attributes:
-      rows: The number of examples.
-      shapes: Those of an example's arrays, which padding may change with the batch size.
-      digest: A checksum of the first example; empty if only other processes may hold it.
+      batch_size: The number of examples.
+      shapes: The shapes of one example's arrays. With padding, they may depend on the batch size.
+      digest: A checksum of the first example; empty if it may be stored only in other processes.
     """
 
     batch_size: int
@@ -26,7 +32,7 @@ class BatchFingerprint(NamedTuple):
 
 
 def fingerprint_batch(batch: PyTree, dims: Sequence[int | None]) -> BatchFingerprint:
-    """The fingerprint of a batch whose leaves have these batch dimensions."""
+    """Returns the fingerprint of a batch whose leaves have these batch dimensions."""
     pairs = zip(jax.tree.leaves(batch), dims, strict=True)
     arrays = [(x, dim) for x, dim in pairs if dim is not None and x.shape[dim]]
     shapes = [x.shape[:dim] + x.shape[dim + 1 :] for x, dim in arrays]
@@ -36,21 +42,21 @@ def fingerprint_batch(batch: PyTree, dims: Sequence[int | None]) -> BatchFingerp
 
 
 def find_set_epoch_targets(source: Any) -> Iterable[Any]:
-    """The loader and those of its parts that shuffle by the epoch, each once."""
-    parts = [source]
+    """Returns the distinct objects with ``set_epoch`` among a loader, its samplers and dataset."""
+    candidates = [source]
     for _ in range(2):  # PyTorch's batch_sampler has a sampler of its own
         names = ("sampler", "batch_sampler", "dataset")
-        parts += [getattr(part, name, None) for part in parts for name in names]
-    return {id(part): part for part in parts if hasattr(part, "set_epoch")}.values()
+        candidates += [getattr(obj, name, None) for obj in candidates for name in names]
+    return {id(obj): obj for obj in candidates if hasattr(obj, "set_epoch")}.values()
 
 
 def is_list(source: Any) -> bool:
-    """Whether a source is a plain list or tuple, so that reading it runs no user code."""
+    """Returns whether a source is a plain list or tuple, so that reading it runs no user code."""
     return type(source) in (list, tuple)
 
 
 def is_safe_to_prefetch(source: Any) -> bool:
-    """Whether a source's batches cannot depend on the steps taken so far.
+    """Returns whether a source's batches cannot depend on the steps taken so far.
 
     Grain and loaders with worker processes prefetch by themselves. Any other code, such as a
     generator, may read the newest weights, or fill a buffer that an earlier batch still uses.
@@ -61,7 +67,7 @@ def is_safe_to_prefetch(source: Any) -> bool:
 
 
 def get_epoch_length(batches: Any) -> int | None:
-    """The number of batches in an epoch, if the source says it; ``sys.maxsize`` if endless."""
+    """Returns the number of batches per epoch: None if unknown, ``sys.maxsize`` if endless."""
     try:
         length = len(batches) if isinstance(batches, Sized) else None
     except TypeError:  # PyTorch's DataLoader of a stream

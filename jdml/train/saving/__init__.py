@@ -1,1 +1,1 @@
-"""The parts of a checkpoint: its folder, its record, its arrays and their digests (checksums)."""
+"""Checkpointing: folders, metadata, arrays and checksums. Start reading at ``checkpointer``."""

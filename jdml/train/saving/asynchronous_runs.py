@@ -32,10 +32,10 @@ def save_run(
 
     The checkpoint contains:
 
-    - of the server: parameters, version, clocks, members, pending updates and the state of its
+    - for the server: parameters, version, clocks, members, pending updates and the state of its
       update rule;
-    - of each worker: counters (which determine its samples), the optimizer's state, the parameters,
-      updates that it has not sent yet, and the residual of error feedback;
+    - for each worker: counters (which determine its samples), the optimizer's state, the
+      parameters, updates that it has not sent yet, and the residual of error feedback;
     - the virtual time.
 
     Args:

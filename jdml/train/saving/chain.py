@@ -4,9 +4,9 @@ A checkpoint names its arrays by path, and a path holds the position in the chai
 ``clip_by_global_norm`` before Adam therefore turns ``opt_state/1/0/mu`` into ``opt_state/2/0/mu``,
 and a wrapper such as ``apply_if_finite`` into ``opt_state/inner_state/1/0/mu``.
 
-The state of a transformation is a NamedTuple. Each one of the new chain takes the saved arrays
-below a path if these have exactly its fields and shapes. The states inside a wrapper are matched
-first, so that only the wrapper's own fields remain below its path.
+The state of each transformation is a NamedTuple, called an *entry* here. An entry of the new chain
+is restored from a saved subtree that has exactly the same fields and shapes. Entries inside a
+wrapper are matched first, so that only the wrapper's fields remain under its path.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -23,7 +23,7 @@ ROOT = "opt_state"
 
 
 class ChainEntry(NamedTuple):
-    """The state of one transformation, without the states of those that it wraps.
+    """The state of one Optax transformation, excluding the states of transformations it wraps.
 
     Attributes:
       path: Its path in the training state.
@@ -39,34 +39,34 @@ class ChainEntry(NamedTuple):
 
     @property
     def leaves(self) -> list[str]:
-        """The whole paths of its leaves."""
+        """The full paths of the entry's leaves."""
         return [self.path + field for field in sorted(self.fields)]
 
 
 def is_schedule(node: Any) -> bool:
-    """Whether the node is the state of a schedule, in a chain or in ``inject_hyperparams``."""
-    # Optax does not export the class of the second.
+    """Returns whether ``node`` is a schedule's state, in a chain or in ``inject_hyperparams``."""
+    # Optax does not export WrappedScheduleState.
     name = type(node).__name__
     return isinstance(node, optax.ScaleByScheduleState) or name == "WrappedScheduleState"
 
 
 def find_schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
-    """The paths of the leaves with which the chain's schedules count the run's steps."""
+    """Returns the paths of the schedule counters that track the run's step number."""
     return [
         path
-        for part in list_entries(opt_state, params)
-        if part.counts_steps
-        for path in part.leaves
+        for entry in list_entries(opt_state, params)
+        if entry.counts_steps
+        for path in entry.leaves
     ]
 
 
 def in_opt_state(path: str) -> bool:
-    """Whether a path of the training state lies in the optimizer's state."""
+    """Returns whether a path in the training state belongs to the optimizer state."""
     return path.split("/")[0] == ROOT
 
 
 def list_entries(opt_state: PyTree, params: PyTree) -> list[ChainEntry]:
-    """The states of a chain's transformations in its order, each wrapper after its contents."""
+    """Returns the entries of an optimizer state in order, each wrapper after its contents."""
     return list(_iter_entries(ROOT, opt_state, _container_types(params)))
 
 
@@ -76,38 +76,40 @@ def match_entries(
     find_source: Callable[[str, str], LeafSource | None],
     methods: Collection[str] = (),
 ) -> dict[str, LeafSource]:
-    """The source of each leaf of those parts whose state the checkpoint has.
+    """Returns ``{leaf path: saved source}`` for the entries that the checkpoint can restore.
 
     Args:
-      parts: The parts of the new chain that have no state yet.
-      saved: The paths of the saved leaves that nothing has taken yet.
-      source: Says how a leaf is filled by a saved one, or that it cannot be.
-      methods: The paths of the saved methods. A wrapper is found even if some of theirs is left.
+      entries: The unmatched entries of the new chain.
+      saved: The paths of the unmatched saved leaves.
+      find_source: Maps ``(path, saved_path)`` to a source, or to None if the leaves are
+        incompatible.
+      methods: The paths of the saved states of distributed training methods. Unmatched leaves under
+        these do not prevent an enclosing wrapper from matching.
     """
     sources: dict[str, LeafSource] = {}
-    left, new = list(saved), [part for part in entries if part.fields]
+    available, unmatched = list(saved), [entry for entry in entries if entry.fields]
 
-    def filled(part: ChainEntry, path: str) -> dict[str, LeafSource]:
-        found = {part.path + x: find_source(part.path + x, path + x) for x in part.fields}
-        # An inner and an outer optimizer may have the same fields, but in other units.
-        fits = all(found.values()) and _is_outer(path) == _is_outer(part.path)
-        return {leaf: x for leaf, x in found.items() if x and fits}
+    def try_match(entry: ChainEntry, path: str) -> dict[str, LeafSource]:
+        matches = {entry.path + x: find_source(entry.path + x, path + x) for x in entry.fields}
+        # Inner and outer optimizers (as in DiLoCo) may have equal fields, but different units.
+        fits = all(matches.values()) and _is_outer(path) == _is_outer(entry.path)
+        return {leaf: x for leaf, x in matches.items() if x and fits}
 
-    # Parts that have only moved within their chain choose first. This keeps apart two states with
-    # the same fields, such as the momenta of two groups of parameters.
+    # Entries whose paths differ only in chain indices are matched first. This avoids swapping two
+    # states with the same fields, such as the momenta of two parameter groups.
     for only_moved in (True, False):
-        for part in list(new):
-            found = [
+        for entry in list(unmatched):
+            matches = [
                 path
-                for path in _find_paths_with_fields(part.fields, left, methods)
-                if filled(part, path)
+                for path in _find_paths_with_fields(entry.fields, available, methods)
+                if try_match(entry, path)
             ]
-            moved = [path for path in found if strip_indices(path) == strip_indices(part.path)]
-            if candidates := moved if moved or only_moved else found:
-                new.remove(part)
-                sources |= filled(part, candidates[0])
-                taken = {candidates[0] + field for field in part.fields}
-                left = [path for path in left if path not in taken]
+            moved = [path for path in matches if strip_indices(path) == strip_indices(entry.path)]
+            if candidates := moved if moved or only_moved else matches:
+                unmatched.remove(entry)
+                sources |= try_match(entry, candidates[0])
+                taken = {candidates[0] + field for field in entry.fields}
+                available = [path for path in available if path not in taken]
     return sources
 
 
@@ -115,7 +117,7 @@ def _iter_entries(
     path: str, node: PyTree, param_types: set[type], counts_steps: bool = True
 ) -> Iterator[ChainEntry]:
     def is_inner_state(x: Any) -> bool:
-        # Moments have the containers of the parameters, which may be NamedTuples too.
+        # Moments mirror the parameter tree, which may contain NamedTuples too.
         return x is not node and _is_named_tuple(x) and type(x) not in param_types
 
     counts_steps &= not isinstance(node, optax.MultiStepsState)
@@ -123,7 +125,7 @@ def _iter_entries(
     for key, child in leaves_with_paths(node, is_inner_state):
         field = "" if key == "<root>" else f"/{key}"
         if is_inner_state(child):
-            # An outer optimizer counts rounds.
+            # An outer optimizer counts communication rounds, not steps.
             yield from _iter_entries(
                 path + field, child, param_types, counts_steps and not _is_outer(key)
             )
@@ -137,21 +139,23 @@ def _iter_entries(
 def _find_paths_with_fields(
     fields: frozenset[str], saved: list[str], methods: Collection[str]
 ) -> list[str]:
-    """The saved paths that have exactly these fields below them, in the chain's order."""
+    """Returns the paths of the saved subtrees that have exactly these fields, in chain order."""
 
-    def below(top: str) -> set[str]:
-        inside = [path for path in methods if path.startswith(f"{top}/")]
+    def get_fields(prefix: str) -> set[str]:
+        nested_methods = [path for path in methods if path.startswith(f"{prefix}/")]
         return {
-            x.removeprefix(top) for x in saved if is_below(x, [top]) and not is_below(x, inside)
+            x.removeprefix(prefix)
+            for x in saved
+            if is_below(x, [prefix]) and not is_below(x, nested_methods)
         }
 
-    one = min(fields)
-    found = [path.removesuffix(one) for path in saved if path.endswith(one)]
-    return [path for path in found if fields == below(path)]
+    any_field = min(fields)
+    candidates = [path.removesuffix(any_field) for path in saved if path.endswith(any_field)]
+    return [path for path in candidates if fields == get_fields(path)]
 
 
 def strip_indices(path: str) -> list[str]:
-    """A path without its positions in chains."""
+    """Returns the components of a path without the numeric ones, such as chain indices."""
     return [name for name in path.split("/") if not name.isdecimal()]
 
 

@@ -1,4 +1,9 @@
-"""The lines with which a resumed run says how its state differs from the saved one."""
+"""Builds the messages that report how a restored state differs from the saved one.
+
+``ScriptChanges`` logs them when a run resumes with different workers, dtypes, optimizer or
+*methods*. A method is a distributed training algorithm in the Optax chain, such as DiLoCo. A
+*residual* is the compression error that a worker has not sent yet.
+"""
 
 import re
 from collections.abc import Iterator
@@ -18,34 +23,34 @@ _FIELD = re.compile(r"\w+=(?:\w*\(.*\)|[^,]+)")
 def describe_worker_changes(
     conversion: RestorePlan, saved_workers: int, num_workers: int
 ) -> Iterator[str]:
-    """What has become of the arrays that each worker has for itself."""
-    moved = {path: x for path, x in conversion.sources.items() if x.is_redistributed}
+    """Yields a message on how per-worker arrays were redistributed, if they were."""
+    redistributed = {path: x for path, x in conversion.sources.items() if x.is_redistributed}
     sliced = {
         path
-        for path, x in moved.items()
+        for path, x in redistributed.items()
         if (x.saved.sliced_dim, x.target.sliced_dim) != (None, None)
     }
-    unsent = {path for path in moved.keys() - sliced if path in conversion.residuals}
-    own = [moved[path] for path in moved.keys() - sliced - unsent]
+    residuals = {path for path in redistributed.keys() - sliced if path in conversion.residuals}
+    averaged = [redistributed[path] for path in redistributed.keys() - sliced - residuals]
     # The parameters may come from the former method's result instead.
-    models = "models and " * any(is_below(x.path, ["params"]) for x in own)
+    models = "models and " * any(is_below(x.path, ["params"]) for x in averaged)
     mean = f"the mean of the former workers' {models}optimizer states"
     effects = {
-        f"each goes on from {mean if saved_workers > 1 else 'the saved state'}": own,
-        f"the residuals keep their {conversion.policy}": unsent,
-        "the slices of the optimizer's state are cut anew": sliced,
+        f"each resumes from {mean if saved_workers > 1 else 'the saved state'}": averaged,
+        f"the residuals keep their {conversion.policy}": residuals,
+        "the slices of the optimizer's state are redistributed": sliced,
     }
-    if saved_workers != num_workers and moved:
-        said = "; ".join(effect for effect, leaves in effects.items() if leaves)
-        yield f"the number of workers changes from {saved_workers} to {num_workers}; {said}"
-    elif num_workers > 1 and any(x.saved.workers for x in own):
-        yield f"the run goes on from the mean state of its {num_workers} workers"
-    elif num_workers > 1 and own:
-        yield f"each of the {num_workers} workers goes on from the saved state"
+    if saved_workers != num_workers and redistributed:
+        summary = "; ".join(effect for effect, leaves in effects.items() if leaves)
+        yield f"the number of workers changes from {saved_workers} to {num_workers}; {summary}"
+    elif num_workers > 1 and any(x.saved.workers for x in averaged):
+        yield f"the run resumes from the mean state of its {num_workers} workers"
+    elif num_workers > 1 and averaged:
+        yield f"each of the {num_workers} workers resumes from the saved state"
 
 
 def describe_conversions(conversion: RestorePlan) -> Iterator[str]:
-    """Which dtypes have changed, and whether the model's state is left out."""
+    """Yields messages about changed optimizer dtypes and a discarded model state."""
     if cast := [x for x in conversion.sources if chain.in_opt_state(x) and conversion.is_cast(x)]:
         saved = conversion.saved[conversion.sources[cast[0]].path]["dtype"]
         yield (
@@ -61,11 +66,11 @@ def describe_conversions(conversion: RestorePlan) -> Iterator[str]:
 
 
 def describe_method_changes(match: StateMatch) -> Iterator[str]:
-    """One line for each method that is gone, is new, or has changed."""
+    """Yields a message for each method that was removed, added or changed."""
     for method in match.replaced:
         lost = sorted(fields_below(method.path, match.unused) - _METRIC_FIELDS)
         state = f", and without {quoted(lost, 8)} of its state" if lost else ""
-        yield f"the run goes on without {method.name}{state}"
+        yield f"the run resumes without {method.name}{state}"
     if any(
         chain.in_opt_state(x.path)
         for path, x in match.sources.items()
@@ -76,12 +81,12 @@ def describe_method_changes(match: StateMatch) -> Iterator[str]:
         yield "Adam's moments are kept"
     for pair in match.pairs:
         if pair.saved is not None and (changes := list(_describe_pair(pair, match))):
-            yield f"{pair.current.name} goes on with changes: {'; '.join(changes)}"
+            yield f"{pair.current.name} resumes with changes: {'; '.join(changes)}"
         # A checkpoint without descriptions may have had a method that has no state.
         elif not pair.saved and (
             match.is_described or fields_below(pair.current.path, match.initial)
         ):
-            yield f"the run goes on with {pair.current.name}"
+            yield f"the run resumes with {pair.current.name}"
 
 
 def _describe_pair(pair: MethodPair, match: StateMatch) -> Iterator[str]:
@@ -95,30 +100,33 @@ def _describe_pair(pair: MethodPair, match: StateMatch) -> Iterator[str]:
 
 
 def _format_setting(setting: object, other: object) -> str:
-    """A setting, which may be the ``repr`` of a codec; then only with the fields that differ."""
+    """Formats a setting. A repr like ``Codec(a=1, b=2)`` shows only fields that ``other`` lacks.
+
+    If ``other`` has a different class, only the first field is shown.
+    """
     calls = [_CALL.fullmatch(str(x)) for x in (setting, other)]
     if not calls[0]:
         return str(setting)
     kind, fields = calls[0][1], _FIELD.findall(calls[0][2])
-    if not calls[1] or calls[1][1] != kind:  # the first field says most, such as bits or rank
+    if not calls[1] or calls[1][1] != kind:  # the first field, such as bits, matters most
         return f"{kind}({', '.join(fields[:1])})"
     others = _FIELD.findall(calls[1][2])
     return f"{kind}({', '.join(x for x in fields if x not in others)})"
 
 
 def describe_new_entries(match: StateMatch, step: int) -> list[str]:
-    """How each new transformation outside the methods starts."""
+    """Describes how each new Optax transformation outside the methods is initialized."""
     methods = [x.current.path for x in match.pairs if x.current.path]
     starts = (
         f"a new schedule starts at step {step}"
-        if part.counts_steps
-        else f"{part.name} starts from its initial state"
-        for part in match.new_entries
-        if not is_below(part.path, methods)
+        if entry.counts_steps
+        else f"{entry.name} starts from its initial state"
+        for entry in match.new_entries
+        if not is_below(entry.path, methods)
     )
     return list(dict.fromkeys(starts))
 
 
 def find_unused_optimizer_leaves(match: StateMatch) -> list[str]:
-    """The saved leaves that are left out, and that no line of a method names."""
+    """Returns the discarded optimizer leaves that no message about a method covers."""
     return [path for path in match.unused if not is_below(path, match.saved_methods)]

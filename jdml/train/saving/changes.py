@@ -1,4 +1,10 @@
-"""Restores a training state for a script that has changed since the checkpoint was saved."""
+"""Restores a training state for a script that has changed since the checkpoint was saved.
+
+The optimizer, the distributed training methods (such as DiLoCo), the hyperparameters and the number
+of workers may all differ. ``reading.read_step`` builds a ``ScriptChanges`` from the checkpoint's
+metadata, reads the arrays that its ``conversion`` asks for, and calls ``apply`` to initialize the
+remaining leaves and report the differences.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -28,16 +34,16 @@ _RESTORED = "the parameters and the rest of the state are restored"
 
 
 class ScriptChanges:
-    """The differences between a checkpoint and the whole state from ``init_state.abstract``.
+    """The differences between a checkpoint and the full state from ``init_state.abstract``.
 
     Args:
-      about: The checkpoint's record.
-      wanted: The leaves of the state, by path.
-      inputs: What the script gives to this start of the run.
-      policy: How residuals are restored.
+      metadata: The checkpoint's metadata record.
+      wanted: The abstract leaves of the state to restore, by path.
+      inputs: The step, initial values and frozen weights of the current script.
+      policy: The policy for restoring error feedback residuals.
 
     Attributes:
-      conversion: Makes the leaves that do not start from their initial values.
+      conversion: The plan for all leaves that are not newly initialized.
 
     Raises:
       CheckpointMismatch: the checkpoint belongs to another model.
@@ -50,16 +56,16 @@ class ScriptChanges:
         inputs: ScriptInputs,
         policy: ResidualPolicy,
     ) -> None:
-        if refusal := inputs.describe_trainable_mismatch(metadata):
-            raise CheckpointMismatch(refusal)
+        if reason := inputs.describe_trainable_mismatch(metadata):
+            raise CheckpointMismatch(reason)
         self._metadata, self._wanted, self._inputs = metadata, wanted, inputs
         self._match = match = StateMatch(metadata, wanted, inputs.step, policy)
-        made = drop_paths(wanted, match.initial)
-        counter = match.moments.extra_sources if match.moments else {}
+        restored = drop_paths(wanted, match.initial)
+        extra_sources = match.moments.extra_sources if match.moments else {}
         self.conversion = RestorePlan(
             metadata["leaves"],
-            made | dict.fromkeys(counter, wanted["step"]),
-            match.sources | counter,
+            restored | dict.fromkeys(extra_sources, wanted["step"]),
+            match.sources | extra_sources,
             match.residuals,
             policy,
             match.model_weight,
@@ -67,18 +73,19 @@ class ScriptChanges:
         self._saved_workers = match.saved_workers or inputs.num_workers
 
     def apply(self, arrays: Arrays, name: str, log: Callable[[str], None]) -> Arrays:
-        """Completes the converted arrays to the whole state, and reports each change.
+        """Returns the full state by path, given the converted arrays, and reports each change.
 
-        A change that may harm the run is a warning; the others go to ``say``.
+        Changes that may harm the run are warnings, in which ``name`` describes the checkpoint. The
+        others are passed to ``log``.
         """
-        about, inputs, match = self._metadata, self._inputs, self._match
+        metadata, inputs, match = self._metadata, self._inputs, self._match
         arrays = arrays | self._place(self._initial_leaves(arrays))
-        if moved := match.moments:
-            read_here = fetch_eagerly(
-                {path: arrays[path] for path in moved.sources | moved.extra_sources}
+        if transfer := match.moments:
+            on_device = fetch_eagerly(
+                {path: arrays[path] for path in transfer.sources | transfer.extra_sources}
             )
-            arrays |= self._place(moved.rescale_second_moment(read_here))
-        lines = [
+            arrays |= self._place(transfer.rescale_second_moment(on_device))
+        messages = [
             *change_messages.describe_worker_changes(
                 self.conversion, self._saved_workers, inputs.num_workers
             ),
@@ -86,33 +93,34 @@ class ScriptChanges:
             *change_messages.describe_method_changes(match),
         ]
         for pair in match.pairs:
-            arrays |= self._run_method_converter(pair, arrays, lines.append)
-        # A method that converts its state decides on its own scalars, such as ADMM's penalty.
+            arrays |= self._run_method_converter(pair, arrays, messages.append)
+        # A method with a convert function handles its scalars itself, such as ADMM's penalty.
         converted = {x.current.path for x in match.pairs if x.placed.description.convert}
-        read = {
+        saved_paths = {
             p: x.path for p, x in match.sources.items() if p.rpartition("/")[0] not in converted
         }
-        taken, of_settings = inputs.compare_settings(about, arrays, read)
+        updated, setting_messages = inputs.compare_settings(metadata, arrays, saved_paths)
         # Copied, because the state is donated to the step.
-        arrays |= self._place({path: jnp.copy(inputs.settings[path]) for path in taken})
-        lines += of_settings
-        new = change_messages.describe_new_entries(match, about["step"])
+        arrays |= self._place({path: jnp.copy(inputs.settings[path]) for path in updated})
+        messages += setting_messages
+        new_entries = change_messages.describe_new_entries(match, metadata["step"])
         if unused := change_messages.find_unused_optimizer_leaves(match):
             warn_once_per_job(
                 f"The {name} belongs to another optimizer: {quoted(unused)} of its state cannot be "
-                f"used; {', '.join([*new, _RESTORED])}."
+                f"used; {', '.join([*new_entries, _RESTORED])}."
             )
-        elif new:
-            lines.append(
-                f"the checkpoint belongs to another optimizer: {', '.join([*new, _RESTORED])}"
+        elif new_entries:
+            messages.append(
+                "the checkpoint belongs to another optimizer: "
+                f"{', '.join([*new_entries, _RESTORED])}"
             )
-        if frozen := inputs.describe_changed_frozen(about):
+        if frozen := inputs.describe_changed_frozen(metadata):
             warn_once_per_job(
                 f"The {name} was trained with other values of the frozen weights {frozen}. The run "
-                "goes on with the given ones; if that is not intended, pass the former weights."
+                "continues with the given ones; if that is not intended, pass the former weights."
             )
-        for line in (*lines, *inputs.describe_overridden_inputs(about)):
-            log(line)
+        for message in (*messages, *inputs.describe_overridden_inputs(metadata)):
+            log(message)
         return arrays
 
     def _unflatten(self, arrays: Arrays) -> Any:
@@ -123,10 +131,10 @@ class ScriptChanges:
         return {path: jax.device_put(x, self._wanted[path].sharding) for path, x in arrays.items()}
 
     def _initial_leaves(self, arrays: Arrays) -> Arrays:
-        """The leaves that the checkpoint cannot fill; a new schedule starts at the run's step."""
+        """Initializes the leaves that were not restored. New schedules start at the saved step."""
         new = self._inputs.step.initial_leaves(self._match.initial, self._unflatten(arrays).params)
         for path in (
-            x for part in self._match.new_entries if part.counts_steps for x in part.leaves
+            x for entry in self._match.new_entries if entry.counts_steps for x in entry.leaves
         ):
             new[path] = jnp.broadcast_to(jnp.copy(arrays["step"]), new[path].shape)
         return new
@@ -134,10 +142,10 @@ class ScriptChanges:
     def _run_method_converter(
         self, pair: MethodPair, arrays: Arrays, log: Callable[[str], None]
     ) -> Arrays:
-        """The leaves that a method's own ``convert`` changes."""
-        (description, top), match = pair.placed, self._match
+        """Calls a method's ``convert`` on its restored state, and returns the changed leaves."""
+        (description, prefix), match = pair.placed, self._match
         has_moments = match.moments is not None and match.moments.path == pair.current.path
-        if description.convert is None or top is None or not (pair.saved or has_moments):
+        if description.convert is None or prefix is None or not (pair.saved or has_moments):
             return {}
         state = self._unflatten(arrays)
         resume = Resume(
@@ -166,9 +174,9 @@ class ScriptChanges:
 
         mesh = self._inputs.step.mesh
         changed = call_on_auto_axes(
-            convert, mesh, get_subtree(top, state.opt_state), state.params, explicit=True
+            convert, mesh, get_subtree(prefix, state.opt_state), state.params, explicit=True
         )
-        return self._place({f"{top}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
+        return self._place({f"{prefix}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
 
 
 def _check_converted(name: str, before: PyTree, after: PyTree) -> None:

@@ -1,12 +1,12 @@
-"""Save and resume a whole run: asynchronously, atomically, verified.
+"""Saves and restores checkpoints asynchronously and atomically, and verifies their contents.
 
 Orbax writes the arrays in the background, and a step becomes visible only when it is complete. This
 module adds:
 
 - a checksum (digest) of every array, which is verified when the array is read, with a fallback to
   the newest checkpoint that passes;
-- a record by which a checkpoint of another model or configuration is refused before any array is
-  read;
+- a JSON metadata *record*, with which a checkpoint of another model or configuration is rejected
+  before any array is read;
 - errors that name the original cause and the path;
 - a check that the folder holds nothing but checkpoints of this library.
 """
@@ -99,17 +99,16 @@ class Checkpointer:
       best_mode: Whether the smallest (``"min"``) or largest (``"max"``) value of the metric is
         best.
       keep_best: Number of best checkpoints to keep.
-      read_only: If True, the folder is neither created nor tested for writing, and ``save`` is
-        refused.
+      read_only: If True, the folder is neither created nor tested for writing, and ``save`` raises.
 
     Attributes:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       has_failed: Whether this process has seen its last save fail.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
       restored_with: For each step that ``restore`` has read, its argument ``residual``.
-      about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
+      about_model: Extra metadata for each record: ``ema``, the decay of
         a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``;
-        ``stage_layers``, the division by which a pipeline has arranged the parameters; and the
+        ``stage_layers``, the assignment of layers to pipeline stages; and the
         ``guarantee`` of a private run.
 
     Raises:
@@ -141,8 +140,8 @@ class Checkpointer:
         self.folder = folders.absolute(folder)
         self.read_only = read_only
         self._config = record.config_to_json(config)
-        own_defaults = None if isinstance(config, Mapping) else config
-        self._defaults_of = own_defaults if defaults_of is None else defaults_of
+        config_defaults = None if isinstance(config, Mapping) else config
+        self._defaults_of = config_defaults if defaults_of is None else defaults_of
         self._may_change = may_change
         self._keep, self._best_metric = keep, best_metric
         self._best = best_metric, best_mode, keep_best
@@ -164,11 +163,11 @@ class Checkpointer:
             folders.probe(self.folder)
 
     def steps(self) -> list[int]:
-        """Steps with a complete checkpoint, ascending; unfinished checkpoints are not listed."""
+        """Returns the steps that have a complete checkpoint, in ascending order."""
         return folders.complete_steps(self.folder)
 
     def latest_step(self) -> int | None:
-        """The step of the newest complete checkpoint, or ``None``."""
+        """Returns the step of the newest complete checkpoint, or ``None``."""
         return max(self.steps(), default=None)
 
     def claim(self) -> None:
@@ -200,17 +199,17 @@ class Checkpointer:
     ) -> None:
         """Records a run's inputs with each checkpoint, so that :meth:`restore` notices changes.
 
-        These are the frozen weights, the hyperparameters and the methods of the step, and the given
-        arguments of ``init_state``. ``run`` and ``fit`` call this method. A loop of your own calls
-        it in every process, after ``init_state`` or its ``abstract``. ``digests`` are recorded with
-        those of the initial weights.
+        These are the frozen weights, the hyperparameters and the distributed training methods of
+        the step, and the given arguments of ``init_state``. ``run`` and ``fit`` call this method. A
+        custom training loop calls it in every process, after ``init_state`` or its ``abstract``.
+        ``digests`` are recorded with those of the initial weights.
         """
         is_tracked = self._inputs is not None and self._inputs.covers(step)
         if not is_tracked or jax.tree.leaves((params, key, model_state)):
             self._inputs = ScriptInputs(step, params, key, model_state, digests)
 
     def check_room(self, state: PyTree) -> None:
-        """Raises ``OSError`` if the disk has no room for one checkpoint of such a state.
+        """Raises ``OSError`` if the disk lacks space for one checkpoint of ``state``.
 
         Call it before the step is compiled, so that the error comes early.
 
@@ -270,10 +269,8 @@ class Checkpointer:
         self._wait_for_folder()
         arrays = leaves.by_path(state)
         leaves.check_savable(arrays)
-        data, values = (
-            _round_trip_json(data),
-            {str(k): float(x) for k, x in (metrics or {}).items()},
-        )
+        data = _round_trip_json(data)
+        values = {str(k): float(x) for k, x in (metrics or {}).items()}
         if self._best_metric is not None and self._best_metric not in values:
             raise ValueError(
                 f"save() needs metrics with {self._best_metric!r}, which selects the best "
@@ -301,7 +298,7 @@ class Checkpointer:
                 f"replicated. The checkpoint of step {step} gets the first replica. Create the "
                 "state from the same values in all processes."
             )
-        about = {
+        metadata = {
             "format": record.FORMAT,
             "step": step,
             "config": self._config,
@@ -315,21 +312,21 @@ class Checkpointer:
             "jdml": __version__,
         }
         if self.keep_every:
-            about["keep_every"] = self.keep_every
+            metadata["keep_every"] = self.keep_every
         if self._inputs is not None:
-            about["inputs"] = self._inputs.as_json()
-            about["methods"] = method_records.as_json(self._inputs)
-        about |= self.about_model
+            metadata["inputs"] = self._inputs.as_json()
+            metadata["methods"] = method_records.as_json(self._inputs)
+        metadata |= self.about_model
         self._saving, self.has_failed = step, False
         try:
             if self._manager is None:
                 self._manager = orbax.open_manager(
                     self.folder, self._keep, self.keep_every, *self._best
                 )
-            self._manager.start_saving(step, arrays, about)
+            self._manager.start_saving(step, arrays, metadata)
         except Exception as error:
             raise self._handle_save_failure(error) from None
-        self.last_record = about
+        self.last_record = metadata
         _still_saving.add(self)
         if wait:
             self.wait()
@@ -399,22 +396,23 @@ class Checkpointer:
         renamed, not deleted, when the run saves again.
 
         The residuals of error feedback (leaves in a NamedTuple's field ``residual``) can be
-        restored on another number of workers. An exchange takes the workers' mean, so by default
-        their mean stays, and with it the weight of what was not sent.
+        restored on another number of workers. An exchange averages over the workers, so by default
+        the mean residual is preserved, and with it the effect of the unsent error.
 
         To read a part, pass a state that lacks some of the top-level entries:
         ``restore({"params": abstract.params})``.
 
         The whole state from ``init_state.abstract`` may belong to a script that has changed. Each
-        transformation of its chain gets its saved state, wherever it stood in the saved chain. One
-        that has none starts from its initial state, and a new schedule at the restored step. Saved
-        state that no transformation takes is named in a warning, as are frozen weights with other
-        values (see :meth:`track`). Other workers go on from the mean of the former ones. The state
-        of a method is matched field by field, so that its codec and its other settings may change.
+        transformation in its Optax chain gets its saved state, even if its position has changed. A
+        new transformation is initialized, and a new schedule starts at the restored step. A warning
+        lists unused saved state, and frozen weights whose values have changed (see :meth:`track`).
+        If the number of workers differs, each resumes from the mean of the saved workers. The state
+        of a distributed training method is matched field by field, so its codec and other settings
+        may change.
 
         A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
         otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
-        values, so their own are kept.
+        values, so the saved values are used.
 
         Args:
           abstract_state: The state, its shapes, or a function without arguments that creates it,
@@ -429,8 +427,9 @@ class Checkpointer:
           only: If ``abstract_state`` is ``None``: patterns of the leaf paths to read, such as
             ``"params/*"``.
           per_worker: Paths of leaves with a worker dim. If another number of workers saved them,
-            each worker gets their mean. The state from ``init_state.abstract`` knows its own.
-          say: Gets a line for each other change of the script; by default these are warnings too.
+            each worker gets their mean. The state from ``init_state.abstract`` does not need this.
+          say: Receives a message for each harmless change to the script; by default these are
+            warnings too.
           mesh: The mesh for the arrays, or its sizes. Each device reads only its own shards.
           specs: The layout on ``mesh``: rules, or the specs of the parameters, as for ``init``.
           missing_ok: If the folder has no checkpoint, return the given or a newly created state,
@@ -462,10 +461,10 @@ class Checkpointer:
         if abstract_state is not None:
             leaves.check_shardings(leaves.by_path(abstract_state))
         if not steps or (step is not None and step not in steps):
-            lack = "no checkpoint; pass missing_ok=True if this may be the first start"
+            message = "no checkpoint; pass missing_ok=True if this may be the first start"
             if steps:
-                lack = f"no checkpoint of step {step}; there are {steps}"
-            raise FileNotFoundError(errno.ENOENT, lack, str(self.folder))
+                message = f"no checkpoint of step {step}; there are {steps}"
+            raise FileNotFoundError(errno.ENOENT, message, str(self.folder))
         inputs = None
         if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
@@ -481,10 +480,10 @@ class Checkpointer:
         reasons = []
         for candidate in reversed(steps) if step is None else [step]:
             try:
-                about = self._read_and_check_record(candidate)
-                state = reading.read_step(self.folder, candidate, about, *request)
+                metadata = self._read_and_check_record(candidate)
+                state = reading.read_step(self.folder, candidate, metadata, *request)
                 self.restored_with[candidate] = residual
-                return Restored(with_shared_variables(state, shapes), about["data"], candidate)
+                return Restored(with_shared_variables(state, shapes), metadata["data"], candidate)
             except reading.DamagedCheckpoint as reason:
                 reasons.append(f"step {candidate}: {reason}")
                 if step is None:
@@ -492,13 +491,13 @@ class Checkpointer:
                     _warn(f"Checkpoint of step {candidate} in {self.folder} skipped: {reason}.")
         raise OSError(
             errno.EIO,
-            f"no checkpoint could be restored:{record.format_list(reasons)}\nRestore another copy of "
-            "the folder, or start a new run in another folder",
+            f"no checkpoint could be restored:{record.format_list(reasons)}\nRestore another copy "
+            "of the folder, or start a new run in another folder",
             str(self.folder),
         )
 
     def metadata(self, step: int) -> dict[str, Any]:
-        """The checkpoint's record: leaves, configuration, data, metrics and versions.
+        """Returns the checkpoint's record: leaves, configuration, data, metrics and versions.
 
         Raises:
           OSError, ValueError: the record cannot be read, or is damaged.
@@ -506,10 +505,11 @@ class Checkpointer:
         return reading.read_record(self.folder, step)
 
     def _wait_for_folder(self) -> None:
-        """Waits for the saves of all of this process's objects for the folder, unless read-only.
+        """Waits for this process's pending saves to the folder, including other checkpointers'.
 
-        They share its lock, as when a notebook's cell runs twice. A new one would miss the running
-        save of an old one, and then remove its files as those of a killed run.
+        Checkpointers in one process share the folder's lock, as when a notebook cell runs twice.
+        Without waiting, a new one would delete a save in progress as the leftovers of a killed run.
+        A read-only checkpointer does not wait for others.
         """
         for other in list(_still_saving):
             if other.folder == self.folder and not self.read_only:
@@ -518,11 +518,11 @@ class Checkpointer:
 
     def _read_and_check_record(self, step: int) -> record.Json:
         try:
-            about = self.metadata(step)
+            metadata = self.metadata(step)
         except (OSError, ValueError) as error:
             raise reading.DamagedCheckpoint(error) from None
-        self._check_config(step, about)
-        return about
+        self._check_config(step, metadata)
+        return metadata
 
     def _check_config(self, step: int, metadata: record.Json) -> None:
         if self._config is None:
@@ -534,8 +534,8 @@ class Checkpointer:
         if differences:
             raise ValueError(
                 f"the checkpoint of step {step} in {self.folder} has another "
-                f"configuration:{record.format_list(differences)}\nResume with the saved values, or "
-                "start a new run in another folder. Nothing was written."
+                f"configuration:{record.format_list(differences)}\nResume with the saved values, "
+                "or start a new run in another folder. Nothing was written."
             )
 
     def _find_broken(self) -> None:

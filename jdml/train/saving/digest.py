@@ -1,4 +1,4 @@
-r"""Digests of sharded arrays that do not depend on how the arrays are sharded.
+r"""Computes checksums (digests) of arrays that do not depend on how the arrays are sharded.
 
 .. math:: \mathrm{digest}(x) = \sum_i w(i)\, x_i \bmod 2^{64}, \qquad w(i) = \prod_d h_d(i_d)
 
@@ -27,42 +27,42 @@ ShardOffset = tuple[int, ...]
 
 
 def digest_arrays(arrays: Sequence[jax.Array]) -> list[int]:
-    """The digest of each array. Every process must call this function, and gets the same numbers.
+    """Returns the digest of each array. All processes must call this, and get the same result.
 
     It copies the shards of this process to the host (on a CPU nothing is copied), and takes about
     5 ms per 25 MB on two cores, as fast as CRC-32. The digest of a typed key array is that of its
     data.
     """
-    parts = [sum(own.values()) for own in _digest_shards(arrays, all_replicas=False)]
-    return _sum_over_processes(all_gather(parts))
+    partial_sums = [sum(shards.values()) for shards in _digest_shards(arrays, all_replicas=False)]
+    return _sum_over_processes(all_gather(partial_sums))
 
 
 def digests_by_path(arrays: Mapping[str, jax.Array]) -> dict[str, int]:
-    """:func:`digest_arrays` in the form of a checkpoint's record."""
+    """Returns ``{path: digest}``, as stored in a checkpoint's metadata."""
     return dict(zip(arrays, digest_arrays(list(arrays.values())), strict=True))
 
 
 def digests_to_save(arrays: Mapping[str, jax.Array]) -> tuple[dict[str, int], list[str]]:
-    """:func:`digests_by_path`, and the paths of the arrays whose copies differ between processes.
+    """Returns ``{path: digest}``, and the paths of arrays whose replicas differ across processes.
 
-    The digest is that of the first replica, which is the one that is written. Processes that hold
-    the same parts of an array compare their sums over one copy of these parts.
+    The digest covers the first replica, which is the one that is written. To detect differences,
+    processes that hold the same shards of an array compare their sums over those shards.
     """
-    values, own = list(arrays.values()), []
+    values, local = list(arrays.values()), []
     for x, digests in zip(values, _digest_shards(values, all_replicas=True), strict=True):
         first = sum(digests[_get_offset(s)] for s in x.addressable_shards if s.replica_id == 0)
-        own.append((first, hash(tuple(sorted(digests))), sum(digests.values())))
+        local.append((first, hash(tuple(sorted(digests))), sum(digests.values())))
     totals, unequal = {}, []
-    for path, of_processes in zip(arrays, zip(*all_gather(own), strict=True), strict=True):
-        totals[path] = sum(first for first, _, _ in of_processes) % 2**64
-        copies = {(held, total) for _, held, total in of_processes}
-        if len(copies) > len({held for held, _ in copies}):
+    for path, per_process in zip(arrays, zip(*all_gather(local), strict=True), strict=True):
+        totals[path] = sum(first for first, _, _ in per_process) % 2**64
+        copies = {(shard_set, total) for _, shard_set, total in per_process}
+        if len(copies) > len({shard_set for shard_set, _ in copies}):
             unequal.append(path)
     return totals, unequal
 
 
 def digest_inputs(arrays: Mapping[str, Any], ordered: bool = True) -> dict[str, int]:
-    """:func:`digests_by_path` for arrays on devices or on the host, which stay in use.
+    """Returns ``{path: digest}`` for device or host arrays, without retaining host copies.
 
     It holds one array on the host at a time. If each process has its own copy of an array, only
     process 0's counts. Without ``ordered`` all ``w(i)`` are 1, so that the digest stays the same if
@@ -70,13 +70,13 @@ def digest_inputs(arrays: Mapping[str, Any], ordered: bool = True) -> dict[str, 
     """
     digest = digest_shard if ordered else _unordered_digest
 
-    def own_part(x: Any) -> int:
+    def local_sum(x: Any) -> int:
         is_global = isinstance(x, jax.Array) and not x.is_fully_addressable
         if not is_global and jax.process_index() != 0:
             return 0
         if not isinstance(x, jax.Array):
             return digest(np.asarray(x), ())
-        # JAX keeps the host's copy as long as the array object, so new objects share the buffers.
+        # JAX caches the host copy on the array object, so use a temporary view of the buffers.
         x = _unwrap_keys(x)
         buffers = [shard.data for shard in x.addressable_shards]
         x = jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
@@ -85,7 +85,9 @@ def digest_inputs(arrays: Mapping[str, Any], ordered: bool = True) -> dict[str, 
     if not arrays:
         return {}
     return dict(
-        zip(arrays, _sum_over_processes(all_gather([*map(own_part, arrays.values())])), strict=True)
+        zip(
+            arrays, _sum_over_processes(all_gather([*map(local_sum, arrays.values())])), strict=True
+        )
     )
 
 
@@ -96,18 +98,20 @@ def _sum_over_processes(per_process: Sequence[Sequence[int]]) -> list[int]:
 def _digest_shards(
     arrays: Sequence[jax.Array], all_replicas: bool, digest: Callable[..., int] | None = None
 ) -> list[dict[ShardOffset, int]]:
-    """For each array, the sums of this process's shards by their position.
+    """Returns, for each array, ``{shard offset: partial sum}`` for this process's shards.
 
-    These are the shards of replica 0, or one copy of every shard that the process holds.
+    With ``all_replicas``, every distinct local shard is included; otherwise only replica 0.
     """
     chosen: list[dict[ShardOffset, jax.Array]] = [{} for _ in arrays]
-    for own, array in zip(chosen, arrays, strict=True):
+    for shards, array in zip(chosen, arrays, strict=True):
         for shard in sorted(array.addressable_shards, key=lambda x: x.replica_id):
-            if (all_replicas or shard.replica_id == 0) and _get_offset(shard) not in own:
-                own[_get_offset(shard)] = data = _unwrap_keys(shard.data)
+            if (all_replicas or shard.replica_id == 0) and _get_offset(shard) not in shards:
+                shards[_get_offset(shard)] = data = _unwrap_keys(shard.data)
                 data.copy_to_host_async()  # transfers overlap with the sums below
     digest = digest or digest_shard
-    return [{at: digest(np.asarray(x), at) for at, x in own.items()} for own in chosen]
+    return [
+        {offset: digest(np.asarray(x), offset) for offset, x in shards.items()} for shards in chosen
+    ]
 
 
 def _get_offset(shard: jax.Shard) -> ShardOffset:
@@ -115,7 +119,7 @@ def _get_offset(shard: jax.Shard) -> ShardOffset:
 
 
 def digest_shard(values: npt.NDArray[Any], starts: Sequence[int]) -> int:
-    """The part of the sum that belongs to one shard.
+    """Returns one shard's contribution to the digest.
 
     Args:
       values: The shard, of any dtype.
@@ -144,7 +148,7 @@ def _unordered_digest(values: npt.NDArray[Any], _: Sequence[int]) -> int:
 
 
 def _weights(dim: int, start: int, size: int) -> Words:
-    """Odd hashes of ``size`` indices of a dim from ``start`` on, by the finalizer of SplitMix64."""
+    """Returns odd hashes of ``size`` indices of a dim from ``start``, by SplitMix64's finalizer."""
     z = np.arange(start, start + size, dtype=np.uint64) + np.uint64(dim << 56)
     z *= np.uint64(0x9E3779B97F4A7C15)
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -153,7 +157,7 @@ def _weights(dim: int, start: int, size: int) -> Words:
 
 
 def _as_words(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """The bits as unsigned integers; an element wider than 64 bits becomes a trailing dim."""
+    """Views the bits as unsigned integers. An element wider than 64 bits becomes a trailing dim."""
     shape, width = values.shape, values.dtype.itemsize
     flat = np.ascontiguousarray(values).reshape(-1)
     if width > 8:

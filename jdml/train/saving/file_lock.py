@@ -1,9 +1,9 @@
 """Locks a folder or file for one process, so that two runs cannot overwrite each other's files.
 
-The lock is one of the operating system on a small hidden file, and is released when the process
-ends, even by a crash. A second file names the owner, for error messages, because SMB lets nobody
-else read or write a locked file. Threads and objects of the same process share the lock. On file
-systems without locks nothing is locked. Buckets have no locks either; there a lease is used
+The lock is an operating system lock (``flock``) on a small hidden file, and is released when the
+process ends, even by a crash. A second file names the owner, for error messages, because SMB lets
+nobody else read or write a locked file. Threads and objects of the same process share the lock. On
+file systems without locks nothing is locked. Buckets have no locks either; there a lease is used
 instead (``lease.py``).
 """
 
@@ -27,9 +27,7 @@ class InUseError(OSError):
     """Another process writes to the same folder or file."""
 
 
-_held: dict[
-    Path, tuple["_OsFileLock | BucketLease", int]
-] = {}  # lock file -> holder, number of claims
+_held: dict[Path, tuple["_OsFileLock | BucketLease", int]] = {}  # lock file -> (holder, count)
 
 
 def acquire(lock: Path, what: str) -> None:
@@ -42,8 +40,8 @@ def acquire(lock: Path, what: str) -> None:
       what: Name of what is locked, for the error message.
 
     Raises:
-      InUseError: another process has the lock. The message names the process, its machine and the
-        time since when.
+      InUseError: another process has the lock. The message names the process, its machine and when
+        it acquired the lock.
     """
     lock = _absolute(lock)
     if lock in _held:
@@ -59,7 +57,10 @@ def acquire(lock: Path, what: str) -> None:
 
 
 def check_free(lock: Path, what: str) -> None:
-    """Raises the error of :func:`claim` early, and writes nothing; in a bucket it does nothing."""
+    """Raises ``InUseError`` if another process holds the lock. Nothing is written.
+
+    In a bucket, this checks nothing.
+    """
     if fcntl is None or scheme_of(lock) or _absolute(lock) in _held or not lock.exists():
         return
     if (descriptor := _try_flock(lock)) is None:
@@ -85,7 +86,7 @@ def check_still_held(lock: Path, what: str) -> None:
 
 
 def release(lock: Path) -> None:
-    """Undoes one call of :func:`claim`; does nothing if the lock is not held."""
+    """Undoes one call of :func:`acquire`; does nothing if the lock is not held."""
     lock = _absolute(lock)
     if lock not in _held:
         return
@@ -101,7 +102,7 @@ def _absolute(lock: Path) -> Path:
 
 
 class _OsFileLock:
-    """A lock of the operating system, with the members of a ``BucketLease``."""
+    """An operating system file lock, with the same interface as ``BucketLease``."""
 
     lost = False
 
@@ -110,13 +111,14 @@ class _OsFileLock:
         self._descriptor: int | None = None
 
     def acquire(self, owner: str) -> str | None:
+        """Acquires the lock and returns None, or returns a description of its current owner."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
         if fcntl is None:
             return None
         self._descriptor = _try_flock(self._path)
         if self._descriptor is None:
             return self.owner()
-        with contextlib.suppress(OSError):  # the lock holds without it
+        with contextlib.suppress(OSError):  # the lock works without the owner file
             self._owner_path.write_text(f"{owner}\n")
         return None
 

@@ -1,4 +1,6 @@
-"""The folder of a run's checkpoints: its steps, checks of its contents, and errors of writing.
+"""Lists, validates and cleans up a checkpoint folder, and explains file system errors.
+
+The folder has one subfolder per step, with the arrays and a JSON metadata file, the *record*.
 
 On a disk, the folder of a step gets its final name when all of its files are written. In a bucket,
 folders cannot be renamed atomically; there a step is complete when it contains the object that
@@ -44,7 +46,7 @@ HINTS = {
 
 
 def absolute(folder: str | os.PathLike[str]) -> Path:
-    """The absolute path, which Orbax requires and which stays valid after a ``chdir``.
+    """Returns the absolute path, which Orbax requires and which stays valid after a ``chdir``.
 
     Raises:
       ValueError: Orbax would write the arrays to another folder.
@@ -102,13 +104,13 @@ def probe(folder: Path) -> None:
 
 
 def complete_steps(folder: Path) -> list[int]:
-    """Steps with a complete checkpoint, that is, one with a record; ascending."""
+    """Returns the steps that were fully written and have a record, in ascending order."""
     finished = [step for step in _list_step_numbers(folder) if _is_finished(folder, step)]
     return [step for step in finished if record_path(folder, step).is_file()]
 
 
 def broken_steps(folder: Path) -> list[int]:
-    """Steps after the newest complete one that have no record, ascending.
+    """Returns steps after the newest complete one that have no record, ascending.
 
     The folder of a step gets its name only after its record is written, so the record was lost
     later, for example by an incomplete copy. Older steps without a record are not listed: they were
@@ -121,13 +123,13 @@ def broken_steps(folder: Path) -> list[int]:
 
 
 def foreign_files(folder: Path, step: int) -> list[str]:
-    """Names in a step's folder that are no part of a checkpoint, without hidden files."""
-    inside = folder / str(step)
-    if inside.is_file():
-        return [inside.name]
-    names = [entry.name for entry in inside.iterdir()] if inside.is_dir() else []
-    shown = [name for name in names if not name.startswith(".")]
-    return sorted(name for name in shown if name.partition(_UNFINISHED)[0] not in _STEP_ENTRIES)
+    """Returns the non-hidden names in a step's folder that do not belong to a checkpoint."""
+    step_folder = folder / str(step)
+    if step_folder.is_file():
+        return [step_folder.name]
+    names = [entry.name for entry in step_folder.iterdir()] if step_folder.is_dir() else []
+    visible = [name for name in names if not name.startswith(".")]
+    return sorted(name for name in visible if name.partition(_UNFINISHED)[0] not in _STEP_ENTRIES)
 
 
 def _list_step_numbers(folder: Path) -> list[int]:
@@ -142,12 +144,12 @@ def _is_finished(folder: Path, step: int) -> bool:
 
 
 def record_path(folder: Path, step: int) -> Path:
-    """Path of a step's record."""
+    """Returns the path of a step's metadata file."""
     return folder / str(step) / "record" / RECORD_FILE
 
 
 def arrays_path(folder: Path, step: int) -> Path:
-    """Path of a step's arrays."""
+    """Returns the path of a step's arrays."""
     return folder / str(step) / "state"
 
 
@@ -170,7 +172,8 @@ def remove_unfinished(folder: Path, step: int) -> None:
 def remove_interrupted(folder: Path) -> None:
     """Deletes what interrupted saves have left in a bucket; on a disk Orbax does so.
 
-    In a bucket Orbax would take every folder that is no finished step for an interrupted save.
+    In a bucket Orbax would mistake every folder that is not a finished step for an interrupted
+    save.
     """
     for step in _list_step_numbers(folder):
         if not _is_finished(folder, step) and not foreign_files(folder, step):
@@ -197,16 +200,16 @@ def check_shared(folder: Path) -> None:
     ranks = [str(rank) for rank, sees in enumerate(all_gather(seen)) if not sees]
     if jax.process_index() == 0:
         file.unlink(missing_ok=True)
-    if blind := ", ".join(ranks[:8]):
+    if failed_ranks := ", ".join(ranks[:8]):
         raise OSError(
-            f"process {blind} of {jax.process_count()} does not see what process 0 writes to "
-            f"{folder}: the machines do not share this folder. Use one on a network file system or "
-            "in a bucket."
+            f"process {failed_ranks} of {jax.process_count()} does not see what process 0 writes "
+            f"to {folder}: the machines do not share this folder. Use one on a network file system "
+            "or in a bucket."
         )
 
 
 def make_os_error(error: Exception, what: str, path: Path) -> OSError:
-    """An ``OSError`` saying that ``what`` failed on ``path``, with the original error number."""
+    """Returns an ``OSError`` for ``path`` with the message ``what`` and the root cause's errno."""
     cause = root_cause(error)
     number = _error_number(cause)
     if number is None:
@@ -216,7 +219,7 @@ def make_os_error(error: Exception, what: str, path: Path) -> OSError:
 
 
 def root_cause(error: BaseException) -> BaseException:
-    """The first error in the chain of causes that has an OS error number, otherwise the last one.
+    """Returns the first error in the chain of causes that has an errno, or else the last one.
 
     Orbax wraps the errors that explain a failure in errors of its own.
     """
@@ -227,7 +230,7 @@ def root_cause(error: BaseException) -> BaseException:
 
 
 def format_error(error: BaseException) -> str:
-    """The error's type and message on one line of limited length."""
+    """Returns the error's type and message on one line of limited length."""
     text = " ".join(str(error).split())
     return f"{type(error).__name__}: {text[:400]}{'…' if len(text) > 400 else ''}"
 

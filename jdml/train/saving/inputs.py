@@ -1,17 +1,19 @@
-"""What a script gives to a run, which its checkpoints record so that a later change is noticed.
+"""Records a training script's inputs in each checkpoint, so that a resume can report changes.
 
-A checkpoint does not hold the frozen weights, and it replaces the initial weights, the model's
-state, the random key and the numbers in the optimizer's state. Comparing these with the saved state
-shows nothing, because training changes them. The record therefore has an optional entry ``inputs``:
+A checkpoint does not contain the frozen weights, and restoring it overrides the initial weights,
+the model state, the random key and the hyperparameters in the optimizer state. Comparing these
+inputs with the saved state would not reveal an edited script, because training changes them too.
+The checkpoint's metadata therefore has an optional entry ``inputs``:
 
-- ``frozen``: the digest of each frozen weight;
-- ``frozen_sums``: its shape, and a digest that survives the layout of a pipeline's stages;
-- ``initial``: the digest of each trained weight and each leaf of the model's state, at the start,
-  and of the function with which a Trainer has created them;
-- ``settings``: the initial values of the hyperparameters and float scalars of the chain's state;
-- ``per_worker``: the paths of the leaves that have a worker dim;
-- ``results``: the paths of the trees in which methods keep the trained model;
-- ``rules``: for a run of the Trainer, the version of its rules; 1 if it is missing.
+- ``frozen``: the checksum (digest) of each frozen weight;
+- ``frozen_sums``: its shape, and an order-independent digest that survives a different split into
+  pipeline stages;
+- ``initial``: the digests of the initial trainable weights and model state, and of the function
+  with which a Trainer created them;
+- ``settings``: the initial values of the hyperparameters and float scalars in the optimizer state;
+- ``per_worker``: the paths of the leaves that have a leading dim with one entry per worker;
+- ``results``: the paths of the subtrees in which distributed training methods store the model;
+- ``rules``: for a Trainer's run, its behavior version; 1 if missing.
 """
 
 from collections.abc import Collection, Mapping
@@ -35,7 +37,7 @@ _SCHEDULE = "/hyperparams_states/"
 
 
 class PreparedStep(Protocol):
-    """What checkpoints use of a ``TrainStep`` whose ``init_state`` has been called."""
+    """The interface that checkpoints need from a ``TrainStep``, once ``init_state`` was called."""
 
     frozen: tuple[jax.Array, ...]
 
@@ -63,9 +65,10 @@ class PreparedStep(Protocol):
 
 
 class AbstractStepCounter(jax.ShapeDtypeStruct):
-    """The abstract step number of a training state, with the step that trains this state.
+    """The abstract ``step`` leaf of a training state, which also carries its ``TrainStep``.
 
-    The step is stored in a leaf because ``jax.tree`` functions preserve leaves.
+    This lets ``Checkpointer.restore`` find the step function from the abstract state alone. It is
+    attached to a leaf because ``jax.tree`` functions preserve leaves.
     """
 
     train_step: PreparedStep
@@ -76,13 +79,13 @@ class AbstractStepCounter(jax.ShapeDtypeStruct):
 
 
 def get_train_step(abstract_state: PyTree) -> PreparedStep | None:
-    """The step of a whole state from ``init_state.abstract``; None for any other tree."""
-    first = getattr(abstract_state, "step", None)
-    return first.train_step if isinstance(first, AbstractStepCounter) else None
+    """Returns the step attached to a state from ``init_state.abstract``; None for other trees."""
+    counter = getattr(abstract_state, "step", None)
+    return counter.train_step if isinstance(counter, AbstractStepCounter) else None
 
 
 class ScriptInputs:
-    """What the script gives to this start of a run. Every process must make the same calls.
+    """The inputs of the current script. All processes must make the same calls.
 
     Args:
       step: The run's step.
@@ -90,7 +93,7 @@ class ScriptInputs:
       digests: Further entries of ``initial``.
 
     Attributes:
-      settings: The initial values of the chain's constant hyperparameters and float scalars.
+      settings: The initial values of the optimizer's constant hyperparameters and float scalars.
     """
 
     def __init__(
@@ -121,15 +124,15 @@ class ScriptInputs:
         return count_shards(self.step.workers, self.step.mesh)
 
     def covers(self, step: PreparedStep) -> bool:
-        """Whether these are the inputs of this step; ``init_state`` replaces its frozen weights."""
+        """Returns whether these inputs belong to ``step`` and its current frozen weights."""
         return step is self.step and step.frozen is self._frozen_arrays
 
     def as_json(self) -> Json:
-        """The entry ``inputs`` of a record."""
+        """Returns the ``inputs`` entry of a checkpoint's metadata."""
         settings = {path: _to_floats(x) for path, x in self.settings.items()}
-        rules = self.step.rules_version
+        version = self.step.rules_version
         return {
-            **({} if rules is None else {"rules": rules}),
+            **({} if version is None else {"rules": version}),
             "frozen": self._frozen,
             "frozen_sums": self._frozen_sums,
             "initial": self._initial,
@@ -139,12 +142,12 @@ class ScriptInputs:
         }
 
     def describe_trainable_mismatch(self, metadata: Json) -> str | None:
-        """Why the checkpoint cannot be restored, if other weights were frozen when it was saved."""
+        """Returns an error message if the set of trainable weights has changed, else None."""
         trained = dict(leaves_with_paths(self.step.abstract_state))
-        thawed = [path for path in _get_recorded_input(metadata, "frozen") if path in trained]
-        stopped = [path for path in self._frozen if path in metadata["leaves"]]
-        changes = [f"{quoted(thawed)} frozen, now trained"] if thawed else []
-        changes += [f"{quoted(stopped)} trained, now frozen"] if stopped else []
+        unfrozen = [path for path in _get_recorded_input(metadata, "frozen") if path in trained]
+        newly_frozen = [path for path in self._frozen if path in metadata["leaves"]]
+        changes = [f"{quoted(unfrozen)} frozen, now trained"] if unfrozen else []
+        changes += [f"{quoted(newly_frozen)} trained, now frozen"] if newly_frozen else []
         if not changes:
             return _describe_missing_adapters(metadata["leaves"], trained)
         return (
@@ -153,22 +156,22 @@ class ScriptInputs:
         )
 
     def describe_changed_frozen(self, metadata: Json) -> str | None:
-        """Names the frozen weights that differ from those of the checkpoint, if there are any."""
+        """Lists the frozen weights whose values differ from the checkpoint's, or returns None."""
         before = _get_recorded_input(metadata, "frozen")
         if not self._frozen or not before:
             return None
         for path, (shape, total) in _get_recorded_input(metadata, "frozen_sums").items():
             new_shape, new_total = self._frozen_sums.get(path, (shape, None))
-            if new_shape != shape and new_total == total:  # the same weight on other stages
+            if new_shape != shape and new_total == total:  # only the pipeline split changed
                 before[path] = self._frozen[path]
-        # A run of 0.4 freezes the adapters that it did not have, and they add nothing.
+        # A run started by jdml 0.4 freezes the LoRA adapters that it lacked. They have no effect.
         paths = {**before, **{p: x for p, x in self._frozen.items() if "/lora/" not in p}}
         changed = [path for path in paths if before.get(path) != self._frozen.get(path)]
         return quoted(changed) if changed else None
 
     def describe_overridden_inputs(self, metadata: Json) -> list[str]:
-        """A message for each input that the script has changed, and the checkpoint replaces."""
-        lines, before = [], _get_recorded_input(metadata, "initial")
+        """Returns a message for each changed input that the checkpoint overrides."""
+        messages, before = [], _get_recorded_input(metadata, "initial")
         for tree, what in (("params", "weights"), ("model_state", "model state")):
             changed = [
                 path
@@ -176,61 +179,65 @@ class ScriptInputs:
                 if path.split("/")[0] == tree and before.get(path, digest) != digest
             ]
             if changed:
-                lines.append(
-                    f"the checkpoint overrules the initial {what}, changed since the last start in "
+                messages.append(
+                    f"the checkpoint overrides the initial {what}, changed since the last start in "
                     f"{quoted(changed)}"
                 )
         if self._key not in (None, metadata["digests"].get("key")):
-            lines.append("the checkpoint's random key overrules the given one, which differs")
-        return lines
+            messages.append("the checkpoint's random key overrides the given one, which differs")
+        return messages
 
     def compare_settings(
         self, metadata: Json, restored: Mapping[str, jax.Array], sources: Mapping[str, str]
     ) -> tuple[list[str], list[str]]:
-        """The hyperparameters that take the script's value, and a message for each change.
+        """Decides which hyperparameters take the script's value instead of the saved one.
 
-        A hyperparameter that the script gives as before keeps its saved value, because a program
-        may have changed it during the run. Other scalars, such as a loss scale, always keep theirs.
+        If the script passes the same initial value as before, the saved value wins, because a hook
+        may have changed it during the run. Other scalars, such as a loss scale, are always
+        restored.
 
         Args:
-          about: The checkpoint's record.
+          metadata: The checkpoint's metadata record.
           restored: The arrays that were read, by their paths in the state.
-          sources: Their paths in the checkpoint.
+          sources: Maps those paths to the paths in the checkpoint.
+
+        Returns:
+          The paths that take the script's value, and a message for each change.
         """
-        taken, lines = [], []
+        updated, messages = [], []
         for path in sorted(self.settings.keys() & sources.keys()):
             given, saved = _to_floats(self.settings[path]), _to_floats(restored[path])
-            before = _get_recorded_input(metadata, "settings").get(sources[path])
+            old_initial = _get_recorded_input(metadata, "settings").get(sources[path])
             is_hyperparameter = _HYPERPARAMETER in path
             if _are_close(given, saved) or (
-                _are_close(given, before) if before else not is_hyperparameter
+                _are_close(given, old_initial) if old_initial else not is_hyperparameter
             ):
                 continue
-            if before and is_hyperparameter:
-                taken.append(path)
-                lines.append(
+            if old_initial and is_hyperparameter:
+                updated.append(path)
+                messages.append(
                     f"{path!r} changes from {_format_floats(saved)} to {_format_floats(given)}"
                 )
             else:
-                lines.append(
-                    f"the checkpoint's {_format_floats(saved)} overrules the initial value {_format_floats(given)} "
-                    f"of {path!r}"
+                messages.append(
+                    f"the checkpoint's {_format_floats(saved)} overrides the initial value "
+                    f"{_format_floats(given)} of {path!r}"
                 )
-        return taken, lines
+        return updated, messages
 
 
 def get_per_worker_paths(metadata: Json) -> frozenset[str]:
-    """The paths of a checkpoint's leaves that may have a worker dim."""
+    """Returns the paths of a checkpoint's leaves that may have a worker dim."""
     if (recorded := metadata.get("inputs", {}).get("per_worker")) is not None:
         return frozenset(recorded)
-    # Records up to 0.4 lack the list. Methods whose workers have own models count their `steps`.
+    # Checkpoints up to jdml 0.4 lack the list. Methods with per-worker models have a `steps` field.
     paths = metadata["leaves"]
-    has_own_models = any(x.startswith("opt_state/") and x.endswith("/steps") for x in paths)
-    return frozenset(x for x in paths if has_own_models or x.startswith("model_state/"))
+    has_local_models = any(x.startswith("opt_state/") and x.endswith("/steps") for x in paths)
+    return frozenset(x for x in paths if has_local_models or x.startswith("model_state/"))
 
 
 def _describe_missing_adapters(saved: Json, trained: Json) -> str | None:
-    """Why a checkpoint that has only some of the model's adapters cannot be restored."""
+    """Returns an error message if the checkpoint has only some of the model's LoRA adapters."""
     before, now = (
         {path for path in paths if path.startswith("params/") and "/lora/" in path}
         for paths in (saved, trained)
@@ -268,7 +275,7 @@ def _get_recorded_input(metadata: Json, name: str) -> Json:
 
 
 def _to_floats(x: jax.Array) -> list[float]:
-    """The elements of a small array; of one with a worker dim, those of one worker."""
+    """Returns the elements of a small array's first local shard, that is, one worker's values."""
     return np.asarray(x.addressable_data(0)).astype(float).ravel().tolist()
 
 

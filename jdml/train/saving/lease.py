@@ -4,8 +4,9 @@ The lease is an object that its owner rewrites every few seconds. Another proces
 while. If the object changes, the folder is in use. If it does not, its owner has ended without
 removing it, and the other process takes it over. Clocks of different machines are never compared.
 
-The object has three lines: the owner in words, its id with a count, and its process id with its
-PID namespace. Leases of earlier versions lack the third, so their owners are always observed.
+The object has three lines: a description of the owner, a unique id with a renewal count, and the
+owner's PID with its PID namespace. The PID identifies a dead owner on the same machine without
+waiting. Leases written by older versions lack it, so they are always observed.
 """
 
 import atexit
@@ -24,11 +25,11 @@ RENEW_SECONDS = 10.0
 WATCH_SECONDS = 30.0
 
 _log = logging.getLogger(__name__)
-_dead_owners: set[tuple[str, str]] = set()  # silent owners, whose other leases need no second wait
+_dead_owners: set[tuple[str, str]] = set()  # their other leases need no second wait
 
 
 class BucketLease:
-    """A lease in a bucket; :meth:`take` acquires it for this process.
+    """A lease in a bucket; :meth:`acquire` acquires it for this process.
 
     Args:
       path: Path of the object.
@@ -43,17 +44,17 @@ class BucketLease:
         self._thread = threading.Thread(target=self._renew, name="jdml lease", daemon=True)
 
     def acquire(self, owner: str) -> str | None:
-        """Acquires the lease and returns None, or returns its present owner.
+        """Acquires the lease and returns None, or returns its current owner.
 
         Args:
           owner: Description of this process, such as ``"process 12 on host-3 since …"``.
         """
         self._owner = owner
-        found = self._read()
-        if found:
-            if not self._is_abandoned(found):
-                return found.splitlines()[0]
-            self._remove_if_contains(found)
+        contents = self._read()
+        if contents:
+            if not self._is_abandoned(contents):
+                return contents.splitlines()[0]
+            self._remove_if_contains(contents)
         if winner := self._create():
             return winner
         self._thread.start()
@@ -80,9 +81,9 @@ class BucketLease:
         try:
             self._write("create")
         except Exception as error:  # services report a lost race with different errors
-            found = self._read()
-            if found:  # this process's own if only the answer was lost
-                return None if self._id in found else found.splitlines()[0]
+            contents = self._read()
+            if contents:  # the write may have succeeded, with only its response lost
+                return None if self._id in contents else contents.splitlines()[0]
             if isinstance(error, FileExistsError):
                 return "another process"
             if attempts == 1:

@@ -1,4 +1,4 @@
-"""The leaves of a state by path, with their shapes and dtypes, and checks before saving."""
+"""Flattens a state to ``{path: leaf}``, and validates its leaves before a save or a restore."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,7 +12,7 @@ from jdml.sharding.paths import leaves_with_paths
 
 
 def by_path(tree: PyTree) -> dict[str, Any]:
-    """``{path: leaf}``, in the order of ``jax.tree.leaves``.
+    """Returns ``{path: leaf}``, in the order of ``jax.tree.leaves``.
 
     Raises:
       ValueError: there are no leaves, or two with the same path.
@@ -31,16 +31,16 @@ def by_path(tree: PyTree) -> dict[str, Any]:
 
 
 def get_leaf_infos(named: Mapping[str, Any]) -> dict[str, Any]:
-    """Shapes and dtypes as in the record: ``{path: {"shape": [...], "dtype": "float32"}}``."""
+    """Returns ``{path: {"shape": [...], "dtype": "float32"}}``, as checkpoints store it."""
     return {p: {"shape": list(x.shape), "dtype": str(x.dtype)} for p, x in named.items()}
 
 
 def to_abstract(leaf_infos: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
-    """Abstract leaves on this process's first device, from the result of :func:`kinds`."""
+    """Converts :func:`get_leaf_infos` to abstract leaves on this process's first device."""
     sharding = jax.sharding.make_single_device_sharding(jax.local_devices()[0])
     return {
-        path: jax.ShapeDtypeStruct(kind["shape"], _parse_dtype(kind["dtype"]), sharding=sharding)
-        for path, kind in leaf_infos.items()
+        path: jax.ShapeDtypeStruct(info["shape"], _parse_dtype(info["dtype"]), sharding=sharding)
+        for path, info in leaf_infos.items()
     }
 
 
@@ -101,8 +101,8 @@ def check_shardings(named: Mapping[str, Any]) -> None:
         if sharding.device_set != (first := named[other].sharding).device_set:
             raise ValueError(
                 f"leaf {path!r} would be restored to {_format_devices(sharding)} but {other!r} to "
-                f"{_format_devices(first)}, which a jitted step does not accept; use shardings over one "
-                "mesh for all leaves."
+                f"{_format_devices(first)}, which a jitted step does not accept; use shardings "
+                "over one mesh for all leaves."
             )
 
 

@@ -1,8 +1,11 @@
-"""The descriptions of a run's methods, as its checkpoints record them.
+"""Writes and reads the descriptions of a run's distributed training methods in checkpoints.
 
-The record has the optional entry ``methods``, with its ``format``, the number of ``workers``, and
-the list ``described`` of :class:`SavedMethod`. It is missing up to jdml 0.5, and in a loop that has
-not called ``Checkpointer.track``.
+A *method* is an Optax transformation that communicates between workers, such as DiLoCo. Its saved
+description lets a restore locate its state and detect changed settings.
+
+The descriptions are in the optional ``methods`` entry of the checkpoint's metadata, which has a
+``format``, the number of ``workers``, and the list ``described`` of :class:`SavedMethod`. The entry
+is missing up to jdml 0.5, and if the training loop did not call ``Checkpointer.track``.
 """
 
 from collections.abc import Sequence
@@ -18,12 +21,15 @@ FORMAT = "jdml.methods.1"
 
 
 class SavedMethod(NamedTuple):
-    """A method of a checkpoint.
+    """The description of a method in a checkpoint. The field names are stored as JSON keys.
 
     Attributes:
-      path: The path above the fields of its state; None if that is not known.
-      settings: None if the checkpoint does not describe the method.
-      name, exchanges, sliced, model_weight: As in ``MethodDescription``.
+      name: The method's name.
+      path: The path of its state within the training state, or None if unknown.
+      settings: Its hyperparameters, or None if the checkpoint does not describe the method.
+      exchanges: The quantity that the workers exchange, such as ``"weights"``.
+      sliced: The state fields of which each worker may hold only a slice.
+      model_weight: The state field with each worker's weight in the average model, if any.
     """
 
     name: str
@@ -34,12 +40,12 @@ class SavedMethod(NamedTuple):
     model_weight: str | None
 
     def field_paths(self, *fields: str | None) -> list[str]:
-        """The paths of those of these fields that are not None."""
+        """Returns the full paths of the given state fields, skipping None."""
         return [f"{self.path}/{field}" for field in fields if field and self.path]
 
 
 def to_saved_method(method: PlacedMethod, opt_state: PyTree) -> SavedMethod:
-    """A method of a step, as a checkpoint of this state records it."""
+    """Returns the description to save for a method of the current step."""
     x = method.description
     path = method.path and find_method_state(method.path, opt_state)[0]
     settings, sliced = dict(x.settings), list(x.sliced)
@@ -47,14 +53,14 @@ def to_saved_method(method: PlacedMethod, opt_state: PyTree) -> SavedMethod:
 
 
 def as_json(inputs: ScriptInputs) -> Json:
-    """The entry ``methods`` of a record."""
+    """Returns the ``methods`` entry of a checkpoint's metadata."""
     opt_state = inputs.step.abstract_state.opt_state
     described = [to_saved_method(method, opt_state)._asdict() for method in inputs.step.methods]
     return {"format": FORMAT, "workers": inputs.num_workers, "described": described}
 
 
 def read_saved_methods(metadata: Json) -> list[SavedMethod]:
-    """The methods that a record describes.
+    """Returns the methods described in a checkpoint's metadata.
 
     Raises:
       ValueError: a later release has written them in another form.
@@ -66,7 +72,7 @@ def read_saved_methods(metadata: Json) -> list[SavedMethod]:
 
 
 def find_method_state(path: str, opt_state: PyTree) -> tuple[str, Any]:
-    """The path and the node with a method's fields: its state, or the first one of its chain."""
+    """Returns the path and value of a method's state. If it is a chain, its first state is used."""
     node = get_subtree(path, opt_state)
     while type(node) is tuple and node:
         path, node = f"{path}/0", node[0]
@@ -74,10 +80,10 @@ def find_method_state(path: str, opt_state: PyTree) -> tuple[str, Any]:
 
 
 def get_subtree(path: str, opt_state: PyTree) -> Any:
-    """The subtree with this path in the training state."""
-    here, node = "opt_state", opt_state
-    while here != path:
+    """Returns the subtree of ``opt_state`` at ``path``, which starts with ``"opt_state"``."""
+    current, node = "opt_state", opt_state
+    while current != path:
         children = leaves_with_paths(node, lambda x, parent=node: x is not parent)
-        below = ((f"{here}/{key}".removesuffix("/<root>"), x) for key, x in children)
-        here, node = next((p, x) for p, x in below if f"{path}/".startswith(f"{p}/"))
+        candidates = ((f"{current}/{key}".removesuffix("/<root>"), x) for key, x in children)
+        current, node = next((p, x) for p, x in candidates if f"{path}/".startswith(f"{p}/"))
     return node

@@ -1,8 +1,10 @@
-"""Matches the described methods of a step to those of a checkpoint, field by field.
+"""Matches the current step's distributed training methods to those in a checkpoint.
 
-A method goes on from the saved one with its name. Each field of its state takes what the saved
-field can fill, and starts from its initial value otherwise. An optimizer inside a method, whose
-state has changed its form, is left to :mod:`jdml.train.saving.chain`.
+A *method* is an Optax transformation that communicates between workers, such as DiLoCo. It is
+paired with the saved method of the same name or, if the checkpoint has no description of it, with a
+saved state that has its fields. Each field is then restored if the saved one is compatible, and
+initialized otherwise. If an optimizer nested in a method has a new state structure, it is left to
+:mod:`jdml.train.saving.chain`.
 """
 
 import collections
@@ -25,12 +27,12 @@ from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
 
 
 class MethodPair(NamedTuple):
-    """A method of the step, and the checkpoint's method from which it goes on.
+    """A method of the current step, and the saved method from which it resumes.
 
     Attributes:
-      placed: The method.
-      given: The same in the form of a record.
-      saved: None if the method is new.
+      placed: The method's description and the path of its state.
+      current: The same method, in the form that checkpoints store.
+      saved: The matching method in the checkpoint, or None if the method is new.
     """
 
     placed: PlacedMethod
@@ -39,61 +41,76 @@ class MethodPair(NamedTuple):
 
     @property
     def changed_settings(self) -> dict[str, tuple[Any, Any]]:
-        """The former and the present value of each setting that is known to have changed."""
+        """The saved and the current value of each setting that is known to have changed."""
         before = (self.saved and self.saved.settings) or {}
         now = self.placed.description.settings
         return {name: (before[name], x) for name, x in now.items() if before.get(name, x) != x}
 
 
 def pair_methods(metadata: Json, step: PreparedStep) -> tuple[list[MethodPair], list[SavedMethod]]:
-    """The step's methods with their predecessors, and the saved methods that have no successor."""
-    opt_state, left = step.abstract_state.opt_state, read_saved_methods(metadata)
-    described, tops = ([x.path for x in xs if x.path] for xs in (left, step.methods))
-    others = {x for x, _ in leaves_with_paths(step.abstract_state) if not is_below(x, tops)}
-    unknown = [
+    """Returns a pair for each current method, and the saved methods that remain unpaired."""
+    opt_state, unpaired = step.abstract_state.opt_state, read_saved_methods(metadata)
+    described, method_paths = ([x.path for x in xs if x.path] for xs in (unpaired, step.methods))
+    other_leaves = {
+        x for x, _ in leaves_with_paths(step.abstract_state) if not is_below(x, method_paths)
+    }
+    undescribed = [
         x for x in metadata["leaves"] if chain.in_opt_state(x) and not is_below(x, described)
     ]
-    had_own_models = any(x.startswith("params") for x in get_per_worker_paths(metadata))
-    is_alike = had_own_models == any(flag for _, flag in leaves_with_paths(step.per_worker.params))
+    had_local_models = any(x.startswith("params") for x in get_per_worker_paths(metadata))
+    same_layout = had_local_models == any(
+        flag for _, flag in leaves_with_paths(step.per_worker.params)
+    )
     pairs: list[MethodPair] = []
     for placed in step.methods:
-        given = to_saved_method(placed, opt_state)
-        named = [x for x in left if x.name == given.name]
-        if saved := next((x for x in named if x.path == given.path), next(iter(named), None)):
-            left.remove(saved)
-        elif given.path is not None:
-            # With other models than the checkpoint's, a state elsewhere is that of another method.
+        current = to_saved_method(placed, opt_state)
+        same_name = [x for x in unpaired if x.name == current.name]
+        if saved := next(
+            (x for x in same_name if x.path == current.path), next(iter(same_name), None)
+        ):
+            unpaired.remove(saved)
+        elif current.path is not None:
+            # Fall back to matching by fields. If the parameters changed between shared and
+            # per-worker, a state at a different path must belong to another method.
             taken = {x.saved.path for x in pairs if x.saved}
-            found = _find_matching_states(find_method_state(given.path, opt_state)[1], unknown)
-            found = [x for x in found if x not in taken and (is_alike or x == given.path)]
-            found = [x for x in found if not _belongs_to_other_transform(x, unknown, others)]
-            if found:
-                path = given.path if given.path in found else found[0]
-                saved = given._replace(path=path, settings=None)
-        pairs.append(MethodPair(placed, given, saved))
-    return pairs, left
+            candidates = _find_matching_states(
+                find_method_state(current.path, opt_state)[1], undescribed
+            )
+            candidates = [
+                x for x in candidates if x not in taken and (same_layout or x == current.path)
+            ]
+            candidates = [
+                x
+                for x in candidates
+                if not _belongs_to_other_transform(x, undescribed, other_leaves)
+            ]
+            if candidates:
+                path = current.path if current.path in candidates else candidates[0]
+                saved = current._replace(path=path, settings=None)
+        pairs.append(MethodPair(placed, current, saved))
+    return pairs, unpaired
 
 
 def _belongs_to_other_transform(prefix: str, saved: Iterable[str], others: Collection[str]) -> bool:
-    """Whether a transformation without a description has all saved leaves below this path."""
+    """Returns whether all saved leaves under ``prefix`` still exist outside of any method."""
     return all(path in others for path in saved if is_below(path, [prefix]))
 
 
 def _find_matching_states(state: PyTree, saved: Collection[str]) -> list[str]:
-    """The saved paths that have the first field of this state, and no field that it lacks."""
-    filled = [path.split("/")[0] for path, _ in leaves_with_paths(state)]
-    known = getattr(state, "_fields", filled)
-    if not known:
+    """Returns the saved subtrees that have the first field of ``state``, and no unknown field."""
+    nonempty = [path.split("/")[0] for path, _ in leaves_with_paths(state)]
+    fields = getattr(state, "_fields", nonempty)
+    if not fields:
         return []
-    tops = (f"{path}/".partition(f"/{(filled or known)[0]}/") for path in saved)
-    found = dict.fromkeys(top for top, field, _ in tops if field)
-    return [top for top in found if fields_below(top, saved) <= set(known)]
+    splits = (f"{path}/".partition(f"/{(nonempty or fields)[0]}/") for path in saved)
+    prefixes = dict.fromkeys(prefix for prefix, field, _ in splits if field)
+    return [prefix for prefix in prefixes if fields_below(prefix, saved) <= set(fields)]
 
 
 def fields_below(prefix: str | None, paths: Iterable[str]) -> frozenset[str]:
-    """The fields of the state at ``top`` in which some of these paths lie."""
-    below = (path.removeprefix(f"{prefix}/") for path in paths if path.startswith(f"{prefix}/"))
-    return frozenset(path.split("/")[0] for path in below)
+    """Returns the names of the direct children of ``prefix`` that occur in ``paths``."""
+    relative = (path.removeprefix(f"{prefix}/") for path in paths if path.startswith(f"{prefix}/"))
+    return frozenset(path.split("/")[0] for path in relative)
 
 
 def match_fields(
@@ -102,46 +119,50 @@ def match_fields(
     entries: Collection[chain.ChainEntry],
     matcher: LeafMatcher,
 ) -> dict[str, LeafSource | None]:
-    """The source of each leaf that is decided with its method; None if it starts anew.
+    """Returns the source of each leaf in the methods' states; None means to initialize it.
 
     Args:
-      pairs: The methods, each after those inside it.
+      pairs: The methods, with nested methods before those that contain them.
       saved: The paths of the checkpoint's leaves.
-      parts: The parts of the step's chain.
-      divisions: Compares two leaves.
+      entries: The transformation states of the current Optax chain.
+      matcher: Checks whether a saved leaf can restore a current one.
     """
     sources: dict[str, LeafSource | None] = {}
-    for _, given, former in pairs:
-        if (top := given.path) is None:
+    for _, current, former in pairs:
+        if (prefix := current.path) is None:
             continue
-        leaves = (x for part in entries for x in part.leaves if x not in sources)
-        roles = {x: _get_role(x, top, matcher) for x in leaves if is_below(x, [top])}
-        saved_top = former.path if former else None
+        leaves = (x for entry in entries for x in entry.leaves if x not in sources)
+        roles = {x: _get_role(x, prefix, matcher) for x in leaves if is_below(x, [prefix])}
+        saved_prefix = former.path if former else None
         taken = {source.path for source in sources.values() if source}
         by_role = collections.defaultdict(list)
         for path in saved:
-            if saved_top and is_below(path, [saved_top]) and path not in taken:
-                by_role[_get_role(path, saved_top, matcher)].append(path)
-        changed = {names[:1] for names, _ in by_role.keys() ^ set(roles.values())}
-        inner = [x.path for x in entries if x.path.startswith(f"{top}/")]
-        optimizers = [x for x in inner if residuals.FIELD not in x.removeprefix(top).split("/")]
+            if saved_prefix and is_below(path, [saved_prefix]) and path not in taken:
+                by_role[_get_role(path, saved_prefix, matcher)].append(path)
+        changed_fields = {names[:1] for names, _ in by_role.keys() ^ set(roles.values())}
+        inner = [x.path for x in entries if x.path.startswith(f"{prefix}/")]
+        optimizers = [x for x in inner if residuals.FIELD not in x.removeprefix(prefix).split("/")]
         for path, role in roles.items():
-            if role[0][:1] in changed and is_below(path, optimizers):
+            if role[0][:1] in changed_fields and is_below(path, optimizers):
                 continue
-            found, same = by_role.get(role, []), f"{saved_top}{path.removeprefix(top)}"
+            candidates = by_role.get(role, [])
+            same_path = f"{saved_prefix}{path.removeprefix(prefix)}"
             sources[path] = (
-                matcher.find_source(path, same if same in found else found[0]) if found else None
+                matcher.find_source(path, same_path if same_path in candidates else candidates[0])
+                if candidates
+                else None
             )
     return sources
 
 
 def _get_role(path: str, prefix: str, matcher: LeafMatcher) -> tuple[tuple[str, ...], str | None]:
-    """What a leaf of the method at ``top`` holds: the names above its parameter, and that.
+    """Returns the key by which a leaf of the method at ``prefix`` is matched.
 
-    Positions are left out, such as that of a fragment, and so are repeated names. The
-    ``residual/residual/kernel`` of a reducer thus fills the ``residual/kernel`` of a codec.
+    The key is ``(field names, path of the corresponding parameter)``. Numeric indices and repeated
+    names are ignored, so that a reducer's ``residual/residual/kernel`` matches a codec's
+    ``residual/kernel``.
     """
-    above, parameter = matcher.split_param_path(
+    field_path, parameter = matcher.split_param_path(
         path.removeprefix(f"{prefix}/") if path != prefix else ""
     )
-    return tuple(dict.fromkeys(chain.strip_indices(above))), parameter
+    return tuple(dict.fromkeys(chain.strip_indices(field_path))), parameter

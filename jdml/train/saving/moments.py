@@ -1,8 +1,9 @@
-"""Passes Adam's moments between Optax's Adam and the methods that have an Adam of their own.
+"""Transfers Adam's moments when a resumed run switches between Adam, 1-bit Adam and 0/1 Adam.
 
-These methods stop updating the variance, so its bias correction counts fewer updates than steps.
-Moments that leave one of them are rescaled as if every step had been an update. The method that
-takes them does the reverse in its ``convert``, where its ``saved_settings`` are empty.
+The last two, called *methods* here, stop updating the variance (the second moment), so their bias
+correction counts fewer updates than steps. A variance saved by one of them is rescaled as if every
+step had updated it. A method that receives moments does the reverse in its ``convert``, which
+recognizes this case by its empty ``saved_settings``.
 """
 
 from collections.abc import Collection, Mapping
@@ -19,16 +20,16 @@ from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
 _ADAM_METHODS = ("one_bit_adam", "zero_one_adam")
 
 VARIANCE_COUNT_KEY = "updates of the variance"
-"""The path under which a saved count is read that has no place in the state."""
+"""A pseudo-path for reading the saved number of variance updates, which the new state lacks."""
 
 
 class MomentTransfer(NamedTuple):
-    """Moments that have changed their owner.
+    """A transfer of saved moments to a different variant of Adam.
 
     Attributes:
-      path: The state that takes them.
-      sources: The sources of its count, which comes first, and of its moments.
-      former: The method that has saved them; None for Optax's Adam.
+      path: The path of the optimizer state that receives them.
+      sources: The saved sources of its step count (the first entry) and of its moments.
+      former: The method that saved them, or None for Optax's Adam.
     """
 
     path: str
@@ -37,13 +38,13 @@ class MomentTransfer(NamedTuple):
 
     @property
     def extra_sources(self) -> dict[str, LeafSource]:
-        """What must be read beside the state."""
+        """The saved leaves that are needed for rescaling, but are not part of the new state."""
         if self.former is None or self.former.name != "zero_one_adam":
             return {}
         return {VARIANCE_COUNT_KEY: LeafSource(f"{self.former.path}/num_variances")}
 
     def rescale_second_moment(self, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
-        """The leaves of the second moment that need another scale."""
+        """Returns the rescaled leaves of the second moment, or ``{}`` if none need rescaling."""
         if self.former is None or (settings := self.former.settings) is None:
             return {}
         steps = int(arrays[next(iter(self.sources))].max())
@@ -63,30 +64,31 @@ def find_moment_transfer(
     unused: Collection[str],
     matcher: LeafMatcher,
 ) -> MomentTransfer | None:
-    """Gives the moments of an Adam that is gone to one that is new, if there are such.
+    """Pairs a removed variant of Adam with a newly added one, or returns None.
 
     Args:
-      parts: The parts of the chain that have no source.
-      new, replaced: The methods that only the step has, and only the checkpoint.
-      unused: The saved leaves that nothing has taken.
-      divisions: Compares two leaves.
+      entries: The states in the current Optax chain that have no saved source.
+      new: The methods that only the current step has.
+      replaced: The methods that only the checkpoint has.
+      unused: The paths of the unmatched saved leaves.
+      matcher: Checks whether a saved leaf can restore a current one.
     """
-    own = {x.path for x in new if x.name in _ADAM_METHODS}
-    takers = [x for x in entries if x.path in own or x.name == "ScaleByAdamState"]
-    givers: dict[str, SavedMethod | None] = {
+    method_paths = {x.path for x in new if x.name in _ADAM_METHODS}
+    receivers = [x for x in entries if x.path in method_paths or x.name == "ScaleByAdamState"]
+    donors: dict[str, SavedMethod | None] = {
         x.path: x for x in replaced if x.path and x.name in _ADAM_METHODS
     }
-    tops = (path.removesuffix("/count") for path in unused if path.endswith("/count"))
-    givers |= {x: None for x in tops if fields_below(x, unused) == {"count", "mu", "nu"}}
-    for part, (top, former) in zip(takers, givers.items(), strict=False):
-        count = f"{part.path}/{'steps' if part.path in own else 'count'}"
-        paths = {count: f"{top}/{'steps' if former else 'count'}"}
+    prefixes = (path.removesuffix("/count") for path in unused if path.endswith("/count"))
+    donors |= {x: None for x in prefixes if fields_below(x, unused) == {"count", "mu", "nu"}}
+    for entry, (prefix, former) in zip(receivers, donors.items(), strict=False):
+        count = f"{entry.path}/{'steps' if entry.path in method_paths else 'count'}"
+        paths = {count: f"{prefix}/{'steps' if former else 'count'}"}
         paths |= {
-            part.path + x: top + x for x in sorted(part.fields) if is_below(x, ["/mu", "/nu"])
+            entry.path + x: prefix + x for x in sorted(entry.fields) if is_below(x, ["/mu", "/nu"])
         }
         sources = {
             path: x for path, saved in paths.items() if (x := matcher.find_source(path, saved))
         }
         if sources.keys() == paths.keys():
-            return MomentTransfer(part.path, sources, former)
+            return MomentTransfer(entry.path, sources, former)
     return None

@@ -44,7 +44,7 @@ _manager_counter = itertools.count()  # all processes open their managers in the
 
 
 class _LiteralPath(gpath.PosixGPath):
-    """A path on a disk whose own name is no part of a pattern, such as ``runs/lr[1e-4]``.
+    """A local path that ``glob`` treats literally, even if it looks like ``runs/lr[1e-4]``.
 
     Orbax finds the files of a save with ``glob``, for which etils joins the path and the pattern.
     """
@@ -91,17 +91,18 @@ class OrbaxManager(ocp.CheckpointManager):
         super().__init__(_to_orbax_path(folder), **arguments)
 
     def start_saving(self, step: int, arrays: Mapping[str, jax.Array], record: Json) -> None:
-        """Copies the arrays to the host, and starts to write them and the sealed record."""
-        # Orbax refuses empty arrays; they are restored from the shapes in the record.
+        """Copies the arrays to the host, and starts writing them and the checksummed metadata."""
+        # Orbax rejects empty arrays, so they are recreated from the shapes in the metadata.
         state = ocp.args.PyTreeSave({name: x for name, x in arrays.items() if x.size})
-        parts = ocp.args.Composite(state=state, record=ocp.args.JsonSave(seal(record)))
-        self.save(step, args=parts, metrics=dict(record["metrics"]) or None, force=True)
+        items = ocp.args.Composite(state=state, record=ocp.args.JsonSave(seal(record)))
+        self.save(step, args=items, metrics=dict(record["metrics"]) or None, force=True)
 
     def _log_filter(self, record: logging.LogRecord) -> bool:
         """Suppresses Orbax's log of a failed save, which has hundreds of lines for several threads.
 
         The run's next save raises the same error, with its cause and advice. The original traces
-        are logged at debug level. So is Orbax's remark on a slow save, whose time a run reports.
+        are logged at debug level. So is Orbax's warning about a slow save, because the run reports
+        saving time itself.
         """
         if str(record.msg).startswith(_SLOW_SAVE):
             _log.debug(record.getMessage())
@@ -120,7 +121,7 @@ class OrbaxManager(ocp.CheckpointManager):
         return False
 
     def _end_if_still_saving(self, error: Exception) -> None:
-        """Ends the process, because after a failed save it waits at another barrier than others."""
+        """Exits, because after a failed save this process waits at another barrier than others."""
         if self.is_saving_in_progress():
             end_process(
                 str(make_os_error(error, "a checkpoint was not saved", Path(self._folder_name)))
@@ -152,8 +153,8 @@ class _KeepUserFilesPolicy:
         refresh(self._folder)
         kept = self._policy.should_preserve(checkpoints, context=context)
         return [
-            keep or self._has_user_files(one.step)
-            for one, keep in zip(checkpoints, kept, strict=True)
+            keep or self._has_user_files(info.step)
+            for info, keep in zip(checkpoints, kept, strict=True)
         ]
 
     def _has_user_files(self, step: int) -> bool:
@@ -167,10 +168,10 @@ class _KeepUserFilesPolicy:
 def open_manager(
     folder: Path, keep: int, keep_every: int, metric: str | None, mode: str, keep_best: int
 ) -> OrbaxManager:
-    """A manager that keeps the steps that these arguments of a ``Checkpointer`` ask for."""
+    """Returns a manager with the retention policy given by these ``Checkpointer`` arguments."""
 
     def score(metrics: Mapping[str, float]) -> float:
-        """Higher is better; a metric that is NaN or missing gives the lowest score."""
+        """Returns a score where higher is better. A NaN or missing metric scores lowest."""
         value = float(metrics.get(metric or "", math.nan))
         return -math.inf if math.isnan(value) else value if mode == "max" else -value
 
@@ -221,7 +222,7 @@ class _CancellingArrayHandler(ocp.type_handlers.ArrayHandler):
     """Cancels the other reads when one of them fails.
 
     Orbax would close its event loop while they run. They then print traces and warnings at some
-    later time, when the run has gone on from an older checkpoint.
+    later time, when the run has resumed from an older checkpoint.
     """
 
     async def deserialize(self, *args: Any, **options: Any) -> Any:
@@ -237,7 +238,7 @@ class _CancellingArrayHandler(ocp.type_handlers.ArrayHandler):
 
 
 def _state_handler() -> ocp.PyTreeCheckpointHandler:
-    """Reads a state, and writes each shard from replica 0, of which the digest is computed.
+    """Returns a handler that writes each shard from replica 0, which the checksum covers.
 
     By default Orbax takes a slice from each replica. If the replicas differ, it then writes an
     array that no device holds, and the checkpoint fails its verification.
@@ -277,8 +278,11 @@ def read_arrays(path: Path, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
 
 
 def find_per_worker_candidates(path: Path) -> dict[str, tuple[str, ...]]:
-    """The saved arrays whose shards had one row in dim 0, with the axes that sharded it."""
-    found = {}
+    """Returns ``{path: mesh axes of dim 0}`` for saved arrays with one dim-0 entry per shard.
+
+    Dim 0 of such an array may index the workers.
+    """
+    candidates = {}
     for name, array in ocp.PyTreeCheckpointHandler().metadata(_to_orbax_path(path)).tree.items():
         spec = getattr(array.sharding, "partition_spec", ())
         if not spec or not spec[0]:
@@ -286,8 +290,8 @@ def find_per_worker_candidates(path: Path) -> dict[str, tuple[str, ...]]:
         axes = (spec[0],) if isinstance(spec[0], str) else tuple(spec[0])
         sizes = dict(zip(array.sharding.axis_names, array.sharding.shape, strict=True))
         if array.shape[0] == math.prod(sizes[axis] for axis in axes):
-            found[name] = axes
-    return found
+            candidates[name] = axes
+    return candidates
 
 
 def first_mismatch(arrays: Mapping[str, jax.Array], wanted: Mapping[str, Any]) -> str | None:
@@ -313,8 +317,8 @@ def _make_empty_array(x: Any) -> jax.Array:
 def _enable_s3() -> None:
     """Makes Orbax accept ``s3://`` paths, which TensorStore supports; further calls do nothing.
 
-    Orbax's function for the location of arrays refuses them. Its replacement calls it with the same
-    path on a disk, and puts the S3 driver in place of the disk driver in the result.
+    Orbax's ``build_kvstore_tspec`` rejects such paths, so it is patched. Its replacement calls it
+    with the same path on a disk, and puts the S3 driver in place of the disk driver in the result.
     """
     from orbax.checkpoint._src.serialization import tensorstore_utils  # no public API
 
@@ -324,43 +328,43 @@ def _enable_s3() -> None:
 
     @functools.wraps(build)
     def build_with_s3(directory: Any, *args: Any, **options: Any) -> Any:
-        found = _S3.match(os.fspath(directory))
-        if found is None:
+        match = _S3.match(os.fspath(directory))
+        if match is None:
             return build(directory, *args, **options)
-        return _to_s3_spec(build("/" + os.fspath(directory)[found.end() :], *args, **options))
+        return _to_s3_spec(build("/" + os.fspath(directory)[match.end() :], *args, **options))
 
     tensorstore_utils.build_kvstore_tspec = build_with_s3
 
 
 def _to_s3_spec(spec: Any) -> Any:
-    """The description of a TensorStore key-value store, with disk drivers replaced by S3."""
+    """Returns a TensorStore key-value store spec with its file drivers replaced by S3 drivers."""
     if not isinstance(spec, dict):
         return spec
     if spec.get("driver") != "file":
         return {key: _to_s3_spec(value) for key, value in spec.items()}
     bucket, _, path = spec["path"].lstrip("/").partition("/")
-    found: dict[str, Any] = {"driver": "s3", "bucket": bucket, "path": path}
+    s3_spec: dict[str, Any] = {"driver": "s3", "bucket": bucket, "path": path}
     endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
     if endpoint:  # from the same variables as Amazon's clients
-        found["endpoint"] = endpoint
+        s3_spec["endpoint"] = endpoint
     configured = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION")
     if region := _get_bucket_region(bucket) or configured:
-        found["aws_region"] = region
+        s3_spec["aws_region"] = region
     if "AWS_ACCESS_KEY_ID" in os.environ:  # otherwise it searches files first, with long logs
-        found["aws_credentials"] = {"type": "environment"}
-    return found
+        s3_spec["aws_credentials"] = {"type": "environment"}
+    return s3_spec
 
 
 @functools.cache
 def _get_bucket_region(bucket: str) -> str | None:
-    """The bucket's region according to the service, or ``None`` if it does not say.
+    """Returns the bucket's region as reported by S3, or ``None`` if it reports none.
 
     Amazon's clients follow a redirection from the configured region to this one; TensorStore does
     not.
     """
     files, _ = file_system(f"s3://{bucket}")
     try:
-        answer = files.call_s3("head_bucket", Bucket=bucket)
-    except OSError as error:  # the answer also names the region to an account that may not list
-        answer = getattr(error.__cause__, "response", None) or {}
-    return answer.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")
+        response = files.call_s3("head_bucket", Bucket=bucket)
+    except OSError as error:  # even an access-denied response includes the region
+        response = getattr(error.__cause__, "response", None) or {}
+    return response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")

@@ -20,7 +20,7 @@ _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 
 
 def pack(value: Any) -> tuple[Any, np.ndarray]:
-    """``(JSON, uint8 [num_bytes])``.
+    """Returns ``(outline, data)``: the structure as JSON, and all array bytes as a uint8 vector.
 
     Args:
       value: ``None``, bools, numbers, strings, bytes, arrays of NumPy, JAX (typed keys too) and
@@ -38,7 +38,7 @@ def pack(value: Any) -> tuple[Any, np.ndarray]:
 
 
 def unpack(outline: Any, data: np.ndarray) -> Any:
-    """The inverse of :func:`pack`; arrays become read-only NumPy arrays, typed keys stay keys."""
+    """Inverts :func:`pack`. Arrays become read-only NumPy arrays, and typed keys stay keys."""
 
     @functools.cache
     def array_at(name: str, shape: tuple[int, ...], offset: int) -> np.ndarray:
@@ -113,7 +113,7 @@ def _unpack_value(array_at: Callable[..., np.ndarray], outline: Any) -> Any:
         return _CONTAINERS[kind](map(inner, rest))
     if kind == "bytes":
         return inner(rest[0]).tobytes()
-    if kind == "torch":  # the state of a random generator of PyTorch must be its own tensor
+    if kind == "torch":  # PyTorch requires a generator's state to be a tensor
         return importlib.import_module("torch").tensor(inner(rest[0]))
     if kind == "key":
         return jax.random.wrap_key_data(inner(rest[1]), impl=rest[0])

@@ -1,4 +1,8 @@
-"""Reads one step of a folder: chooses the leaves, verifies their digests, and converts them."""
+"""Reads one checkpoint for ``Checkpointer.restore``.
+
+It matches the requested leaves against the checkpoint's JSON metadata (its *record*), reads the
+arrays, verifies their checksums (digests), and converts them to the requested state.
+"""
 
 import contextlib
 import dataclasses
@@ -30,14 +34,14 @@ class DamagedCheckpoint(Exception):
 
 
 def read_record(folder: Path, step: int) -> record.Json:
-    """Raises ``OSError`` or ``ValueError`` if the record is missing or damaged."""
+    """Returns a step's metadata. Raises ``OSError`` or ``ValueError`` if missing or damaged."""
     return record.unseal(folders.record_path(folder, step).read_bytes())
 
 
 def newest_record(folder: Path) -> record.Json:
-    """The newest record that is intact; empty if there is none."""
+    """Returns the newest intact metadata record, or ``{}`` if there is none."""
     for step in reversed(folders.complete_steps(folder)):
-        with contextlib.suppress(OSError, ValueError):  # restoring warns of it
+        with contextlib.suppress(OSError, ValueError):  # restore() warns about the damage
             return read_record(folder, step) | {"step": step}
     return {}
 
@@ -53,9 +57,9 @@ def read_step(
     inputs: ScriptInputs | None,
     log: Callable[[str], None],
 ) -> PyTree:
-    """The state of a step whose record is ``about``; see ``Checkpointer.restore`` for the rest.
+    """Returns the state saved at ``step``; see ``Checkpointer.restore`` for the arguments.
 
-    ``inputs`` are given if ``abstract_state`` is a whole training state.
+    ``inputs`` are given if ``abstract_state`` is a complete training state.
 
     Raises:
       DamagedCheckpoint: in every process, if one of them cannot read the arrays as they were saved.
@@ -91,9 +95,10 @@ def _plan_plain_tree(
     per_worker: frozenset[str],
     name: str,
 ) -> conversion.RestorePlan:
-    """The conversion for a tree that does not know its step."""
+    """Returns the restore plan for a pytree that has no training step attached."""
     saved = metadata["leaves"]
-    # The first release had no velocity in elastic averaging, and later ones have guessed one.
+    # Elastic averaging had no velocity in the first release, and later releases added one by
+    # guessing, so either side may lack it.
     if dropped := _find_velocity_paths(tree, saved, in_tree=False):
         saved = drop_paths(saved, dropped)
         warn_once_per_job(
@@ -104,15 +109,15 @@ def _plan_plain_tree(
         wanted, _find_velocity_paths(tree, wanted.keys() - saved.keys(), in_tree=True)
     )
     if unsaved := _find_penalty_paths(tree, wanted.keys() - saved.keys()):
-        read = drop_paths(read, unsaved)  # zeros turn the rule off
+        read = drop_paths(read, unsaved)  # zeros disable the automatic choice of rho
         warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
-    # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
-    # Any other request is for the whole checkpoint, and must have all of its leaves.
+    # A request that lacks some top-level entries is a partial restore (`<` tests for a proper
+    # subset). Any other request must have all leaves of the checkpoint.
     if set(map(_top_level_key, read)) < set(map(_top_level_key, saved)):
         saved = {path: x for path, x in saved.items() if path in read}
-    of_residuals = residuals.residual_paths(tree)
+    residual_paths = residuals.residual_paths(tree)
     plan = conversion.plan_tree_restore(
-        metadata | {"leaves": saved}, read, of_residuals, policy, per_worker
+        metadata | {"leaves": saved}, read, residual_paths, policy, per_worker
     )
     return dataclasses.replace(plan, wanted=wanted)
 
@@ -120,7 +125,7 @@ def _plan_plain_tree(
 def read_verified(
     path: Path, requested: dict[str, Any], digests: dict[str, int]
 ) -> dict[str, jax.Array]:
-    """Arrays of a step; raises ``DamagedCheckpoint`` in all processes unless the digests agree."""
+    """Reads arrays, and raises ``DamagedCheckpoint`` in all processes if a digest differs."""
     handled = sys.exception()
     try:
         arrays = orbax.read_arrays(path, requested)
@@ -131,7 +136,8 @@ def read_verified(
         if failed_allocation(error):
             raise
         cause = folders.root_cause(error)
-        # Orbax wraps Ctrl-C like any other error. One that the caller is handling has passed.
+        # Orbax wraps Ctrl-C like any other error. Re-raise it, unless it is an earlier interrupt
+        # that the caller is already handling.
         if isinstance(cause, KeyboardInterrupt | SystemExit) and cause is not handled:
             raise cause from None
         reason = f"its arrays cannot be read ({folders.format_error(cause)})"
@@ -147,19 +153,19 @@ def read_verified(
 
 
 def filter_leaves(named: Mapping[str, Any], patterns: str | Iterable[str]) -> dict[str, Any]:
-    """The leaves whose path matches one of the patterns, such as ``"params/*"``.
+    """Returns the leaves whose path matches one of the patterns, such as ``"params/*"``.
 
     Raises:
       ValueError: no leaf matches.
     """
     patterns = [patterns] if isinstance(patterns, str) else list(patterns)
-    found = {p: x for p, x in named.items() if any(fnmatch.fnmatchcase(p, q) for q in patterns)}
-    if not found:
+    matches = {p: x for p, x in named.items() if any(fnmatch.fnmatchcase(p, q) for q in patterns)}
+    if not matches:
         raise ValueError(
             f"no leaf matches {' or '.join(map(repr, patterns))}; the checkpoint has "
             f"{abridged(sorted(named), 5)}"
         )
-    return found
+    return matches
 
 
 def _top_level_key(path: str) -> str:
@@ -167,7 +173,10 @@ def _top_level_key(path: str) -> str:
 
 
 def _find_velocity_paths(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozenset[str]:
-    """Paths in velocities of elastic averaging that the tree has (``in_tree``) or lacks."""
+    """Selects paths in the elastic averaging velocities that ``tree`` has or lacks.
+
+    ``in_tree`` selects the velocities that it has.
+    """
     fields = tuple(
         f"{path}/velocity/".removeprefix("<root>/")
         for path, node in leaves_with_paths(tree, lambda x: isinstance(x, ElasticAverageState))
@@ -177,7 +186,7 @@ def _find_velocity_paths(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -
 
 
 def _find_penalty_paths(tree: PyTree, paths: Iterable[str]) -> frozenset[str]:
-    """Paths in the state by which ADMM chooses its penalty; up to jdml 0.5 there was none."""
+    """Selects the paths in ADMM's automatic penalty state, which jdml 0.5 and older lack."""
     nodes = leaves_with_paths(tree, lambda x: isinstance(x, ChosenPenaltyState))
     fields = tuple(f"{path}/" for path, node in nodes if isinstance(node, ChosenPenaltyState))
     return frozenset(path for path in paths if path.startswith(fields))

@@ -1,8 +1,9 @@
-"""The record of a checkpoint, by which a wrong checkpoint is refused before any array is read.
+"""Encodes a checkpoint's metadata record, and compares it with the run that restores it.
 
-The record is a JSON file beside the arrays. It contains the format, the step, the configuration,
-the shape, dtype and digest of each leaf, and the small data that is saved with them (the position
-in the training data). It also has a digest of itself, so that damage to the record is detected.
+The record is a JSON file beside the arrays, so a wrong checkpoint is rejected before any array is
+read. It contains the format, the step, the configuration, the shape, dtype and checksum (digest) of
+each leaf, and the small data that is saved with them (the position in the training data). It also
+has a digest of itself, so that damage to the record is detected.
 """
 
 import dataclasses
@@ -22,12 +23,12 @@ _MAX_LISTED = 8
 
 
 def seal(record: Json) -> Json:
-    """The record with a digest of its text."""
+    """Wraps the record together with a digest of its JSON text."""
     return {"record": record, "digest": _digest(record)}
 
 
 def unseal(text: bytes) -> Json:
-    """The record in the bytes of a file.
+    """Parses a sealed record from a file's bytes, verifies its digest, and returns it.
 
     Raises:
       ValueError: the text is damaged or has another format. The message says which.
@@ -64,29 +65,30 @@ def config_to_json(config: Any) -> Json | None:
 
 
 def _as_json(values: Mapping[str, Any]) -> Json:
-    def other(value: Any) -> Any:
+    def encode(value: Any) -> Any:
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             return dataclasses.asdict(value)
         return str(value)
 
-    return dict(json.loads(json.dumps(dict(values), default=other)))
+    return dict(json.loads(json.dumps(dict(values), default=encode)))
 
 
 def format_config(config: Any) -> list[str]:
-    """``"model.num_layers: 4"`` for every value."""
+    """Returns ``"model.num_layers: 4"`` for every value."""
     return [f"{key}: {value!r}" for key, value in _flatten(config or {}).items()]
 
 
 def fill_defaults(saved: Json, given: Json, dataclass: Any) -> Json:
-    """The saved configuration, with defaults for fields that were added after it was saved.
+    """Returns the saved configuration, with defaults for fields that were added after it was saved.
 
     If the ``metadata`` of a field has an entry ``formerly``, that was the field's default in
-    earlier versions, and has the same effect as the present default. A saved value equal to it is
-    replaced by the present default.
+    earlier versions, and has the same effect as the current default. A saved value equal to it is
+    replaced by the current default.
 
     Args:
       saved: The configuration in the checkpoint.
-      given: The present configuration, from :func:`plain`. Fields that it lacks are not added.
+      given: The current configuration, from :func:`config_to_json`. Fields that it lacks are not
+        added.
       dataclass: The dataclass instance from which ``given`` was made; it defines the defaults.
         Or a mapping from names to defaults, and to such instances for nested fields.
     """
@@ -120,13 +122,13 @@ def fill_defaults(saved: Json, given: Json, dataclass: Any) -> Json:
 def config_differences(
     saved: Json | None, given: Json, may_change: Collection[str] = ()
 ) -> list[str]:
-    """A line such as ``"model.num_layers: saved 4, given 6"`` for every key that differs."""
+    """Returns a line like ``"model.num_layers: saved 4, given 6"`` for each key that differs."""
     old, new = _flatten(saved or {}), _flatten(given)
     ignored = tuple(f"{name}." for name in may_change)  # a key, and all keys within it
     lines = []
     for key in sorted({*old, *new}):
         before, now = (repr(flat[key]) if key in flat else "(nothing)" for flat in (old, new))
-        # By their texts NaN equals NaN, and by their values 1 equals 1.0.
+        # Comparing reprs makes NaN equal NaN, and comparing values makes 1 equal 1.0.
         is_equal = before == now or (key in old and key in new and old[key] == new[key])
         if not is_equal and not f"{key}.".startswith(ignored):
             lines.append(f"{key}: saved {before}, given {now}")
@@ -140,7 +142,9 @@ def leaf_differences(saved: Json, given: Json) -> list[str]:
       saved: ``{path: {"shape": [...], "dtype": ...}}`` of the checkpoint.
       given: The same for the state to be restored.
     """
-    old, new = ({p: f"{x['dtype']}{x['shape']}" for p, x in own.items()} for own in (saved, given))
+    old, new = (
+        {p: f"{x['dtype']}{x['shape']}" for p, x in infos.items()} for infos in (saved, given)
+    )
     return [
         *(f"leaf {p!r}: saved {old[p]}, given {x}" for p, x in new.items() if old.get(p, x) != x),
         *(f"leaf {p!r} ({x}) is not in the checkpoint" for p, x in new.items() if p not in old),
@@ -149,7 +153,7 @@ def leaf_differences(saved: Json, given: Json) -> list[str]:
 
 
 def format_list(differences: list[str]) -> str:
-    """The differences, one per line; of many, only the first ones and the number of others."""
+    """Formats differences one per line. A long list is truncated, with a count of the rest."""
     return "\n  " + abridged(differences, _MAX_LISTED, "\n  ")
 
 

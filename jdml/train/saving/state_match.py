@@ -1,4 +1,13 @@
-"""Decides which saved leaf fills each leaf of a whole training state; no array is read."""
+"""Decides from which saved leaf each leaf of a training state is restored, using only metadata.
+
+This lets a run resume after its Optax chain has changed. Leaves are matched in this order:
+
+1. The states of distributed training *methods*, such as DiLoCo, are matched field by field.
+2. If the paths in the rest of the optimizer state have changed, each transformation's state (an
+   *entry*) is matched by its structure.
+3. All other leaves, including the parameters, must have the same path as in the checkpoint.
+4. Leftover moments of Adam are transferred to a newly added variant of Adam.
+"""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -12,27 +21,24 @@ from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
 from jdml.train.step.method_results import find_saved_result_paths
 
 SourceMap = dict[str, LeafSource | None]
-"""The source of each leaf that is decided; None if it starts from its initial value."""
+"""The saved source of each leaf decided so far. None means that the leaf is initialized."""
 
 
 class StateMatch:
-    """How the state of a step relates to a checkpoint.
-
-    The described methods choose first. The rest of the chain is matched by its paths if these are
-    the saved ones, and otherwise part by part. Everything outside the chain must have its path.
+    """The correspondence between a step's training state and a checkpoint.
 
     Attributes:
-      pairs: The step's methods, each with the saved one from which it goes on.
-      replaced: The saved methods that the step lacks.
-      saved_methods: The paths of all saved methods.
-      is_described: Whether the checkpoint has recorded its methods.
-      residuals: The paths of the state's residuals.
-      sources: The source of each leaf that is read.
-      moments: Adam's moments, if they pass to or from a method.
-      initial: The leaves that start from their initial values.
-      new_parts: The transformations that have only such leaves.
-      unused: The saved leaves of the chain that nothing takes.
-      model_weight: The saved leaf with each worker's weight in the mean of the models, if any.
+      pairs: The step's methods, each with the saved method from which it resumes.
+      replaced: The saved methods that the step no longer has.
+      saved_methods: The state paths of all saved methods.
+      is_described: Whether the checkpoint contains descriptions of its methods.
+      residuals: The paths of the state's error feedback residuals.
+      sources: The saved source of each leaf that is read.
+      moments: The transfer of moments between variants of Adam, if any.
+      initial: The paths of the leaves that are initialized instead of restored.
+      new_entries: The transformation states whose leaves are all initialized.
+      unused: The paths of the saved optimizer leaves that are discarded.
+      model_weight: The path of the saved per-worker weights for averaging the models, if any.
 
     Raises:
       CheckpointMismatch: the checkpoint belongs to another model.
@@ -57,19 +63,19 @@ class StateMatch:
         self.residuals = residual_paths(abstract)
         self._metadata, self._wanted = metadata, wanted
         reset = conversion.find_reset_leaves(metadata, self.residuals, policy)
-        parts = chain.list_entries(abstract.opt_state, abstract.params)
+        entries = chain.list_entries(abstract.opt_state, abstract.params)
 
-        found = methods.match_fields(self.pairs, saved, parts, self._matcher)
-        # The saved leaves that must be found under their own paths.
+        found = methods.match_fields(self.pairs, saved, entries, self._matcher)
+        # These saved leaves must have the same paths in the new state.
         fixed = [
             x for x in self._unmatched_saved_paths(found) if not is_below(x, self.saved_methods)
         ]
         if self._has_chain_changed(fixed, found):
-            found |= self._match_by_entry(parts, found)
+            found |= self._match_by_entry(entries, found)
             fixed = [path for path in fixed if not chain.in_opt_state(path)]
         found |= self._match_by_path(fixed, {*found, *reset}, reset)
         self.moments = moments.find_moment_transfer(
-            [part for part in parts if not any(map(found.get, part.leaves))],
+            [entry for entry in entries if not any(map(found.get, entry.leaves))],
             [x.current for x in self.pairs if x.saved is None],
             self.replaced,
             self._unmatched_saved_paths(found),
@@ -83,46 +89,48 @@ class StateMatch:
             if chain.in_opt_state(x) and x not in reset
         ]
         self.initial = {path for path, x in found.items() if x is None} - reset
-        self.new_entries = [x for x in parts if x.fields and self.initial.issuperset(x.leaves)]
+        self.new_entries = [x for x in entries if x.fields and self.initial.issuperset(x.leaves)]
         self.sources = {path: x for path, x in found.items() if x and path not in reset}
         self.sources |= self._find_merged_param_sources()
 
     @property
     def saved_workers(self) -> int | None:
-        """The number of workers that have saved the checkpoint, if it says or shows that."""
+        """The number of workers that saved the checkpoint, or None if it cannot be inferred."""
         if self.is_described:
             return int(self._metadata["methods"]["workers"])
         if counts := [x.saved.workers for x in self.sources.values() if x.saved.workers]:
             return max(counts)
         # Only a single worker saves its residuals and slices without a worker dim.
-        gained = (
+        gained_worker_dim = (
             x.is_redistributed and (path in self.residuals or x.target.sliced_dim is not None)
             for path, x in self.sources.items()
         )
-        return 1 if any(gained) else None
+        return 1 if any(gained_worker_dim) else None
 
     def _unmatched_saved_paths(self, found: SourceMap) -> list[str]:
-        """The saved leaves that are not among these sources."""
+        """Returns the paths of the saved leaves that no source uses yet."""
         taken = {source.path for source in found.values() if source}
         return [path for path in self._metadata["leaves"] if path not in taken]
 
     def _has_chain_changed(self, fixed: Collection[str], found: SourceMap) -> bool:
         differing = set(fixed) ^ (self._wanted.keys() - found.keys())
-        # Residuals and logs come and go with the workers and the codec.
+        # Which residuals and branch metrics exist depends on the worker count and the codec.
         differing -= {*self.residuals, *self._metadata.get("residuals", ())}
         return any(chain.in_opt_state(x) and not conversion.is_branch_metric(x) for x in differing)
 
     def _match_by_entry(self, entries: Collection[chain.ChainEntry], found: SourceMap) -> SourceMap:
-        """The rest of a chain that has changed."""
-        free = [part for part in entries if found.keys().isdisjoint(part.leaves)]
-        left = list(filter(chain.in_opt_state, self._unmatched_saved_paths(found)))
-        moved = chain.match_entries(free, left, self._matcher.find_source, self.saved_methods)
+        """Matches the remaining optimizer leaves by the structure of each entry."""
+        unmatched = [entry for entry in entries if found.keys().isdisjoint(entry.leaves)]
+        available = list(filter(chain.in_opt_state, self._unmatched_saved_paths(found)))
+        moved = chain.match_entries(
+            unmatched, available, self._matcher.find_source, self.saved_methods
+        )
         return {x: moved.get(x) for x in self._wanted if chain.in_opt_state(x) and x not in found}
 
     def _match_by_path(
         self, fixed: Collection[str], decided: set[str], reset: set[str]
     ) -> SourceMap:
-        """All other leaves; raises ``CheckpointMismatch`` if one is left over on either side."""
+        """Matches the remaining leaves by path. Raises ``CheckpointMismatch`` on any leftovers."""
         rest = drop_paths(self._wanted, decided)
         same: SourceMap = {x: source for x in rest if (source := self._matcher.find_source(x, x))}
         saved = {x: self._metadata["leaves"][x] for x in fixed if x not in same and x not in reset}
@@ -133,12 +141,15 @@ class StateMatch:
         return same
 
     def _find_merged_param_sources(self) -> dict[str, LeafSource]:
-        """The parameters' sources, if the method that has joined the workers' models is gone."""
-        found: dict[str, LeafSource] = {}
+        """Returns new sources for the parameters if the method that merged them was removed.
+
+        The parameters then start from the model that the method stored, or else the workers' mean.
+        """
+        sources: dict[str, LeafSource] = {}
         if any(method.exchanges == "weights" for method in self.replaced):
             params = (path for path in self.sources if is_below(path, ["params"]))
-            found = {path: self.sources[path]._replace(force_mean=True) for path in params}
+            sources = {path: self.sources[path]._replace(force_mean=True) for path in params}
         for path, result in find_saved_result_paths(self._metadata).items():
             if result in self.unused and (source := self._matcher.find_source(path, result)):
-                found[path] = source
-        return found
+                sources[path] = source
+        return sources

@@ -1,4 +1,4 @@
-"""Turns what a caller wants to restore into a tree whose leaves all have shardings.
+"""Converts the target of ``Checkpointer.restore`` to a pytree whose leaves all have shardings.
 
 The caller passes arrays, their shapes, or a function that creates them. Each may hold NNX objects.
 """
@@ -22,7 +22,7 @@ from jdml.sharding.place import init, init_shapes
 
 @dataclasses.dataclass(frozen=True)
 class RestoreTarget:
-    """The arguments of ``Checkpointer.restore`` that say which arrays to read, and to where."""
+    """The arguments of ``Checkpointer.restore`` that define the arrays and their shardings."""
 
     given: PyTree | Callable[[], PyTree]
     mesh: Mesh | Sizes | None
@@ -40,7 +40,7 @@ class RestoreTarget:
         return callable(self.given) and jax.tree_util.all_leaves([self.given])
 
     def check_has_values(self) -> None:
-        """Raises ``ValueError`` if a first start would have only shapes to begin with."""
+        """Raises ``ValueError`` if the target is abstract, and so cannot initialize a new run."""
         for path, leaf in leaves_with_paths(self.given):
             if isinstance(leaf, jax.ShapeDtypeStruct):
                 raise ValueError(
@@ -49,13 +49,13 @@ class RestoreTarget:
                 )
 
     def initial_state(self) -> PyTree:
-        """The state with which a run starts if it has no checkpoint."""
+        """Returns the state with which a run starts if it has no checkpoint."""
         if self.mesh is not None:
             return self._on_mesh(init, self.mesh)
         return self.given() if self.is_function else self.given
 
     def shapes(self) -> PyTree:
-        """A tree with the shapes and dtypes of the state; nothing is allocated."""
+        """Returns a tree with the shapes and dtypes of the state; nothing is allocated."""
         if self.mesh is not None:
             return self._on_mesh(init_shapes, self.mesh)
         with nnx.use_eager_sharding(False):
@@ -72,7 +72,7 @@ class RestoreTarget:
 
 
 def with_shardings(tree: PyTree) -> PyTree:
-    """The tree, with a sharding for each leaf that has no devices of its own.
+    """Returns the tree with a default sharding for leaves that are not committed to devices.
 
     Numbers and arrays that were never placed, such as ``nnx.Rngs(0)`` beside a sharded model, are
     replicated on the mesh of the others. If no leaf was placed, all go to the first device.
@@ -84,19 +84,23 @@ def with_shardings(tree: PyTree) -> PyTree:
     if isinstance(sharding, NamedSharding):
         sharding = NamedSharding(sharding.mesh, P())
 
-    def completed(x: Any) -> Any:
+    def add_sharding(x: Any) -> Any:
         if _is_placed(x):
             return x
         if isinstance(x, jax.ShapeDtypeStruct):
-            # Among sharded shapes it is more likely a mistake, and may be too large to replicate.
+            # If other leaves are sharded, a missing sharding is probably a mistake, and the array
+            # may be too large to replicate. It is rejected later.
             return x if placed else x.update(sharding=sharding)
         return jax.ShapeDtypeStruct(np.shape(x), jax.typeof(x).dtype, sharding=sharding)
 
-    return jax.tree.unflatten(treedef, map(completed, leaves))
+    return jax.tree.unflatten(treedef, map(add_sharding, leaves))
 
 
 def _on_real_devices(x: Any) -> Any:
-    """``eval_shape`` inside ``jax.set_mesh`` gives shardings that name the axes, but no devices."""
+    """Replaces a leaf's abstract mesh by the current mesh, or drops its sharding if they differ.
+
+    ``eval_shape`` inside ``jax.set_mesh`` returns shardings with axis names but no devices.
+    """
     sharding = getattr(x, "sharding", None)
     if not isinstance(sharding, NamedSharding) or isinstance(sharding.mesh, Mesh):
         return x
@@ -107,10 +111,12 @@ def _on_real_devices(x: Any) -> Any:
 
 
 def _is_placed(x: Any) -> bool:
-    """JAX moves an uncommitted array of one device to wherever it is used."""
+    """Returns whether a leaf has a sharding, and is not an uncommitted single-device array."""
     sharding = getattr(x, "sharding", None)
-    is_free = isinstance(sharding, SingleDeviceSharding) and not getattr(x, "committed", True)
-    return isinstance(sharding, Sharding) and not is_free
+    is_uncommitted = isinstance(sharding, SingleDeviceSharding) and not getattr(
+        x, "committed", True
+    )
+    return isinstance(sharding, Sharding) and not is_uncommitted
 
 
 def with_shared_variables(restored: PyTree, like: PyTree) -> PyTree:

@@ -1,7 +1,12 @@
-"""How a leaf is divided among the workers, in a checkpoint and in the state that reads it.
+"""Infers how a leaf is distributed over workers, to decide if a saved leaf can restore it.
 
-All workers share a leaf, or each has its own value, or each has a slice, as in a parameter server.
-A saved leaf can fill one of the state if both stand for whole arrays of the same shape.
+With K data-parallel workers, an array of logical shape ``[m, n]`` has one of three layouts:
+
+- ``[m, n]``: all workers share it;
+- ``[K, m, n]``: each worker has a separate value, along a leading *worker dim*;
+- ``[K, m / K, n]``: each worker holds a slice (here of dim 0), as in a parameter server.
+
+A saved leaf can restore a leaf of the state if their logical shapes are equal.
 """
 
 from collections.abc import Collection, Mapping
@@ -15,11 +20,11 @@ Shape = tuple[int, ...]
 
 
 class WorkerLayout(NamedTuple):
-    """The division of one leaf.
+    """The distribution of one leaf over the workers.
 
     Attributes:
-      workers: The size of its worker dim; None if it has none.
-      cut: If the workers have slices, the dim of the whole array along which these are interleaved.
+      workers: The size of the worker dim, or None if there is none.
+      sliced_dim: If workers hold slices, the logical dim along which the slices are interleaved.
     """
 
     workers: int | None = None
@@ -27,12 +32,12 @@ class WorkerLayout(NamedTuple):
 
 
 class LeafSource(NamedTuple):
-    """The saved leaf that fills a leaf of the state.
+    """The saved leaf from which a leaf of the state is restored.
 
     Attributes:
       path: Its path in the checkpoint.
-      saved, given: Its division there, and in the state.
-      merges: Whether each worker gets the mean even if the two divisions are equal.
+      saved, target: The layouts in the checkpoint and in the state.
+      force_mean: Whether each worker gets the mean even if the two layouts are equal.
     """
 
     path: str
@@ -42,17 +47,18 @@ class LeafSource(NamedTuple):
 
     @property
     def is_redistributed(self) -> bool:
-        """Whether the workers get other arrays than they have saved."""
+        """Whether the saved values must be averaged, copied or resliced across workers."""
         return self.saved != self.target or (self.force_mean and self.saved.workers is not None)
 
 
 class LeafMatcher:
-    """Compares the leaves of a whole training state with those of a checkpoint.
+    """A compatibility check between the leaves of a training state and of a checkpoint.
 
     Args:
-      about: The checkpoint's record.
-      step: The step that trains the state.
-      saved_slices, slices: The paths below which the workers may have slices, then and now.
+      metadata: The checkpoint's metadata record.
+      step: The training step, which provides the abstract state.
+      saved_slices, slices: The paths of the subtrees that may be sliced, in the checkpoint and in
+        the state.
     """
 
     def __init__(
@@ -69,22 +75,30 @@ class LeafMatcher:
         self._saved_slices, self._slices = saved_slices, slices
 
     def find_source(self, path: str, saved_path: str) -> LeafSource | None:
-        """How this saved leaf fills this leaf of the state; None if it cannot."""
-        if (kind := self._saved.get(saved_path)) is None:
+        """Returns how to restore ``path`` from ``saved_path``, or None if they are incompatible."""
+        if (info := self._saved.get(saved_path)) is None:
             return None
-        dtypes = {kind["dtype"], str(self._wanted[path].dtype)}
+        dtypes = {info["dtype"], str(self._wanted[path].dtype)}
         may_cast = saved_path.startswith("opt_state") and all("float" in name for name in dtypes)
-        given, whole = self._get_target_layout(path)
-        saved = _infer_layout(tuple(kind["shape"]), whole, is_below(saved_path, self._saved_slices))
+        target, full_shape = self._get_target_layout(path)
+        saved = _infer_layout(
+            tuple(info["shape"]), full_shape, is_below(saved_path, self._saved_slices)
+        )
         if saved is None or (len(dtypes) > 1 and not may_cast):
             return None
         had_worker_dim = saved_path in self._saved_per_worker or (
             not self._lists_per_worker and path in self._per_worker
         )
-        return LeafSource(saved_path, saved, given) if had_worker_dim or not saved.workers else None
+        return (
+            LeafSource(saved_path, saved, target) if had_worker_dim or not saved.workers else None
+        )
 
     def split_param_path(self, path: str) -> tuple[str, str | None]:
-        """A path in two parts, of which the second is the longest path of a parameter, if any."""
+        """Splits a path into a prefix and the parameter that its longest matching suffix names.
+
+        For example, ``opt_state/0/mu/w`` gives ``("opt_state/0/mu", "params/w")``. The result is
+        ``(path, None)`` if no suffix names a parameter.
+        """
         names = path.split("/")
         for i in range(1, len(names) + 1):
             if (parameter := "/".join(["params", *names[i:]])) in self._wanted:
@@ -92,42 +106,45 @@ class LeafMatcher:
         return path, None
 
     def _get_target_layout(self, path: str) -> tuple[WorkerLayout, Shape]:
-        """The division of a leaf of the state, and the shape of the array for which it stands."""
+        """Returns the layout and the logical shape of a leaf of the state."""
         shape = tuple(self._wanted[path].shape)
         if path not in self._per_worker:
             return WorkerLayout(), shape
         if is_below(path, self._slices) and (parameter := self.split_param_path(path)[1]):
-            whole = self._get_target_layout(parameter)[1]
-            if division := _infer_layout(shape, whole, may_be_sliced=True):
-                return division, whole
+            full_shape = self._get_target_layout(parameter)[1]
+            if layout := _infer_layout(shape, full_shape, may_be_sliced=True):
+                return layout, full_shape
         return WorkerLayout(shape[0]), shape[1:]
 
 
 def _infer_layout(shape: Shape, full_shape: Shape, may_be_sliced: bool) -> WorkerLayout | None:
-    """The division with which a leaf of this shape stands for an array of the shape ``whole``."""
+    """Returns the layout that stores the logical ``full_shape`` as ``shape``, or None."""
     if shape == full_shape:
         return WorkerLayout()
     if len(shape) != len(full_shape) + 1:
         return None
-    workers, own = shape[0], shape[1:]
-    if own == full_shape:
+    workers, local = shape[0], shape[1:]
+    if local == full_shape:
         return WorkerLayout(workers)
-    for dim in range(len(own) if may_be_sliced else 0):
-        if (*own[:dim], own[dim] * workers, *own[dim + 1 :]) == full_shape:
+    for dim in range(len(local) if may_be_sliced else 0):
+        if (*local[:dim], local[dim] * workers, *local[dim + 1 :]) == full_shape:
             return WorkerLayout(workers, dim)
     return None
 
 
 def guess_source(path: str, saved: Json, wanted: Mapping[str, Any]) -> LeafSource | None:
-    """The source of a leaf in a tree that has no step to say which dims are worker dims."""
+    """Guesses a leaf's source from shapes alone, for a pytree whose worker dims are unknown."""
     if path not in saved or saved[path]["dtype"] != str(wanted[path].dtype):
         return None
     old, new = tuple(saved[path]["shape"]), tuple(wanted[path].shape)
     if old == new:
         return LeafSource(path)
     if len(old) == len(new) and old[1:] == new[1:]:
-        one_each = wanted[path].sharding.shard_shape(new)[0] == 1  # or dim 0 is no worker dim
-        return LeafSource(path, WorkerLayout(old[0]), WorkerLayout(new[0])) if one_each else None
+        # A worker dim has one entry per shard.
+        is_worker_dim = wanted[path].sharding.shard_shape(new)[0] == 1
+        return (
+            LeafSource(path, WorkerLayout(old[0]), WorkerLayout(new[0])) if is_worker_dim else None
+        )
     if old[1:] == new:  # a single worker's leaf may lack the worker dim
         return LeafSource(path, saved=WorkerLayout(old[0]))
     if old == new[1:]:
@@ -136,5 +153,5 @@ def guess_source(path: str, saved: Json, wanted: Mapping[str, Any]) -> LeafSourc
 
 
 def is_below(path: str, prefixes: Collection[str]) -> bool:
-    """Whether a path is one of ``tops``, or lies below one."""
-    return f"{path}/".startswith(tuple(f"{top}/" for top in prefixes))
+    """Returns whether ``path`` is one of ``prefixes`` or a descendant of one."""
+    return f"{path}/".startswith(tuple(f"{prefix}/" for prefix in prefixes))

@@ -1,4 +1,4 @@
-"""Two processes whose steps run in groups; ``test_groups.py`` starts it.
+"""Two processes whose steps run in groups; ``test_call_groups.py`` starts it.
 
 Each check compares runs whose groups have different sizes, and runs in both processes.
 """

@@ -277,7 +277,7 @@ def test_the_positions_of_two_processes_in_one(same_batches, if_resharded, expec
     [
         ([{"x": [[1, 2], [3]]}], "'x' has rows of different lengths"),
         ([{"x": [1], "image": [object()]}], "holds objects"),
-        ([np.ones(8), *[np.ones(4)] * 3], "4 rows after batches of 8"),
+        ([np.ones(8), *[np.ones(4)] * 3], "4 examples after batches of 8"),
     ],
 )
 def test_batches_that_no_step_can_take_are_named(batches, message):

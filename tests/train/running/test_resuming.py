@@ -114,7 +114,7 @@ def test_a_trainer_converts_a_masked_method_on_sharded_weights(tmp_path, capsys)
     resumed = trainer(2, 2)
     resumed.restore(tmp_path / "run")
     said = " ".join(capsys.readouterr().out.split())
-    assert "sparse_loco goes on with changes: delay from 0 to 2" in said
+    assert "sparse_loco resumes with changes: delay from 0 to 2" in said
     resumed.save(tmp_path / "converted")
     saved = Checkpointer(tmp_path / "converted/checkpoints", read_only=True).restore(None).state
     leaving, anchor = (saved[f"opt_state/1/inner_state/{x}/w"] for x in ("leaving", "anchor"))

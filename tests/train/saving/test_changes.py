@@ -29,7 +29,7 @@ class Weights(NamedTuple):
 
 
 def matched(before, after, params):
-    """The source of each leaf, the names of the new parts, and the leaves that are not used."""
+    """The source of each leaf, the names of the new entries, and the leaves that are not used."""
     old, new = (jax.eval_shape(tx.init, params) for tx in (before, after))
     saved, wanted = (leaves.by_path({"opt_state": x}) for x in (old, new))
 
@@ -113,13 +113,13 @@ def test_other_frozen_weights_initial_weights_and_keys_are_named(tmp_path):
     with pytest.warns(UserWarning, match="other values of the frozen weights 'params/backbone'"):
         head, said = train(tmp_path, 1, optax.sgd(1.0), backbone=2, head=5, key=1)
     assert head == 1
-    assert "overrules the initial weights, changed since the last start in 'params/head'" in said
-    assert "random key overrules" in said
+    assert "overrides the initial weights, changed since the last start in 'params/head'" in said
+    assert "random key overrides" in said
     with pytest.raises(
         ValueError, match="backbone' frozen, now trained, and 'params/head' trained"
     ):
         train(tmp_path, 2, optax.sgd(1.0), frozen="head")
-    assert "overrules num_steps=0" in train(tmp_path, 0, optax.sgd(1.0))[1]
+    assert "overrides num_steps=0" in train(tmp_path, 0, optax.sgd(1.0))[1]
 
 
 @pytest.mark.slow
@@ -153,7 +153,7 @@ def test_a_hyperparameter_follows_the_script_only_when_that_changes(tmp_path):
     file.write_text(json.dumps(record.seal(about)))
     head, said = train(tmp_path, 4, CLIP, injected(optax.sgd)(4.0))
     assert head == 2
-    assert "the checkpoint's 0.25 overrules the initial value 4" in said
+    assert "the checkpoint's 0.25 overrides the initial value 4" in said
 
 
 @pytest.mark.slow
@@ -164,4 +164,4 @@ def test_workers_with_models_of_their_own_keep_their_state(tmp_path):
     head, said = train(tmp_path, 4, CLIP, optax.trace(0.0), *rest, local=True, scale=4.0)
     assert head == near(whole)
     assert "TraceState starts from its initial state" in said
-    assert "the checkpoint's 2 overrules the initial value 4 of 'opt_state/loss_scale'" in said
+    assert "the checkpoint's 2 overrides the initial value 4 of 'opt_state/loss_scale'" in said

@@ -44,19 +44,19 @@ def failing(monkeypatch, *contents):
 
 @pytest.mark.parametrize("contents", [["the winner\n1 1\n"], [None, "the winner\n1 1\n"]])
 def test_the_loser_names_the_winner(files, monkeypatch, contents):
-    assert failing(monkeypatch, *contents).take("the loser") == "the winner"
+    assert failing(monkeypatch, *contents).acquire("the loser") == "the winner"
 
 
 def test_a_write_whose_answer_is_lost_has_won(files, monkeypatch):
     mine = failing(monkeypatch, "mine")
-    assert mine.take("me") is None
+    assert mine.acquire("me") is None
     mine.close()
     assert not files.exists("/lease")
 
 
 def test_an_error_without_a_winner_is_raised(files, monkeypatch):
     with pytest.raises(OSError, match="pre-conditions"):
-        failing(monkeypatch, None, None, None).take("me")
+        failing(monkeypatch, None, None, None).acquire("me")
 
 
 def test_the_mark_of_a_successor_is_not_removed(files):
@@ -111,7 +111,7 @@ def test_an_owner_is_watched_unless_it_has_ended_here(files, monkeypatch, ended,
 TAKE = """
 import runpy, sys
 BucketLease = runpy.run_path(sys.argv[1])["BucketLease"]  # without JAX
-print(BucketLease(sys.argv[2]).take("the second"))
+print(BucketLease(sys.argv[2]).acquire("the second"))
 """
 
 

@@ -212,7 +212,7 @@ from jdml.runtime.hosts import initialize
 from jdml.train import Checkpointer
 from jdml.train.saving import folder
 
-folder.SECONDS = 0.0
+folder.VISIBILITY_TIMEOUT = 0.0
 rank = initialize().process_id
 with Checkpointer(f"{sys.argv[1]}/of-host-{rank}") as checkpointer:
     checkpointer.claim()

@@ -1,4 +1,4 @@
-"""A loop of one's own restores onto a function, shapes or a state, and has a first start."""
+"""A custom loop restores onto a function, shapes or a state, or starts without a checkpoint."""
 
 import subprocess
 import sys

@@ -168,7 +168,7 @@ def test_the_workers_own_models_are_averaged_for_a_state_that_knows_its_step(tmp
         init, other, params = build({"data": 2}, make_tx=local)
         with pytest.raises(ValueError, match=r"(?s)4 workers, but this run has 2.*init_state.abs"):
             checkpointer.restore(init(params, 0))
-        with pytest.warns(UserWarning, match="workers changes from 4 to 2; each goes on from the"):
+        with pytest.warns(UserWarning, match="workers changes from 4 to 2; each resumes from the"):
             restored = checkpointer.restore(init.abstract(params)).state
     for new, old in zip(*map(jax.tree.leaves, (restored.params, state.params)), strict=True):
         np.testing.assert_allclose(new[1], np.mean(old, 0), atol=1e-6)
