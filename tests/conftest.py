@@ -257,4 +257,4 @@ def like_a_script_of_its_own():
     """A run that one test has stopped must not end the next test's ``fit``."""
     yield
     if stopped := sys.modules.get("jdml.trainer.fit.stopped"):
-        stopped._unnoticed.clear()
+        stopped._unacknowledged.clear()
