@@ -1,17 +1,17 @@
-"""The Trainer, which runs a program for one device on all devices.
+"""The Trainer, which runs a single-device training program on all devices.
 
 Create a :class:`Trainer` from a model, a loss, an optimizer and a batch, and call its ``fit``.
-Without a Trainer, :func:`load` reads weights into a model. ``import jdml`` gives both names.
+:func:`load` reads weights into a model without a Trainer. ``import jdml`` provides both names.
 """
 
 # Reading order:
-# - trainer, options, arguments: the class, and what the user has given;
+# - trainer, options, arguments: the class and its validated arguments;
 # - task: the user's model, loss and optimizer, as pure functions and shapes;
-# - choose: from the task to a StepPlan; lines and explain render it;
-# - build: from the task and its plan to a compiled step;
-# - state: the one training state;
-# - fit, inference: runs; evaluations and predictions;
-# - weights: the first weights, exports and loading;
+# - planning: chooses a StepPlan for the task; plan_messages and explain describe it;
+# - compilation: builds the training step from the task and its plan;
+# - state: owns the weights and the optimizer state;
+# - fit, inference: training runs; evaluation and prediction;
+# - weights: initialization, export and loading;
 # - debug: verify and find_nan.
 
 from jdml.trainer.debug.nans import NanReport

@@ -1,4 +1,7 @@
-"""Checks the arguments of a ``Trainer``."""
+"""Validates the arguments of ``Trainer`` and its methods, so that mistakes fail early.
+
+The constructor's keyword options are validated separately, in :mod:`.options`.
+"""
 
 import difflib
 import itertools
@@ -22,31 +25,37 @@ _SET_BY_FIT = {
     "evaluate": "pass validation= or on_evaluation=",
     "model_state": "leave it out",
 }
+"""Options of ``jdml.train.run`` that ``fit`` sets itself, each with advice for the user."""
 
 
 def check_keywords(name: str, keywords: Iterable[str], known: Collection[str]) -> None:
-    """Raises Python's ``TypeError`` for a keyword that a function lacks, with the nearest one."""
+    """Raises ``TypeError`` for an unknown keyword argument, suggesting the closest known one."""
     for keyword in (x for x in keywords if x not in known):
-        near = "".join(f"; did you mean {x}?" for x in difflib.get_close_matches(keyword, known, 1))
-        raise TypeError(f"{name}() got an unexpected keyword argument {keyword!r}{near}")
+        suggestion = "".join(
+            f"; did you mean {x}?" for x in difflib.get_close_matches(keyword, known, 1)
+        )
+        raise TypeError(f"{name}() got an unexpected keyword argument {keyword!r}{suggestion}")
 
 
 def warn_of_tied_weights(
     frozen: FrozenSelector, params: PyTree, shared: Sequence[Sequence[str]]
 ) -> None:
-    """Warns of a weight that is trained, although ``frozen`` names one of its other paths."""
+    """Warns if ``frozen`` matches only an alias of a tied weight, which is therefore trained.
+
+    ``shared`` lists all paths of each tied module or variable. Only the first is in ``params``.
+    """
     is_frozen = re.compile(frozen).search if isinstance(frozen, str) else frozen
     for (path, _), (first, *others) in itertools.product(leaves_with_paths(params), shared):
         if f"{path}/".startswith(f"{first}/") and not is_frozen(path):
             for alias in filter(is_frozen, (x + path.removeprefix(first) for x in others)):
                 warn_once_per_job(
-                    f"Trainer: frozen= names {alias}, but that weight goes by its first path, "
-                    f"{path}, and is trained. To freeze it, name that path too."
+                    f"Trainer: frozen= names {alias}, but that weight is matched by its first "
+                    f"path, {path}, and is trained. To freeze it, name that path too."
                 )
 
 
 def check_weights(unfrozen: PyTree) -> None:
-    """Refuses parameters that a step cannot train."""
+    """Raises ``ValueError`` if any unfrozen parameter is complex, or if none is a float."""
     dtypes = {path: x.dtype for path, x in leaves_with_paths(unfrozen)}
     if paths := [path for path, x in dtypes.items() if jnp.issubdtype(x, jnp.complexfloating)]:
         raise ValueError(
@@ -61,7 +70,7 @@ def check_weights(unfrozen: PyTree) -> None:
 def check_fit_arguments(
     options: Mapping[str, Any], validation: Any, on_evaluation: Any, patience: Any, island: Any
 ) -> None:
-    """Refuses the arguments of ``fit`` that ``run`` would not, or only later."""
+    """Rejects invalid arguments of ``fit`` that ``jdml.train.run`` would detect late or never."""
     for name, remedy in _SET_BY_FIT.items():
         if name in options:
             raise ValueError(f"fit: the Trainer sets {name}= itself; {remedy}.")
@@ -78,10 +87,10 @@ def check_fit_arguments(
                 f"fit: {name}= needs validation=, the batches that are evaluated, or a function "
                 "on_evaluation=."
             )
-    for name, least in (("eval_every", 0), ("save_every", 0), ("keep", 1)):
-        check_int("fit", name, options.get(name, 1), least)
+    for name, minimum in (("eval_every", 0), ("save_every", 0), ("keep", 1)):
+        check_int("fit", name, options.get(name, 1), minimum)
     if island is not None:
-        from jdml.islands import Island  # which only a run with islands imports
+        from jdml.islands import Island  # Imported lazily, as most runs do not need it.
 
         if not isinstance(island, Island):
             refuse("fit", "island", island, "jdml.islands.Island(store, name)")
@@ -92,7 +101,7 @@ def check_fit_arguments(
 
 
 def as_folder(caller: str, folder: Any) -> Path:
-    """A path on a disk or in a bucket."""
+    """Converts a folder argument to a local or cloud storage path."""
     if not isinstance(folder, str | os.PathLike):
         refuse(caller, "folder", folder, "a path, such as 'runs/mine'")
     return storage.as_path(folder)

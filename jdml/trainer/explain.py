@@ -1,4 +1,8 @@
-"""What a ``Trainer`` says about its choices and its run."""
+"""Builds the report of ``Trainer.explain`` and the loss plot of ``Trainer.fit``.
+
+The report lists the decisions in the step's plan (mesh, rewrites, memory policy), the communication
+between workers, and the sharding of each weight.
+"""
 
 import dataclasses
 from pathlib import Path
@@ -23,7 +27,7 @@ from jdml.trainer.planning.one_message import describe_one_message
 from jdml.trainer.state.lineage import best_record
 
 _MAX_PLOTTED_METRICS = 4
-"""So many metrics get a panel below that of the loss."""
+"""The maximum number of metrics that get a panel below the loss."""
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -48,51 +52,53 @@ class Report:
 
 
 def explain(planned: BuiltStep) -> Report:
-    """The report on the chosen step."""
+    """Returns the report for a fully planned step."""
     task, plan = planned.task, planned.plan
-    more = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
-    more += _describe_worker_traffic(planned) if planned.num_sharing_workers > 1 else []
-    more += describe_one_message(planned)
+    details = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
+    details += _describe_worker_traffic(planned) if planned.num_sharing_workers > 1 else []
+    details += describe_one_message(planned)
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
-    more.append(f"{trained:,} of {total:,} parameters are trained")
-    more += _describe_compiler_options(planned)
+    details.append(f"{trained:,} of {total:,} parameters are trained")
+    details += _describe_compiler_options(planned)
     specs = plan.specs.value
     if plan.stages.value is not None:
         specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
-        more.append("the table counts all layers, as without stages; a device has only its share")
+        details.append(
+            "the table counts all layers, as without stages; a device has only its share"
+        )
     table = explain_specs(
         task.loss, task.params, task.batch, planned.mesh, specs, **task.loss_keywords
     )
-    return Report((*describe_layout(planned), *more, *describe_step(plan)), table)
+    return Report((*describe_layout(planned), *details, *describe_step(plan)), table)
 
 
 def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
-    """What workers that share a loss send each other before their optimizer, and so exactly."""
+    """Describes what workers with a shared loss send, including gradients that bypass the codec."""
     lowered, lines = planned.lower(), []
     if exact := planned.step.program.loss.exact_gradients:
         lines.append(
             f"the workers sum the gradients of {abridged(exact, 8)} exactly, wholly or in part, "
             "before the optimizer and its codec get them"
         )
-    # A program for devices that are only described may take minutes, or have no compiler.
+    # Compiling for devices that are not attached may take minutes, or may be impossible.
     if planned.task.options.has_attached_devices:
         planned.check_hosts()
         sent = measure_worker_traffic(lowered.compile(), planned.step.program.config)
         lines.append(
-            f"in a step, a device sends up to {format_bytes(sent.chain_bytes)} over {WORKERS!r} for "
-            "the optimizer"
+            f"in a step, a device sends up to {format_bytes(sent.chain_bytes)} over {WORKERS!r} "
+            "for the optimizer"
         )
         if sent.loss_bytes:
             lines[-1] += (
-                f", and about {format_bytes(sent.loss_bytes)} for the loss: its statistics, metrics, "
-                "gathered samples and exact gradients"
+                f", and about {format_bytes(sent.loss_bytes)} for the loss: its statistics, "
+                "metrics, gathered samples and exact gradients"
             )
     return lines
 
 
 def _describe_compiler_options(planned: BuiltStep) -> list[str]:
-    """The options for overlap that the compiler gets, and all that it rejects."""
+    """Lists the XLA options for overlapping collectives, and all options that XLA rejected."""
     with planned.compile_context():
         options = planned.step.compiler_options
         passed, overlap = options.passed, overlap_options(planned.mesh)
@@ -105,12 +111,12 @@ def plot_losses(result: RunResult, folder: Path) -> None:
     """Writes ``loss.png``: the loss, the metric of ``best=``, and other validation metrics."""
     if not result.rows:
         return
-    last = {name: x for row in result.rows for name, x in row.items() if x is not None}
+    last_values = {name: x for record in result.rows for name, x in record.items() if x is not None}
     names = [
         *(best_record(folder).get("metrics") or ()),
-        *(x for x in last if x.startswith("val_")),
+        *(x for x in last_values if x.startswith("val_")),
     ]
-    scalars = [x for x in dict.fromkeys(names) if isinstance(last.get(x), int | float)]
+    scalars = [x for x in dict.fromkeys(names) if isinstance(last_values.get(x), int | float)]
     plot_runs(
         {"": result.rows},
         folder / "loss.png",

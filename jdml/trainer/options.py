@@ -1,4 +1,7 @@
-"""What the user has chosen: the keywords of ``Trainer``, as one checked value."""
+"""The keyword arguments of ``Trainer``, validated and collected in one dataclass.
+
+Only checks that are independent of the model are made here. The rest follow during planning.
+"""
 
 import dataclasses
 import math
@@ -33,18 +36,18 @@ MeshSizes = Mapping[str, int | Literal["auto"]]
 OptimizerPaths = Literal["auto", "short", "full"]
 
 _DEFAULT_COMPILER_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo_passes")
-"""The names in ``overlap_options`` and ``remat_options``, on any platform."""
+"""The XLA options that ``overlap_options`` and ``remat_options`` may set, on any platform."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class TrainerOptions:
-    """``Trainer`` describes the fields and has their defaults.
+    """The user's options. See ``Trainer`` for the meaning and the default of each field.
 
     Raises:
-      ValueError: an option is wrong, whatever the model is.
+      ValueError: an option is invalid, or two options are incompatible.
     """
 
-    # What is computed
+    # Training
     key: jax.Array | int
     frozen: FrozenSelector | None
     ema: float | None
@@ -56,7 +59,7 @@ class TrainerOptions:
     # The batch
     sample_dims: PyTree
     host_batch: HostBatch
-    # Where the arrays lie
+    # Mesh and sharding
     mesh: MeshSizes | Mesh | None
     devices: Sequence[Any] | None
     specs: PyTree
@@ -85,7 +88,7 @@ class TrainerOptions:
 
     @property
     def limits_memory(self) -> bool:
-        """Whether the Trainer has to estimate or to measure what its programs need."""
+        """Whether memory use is estimated or measured; ``memory=math.inf`` turns that off."""
         return self.memory != math.inf
 
     @property
@@ -95,22 +98,25 @@ class TrainerOptions:
 
     @property
     def plans_mesh(self) -> bool:
-        """Whether the size of some axis is left to the Trainer."""
+        """Whether the Trainer has to choose the size of at least one mesh axis."""
         sizes = self.mesh.values() if isinstance(self.mesh, Mapping) else ()
         return self.mesh is None or "auto" in sizes
 
     @property
     def has_attached_devices(self) -> bool:
-        """False for devices that are only described, such as those of ``gpu_devices``."""
+        """Whether the devices can run programs, unlike the compile-only ``gpu_devices``."""
         given = self.mesh.devices.flat if isinstance(self.mesh, Mesh) else self.devices or ()
         return set(given) <= set(jax.devices())
 
     def budget(self, devices: Sequence[Any]) -> MemoryBudget:
-        """The memory of each device; all processes ask, and the least ``memory=`` holds for all."""
-        is_shared = len({device.process_index for device in devices}) > 1
-        memories = all_gather(self.memory, "reading memory=") if is_shared else [self.memory]
-        least = min((x for x in memories if x is not None), default=None)
-        return get_memory_budget(devices) if least is None else MemoryBudget(least, least)
+        """Returns the memory budget per device. Every process must call this.
+
+        If the processes passed different values of ``memory=``, the smallest applies to all.
+        """
+        spans_processes = len({device.process_index for device in devices}) > 1
+        memories = all_gather(self.memory, "reading memory=") if spans_processes else [self.memory]
+        smallest = min((x for x in memories if x is not None), default=None)
+        return get_memory_budget(devices) if smallest is None else MemoryBudget(smallest, smallest)
 
     def _check_values(self) -> None:
         choices = {
@@ -151,8 +157,8 @@ class TrainerOptions:
             )
         if self.privacy is not None and self.fsdp_codec is not None:
             raise ValueError(
-                "Trainer: fsdp_codec= does not work with privacy, whose bound on a row's influence "
-                "needs exact sums. Leave one of them out."
+                "Trainer: fsdp_codec= does not work with privacy, whose bound on an example's "
+                "influence needs exact sums. Leave one of them out."
             )
         if not self.limits_memory and (self.plans_mesh or self.remat in ("dots", "full")):
             raise ValueError(
@@ -169,13 +175,14 @@ class TrainerOptions:
 
 
 def get_dtype_name(given: Any) -> Any:
-    """``"bfloat16"`` for ``jnp.bfloat16``; what is no dtype stays."""
+    """Converts a dtype such as ``jnp.bfloat16`` to its name; returns other values unchanged."""
     return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
 
 
 def _check_compiler_options(given: Any) -> None:
     check_compiler_options("Trainer", given)
-    # The compiler never sees such a name, so it could not tell that it is misspelled.
+    # An option that is None never reaches the compiler, which therefore cannot report a typo in its
+    # name.
     for name, value in (given or {}).items():
         if value is None and name not in _DEFAULT_COMPILER_OPTIONS:
             raise ValueError(
@@ -190,8 +197,8 @@ def _check_frozen(frozen: Any) -> None:
         try:
             re.compile(frozen)
         except re.error as error:
-            refuse("Trainer", "frozen", frozen, expected, f"this one has a fault: {error}")
-    # NNX's filters can be called too, but not with a path alone.
+            refuse("Trainer", "frozen", frozen, expected, f"this one is invalid: {error}")
+    # NNX filters are callable too, but they do not accept a path alone.
     elif isinstance(frozen, type) or type(frozen).__module__ == nnx.filterlib.__name__:
         hint = "to train only adapters, pass jdml.train.all_but('lora')"
         refuse("Trainer", "frozen", frozen, expected, hint)

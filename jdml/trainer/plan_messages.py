@@ -1,4 +1,9 @@
-"""Renders a plan as sentences: those that a ``Trainer`` prints, and those of ``explain``."""
+"""Formats the decisions in a ``StepPlan`` as log messages.
+
+The Trainer logs them as planning proceeds: the layout in its constructor, then the rewrites and the
+memory policy before the first step. ``Trainer.explain`` shows all of them. Each decision carries
+ready-made sentences in its ``effects``, which this module selects and orders.
+"""
 
 import jax
 from jax.sharding import Mesh
@@ -10,22 +15,22 @@ from jdml.sharding.host_arrays import format_array_type
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.planning.mesh import describe_mesh
+from jdml.trainer.planning.mesh import format_mesh
 from jdml.trainer.task.task import Task
 
 
 def describe_layout(built: BuiltStep) -> list[str]:
-    """What the constructor prints: the mesh, its workers, notes on the task, and the stages."""
+    """Returns the constructor's messages: mesh, workers, notes on the task, and pipeline."""
     task, plan, mesh = built.task, built.plan, built.mesh
-    on_workers = [_describe_workers(task, mesh)] if task.has_workers else []
-    on_workers += [line for method in built.step.methods for line in method.description.notes]
-    on_mesh = f"mesh {describe_mesh(mesh)}" if mesh.size > 1 else describe_mesh(mesh)
-    on_mesh += f": {plan.mesh.reason}" if plan.mesh.reason else ""
-    return [on_mesh, *on_workers, *describe_rounds(task), *task.notes, *plan.stages.effects]
+    worker_lines = [_describe_workers(task, mesh)] if task.has_workers else []
+    worker_lines += [line for method in built.step.methods for line in method.description.notes]
+    mesh_line = f"mesh {format_mesh(mesh)}" if mesh.size > 1 else format_mesh(mesh)
+    mesh_line += f": {plan.mesh.reason}" if plan.mesh.reason else ""
+    return [mesh_line, *worker_lines, *describe_rounds(task), *task.notes, *plan.stages.effects]
 
 
 def describe_rounds(task: Task) -> list[str]:
-    """What ``local_steps="auto"`` has chosen, if the workers have rounds."""
+    """Reports whether ``local_steps="auto"`` lets workers skip communication between rounds."""
     if task.sync_reason is not None:
         return [f"the workers wait for each other in every step, because {task.sync_reason.value}"]
     if task.has_auto_local_steps:
@@ -49,25 +54,28 @@ def _describe_workers(task: Task, mesh: Mesh) -> str:
 
 
 def describe_rewrites(plan: StepPlan) -> list[str]:
-    """What is printed before the search for memory: split positions, and fused attention."""
+    """Returns the messages on sequence sharding and fused attention."""
     fused = _describe_attention(plan)[: len(plan.attention.value.report.replaced)]
     hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
     return [*plan.attention.effects, *plan.sequence.effects, *(line + hint for line in fused)]
 
 
 def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[str]:
-    """What is printed after it; of a step that obviously fits, only the micro-batches."""
+    """Returns the messages on the memory policy and on ``fsdp_codec``.
+
+    If the estimate alone shows that the step fits, only the policy's micro-batches are reported.
+    """
     lines = list(plan.accumulate.effects)
     if plan.memory is not None and budget is not None:
-        is_obvious = plan.memory.basis == "estimate" and plan.memory.size <= budget.limit
-        lines = lines if is_obvious else describe_memory(plan)
+        clearly_fits = plan.memory.basis == "estimate" and plan.memory.size <= budget.limit
+        lines = lines if clearly_fits else describe_memory(plan)
     exchange = plan.fsdp_exchange
     has_codec = exchange.chosen_by == "user" and exchange.value is not None
     return [*lines, *exchange.effects] if has_codec else lines
 
 
 def describe_step(plan: StepPlan) -> list[str]:
-    """For ``explain``: all that :func:`lines_on_layout` leaves out."""
+    """Returns all messages for ``Trainer.explain`` that :func:`describe_layout` omits."""
     unknown = plan.memory and plan.memory.unknown
     return [
         *plan.sequence.effects,
@@ -80,7 +88,7 @@ def describe_step(plan: StepPlan) -> list[str]:
 
 
 def describe_memory(plan: StepPlan) -> list[str]:
-    """The pieces, the recomputed layers with the bytes of a step, and the micro-batches."""
+    """Describes chunking, rematerialization, the step's memory use, and gradient accumulation."""
     if plan.memory is None:
         return ["the memory is not checked, and the Trainer recomputes nothing"]
     remat, needed = plan.remat.value, plan.remat.reason
@@ -92,12 +100,12 @@ def describe_memory(plan: StepPlan) -> list[str]:
 
 
 def format_shapes(batch: PyTree) -> str:
-    """Such as ``x: float32[8, 4], y: int32[8]``."""
+    """Formats the shapes of a batch, as in ``x: float32[8, 4], y: int32[8]``."""
     if not isinstance(batch, jax.ShapeDtypeStruct):
         return ", ".join(f"{path}: {format_array_type(x)}" for path, x in leaves_with_paths(batch))
     return format_array_type(batch)
 
 
 def _describe_attention(plan: StepPlan) -> list[str]:
-    given = plan.accumulate.value if plan.accumulate.chosen_by == "user" else 1
-    return plan.attention.value.report.lines(plan.mesh.value.size * given)
+    user_micro_batches = plan.accumulate.value if plan.accumulate.chosen_by == "user" else 1
+    return plan.attention.value.report.lines(plan.mesh.value.size * user_micro_batches)

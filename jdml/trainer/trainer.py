@@ -1,4 +1,9 @@
-"""The class ``Trainer``. It has no loop, step or checkpoint of its own."""
+"""The ``Trainer`` class, jdml's main entry point.
+
+The class validates arguments and delegates the work. ``task`` traces the user's program,
+``planning`` decides how to distribute it, and ``state`` owns the arrays. The training step, the
+loop and the checkpoints are implemented in ``jdml.train``.
+"""
 
 import functools
 import os
@@ -65,16 +70,16 @@ if TYPE_CHECKING:
 
 
 class Trainer:
-    """Trains a model that was written for one device on all devices, with that device's result.
+    """Trains a single-device model on all devices, with the same result as on one device.
 
-    It joins the other hosts, chooses a mesh, and infers how the weights are sharded. The
+    The Trainer connects to the other hosts, chooses a mesh, and infers the weights' sharding. The
     constructor only traces: nothing is compiled or allocated until a method needs it. Every process
-    of a job makes the same calls.
+    of a job must make the same calls.
 
-    It owns one training state. ``step`` and ``fit`` advance it, ``restore`` replaces it, and all
-    else reads it. After an exception or Ctrl-C it is that of the last whole step. The devices hold
-    it once: while ``restore`` or a new run replaces it, the former state waits in the hosts'
-    memory, in ``fit`` until the next checkpoint.
+    A Trainer owns one training state. ``step`` and ``fit`` advance it, ``restore`` and ``load``
+    replace it, and the other methods only read it. An exception or Ctrl-C leaves the state at the
+    last completed step. The devices never hold two states: while ``restore`` or a new run replaces
+    the state, the previous one is kept in host memory (in ``fit``, until the next checkpoint).
 
     Examples:
       >>> import numpy as np, optax, jdml
@@ -94,67 +99,68 @@ class Trainer:
       model: A function without arguments that creates the model, which is then created in shards;
         or a model with its weights, which stay unchanged. A model is an NNX or Equinox module,
         Linen's variables, or any pytree of arrays.
-      loss_fn: ``(model, batch)`` to the loss, or to ``(loss, metrics)``. A third argument gets a
-        new random key in each step, and one named ``training`` is False in evaluations. An NNX
-        model updates its own statistics and keys. Any other returns its new state third:
+      loss_fn: Maps ``(model, batch)`` to the loss, or to ``(loss, metrics)``. An optional third
+        argument receives a new random key in each step, and an argument named ``training`` is
+        False during evaluation. An NNX model updates its statistics and keys in place. For other
+        models, return the new state as a third result:
         ``loss, metrics, variables | updates`` for Linen, ``loss, metrics, (model, state)`` for
         Equinox.
-      optimizer: Any Optax chain. With a transformation of ``jdml.aggregate`` in it, the positions
-        of ``data`` are workers. If they keep equal weights, as under ``mean_gradients``, the loss
-        is still that of the whole batch, and they exchange their terms of its gradient. If their
-        weights differ, as in local SGD, each calls ``loss_fn`` on its part of the batch.
-      batch: An example of what this process passes as a batch, or the global batch's shapes. Memory
-        is planned for it, so take the largest.
+      optimizer: Any Optax chain. If it contains a transformation from ``jdml.aggregate``, each
+        position on the ``data`` axis is a worker. Workers that keep equal weights, as with
+        ``mean_gradients``, compute one loss on the global batch and exchange partial gradients.
+        Workers whose weights differ, as in local SGD, each call ``loss_fn`` on their batch shard.
+      batch: An example of this process's batch, or the shapes of the global batch. Memory is
+        planned for this batch, so pass the largest one.
 
     Args: Mesh and sharding
       mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage``, ``seq`` and ``expert``; or a
         ``Mesh``. A missing axis has size 1, and ``"auto"`` is planned. By default all are planned.
-      devices: The devices for sizes or for a planned mesh; by default all.
-      specs: The parameters' specs; by default those of ``rules``, or else inferred ones.
+      devices: The devices to use, unless ``mesh`` is a ``Mesh``; by default all.
+      specs: The parameters' partition specs. By default they follow ``rules`` or are inferred.
       rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
       zero: The stage of ZeRO: 1 shards the optimizer's state over the axes that split a worker's
         batch, 2 also the gradients, and 3 also the parameters.
       constrain_activations: False leaves the layout of the activations to XLA.
 
     Args: Memory and precision
-      memory: The bytes that a step may use on each device, which all automatic choices keep to.
-        By default 90 % of what JAX takes of an accelerator, and on CPUs half of the host's memory.
+      memory: The bytes that a step may use on each device, which all automatic choices respect.
+        By default 90 % of JAX's share of accelerator memory, and on CPUs half of the host's memory.
         Other arrays that the program has on the devices count towards it. With ``math.inf``
         nothing is estimated or measured, for a program that is known to fit its mesh.
       remat: Which layers of the model the backward pass recomputes to save memory
         (:func:`jdml.rewrite.remat_blocks`): ``"none"``, ``"full"`` for all, ``"dots"`` for all
         except for their matmuls, or ``"auto"`` for the cheapest mixture that fits. If nothing fits,
-        the first step raises a ``ValueError`` that says what would.
+        the first step raises a ``ValueError`` that suggests remedies.
       accumulate: The number of micro-batches whose gradients are summed. They give the whole
-        batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` takes them
-        where they are needed and change no result.
-      fuse_attention: Whether attention that is provably the same is replaced by fused attention,
+        batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` uses them
+        only if they are needed and do not change the result.
+      fuse_attention: Whether attention that is provably equivalent is replaced by fused attention,
         which stores no scores (:func:`jdml.rewrite.fuse_attention`). Without a kernel, as on CPUs,
-        this begins at 512 positions. ``explain`` names the lines that keep their scores.
-      precision: ``"bfloat16"`` or ``"float16"`` gives a model in float32 mixed precision
-        (:func:`jdml.rewrite.mixed_precision`), and float16 a dynamic loss scale. By default the
-        model's own dtypes stay.
+        only sequences of at least 512 positions are fused. ``explain`` lists unfused attention.
+      precision: ``"bfloat16"`` or ``"float16"`` runs a float32 model in mixed precision
+        (:func:`jdml.rewrite.mixed_precision`), and float16 adds a dynamic loss scale. By default
+        the model's dtypes are unchanged.
       optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in the host's memory.
 
     Args: Training
       frozen: The parameters that are not trained: a regular expression that is searched for in
-        their paths, such as ``"^encoder/"``, or a function of a path. A tied weight goes by its
-        first path.
+        their paths, such as ``"^encoder/"``, or a function of a path. A tied weight is matched by
+        its first path.
       ema: The decay, such as 0.999, of an exponential moving average of the trained parameters and
         their batch statistics; in step t it is at most ``(1 + t) / (10 + t)``. ``evaluate``,
         ``predict``, ``export`` and the validation of ``fit`` then use the average.
       key: Seed or key of the random keys that ``loss_fn`` gets.
       privacy: Trains with DP-SGD; see :class:`jdml.train.Privacy`.
-      skip_not_finite: Whether a step whose loss or gradient is not finite changes nothing.
+      skip_not_finite: Whether to skip steps whose loss or gradient is not finite.
       optimizer_paths: What the optimizer's masks and labels see. ``"short"`` is the tree of a plain
         loop: that of ``nnx.Optimizer``, Linen's ``variables["params"]``, or an Equinox module
         without its state. ``"full"`` paths end in ``value`` for NNX, and begin with ``params`` for
-        Linen. ``"auto"`` takes those in which the masks find a name, and warns if that is unclear.
+        Linen. ``"auto"`` picks the style that the masks match, and warns if that is ambiguous.
 
     Args: Batches
-      sample_dims: The batch dimension of all arrays of a batch, or a tree with that of each.
+      sample_dims: The batch dimension of all arrays of a batch, or a pytree with one per array.
         ``None`` marks an array that all samples share.
-      host_batch: Whether each process passes its own rows (``"local"``) or the whole batch
+      host_batch: Whether each process passes its own examples (``"local"``) or the global batch
         (``"global"``). ``"auto"`` compares the processes' batches.
       loss_per_part: Lets each worker and each micro-batch compute the loss on its own part of the
         batch, without a warning.
@@ -164,7 +170,7 @@ class Trainer:
         gradients (:func:`jdml.rewrite.quantize_fsdp`). Stored weights and evaluations stay exact.
       local_steps: Whether workers exchange nothing between their method's rounds, not even
         metrics. ``"auto"`` does so where the workers' weights differ, unless it would change the
-        result; a line then says what makes them wait in every step.
+        result; in that case it logs why the workers synchronize in every step.
 
     Args: Pipelines
       micro_batches: The number of a pipeline's micro-batches
@@ -174,8 +180,8 @@ class Trainer:
       ends_codec: The format in which stages sum the gradients of the embedding table and the head.
 
     Args: Compiler and output
-      compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`. None
-        removes one of these. What the compiler rejects is dropped with a warning.
+      compiler_options: XLA options, which override :func:`jdml.sharding.overlap_options`. None
+        removes one of these. Options that the compiler rejects are dropped with a warning.
       console: Where to print; by default the standard output of process 0.
 
     Attributes:
@@ -256,16 +262,17 @@ class Trainer:
             ends_codec=ends_codec,
         )
         initialize()
-        if options.has_attached_devices:  # JAX cannot read back a program for others
+        # JAX cannot load cached programs for compile-only devices.
+        if options.has_attached_devices:
             use_default_cache()
         self._console = console or default_console()
         self._log = MonitorSettings(name="jdml", console=self._console).log
         with collecting_rarely():
-            # The shapes of the model and the batch, and what the loss and the optimizer do to them.
+            # Trace the model, the loss and the optimizer on shapes alone.
             initial = InitialWeights(model, self._log)
             self._reader = BatchReader(batch, host_batch, sample_dims, self._log)
             task = make_task(initial, loss_fn, optimizer, self._reader, options)
-            # The mesh, the specs and the stages. How to save memory is chosen at the first step.
+            # Choose the mesh, the specs and the pipeline. Memory is planned at the first step.
             planner = StepPlanner(task, initial.on_devices, self._log)
         plan = planner.current.plan
         self.mesh, self.specs = plan.mesh.value, plan.specs.value
@@ -298,23 +305,23 @@ class Trainer:
         """Trains for ``num_steps`` or ``epochs``; the same call resumes, on any devices.
 
         The folder gets ``checkpoints/``, ``metrics.jsonl`` and ``loss.png``. A new run starts from
-        the trainer's present weights, at step 0 and with a new state of the optimizer. A trainer
-        that has trained on from the folder's newest checkpoint goes on from where it is. After
+        the trainer's current weights, at step 0 and with a fresh optimizer state. A trainer that
+        has trained past the folder's newest checkpoint continues from its current state. After
         ``restore(other, step=N)``, a new folder continues that run from its step N.
 
-        If a value that the loss reads from outside has changed, the step is compiled again.
+        If a global or closure value that the loss reads has changed, the step is compiled again.
 
-        Without ``save_every``, checkpoints follow the clock, every one to ten minutes. If the
-        method has rounds, these and the default evaluations wait for the end of one.
+        Without ``save_every``, a checkpoint is saved every one to ten minutes. If workers
+        communicate in rounds, these checkpoints and the default evaluations wait for a round's end.
 
         With ``best``, the trainer ends with the best weights and their step number. If that is not
-        the last step, :meth:`step` trains them with a new state of the optimizer, whose schedules
-        start at their step, while :meth:`restore` and a longer ``fit`` go on from the run's last
+        the last step, :meth:`step` trains them with a fresh optimizer state, whose schedules
+        start at that step, while :meth:`restore` and a longer ``fit`` resume from the run's last
         checkpoint. A longer ``fit`` evaluates the best model again, so its validation batches may
         be new.
 
         Ctrl-C and SIGTERM save the run and end it. Unless the script then reads the result's
-        ``finished``, it ends with the status 75, so that a scheduler starts it again.
+        ``finished``, it exits with status 75, so that a scheduler restarts it.
 
         Args:
           batches: A list or a loader of batches, or a function from a step's number to its batch.
@@ -327,17 +334,17 @@ class Trainer:
           steps_per_epoch: The steps that count as an epoch; by default ``len(batches)``.
           on_evaluation: Every process calls it with this trainer at each evaluation, also without
             ``validation``. It may return a dict, which is logged like the validation's metrics.
-          patience: Finishes the run after so many evaluations in a row without a new best value
+          patience: Finishes the run after this many evaluations in a row without a new best value
             of the metric ``best``, by default ``val_loss``. The trainer then has the best weights.
-          metric_prefix: Begins the names of the results of evaluations.
-          enforce_budget: Whether a private run counts its steps in the folder, also those that a
-            kill makes it repeat, logs ``epsilon``, and is finished before it exceeds its ε.
-          job_info: What an island tells the store about its job.
+          metric_prefix: The prefix for the names of evaluation metrics.
+          enforce_budget: Whether a private run counts its steps in the folder, including steps
+            repeated after a crash, logs ``epsilon``, and finishes before it exceeds its ε.
+          job_info: The description of the job that an island writes to the shared store.
           plot: Whether ``loss.png`` is drawn.
-          options: Those of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
+          options: Options of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
             ``best="val_loss"``, ``keep_every``, ``restart_data``, ``skip_batches`` and
-            ``trackers``. To save memory, ``donate=True`` deletes the first weights, also your own
-            arrays, and keeps only the final weights. An error then returns to no earlier state,
+            ``trackers``. To save memory, ``donate=True`` deletes the initial weights, even your own
+            arrays, and keeps only the final weights. There is then no rollback after an error,
             and ``step`` and ``save`` need a ``restore`` afterwards.
 
         Returns:
@@ -370,15 +377,15 @@ class Trainer:
         planner = self._state.planner_for(request.settings_folder)
         fitting = FitRun(self._state, planner, request)
         if isinstance(data, ResumableLoader):
-            data.short_batches.step_takes = lambda rows: supports_batch_size(planner.current, rows)
+            data.short_batches.step_takes = lambda size: supports_batch_size(planner.current, size)
             data.short_batches.counts_epochs = length.epochs is not None
         result = fitting.run(data)
-        self.specs = planner.current.plan.specs.value  # a changed loss may have others
+        self.specs = planner.current.plan.specs.value  # Retracing may have changed them.
         if fitting.stop_signal:
             self._stop = stopped.StoppedRun(
                 folder, result.step, length.last_step, fitting.stop_signal
             )
-            self._log(f"{self._stop}, and saved; the same call goes on from there")
+            self._log(f"{self._stop}, and saved; the same call resumes from there")
             result = self._stop.watch_result(result)
         else:
             self._stop = None
@@ -386,35 +393,36 @@ class Trainer:
         if (
             result.rows
             and planner.task.scales_loss
-            and (row := result.rows[-1]).get("skipped_steps")
+            and (record := result.rows[-1]).get("skipped_steps")
         ):
             self._log(
-                f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
+                f"the loss scale has skipped {record['skipped_steps']:.0f} of {record['step']} "
+                "steps"
             )
         elif planner.task.options.skip_not_finite and (
-            count := sum(row.get("skipped") == 1 for row in result.rows)
+            count := sum(record.get("skipped") == 1 for record in result.rows)
         ):
             self._log(f"skip_not_finite has skipped {count} of {len(result.rows)} steps")
         if plot:
             try:
                 with collecting_rarely():  # it imports matplotlib
                     run_on_rank0(lambda: plot_losses(result, folder))
-            except OSError as error:  # the script must still get its model
+            except OSError as error:  # A failed plot must not cost the user the model.
                 self._log(f"{folder / 'loss.png'} was not written: {error.strerror or error}")
         return result
 
     def step(self, batch: PyTree) -> dict[str, Any]:
-        """Takes one step, for a loop of your own; returns ``"loss"`` and the loss's metrics.
+        """Takes one step in a custom training loop; returns ``"loss"`` and the loss's metrics.
 
         Raises:
-          NotFiniteError: float16 or ``skip_not_finite`` has skipped so many steps that ``fit``
-            would have stopped. The error comes one step later than there.
+          NotFiniteError: float16 or ``skip_not_finite`` has skipped enough steps that ``fit`` would
+            have stopped. The error is raised one step later than in ``fit``.
         """
         return self._state.step(copy_buffers(self._reader.for_step(batch)))
 
     @property
     def step_number(self) -> int:
-        """The number of steps that the model has behind it."""
+        """The number of steps for which the model has been trained."""
         return self._state.held.step_number
 
     def save(self, folder: str | os.PathLike[str]) -> None:
@@ -422,7 +430,7 @@ class Trainer:
 
         The folder keeps as many checkpoints as its run's ``keep=`` says, by default two. If it
         holds this state already, nothing is written. If it holds an earlier step of another state,
-        the checkpoint is added, none is removed, and a line says so.
+        the checkpoint is added, none is removed, and a message is logged.
 
         Raises:
           ValueError: the folder has another state of this step, or of a later one.
@@ -468,9 +476,9 @@ class Trainer:
     ) -> None:
         """Reads weights into the model's shards; the arguments are those of :func:`jdml.load`.
 
-        Training then starts at step 0 with a new state of the optimizer, unless ``fit`` finds a
+        Training then starts at step 0 with a fresh optimizer state, unless ``fit`` finds a
         checkpoint to resume from. A run saves the loaded weights that are frozen once, in its
-        ``frozen/``. After an error the trainer is as it was.
+        ``frozen/``. If loading fails, the trainer is unchanged.
         """
         translation = TensorTranslation(rename, skip, transpose, reshape, missing_ok)
         self._state.load(LoadOptions(source, step, ema, translation))
@@ -480,7 +488,11 @@ class Trainer:
 
     @property
     def model(self) -> Any:
-        """A copy of the model, of your own class, sharded over the mesh; of workers, their mean."""
+        """A copy of the model, as an instance of your own class, sharded over the mesh.
+
+        If the workers' weights differ, this is their mean, unless the method keeps its own result:
+        ADMM gives its consensus and elastic averaging its center, as of the last round.
+        """
         return self._state.task.model_loss.model(*self._state.copy_weights())
 
     @property
@@ -492,7 +504,7 @@ class Trainer:
         return loss.structure.merge(*loss.evaluation_weights(*self._state.copy_weights()))
 
     def evaluate(self, batches: Any) -> dict[str, float]:
-        """The means of the loss and its metrics in evaluation mode; every row counts once.
+        """Returns the mean loss and metrics in evaluation mode; every example counts once.
 
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
@@ -504,14 +516,14 @@ class Trainer:
     def predict(
         self, batches: Any, function: Callable[[Any, PyTree], PyTree] | None = None
     ) -> PyTree:
-        """The model's outputs in evaluation mode, as NumPy arrays with a row for each given row.
+        """Returns the outputs in evaluation mode, as NumPy arrays with one row per example.
 
-        With several processes, each gets the outputs for the rows that it has passed. The model's
-        random streams go on from batch to batch and from call to call; those of training stay.
+        With several processes, each gets the outputs for the examples that it passed. The model's
+        random streams advance across batches and calls, without affecting training.
 
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
-          function: ``(model, batch)`` to the outputs; by default ``model(batch)``.
+          function: Maps ``(model, batch)`` to the outputs; by default ``model(batch)``.
         """
         outputs = self._state.inference().predict(self._state.weights(), batches, function)
         warn_of_overflow("predict", "an output", outputs, self._state.task)
@@ -553,7 +565,7 @@ class Trainer:
         Returns:
           The file.
         """
-        # Importing the Trainer does not import the pretrained models, whose writer this uses.
+        # Imported lazily, so that importing the Trainer does not load the export code.
         from jdml.trainer.weights.exporting.export import export_weights
 
         target = arguments.as_folder("export", path)
@@ -588,14 +600,14 @@ class Trainer:
         if isinstance(held, HeldTrainState):
             held.skip_monitor.warn_if_untrained(caller, held.step_number)
 
-    # Looking at the step
+    # Inspection and debugging
 
     def lower(self) -> jax.stages.Lowered:
-        """The step for the example batch, as from ``jax.jit(...).lower``; allocates nothing."""
+        """Lowers the step for the example batch like ``jax.jit(...).lower``; allocates nothing."""
         return self._state.planned_step.lower()
 
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
-        """Like :meth:`lower`, the program of :meth:`evaluate` for a global batch or its shapes."""
+        """Lowers the program of :meth:`evaluate` for a global batch or its shapes."""
         return self._state.inference().lower(batch)
 
     @property
@@ -604,9 +616,9 @@ class Trainer:
         return self._state.planner.current.abstract
 
     def explain(self) -> Report:
-        """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it.
+        """Returns a printable report on the mesh, the rewrites and each weight's spec.
 
-        If workers share a loss, it compiles the step, to count what they send to each other.
+        If workers share a loss, the step is compiled to count the bytes that they exchange.
         """
         return explain(self._state.planned_step)
 
@@ -618,15 +630,15 @@ class Trainer:
         state and the updated weights are compared, and the result says what could not be. For a
         model that fits no single device, plain ``jax.jit`` runs the reference on sharded weights.
         The error of ``fsdp_codec``, ``stage_codec`` or a codec in ``mean_gradients`` is measured
-        apart, and is no difference. The updates of other methods for workers are not compared.
+        separately and does not fail the check. Other distributed methods' updates are not compared.
 
         Both optimizers get the step's gradients, because Adam turns the rounding of a gradient near
-        zero into a whole step. Workers whose own losses draw random numbers are compared with the
-        loss on each worker's part of the batch. If the reference has no room for the batch, both
-        sides get its first rows.
+        zero into a whole step. Per-worker losses that draw random numbers are compared with the
+        loss on each worker's batch shard. If the reference lacks the memory for the batch, both
+        sides use only its first examples.
 
         Args:
-          batch: A batch as for :meth:`step`; it may have fewer rows.
+          batch: A batch as for :meth:`step`; it may have fewer examples.
           tolerance: The relative error that counts as rounding. By default it is measured for each
             array, by running the reference again with weights that differ in their last bits.
 
@@ -643,8 +655,8 @@ class Trainer:
                 "verify: the loss runs a pipeline of its own, so it is no program for one device. "
                 "Compare it with your loss without stages."
             )
-        rows = self._reader(unwrap_batch(batch))
-        result = verify(self._state, rows, tolerance)
+        arrays = self._reader(unwrap_batch(batch))
+        result = verify(self._state, arrays, tolerance)
         if result:
             self._log(str(result))
         else:
@@ -658,11 +670,11 @@ class Trainer:
           batch: A batch as for :meth:`step`; by default the one whose loss was not finite.
 
         Returns:
-          What was found, which is also printed. It is false if all values are finite.
+          The report, which is also printed. It is false if all values are finite.
         """
         return find_nan(self._state, batch)
 
 
 def describe_new_exchange(trainer: Trainer) -> list[str]:
-    """What jdml has chosen for the exchange of a new run; for a caller that keeps it quiet."""
+    """Returns the message on a new run's one-message exchange, for callers with a quiet console."""
     return describe_one_message(trainer._state.planner.current)

@@ -1,4 +1,4 @@
-"""Drawn programs take three steps in a ``Trainer`` and in their framework's plain loop.
+"""Random programs take three steps in a ``Trainer`` and in their framework's plain loop.
 
 Every two features that work together meet in some program. ``JDML_SEED=1`` draws other programs.
 """

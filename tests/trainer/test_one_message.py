@@ -167,6 +167,6 @@ def test_a_run_of_local_steps_that_has_begun_keeps_two_phases(tmp_path, monkeypa
         fit(None, "old", 1)
     for steps in (3, 4):  # the second start reads a checkpoint of this version
         found, said = fit(None, "old", steps)
-        assert "goes on as it has begun: the exchange has two phases" in said
+        assert "resumes as it was started: the exchange has two phases" in said
         assert "one message" not in said
     np.testing.assert_array_equal(found, fit("two_phase", "new", 4)[0])

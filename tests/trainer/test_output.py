@@ -39,7 +39,7 @@ IN_TWO = """\
 [0] jdml: mesh data=2 on 2 devices (cpu)
 [0] training: all processes pass the same batch, which is the global batch
 [0] training: waited … s for the compiler; each device sends … B per step over 'data'
-[0] jdml: the run in … was stopped at step … of 1000000, and saved; the same call goes on from there
+[0] jdml: the run in … was stopped at step … of 1000000, and saved; the same call resumes from there
 """
 
 IN_TWO_ON_STDERR = """\

@@ -1,4 +1,4 @@
-"""What a start, a restart and a run do not wait for. Nothing here is timed."""
+"""Starts, restarts and runs avoid needless saving, planning and compiling. Nothing is timed."""
 
 import contextlib
 import gc
@@ -144,11 +144,11 @@ def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypat
 
 RESTARTED = """
 import json, sys, jax, jdml, numpy as np, optax
-from jdml.trainer.compilation import compiling
-from jdml.trainer.planning import within_memory
+from jdml.trainer.compilation import persistent_cache
+from jdml.trainer.planning import memory_plan
 
-events, search = [], within_memory.choose_memory
-within_memory.choose_memory = lambda *x: events.append("search") or search(*x)
+events, search = [], memory_plan.choose_memory
+memory_plan.choose_memory = lambda *x: events.append("search") or search(*x)
 jax.numpy.ones(1)  # JAX has compiled something before it gets a cache
 jax.monitoring.register_event_listener(lambda name, **_: events.append(name.split("/")[-1]))
 x, loss_fn = np.ones(4, "f"), lambda w, x: ((w - x) ** 2).mean()

@@ -1,4 +1,4 @@
-"""Workers with equal weights compute one loss, and a codec changes only its gradient's terms."""
+"""Workers with equal weights compute one loss, and a codec affects only the partial gradients."""
 
 import io
 import re

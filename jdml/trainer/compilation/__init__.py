@@ -1,1 +1,1 @@
-"""From a task and its plan to a compiled step. Begin with ``step``."""
+"""Builds the training step from a task and its plan. Start reading at ``step``."""

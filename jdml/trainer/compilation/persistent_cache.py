@@ -1,4 +1,7 @@
-"""Shortens the wait for the compiler with JAX's persistent cache."""
+"""Enables JAX's persistent compilation cache, so that a restarted script starts faster.
+
+The Trainer's constructor selects the same cache folder and settings as the ``jdml`` command line.
+"""
 
 import functools
 import os
@@ -20,34 +23,35 @@ _WITHOUT_ADDRESSES = "jax_remove_custom_partitioning_ptr_from_cache_key"
 
 @functools.cache
 def use_default_cache() -> None:
-    """Gives JAX the commands' cache, unless the user has set one or switched it off.
+    """Enables jdml's default cache, unless the user has configured or disabled the cache.
 
     Every process must call it; only the first call has an effect.
     """
-    settings, is_alone = jax.config.values, jax.process_count() == 1
-    if jax.default_backend() == "cpu" and not is_alone:
-        # ``initialize`` says why. A script may have called ``jax.distributed.initialize`` instead.
+    settings, is_single_process = jax.config.values, jax.process_count() == 1
+    if jax.default_backend() == "cpu" and not is_single_process:
+        # Cached programs can hang with several CPU processes. jdml's ``initialize`` disables the
+        # cache too, but the script may have called ``jax.distributed.initialize`` instead.
         jax.config.update("jax_enable_compilation_cache", False)
         reset_cache()
         return
-    is_open = settings["jax_enable_compilation_cache"] and settings[_CACHE_DIR] is None
-    folder = compilation_cache.prepared_default() if is_open else None
-    if not is_alone:
-        client, number = connection().client, connection().process_id
+    is_unconfigured = settings["jax_enable_compilation_cache"] and settings[_CACHE_DIR] is None
+    folder = compilation_cache.prepared_default() if is_unconfigured else None
+    if not is_single_process:
+        client, process_id = connection().client, connection().process_id
         if client is None or not compilation_cache.is_usable(
-            client, number, folder, COMPILE_SECONDS, key="jdml/trainer-cache"
+            client, process_id, folder, COMPILE_SECONDS, key="jdml/trainer-cache"
         ):
             return
     if folder is not None:
         _configure(folder)
-    used = jax.config.values[_CACHE_DIR]  # a command has set it already
-    if used is not None and used == compilation_cache.default_folder():
-        repair_cache_in(Path(used))
+    active_folder = jax.config.values[_CACHE_DIR]  # The command line may have set it.
+    if active_folder is not None and active_folder == compilation_cache.default_folder():
+        repair_cache_in(Path(active_folder))
 
 
 def _configure(folder: str) -> None:
     jax.config.update(_CACHE_DIR, folder)
-    # The commands' settings, in place of JAX's defaults; see ``cli/environment.py``.
+    # Replace JAX's defaults with the settings of ``cli/environment.py``.
     if (
         jax.config.values[_MIN_COMPILE_SECONDS] == 1
         and _MIN_COMPILE_SECONDS.upper() not in os.environ

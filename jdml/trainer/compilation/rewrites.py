@@ -1,4 +1,8 @@
-"""Applies a plan's rewrites to a loss, and those that need no gradient to any function."""
+"""Applies the jaxpr rewrites that a ``StepPlan`` selects; ``jdml.rewrite`` implements them.
+
+The training loss gets fused attention, chunking of large arrays, and rematerialization, in that
+order. Evaluation and prediction get the rewrites that also matter without a backward pass.
+"""
 
 from jdml.plan.step_plan import NO_REMAT, FusedAttention, StepPlan
 from jdml.rewrite import fuse_attention, group_ragged_dots, in_pieces, remat_blocks
@@ -10,7 +14,7 @@ from jdml.trainer.task.task import Task
 
 
 def apply_plan_rewrites(task: Task, plan: StepPlan) -> PureLoss:
-    """The task's loss with fused attention, pieces and recomputation; its value stays."""
+    """Returns an equivalent loss with the plan's fused attention, chunking and remat."""
     loss = apply_attention_fusion(task, plan.attention.value, first_device(plan.mesh.value))
     if plan.pieces.value > 1:
         loss = in_pieces(loss, plan.pieces.value)
@@ -20,14 +24,14 @@ def apply_plan_rewrites(task: Task, plan: StepPlan) -> PureLoss:
 
 
 def apply_attention_fusion(task: Task, attention: FusedAttention, device: object) -> PureLoss:
-    """The task's loss with this attention; a loss in which nothing is replaced stays as it is."""
+    """Returns the task's loss with fused attention, or unchanged if nothing is to be fused."""
     if attention.min_length is None or not attention.report.replaced:
         return task.loss
     return fuse_attention(task.loss, min_length=attention.min_length, device=device)
 
 
 def apply_forward_rewrites(function: Function, task: Task, plan: StepPlan) -> Function:
-    """Another function of the parameters, with the step's precision, matmuls and attention."""
+    """Applies the step's precision, grouped matmuls and fused attention to a forward function."""
     attention, device = plan.attention.value, first_device(plan.mesh.value)
     function = group_ragged_dots(apply_precision(function, task.options.precision), device=device)
     if attention.min_length is not None:

@@ -1,4 +1,9 @@
-"""Builds the step of a task from its plan. It can be lowered and compiled without any array."""
+"""Builds the training step from a ``Task`` (what to compute) and a ``StepPlan`` (how).
+
+:func:`build_step` rewrites the loss, and translates the task and the plan into a ``StepConfig`` for
+``jdml.train``. The result can be lowered and compiled from shapes alone, so the planner can compare
+candidate steps without allocating arrays.
+"""
 
 import contextlib
 import dataclasses
@@ -28,13 +33,13 @@ from jdml.trainer.task.task import Task
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class BuiltStep:
-    """The result of :func:`build_step`. A call reuses the program that :meth:`lower` has compiled.
+    """A training step with its task and plan. Calls reuse a program compiled via :meth:`lower`.
 
     Attributes:
-      task, plan: What it was built from.
-      step: The step. It holds no arrays; a training state runs a ``fork`` of it.
+      task, plan: The arguments of :func:`build_step`.
+      step: The step. It holds no arrays; each training state runs a ``fork`` of it.
       abstract: The shapes and shardings of the training state.
-      gathered: The numbers of the weights that its traces have sent through FSDP's codec.
+      gathered: The leaf indices of the weights sent through FSDP's codec, filled in by tracing.
     """
 
     task: Task
@@ -55,12 +60,12 @@ class BuiltStep:
 
     @property
     def sends_one_message(self) -> bool:
-        """Whether jdml has chosen one message, in place of two phases, for two workers' codec."""
+        """Whether jdml lets two workers exchange compressed values in one phase instead of two."""
         one_message = self.step.program.chain.one_message
         return one_message is not None and one_message.is_used
 
     def lower(self) -> jax.stages.Lowered:
-        """The lowered step, for the task's batch.
+        """Lowers the step for the task's batch shapes.
 
         Raises:
           InexactMicroBatchesError: jdml has chosen micro-batches that would change the result.
@@ -70,7 +75,7 @@ class BuiltStep:
             return lower_for_shapes(self.step, self.abstract, batch, is_placed=is_placed)
 
     def with_explanations(self, **entries: Any) -> "BuiltStep":
-        """The same step, whose plan has these entries; they add reasons, and change no value."""
+        """Replaces plan entries to add reasons or messages; the decided values must not change."""
         plan = dataclasses.replace(self.plan, **entries)
         assert plan.policy == self.plan.policy
         return dataclasses.replace(self, plan=plan)
@@ -80,19 +85,20 @@ class BuiltStep:
         self.step.jitted.check_hosts("Trainer", self.lower)
 
     def compile_context(self) -> contextlib.AbstractContextManager[None]:
-        """The context in which the compiler is called, also for GPUs that are only described."""
+        """Returns the context for compiling, which supports GPUs that are not attached."""
         return compiling_without_gpus() if _has_absent_gpus(self.mesh) else contextlib.nullcontext()
 
 
 def build_step(task: Task, plan: StepPlan) -> BuiltStep:
-    """The only place where a Trainer's step is made; nothing changes it afterwards.
+    """Builds a step. Every step of a Trainer is created here, and is not modified afterwards.
 
     Raises:
-      ValueError: options do not work together, or the parts of the batch do not divide it.
+      ValueError: options are incompatible, or the batch cannot be split evenly into shards and
+        micro-batches.
     """
     options, mesh, gathered = task.options, plan.mesh.value, set[int]()
     workers, batch_axes = get_step_axes(mesh, task.has_workers)
-    maps_own_pipeline = task.has_custom_pipeline and task.loss_per_worker
+    has_per_worker_pipeline = task.has_custom_pipeline and task.loss_per_worker
     config = StepConfig(
         loss_fn=_make_step_loss(task, plan, gathered),
         tx=task.optimizer,
@@ -104,7 +110,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         accumulate=plan.accumulate.value,
         whole_batch=task.whole_batch and not task.has_custom_pipeline,
         must_be_exact=plan.has_chosen_micro_batches,
-        given_mapping=StagedLoss.mapping if maps_own_pipeline else None,
+        given_mapping=StagedLoss.mapping if has_per_worker_pipeline else None,
         model_state=_state_mode(task),
         passes_empty_state=not _has_pipeline(task, plan),
         before_step=None if task.average is None else task.average.update,
@@ -136,6 +142,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
 
 
 def _make_step_loss(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
+    """Returns the rewritten loss, wrapped in the plan's pipeline and FSDP collectives, if any."""
     has_state = bool(jax.tree.leaves(task.model_state))
     loss: Any = apply_plan_rewrites(task, plan)
     if _has_pipeline(task, plan) and not has_state:
@@ -143,7 +150,7 @@ def _make_step_loss(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
     if (pipeline := plan.stages.value) is not None:
         loss = dataclasses.replace(pipeline, loss_fn=loss)
     elif task.custom_pipeline is not None and task.has_custom_pipeline and not has_state:
-        # The step constrains and checks a pipeline only if no other function hides it.
+        # Pass the pipeline unwrapped, so that the step recognizes, constrains and checks it.
         loss = task.custom_pipeline
     if (request := plan.fsdp_exchange.value) is None:
         return loss
@@ -151,17 +158,18 @@ def _make_step_loss(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
 
 
 def _get_sharding_rules(task: Task) -> Rules | None:
-    """The user's rules; if they are written for one worker's part, ``batch`` gets ``data`` too.
+    """Returns the user's sharding rules, adding the worker axis to ``batch`` if it is needed.
 
-    Otherwise the constraints of a loss that workers share would give each of them all samples.
+    Rules that are written for one worker's shard omit that axis. With a loss on the global batch,
+    their constraints would replicate the batch on every worker.
     """
     if (rules := task.options.rules) is None or not task.workers_share_loss:
         return rules
     table = rules.activations.table
     if any(WORKERS in entry_to_axes(axis) for _, axis in table):
         return rules
-    within = next((entry_to_axes(axis) for name, axis in table if name == "batch"), ())
-    return rules.for_activations(batch=(WORKERS, *within))
+    batch_axes = next((entry_to_axes(axis) for name, axis in table if name == "batch"), ())
+    return rules.for_activations(batch=(WORKERS, *batch_axes))
 
 
 def _has_pipeline(task: Task, plan: StepPlan) -> bool:
@@ -177,6 +185,7 @@ def _without_state(loss: PureLoss) -> Any:
 
 
 def _state_mode(task: Task) -> Literal["mean", "local"] | None:
+    """Returns whether model state is averaged in every step, stored per worker, or absent."""
     if not jax.tree.leaves(task.model_state):
         return None
     # To average a moving average of the parameters in every step would cost an all-reduce of the
@@ -186,11 +195,13 @@ def _state_mode(task: Task) -> Literal["mean", "local"] | None:
 
 
 def _compiler_options(task: Task, plan: StepPlan) -> dict[str, Any]:
-    """Those for overlap and recomputation, unless the user has set or removed them."""
+    """Returns the XLA options for overlap and remat, overridden by the user's options."""
     mesh = plan.mesh.value
-    absent = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
-    recomputing = remat_options(mesh) if plan.remat.value != NO_REMAT else {}
-    return overlap_options(mesh) | absent | recomputing | (task.options.compiler_options or {})
+    for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
+    for_remat = remat_options(mesh) if plan.remat.value != NO_REMAT else {}
+    return (
+        overlap_options(mesh) | for_absent_gpus | for_remat | (task.options.compiler_options or {})
+    )
 
 
 def _has_absent_gpus(mesh: Mesh) -> bool:

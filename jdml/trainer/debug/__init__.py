@@ -1,1 +1,1 @@
-"""``Trainer.verify`` and ``Trainer.find_nan``. Begin with ``verify`` and ``nans``."""
+"""Implements ``Trainer.verify`` (start at ``verify``) and ``Trainer.find_nan`` (at ``nans``)."""

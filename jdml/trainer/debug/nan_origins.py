@@ -1,9 +1,18 @@
-"""Runs a jaxpr, and follows each element that is not finite from the operation that made it.
+"""A jaxpr interpreter that tracks which operation produced each NaN or infinity.
 
-Every float array gets an int32 array of tags of the same shape. A tag names the site that made the
-element a NaN, and the site of the infinity that it is or came from. A finite element has neither,
-so a mask's -inf, or a NaN that ``where`` discards, leaves no trace. Sites are numbered in their
-order in the program, and the smallest tag wins. All this is traced, so it runs on any mesh.
+``Trainer.find_nan`` uses it to blame a source line. Every float array is paired with an int32 array
+of *tags* of the same shape. A tag packs two *site* ids, of 15 bits each: the operation that made
+the element a NaN (high bits), and the one that made the infinity that it is or came from (low
+bits)::
+
+    a = exp(x)           # overflows: no NaN, infinity from exp
+    b = a - a            # NaN from sub, infinity from exp
+    c = where(m, b, 0)   # the tag of b where m is true, and FINITE elsewhere
+
+Finite elements have neither id, so a mask's -inf or a discarded NaN is never blamed. Sites are
+numbered in program order, and the smallest tag wins when elements are combined. For an unknown
+primitive, any input element may reach any output. The interpreter is traceable, so it runs on any
+mesh.
 """
 
 import functools
@@ -24,13 +33,13 @@ _BITS = 15
 _NO_SITE = (1 << _BITS) - 1
 _NO_NAN = _NO_SITE << _BITS
 FINITE = np.int32(_NO_NAN | _NO_SITE)
-"""The tag of a finite element, and the largest."""
+"""The tag of a finite element, which is larger than all other tags."""
 
 _JAX = Path(jax.__file__).parent
 
 
 class NanSite(NamedTuple):
-    """An operation at a ``file:line`` of the user's, if it has one; or an input of the program."""
+    """An input of the program, or an operation with its ``file:line`` in user code, if any."""
 
     name: str
     line: str = ""
@@ -39,31 +48,31 @@ class NanSite(NamedTuple):
 
 
 class TaggedArray(NamedTuple):
-    """An array and its tags; only floats have any."""
+    """An array and its tags, which are None for arrays that are not floats."""
 
     value: Any
     tags: jax.Array | None
 
 
 class NanTracker:
-    """Evaluates jaxprs on tagged arrays, and knows what the tags mean."""
+    """An interpreter for tagged arrays, with the table that maps site ids to sites."""
 
     def __init__(self) -> None:
         self._site_ids: dict[NanSite, int] = {}
 
     def sites(self, tag: int) -> tuple[NanSite | None, NanSite | None]:
-        """Where the NaN was made, and where the infinity."""
+        """Decodes a tag into the site of the NaN and the site of the infinity; each may be None."""
         known = {number: site for site, number in self._site_ids.items()}
         return known.get(tag >> _BITS), known.get(tag & _NO_SITE)
 
     def tag_array(self, x: Any, site: NanSite, inherited: Any = FINITE) -> TaggedArray:
-        """A result of the site; it has made whatever the ``inherited`` tags do not explain."""
+        """Tags an output of ``site``, blaming it for whatever ``inherited`` does not explain."""
         if not _is_float(x):
             return TaggedArray(x, None)
         site = site._replace(is_float16=jax.typeof(x).dtype == jnp.float16)
-        own = self._site_ids.setdefault(site, len(self._site_ids))
-        assert own < _NO_SITE
-        return TaggedArray(x, _compute_tags(x, inherited, np.int32(own)))
+        site_id = self._site_ids.setdefault(site, len(self._site_ids))
+        assert site_id < _NO_SITE
+        return TaggedArray(x, _compute_tags(x, inherited, np.int32(site_id)))
 
     def run(
         self,
@@ -71,7 +80,7 @@ class NanTracker:
         arguments: Sequence[TaggedArray],
         call: NanSite | None = None,
     ) -> list[TaggedArray]:
-        """The jaxpr's results; ``call`` is the site of the equation whose body it is."""
+        """Evaluates a jaxpr; for a nested jaxpr, ``call`` is the site of the enclosing equation."""
 
         def with_tags(values: Sequence[TaggedArray], line: str) -> list[TaggedArray]:
             site = NanSite("a constant", line)
@@ -80,12 +89,12 @@ class NanTracker:
         outer = call.line if call else ""
         # JAX traces its own functions once, so their bodies have the line of their first call.
         file = open_jaxpr(jaxpr).debug_info.func_filename
-        is_of_jax = (
+        is_jax_internal = (
             call is not None and call.name == "jit" and Path(file or "").is_relative_to(_JAX)
         )
 
         def rule(equation: JaxprEqn, operands: list[TaggedArray]) -> Sequence[TaggedArray]:
-            line = ("" if is_of_jax else source_line(equation)) or outer
+            line = ("" if is_jax_internal else source_line(equation)) or outer
             with equation.ctx.manager:
                 return self._apply(
                     equation, with_tags(operands, line), NanSite(name_of(equation), line)
@@ -98,7 +107,7 @@ class NanTracker:
     ) -> Sequence[TaggedArray]:
         kind, run = get_op_kind(equation), functools.partial(self.run, call=site)
         if kind is OpKind.CALL:  # the program has been differentiated, so a call is just its body
-            if is_checkpoint(equation):  # or the compiler would keep what is to be recomputed
+            if is_checkpoint(equation):  # Without a barrier, XLA would undo the remat.
                 operands = jax.lax.optimization_barrier(operands)
             return run(get_bodies(equation)[0].jaxpr, operands)
         if kind is OpKind.COND:
@@ -117,13 +126,13 @@ class NanTracker:
 @jax.jit
 def _compute_tags(x: jax.Array, inherited: jax.Array, site: jax.Array) -> jax.Array:
     infinity = inherited & _NO_SITE
-    of_nan = jnp.where(inherited < _NO_NAN, inherited, site << _BITS | infinity)
-    of_infinity = _NO_NAN | jnp.where(infinity == _NO_SITE, site, infinity)
-    return jnp.where(jnp.isfinite(x), FINITE, jnp.where(jnp.isnan(x), of_nan, of_infinity))
+    nan_tags = jnp.where(inherited < _NO_NAN, inherited, site << _BITS | infinity)
+    infinity_tags = _NO_NAN | jnp.where(infinity == _NO_SITE, site, infinity)
+    return jnp.where(jnp.isfinite(x), FINITE, jnp.where(jnp.isnan(x), nan_tags, infinity_tags))
 
 
 def min_tag(tags: jax.Array | None, axes: Sequence[int] | None = None) -> Any:
-    """The tag of the earliest NaN along these dims, or else of the earliest infinity."""
+    """Returns the tag of the earliest NaN along these dims, or else of the earliest infinity."""
     return FINITE if tags is None else jnp.min(tags, axes, initial=FINITE)
 
 
@@ -131,28 +140,37 @@ _Run = Callable[[ClosedJaxpr, Sequence[TaggedArray]], list[TaggedArray]]
 
 
 def _scan(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:
-    (first, count), params = get_scan_counts(equation), equation.params
+    (num_consts, num_carry), params = get_scan_counts(equation), equation.params
 
     def body(
-        carry: list[TaggedArray], rows: list[TaggedArray]
+        carry: list[TaggedArray], slices: list[TaggedArray]
     ) -> tuple[list[TaggedArray], list[TaggedArray]]:
-        results = run(params["jaxpr"], [*operands[:first], *carry, *rows])
-        return results[:count], results[count:]
+        results = run(params["jaxpr"], [*operands[:num_consts], *carry, *slices])
+        return results[:num_carry], results[num_carry:]
 
-    carry, stacked = operands[first : first + count], operands[first + count :]
+    carry, stacked = (
+        operands[num_consts : num_consts + num_carry],
+        operands[num_consts + num_carry :],
+    )
     carry, stacked = jax.lax.scan(body, carry, stacked, params["length"], params["reverse"])
     return [*carry, *stacked]
 
 
 def _while(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:
     params = equation.params
-    first, last = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
+    body_start, carry_start = (
+        params["cond_nconsts"],
+        params["cond_nconsts"] + params["body_nconsts"],
+    )
 
-    def goes_on(carry: list[TaggedArray]) -> jax.Array:
-        return jnp.asarray(run(params["cond_jaxpr"], [*operands[:first], *carry])[0].value)
+    def condition(carry: list[TaggedArray]) -> jax.Array:
+        return jnp.asarray(run(params["cond_jaxpr"], [*operands[:body_start], *carry])[0].value)
 
     def body(carry: list[TaggedArray]) -> list[TaggedArray]:
-        new, mask = run(params["body_jaxpr"], [*operands[first:last], *carry]), goes_on(carry)
+        new, mask = (
+            run(params["body_jaxpr"], [*operands[body_start:carry_start], *carry]),
+            condition(carry),
+        )
         # Under a vmap, each index of the leading dims has a condition of its own.
         return jax.tree.map(
             lambda x, old: jnp.where(jax.lax.expand_dims(mask, range(mask.ndim, old.ndim)), x, old),
@@ -160,10 +178,11 @@ def _while(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[T
             carry,
         )
 
-    return jax.lax.while_loop(lambda carry: goes_on(carry).any(), body, operands[last:])
+    return jax.lax.while_loop(lambda carry: condition(carry).any(), body, operands[carry_start:])
 
 
 def _only_moves_data(equation: JaxprEqn) -> bool:
+    """Checks whether an equation only moves or selects elements, and so can be applied to tags."""
     if get_op_kind(equation) is OpKind.REARRANGE:
         return name_of(equation) != "bitcast_convert_type"
     return name_of(equation) in ("select_n", "sharding_constraint")
@@ -172,39 +191,40 @@ def _only_moves_data(equation: JaxprEqn) -> bool:
 def _propagate_tags(
     equation: JaxprEqn, operands: list[TaggedArray], results: list[Any]
 ) -> list[Any]:
-    """For each element of each result, the least tag of the elements that it is made of."""
+    """Returns, for each output element, the smallest tag of the elements that it depends on."""
     kind, name, params = get_op_kind(equation), name_of(equation), equation.params
     floats = [x.tags for x in operands if x.tags is not None]
     if not floats or not any(map(_is_float, results)):
         return [FINITE] * len(results)
     tags = [x.value if x.tags is None else x.tags for x in operands]
-    if kind is OpKind.GATHER:  # which makes a NaN for an index that is out of bounds
+    if kind is OpKind.GATHER:  # An out-of-bounds index gives a NaN that is blamed on the gather.
         return bind(equation, tags, params | {"fill_value": int(FINITE)})
     if kind is OpKind.ANNOTATION:
         return tags[: len(results)]
     if kind is OpKind.ELEMENTWISE:
         return [functools.reduce(jnp.minimum, floats)] * len(results)
-    if name == "reduce_max":  # in a softmax, an overflow and not the mask's -inf
+    if name == "reduce_max":  # In a softmax, blame an overflow instead of the mask's -inf.
         x, result = operands[0].value, jnp.expand_dims(results[0], params["axes"])
         return [min_tag(jnp.where(x < result, FINITE, tags[0]), params["axes"])]
     if kind is OpKind.REDUCTION and "axes" in params:
         return [min_tag(tags[0], params["axes"])]
     if name == "dot_general" and len(floats) == 2:
         return [_propagate_matmul_tags(tags, *params["dimension_numbers"])]
-    # Of other operations, such as convolutions and kernels, any element may reach any result.
+    # For other operations, such as convolutions and kernels, assume that any input element may
+    # reach any output.
     return [functools.reduce(jnp.minimum, map(min_tag, floats))] * len(results)
 
 
 def _propagate_matmul_tags(
     tags: list[jax.Array], contracted: Sequence[Sequence[int]], batch: Sequence[Sequence[int]]
 ) -> jax.Array:
-    """The result's dims are those of the batch, the left operand's others, and the right one's."""
+    """Returns the tags of a ``dot_general`` output, with dims (batch, left free, right free)."""
 
-    def reduced(x: jax.Array, summed: Sequence[int], shared: Sequence[int]) -> jax.Array:
+    def reduce_contracted(x: jax.Array, summed: Sequence[int], shared: Sequence[int]) -> jax.Array:
         free = [dim for dim in range(x.ndim) if dim not in (*summed, *shared)]
         return min_tag(x.transpose((*summed, *shared, *free)), tuple(range(len(summed))))
 
-    left, right = map(reduced, tags, contracted, batch)
+    left, right = map(reduce_contracted, tags, contracted, batch)
     right = jax.lax.expand_dims(right, range(len(batch[0]), left.ndim))
     return jnp.minimum(jax.lax.expand_dims(left, range(left.ndim, right.ndim)), right)
 

@@ -1,4 +1,9 @@
-"""Searches the gradients of one step for the origin of a NaN, and puts it into words."""
+"""Finds the origin of a NaN in one step's forward and backward pass, and writes the report.
+
+The step runs under ``NanTracker``, which gives each non-finite element an integer *tag* that
+identifies the operation that produced it. Smaller tags mean earlier operations. The loss is checked
+first, then the gradients, and then the new model state.
+"""
 
 import dataclasses
 import linecache
@@ -27,7 +32,7 @@ class NanReport:
     """The result of :meth:`jdml.Trainer.find_nan`; it is true if something is not finite.
 
     Attributes:
-      text: What was found.
+      text: The description of the result.
       is_found: Whether a NaN or an infinity was found.
       line: The ``file:line`` of the first operation that leads to it; empty if none is to blame.
     """
@@ -46,7 +51,7 @@ class NanReport:
 
 
 class NanSearch:
-    """``search(state, batch)`` reports on a step, and changes nothing. All processes call it."""
+    """A callable that analyzes ``(state, batch)`` without training. Every process must call it."""
 
     def __init__(self, step: TrainStep) -> None:
         self._step, self._tracker = step, NanTracker()
@@ -56,7 +61,7 @@ class NanSearch:
         step, state = self._step, state._replace(opt_state=())
         program = step.jitted_for(batch).program
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", UserWarning)  # the real step has given them
+            warnings.simplefilter("ignore", UserWarning)  # The real step has already warned.
             loss, gradients, new_state = call_on_auto_axes(
                 lambda *xs: to_host(self._jitted(program, *xs)),
                 step.mesh,
@@ -76,15 +81,16 @@ class NanSearch:
                 "norm at 0, and jnp.where hides a NaN only from the loss. Make the input safe.",
             )
         for path, tag in new_state.items():
-            if self._tracker.sites(int(tag))[0]:  # here an infinity may be meant
+            # Only NaNs count, because an infinity in the state may be intentional.
+            if self._tracker.sites(int(tag))[0]:
                 return self._report(f"the model's new state {path!r} holds a NaN", int(tag))
         return NanReport("the loss and all gradients are finite", is_found=False)
 
     def _compute_tags(
         self, program: StepProgram, state: TrainState, batch: PyTree, frozen: tuple[jax.Array, ...]
     ) -> PyTree:
-        """The least tag of the loss, and by their paths of the gradients and the new state."""
-        origins = self._tracker
+        """Returns the smallest tag of the loss, and by path of each gradient and state array."""
+        tracker = self._tracker
         inputs = {
             "the batch": batch,
             "the weight": program.layout.join(state.params, frozen),
@@ -99,10 +105,10 @@ class NanSearch:
         trace = jax.make_jaxpr(program.plain_gradients, return_shape=True)
         jaxpr, shapes = trace(*arguments)
         tagged = [
-            origins.tag_array(x, NanSite(names.get(id(x), ""), is_input=True))
+            tracker.tag_array(x, NanSite(names.get(id(x), ""), is_input=True))
             for x in jax.tree.leaves(arguments)
         ]
-        tags = [min_tag(x.tags) for x in origins.run(jaxpr, tagged)]
+        tags = [min_tag(x.tags) for x in tracker.run(jaxpr, tagged)]
         loss, *others = jax.tree.unflatten(jax.tree.structure(shapes), tags)
         return loss, *(dict(leaves_with_paths(x)) for x in others)
 
@@ -115,7 +121,7 @@ class NanSearch:
             lines += _describe_site(nan, "a NaN of it" if infinity else "a NaN")
         first = infinity or nan
         assert first is not None
-        # The sums of a matmul may overflow in both directions, and leave a NaN at once.
+        # A matmul's sum can overflow to both +inf and -inf, and so produce a NaN directly.
         may_overflow = first is infinity or first.name in ("dot_general", "conv_general_dilated")
         if first.is_float16 and may_overflow and not first.is_input and first.name not in _HINTS:
             hint = FLOAT16_ADVICE

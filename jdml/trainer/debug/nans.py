@@ -1,7 +1,8 @@
-"""``Trainer.find_nan``: finds the weights and the batch of the step that failed, and searches it.
+"""Implements ``Trainer.find_nan``: recovers the weights and the batch of the step that failed.
 
-``jdml.train.running.history`` has what is left of that step, ``nan_search`` searches one, and
-``nan_origins`` follows the values through it.
+By the time a NaN is noticed, it has often destroyed the weights. ``StepHistory`` therefore retains
+recent batches and an earlier copy of the state, from which this module replays the steps.
+:mod:`.nan_search` then analyzes each suspect step.
 """
 
 import dataclasses
@@ -36,21 +37,21 @@ def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
     if batch is None and history is None:
         reason = "no step has been taken" if state.history else "privacy= and donate= keep no batch"
         raise ValueError(f"find_nan: {reason}; pass a batch, as in trainer.find_nan(batch).")
-    made = state.step_fns(state.planner, reuse_current=True)
-    step = made.step
+    step_fns = state.step_fns(state.planner, reuse_current=True)
+    step = step_fns.step
     with jax.debug_nans(False):
         if batch is not None:
             batch = step.place(as_arrays(unwrap_batch(batch), state.log))
-        present = _get_current_state(state, made)
-        # A given batch is searched with the present weights, unless a NaN has destroyed them.
-        if history is None or (batch is not None and not find_non_finite_paths(present)):
+        current = _get_current_state(state, step_fns)
+        # A given batch is searched with the current weights, unless a NaN has destroyed them.
+        if history is None or (batch is not None and not find_non_finite_paths(current)):
             report = _with_context(
                 f"with the weights of step {state.held.step_number}",
-                NanSearch(step)(present, batch),
+                NanSearch(step)(current, batch),
             )
         else:
-            del present
-            report = _search_history(state, made, history, batch)
+            del current
+            report = _search_history(state, step_fns, history, batch)
     state.log(str(report))
     return report
 
@@ -66,20 +67,23 @@ def _get_current_state(state: TrainerState, step_fns: Step) -> TrainState:
 def _search_history(
     state: TrainerState, step_fns: Step, history: StepHistory, batch: PyTree
 ) -> NanReport:
+    """Searches the recent steps, replaying them if an intact state from before them exists.
+
+    Otherwise the suspect batches, or ``batch`` if given, are tried with the available weights.
+    """
     step, number = step_fns.step, state.held.step_number
     suspects, oldest = _find_suspect_steps(history.steps), history.steps[0].number
     start, is_intact = history.copy, not find_non_finite_paths(_get_current_state(state, step_fns))
     if is_intact and (start is None or start.number < oldest):
-        start = StateCopy(
-            _get_current_state(state, step_fns), number
-        )  # after fit, that of the newest checkpoint
+        # After a failed fit, the current state is the newest checkpoint.
+        start = StateCopy(_get_current_state(state, step_fns), number)
     search = NanSearch(step)
     if start is None:
         report = search(
             _get_current_state(state, step_fns), suspects[-1].batch if batch is None else batch
         )
         return _with_context(f"with the weights of step {number}", report, _WITH_DEBUG_NANS)
-    state.held.offload()  # they may have no room for two states
+    state.held.offload()  # The devices may lack the memory for two states.
     if oldest <= start.number <= suspects[:2][-1].number:
         steps = [x for x in history.steps if start.number <= x.number <= suspects[-1].number]
         return _replay(step, start, steps, suspects[0].number, batch)
@@ -95,9 +99,9 @@ def _search_history(
 
 
 def _find_suspect_steps(steps: Sequence[PastStep]) -> list[PastStep]:
-    """The last series of failed steps, after the step before it, whose update may be to blame."""
-    of_processes = all_gather([x.has_failed_locally() for x in steps], "the steps that have failed")
-    failed = [i for i, each in enumerate(zip(*of_processes, strict=True)) if any(each)]
+    """Returns the last streak of failed steps and the step before, whose update may be to blame."""
+    per_process = all_gather([x.has_failed_locally() for x in steps], "the steps that have failed")
+    failed = [i for i, flags in enumerate(zip(*per_process, strict=True)) if any(flags)]
     if not failed:
         return [steps[-1]]
     first = max(set(failed) - {i + 1 for i in failed})
@@ -107,7 +111,10 @@ def _find_suspect_steps(steps: Sequence[PastStep]) -> list[PastStep]:
 def _replay(
     step: TrainStep, start: StateCopy, steps: Sequence[PastStep], first: int, batch: PyTree
 ) -> NanReport:
-    """Takes the steps again; from number ``first`` on it searches their batches, or ``batch``."""
+    """Replays ``steps`` from ``start``, and searches every step from number ``first`` on.
+
+    If ``batch`` is given, it is searched with the weights of the first step that fails.
+    """
     state, search = step.unstacked(start.to_devices()), NanSearch(step)
     for past in steps:
         where, is_suspect = f"in step {past.number + 1}", past.number >= first

@@ -1,9 +1,11 @@
-"""One step of the user's own program, as a plain loop of its framework takes it.
+"""The reference for ``Trainer.verify``: one step of an ordinary single-device training loop.
 
-A chain's ``mean_gradients`` is left out, because one device has the whole gradient already.
+It differentiates the user's loss with ``nnx.grad`` or ``jax.grad``, and applies the user's Optax
+chain. Any ``mean_gradients`` is skipped, because one device already has the full gradient.
 
-It shares with the Trainer's step only the making of the model from its arrays, and the choice of
-the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the step's chain.
+To be an independent check, it shares only two things with the Trainer's step: rebuilding the model
+from arrays, and selecting the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the
+step's adapted optimizer.
 """
 
 import dataclasses
@@ -34,18 +36,18 @@ from jdml.trainer.task.optimizer import OptimizerCall
 
 
 class ReferenceInputs(NamedTuple):
-    """The arrays from which the reference starts.
+    """The inputs of the reference step.
 
     Attributes:
-      params, state: Those of the model.
-      opt_state: The leaves of the optimizer's state; None before the first step.
-      batch: The whole batch.
-      keys: The key of the loss, for each worker.
-      update_key: That of the optimizer.
+      params, state: The model's arrays.
+      opt_state: The leaves of the optimizer state; None before the first step.
+      batch: The global batch.
+      keys: The loss's random key for each worker.
+      update_key: The optimizer's random key.
       scale: The step's loss scale, or 1.
-      gradients: Those of the Trainer's step, by their paths. The optimizer gets these, because Adam
-        turns the rounding of a gradient that is nearly zero into a whole step.
-      extras: The step's number and the moving average, if the loss takes them.
+      gradients: The gradients of the Trainer's step, by path. The reference optimizer uses these,
+        because Adam amplifies the rounding error of a near-zero gradient to a full-size update.
+      extras: The step number and the moving average, if the loss takes them.
     """
 
     params: PyTree
@@ -61,15 +63,15 @@ class ReferenceInputs(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class ReferenceStep:
-    """The reference.
+    """A callable that computes the expected outcome of one training step.
 
     Attributes:
-      form: Makes the model.
-      loss_fn: ``(model, batch, key, extras)`` to the results of the user's function.
+      structure: Rebuilds the model from arrays.
+      loss_fn: Calls the user's loss with ``(model, batch, key, extras)``.
       trained: The shapes of the trained parameters, with None for the others.
-      optimizer: The user's chain; None leaves the update out.
-      num_parts: For a loss that has to run as workers do, their number.
-      sample_dims: The dim of the samples in each leaf of the batch.
+      optimizer: The user's chain; None skips the update.
+      num_workers: The number of workers to emulate with ``vmap``; None for a single global loss.
+      sample_dims: The batch dimension of each leaf of the batch.
     """
 
     structure: ModelStructure
@@ -93,7 +95,7 @@ class ReferenceStep:
         )
 
     def _differentiate(self, start: ReferenceInputs, batch: PyTree, key: jax.Array) -> StepOutcome:
-        """The outcome before the update; ``weights`` has what the loss has left of them."""
+        """Returns the outcome before the optimizer update; ``weights`` has the loss's writes."""
         params, state = start.params, start.state
         trained = _select_leaves(params, self.trained)
 
@@ -109,36 +111,36 @@ class ReferenceStep:
             gradients, outcome = nnx.grad(objective, argnums=wanted, has_aux=True)(model)
             return outcome._replace(gradients=dict(leaves_with_paths(gradients)))
 
-        def of_arrays(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:
+        def array_objective(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:
             return objective(
                 self.structure.merge(
                     _replace_leaves(params, trained), _replace_leaves(state, scales)
                 )
             )
 
-        differentiate = jax.grad(of_arrays, (0, 1), has_aux=True)
+        differentiate = jax.grad(array_objective, (0, 1), has_aux=True)
         (gradients, scales), outcome = differentiate(trained, get_fp8_scales(state))
         return outcome._replace(gradients=gradients, state=outcome.state | scales)
 
     def _average_over_workers(self, start: ReferenceInputs, count: int) -> StepOutcome:
-        """The mean over equal parts of the batch, each with the random numbers of its worker."""
+        """Averages the outcomes of ``count`` batch shards, each with its worker's random keys."""
         leaves, structure = jax.tree.flatten(start.batch)
         dims = resolve_sample_dims("verify", start.batch, self.sample_dims)
-        parts = [
+        shards = [
             jnp.stack([x] * count if dim is None else jnp.split(x, count, dim))
             for x, dim in zip(leaves, dims, strict=True)
         ]
 
-        def on_worker(part: list[jax.Array], key: jax.Array) -> StepOutcome:
-            own = start._replace(state=mix_into_keys(key, start.state)) if count > 1 else start
-            outcome = self._differentiate(own, jax.tree.unflatten(structure, part), key)
-            counted = split_count(outcome.metrics)[1]
-            counted = jnp.float32(1 if counted is None else counted)
-            share = counted / jax.lax.pmean(counted, WORKERS)
-            weighed = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
-            return StepOutcome(*weighed, outcome.state, {})  # type: ignore[call-arg]
+        def on_worker(shard: list[jax.Array], key: jax.Array) -> StepOutcome:
+            inputs = start._replace(state=mix_into_keys(key, start.state)) if count > 1 else start
+            outcome = self._differentiate(inputs, jax.tree.unflatten(structure, shard), key)
+            weight = split_count(outcome.metrics)[1]
+            weight = jnp.float32(1 if weight is None else weight)
+            share = weight / jax.lax.pmean(weight, WORKERS)
+            weighted = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
+            return StepOutcome(*weighted, outcome.state, {})  # type: ignore[call-arg]
 
-        outcomes = jax.vmap(on_worker, axis_name=WORKERS)(parts, start.keys[:count])
+        outcomes = jax.vmap(on_worker, axis_name=WORKERS)(shards, start.keys[:count])
         return jax.tree.map(mean_over_dim_0, outcomes)
 
     def _opt_state(self, start: ReferenceInputs) -> PyTree:
@@ -148,7 +150,8 @@ class ReferenceStep:
             self._optimizer_view(_select_leaves(start.params, self.trained))
         )
         leaves, structure = jax.tree.flatten(new)
-        # If the step's masks are other ones, its state does not fit, and its updates will differ.
+        # If the step uses different masks, its state does not match. Use a fresh state, and let the
+        # comparison report the differing updates.
         if list(map(jnp.shape, leaves)) != list(map(jnp.shape, start.opt_state or ())):
             return new
         return jax.tree.unflatten(structure, start.opt_state or ())
@@ -175,7 +178,7 @@ class ReferenceStep:
 
 
 class MeanGradientsCall(NamedTuple):
-    """A ``mean_gradients``, and whether the gradients reach it as they are."""
+    """A ``mean_gradients`` in the chain; ``is_first`` means that it gets unmodified gradients."""
 
     codec: Compression
     is_first: bool
@@ -184,15 +187,17 @@ class MeanGradientsCall(NamedTuple):
 def find_mean_gradients(
     optimizer: OptimizerCall, trained: PyTree
 ) -> list[MeanGradientsCall] | None:
-    """The means of a chain that exchanges only by ``mean_gradients``; None for any other."""
+    """Lists the chain's ``mean_gradients`` calls; None if it also communicates in other ways."""
     means: list[MeanGradientsCall] = []
 
     def update(params: PyTree) -> PyTree:
-        def note(codec: Compression, gradients: PyTree) -> None:
-            given, found = (set(map(id, jax.tree.leaves(x))) for x in (params, gradients))
-            means.append(MeanGradientsCall(codec, is_first=found <= given))
+        def record(codec: Compression, gradients: PyTree) -> None:
+            input_ids, received_ids = (
+                set(map(id, jax.tree.leaves(x))) for x in (params, gradients)
+            )
+            means.append(MeanGradientsCall(codec, is_first=received_ids <= input_ids))
 
-        keywords = optimizer.keywords(_single_device_wire(jax.random.key(0), note), jnp.zeros(()))
+        keywords = optimizer.keywords(_single_device_wire(jax.random.key(0), record), jnp.zeros(()))
         return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)
 
     try:
@@ -205,11 +210,12 @@ def find_mean_gradients(
 
 
 def _single_device_wire(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
+    """Returns a ``Wire`` with which ``mean_gradients`` calls ``note`` instead of communicating."""
     return Wire(key, has_workers=False, skip_mean=note)
 
 
 def _select_leaves(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:
-    """Those leaves of the tree that ``like`` has too, by their paths."""
+    """Returns the leaves of ``tree`` whose paths also occur in ``like``, by path."""
     arrays = dict(leaves_with_paths(tree))
     return {path: arrays[path] for path, _ in leaves_with_paths(like)}
 

@@ -1,4 +1,8 @@
-"""Finds devices for the reference of ``verify``, and runs it there with plain ``jax.jit``."""
+"""Chooses the devices for the reference step of ``Trainer.verify``, and runs it there.
+
+The reference is the user's unmodified program under plain ``jax.jit``. It runs on one device if it
+fits. Otherwise its weights are sharded, preferably on a different mesh than the Trainer's.
+"""
 
 import dataclasses
 import functools
@@ -33,12 +37,19 @@ from jdml.train.step.assembly import WORKERS
 from jdml.train.step.offload import HOST
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.mesh import build_mesh, describe_mesh, mesh_to_layout
+from jdml.trainer.planning.mesh import build_mesh, format_mesh, mesh_to_layout
 from jdml.trainer.task.task import Task
 
 
 class ReferenceLayout(NamedTuple):
-    """Where the reference runs; ``specs`` are those of the parameters, or None for whole arrays."""
+    """The placement of the reference step.
+
+    Attributes:
+      name: A description for the report, such as "one device".
+      task: The Trainer's task.
+      mesh: The devices that run the reference.
+      specs: The parameters' specs, or None if all arrays are replicated.
+    """
 
     name: str
     task: Task
@@ -46,19 +57,19 @@ class ReferenceLayout(NamedTuple):
     specs: PyTree = None
 
     def fits(self, task: Task, free: float, num_copies: int) -> bool:
-        """Whether another task fits here too; the arguments are those of :func:`find_layout`."""
+        """Checks whether another task fits this layout; see :func:`find_reference_layout`."""
         layout = plan.Layout() if self.specs is None else mesh_to_layout(self.mesh)
         return _fits(task, list(self.mesh.devices.flat), layout, free, num_copies)
 
     def place(self, tree: PyTree) -> PyTree:
-        """The arrays on these devices; those with a parameter's path are sharded like it."""
+        """Puts arrays on the mesh, sharding each like the parameter with the same path, if any."""
         if self.specs is None:
             return jax.tree.map(lambda x: self._put(x, PartitionSpec()), tree)
         specs = optimizer_specs(tree, self.task.params, self.specs, mesh=self.mesh)
         return jax.tree.map(self._put, tree, specs)
 
     def place_batch(self, batch: PyTree) -> PyTree:
-        """The batch on these devices."""
+        """Puts the batch on the mesh, sharding it only if the parameters have specs."""
         leaves, structure = jax.tree.flatten(batch)
         axes = None if self.specs is None else (WORKERS, "fsdp")
         dims = resolve_sample_dims("verify", batch, self.task.sample_dims)
@@ -78,7 +89,7 @@ class ReferenceLayout(NamedTuple):
     def compile(
         self, function: Callable[[PyTree], PyTree], arrays: PyTree
     ) -> tuple[Callable[[PyTree], PyTree], int]:
-        """The function, compiled for such arrays, and the bytes that it needs on a device."""
+        """Compiles ``function(arrays)``, and returns it with its peak bytes per device."""
         if any(map(_is_constraint, walk_equations(self.task.jaxpr))):
             function = with_rewritten_jaxpr(function, _without_constraints)
         jitted = jax.jit(function, compiler_options=remat_options(self.mesh))
@@ -86,7 +97,7 @@ class ReferenceLayout(NamedTuple):
         return functools.partial(self._call_on_mesh, jitted), max(all_gather(size))
 
     def _call_on_mesh(self, function: Callable[[PyTree], Any], arrays: PyTree) -> Any:
-        """Calls the function on the kind of mesh axes that the user's loss needs."""
+        """Calls the function with auto or explicit mesh axes, whichever the user's loss needs."""
 
         def on_explicit_axes() -> Any:
             with jax.set_mesh(explicit := with_explicit_axes(self.mesh)):
@@ -102,18 +113,18 @@ class ReferenceLayout(NamedTuple):
 def find_reference_layout(
     planned: BuiltStep, task: Task, free: float, num_copies: int
 ) -> ReferenceLayout | None:
-    """One device, or else the plainest other layout, on which the task fits.
+    """Returns the simplest layout that fits the task, ideally one device; None if none fits.
 
     Args:
-      chosen: The Trainer's step.
-      task: What the reference computes.
-      free: The bytes that it may take of each device.
-      num_copies: How many further copies of the parameters the comparison needs.
+      planned: The Trainer's step.
+      task: The program that the reference runs.
+      free: The available bytes per device.
+      num_copies: The number of extra copies of the parameters that the comparison needs.
     """
     mesh, devices = with_auto_axes(planned.mesh), list(planned.mesh.devices.flat)
     if _fits(task, devices, plan.Layout(), free, num_copies):
-        # Every process must take part, and a model's own shard_map names its mesh. All devices then
-        # repeat the work.
+        # Keep the full mesh if several processes must take part, or if the model has a shard_map
+        # that refers to the mesh. Every device then repeats the same work.
         has_regions = any(
             get_op_kind(x) is OpKind.SHARD_MAP for x in walk_equations(planned.task.jaxpr)
         )
@@ -124,16 +135,19 @@ def find_reference_layout(
     possible = (x for x in case.layouts() if not case.refusal(x))
     if not (fitting := [x for x in possible if _fits(task, devices, x, free, num_copies)]):
         return None
-    # On another layout than the step's, a fault of the compiler does not repeat itself.
+    # Prefer a different layout than the step's, so that a compiler bug does not affect both.
     layout = min(fitting, key=lambda x: (x == mesh_to_layout(mesh), x.model, x.data))
     mesh = build_mesh(layout.sizes, devices)
     specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.loss_keywords)
-    name = f"{describe_mesh(mesh)}, because with this batch the model fits no single device"
+    name = f"{format_mesh(mesh)}, because with this batch the model fits no single device"
     return ReferenceLayout(name, planned.task, mesh, specs)
 
 
 def _make_loss_case(task: Task, devices: list[Any]) -> plan.LossCase:
-    """The whole batch at once; without recomputation, the size of a device does not matter."""
+    """Returns the cost model's input for the full batch, without micro-batches or remat.
+
+    Without remat, the estimate does not depend on the device's memory, so any value will do.
+    """
     case = TaskCosts(task, devices, "none").model.case(plan.Layout(), 1e15)
     return dataclasses.replace(case, accumulate=1, more_axes=())
 
@@ -150,7 +164,7 @@ def _is_constraint(equation: JaxprEqn) -> bool:
 
 
 def _without_constraints(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:
-    """A model's own sharding constraints name the devices of its mesh."""
+    """Replaces the model's sharding constraints, which refer to the training mesh, with copies."""
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         if _is_constraint(equation):

@@ -1,7 +1,9 @@
-"""Measures how far rounding moves the results of a program on one device.
+"""Measures a program's sensitivity to rounding, to set the tolerances of ``Trainer.verify``.
 
-The same compiled program runs again with weights that differ in the last bits of the coarsest dtype
-in the loss. A deep or badly conditioned model amplifies this as it does another order of its sums.
+A distributed step sums in a different order than the single-device reference, and a deep or badly
+conditioned model amplifies the difference. To estimate by how much, the reference is run again with
+weights that are perturbed in the last bits of the loss's coarsest dtype. Each such run is a
+*probe*.
 """
 
 import math
@@ -21,35 +23,35 @@ from jdml.trainer.debug.verification import ABSOLUTE_TOLERANCE, LOSS, ArrayDista
 from jdml.trainer.task.task import Task
 
 _SUM_EPSILON = 2.0**-20
-"""The relative error of a long sum in float32, which is that of several roundings."""
+"""The relative error of a long float32 sum, which accumulates several roundings."""
 
 _MARGIN = 2
-"""So many times the largest change in the further runs counts as rounding."""
+"""Errors up to this multiple of the largest change in any probe count as rounding."""
 
 _MATMUL_EPSILON = {"gpu": 2.0**-10, "tpu": 2.0**-7}
-"""By default, these round the operands of a float32 matmul to TF32 and to bfloat16."""
+"""By default, GPUs round the operands of a float32 matmul to TF32, and TPUs to bfloat16."""
 
 
 def find_coarsest_epsilon(jaxpr: AnyJaxpr, platform: str) -> float:
-    """The relative size of the coarsest last bit in a traced loss, of floats of 16 bits or more."""
-    sizes = {_SUM_EPSILON}
+    """Returns the largest relative rounding error in a jaxpr, among floats of at least 16 bits."""
+    epsilons = {_SUM_EPSILON}
     for equation in walk_equations(jaxpr):
         for dtype in (getattr(x.aval, "dtype", None) for x in equation.outvars):
             if dtype in (jnp.float16, jnp.bfloat16):
-                sizes.add(float(jnp.finfo(dtype).eps))
+                epsilons.add(float(jnp.finfo(dtype).eps))
         is_matmul = get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
         if is_matmul and equation.params["precision"] != (jax.lax.Precision.HIGHEST,) * 2:
-            sizes.add(_MATMUL_EPSILON.get(platform, 0.0))
-    return max(sizes)
+            epsilons.add(_MATMUL_EPSILON.get(platform, 0.0))
+    return max(epsilons)
 
 
 def min_tolerance(epsilon: float) -> float:
-    """Covers the rounding that other weights do not show, such as that of sums over the data."""
+    """Returns a floor that covers rounding which probes miss, as in sums over the data."""
     return max(1e-3, 4 * epsilon)
 
 
 def suggest_higher_precision(task: Task, platform: str) -> str:
-    """What a user can do if rounding hides the answer."""
+    """Returns advice for the user when rounding makes the verification inconclusive."""
     if task.options.precision is not None:
         return "verify a Trainer without precision="
     if find_coarsest_epsilon(task.jaxpr, "cpu") > _SUM_EPSILON:
@@ -60,13 +62,15 @@ def suggest_higher_precision(task: Task, platform: str) -> str:
 
 
 class RoundingTolerances:
-    """The errors of a step, and the rounding that further runs of the reference have shown.
+    """The errors of a step, and per-array tolerances that grow with each probe.
 
-    An array that is zero but for rounding, as the gradient of attention's key bias, has no
-    meaningful relative error. Once a run shows that, its :class:`ArrayDistance` counts instead.
+    An array that is zero except for rounding, such as the gradient of attention's key bias, has no
+    meaningful relative error. Once a probe reveals that, its :class:`ArrayDistance` is used
+    instead.
 
     Attributes:
-      errors, limits: For each array by its name, the error and what counts as rounding.
+      errors: The error of each array, by name.
+      limits: The largest error of each array that counts as rounding.
     """
 
     def __init__(self, errors: dict[str, float], minimum: float) -> None:
@@ -85,13 +89,19 @@ class RoundingTolerances:
         probe_distances: dict[str, ArrayDistance],
         step_distances: dict[str, ArrayDistance],
     ) -> None:
-        """Takes in the relative ``changes`` of a further run, and the distances of run and step."""
+        """Raises the tolerances to cover one probe.
+
+        Args:
+          changes: The probe's relative errors against the reference.
+          probe_distances: The probe's absolute distances from the reference.
+          step_distances: The absolute distances of the Trainer's step from the reference.
+        """
         for name in step_distances.keys() & probe_distances.keys() - self._zeros:
             size, noise = probe_distances[name]
             if size <= self._minimum and size < _MARGIN * noise:
                 self._zeros.add(name)
                 self.errors[name] = step_distances[name].error
-                # A loss is often small, and so gets no more room than the runs show.
+                # A loss is often small, so the usual minimum would be too lenient for it.
                 self.limits[name] = ABSOLUTE_TOLERANCE if name == LOSS else self._minimum
         for name, relative in changes.items():
             change = probe_distances[name].error if name in self._zeros else relative
@@ -100,7 +110,10 @@ class RoundingTolerances:
 
 
 def find_angle_weights(task: Task) -> set[str]:
-    """The paths of the parameters from which the step computes angles without rounding them."""
+    """Returns the paths of parameters that feed angles, such as rotary frequencies.
+
+    The step computes these angles without rounding them to 16 bits.
+    """
     pairs = zip(
         leaves_with_paths(task.params),
         find_precision_sensitivity(task.jaxpr).arguments,
@@ -110,18 +123,18 @@ def find_angle_weights(task: Task) -> set[str]:
 
 
 def perturb(tree: PyTree, epsilon: float, seed: int, unrounded: Collection[str] = ()) -> PyTree:
-    """The tree, in which each float is changed at random by up to this share of itself.
+    """Changes each float pseudo-randomly by a relative amount of up to ``epsilon``.
 
-    The leaves with the paths in ``unrounded`` change only as they would in float32.
+    Leaves whose paths are in ``unrounded`` change only by float32's rounding error.
     """
 
-    def changed(path: jax.tree_util.KeyPath, x: jax.Array) -> jax.Array:
+    def perturb_leaf(path: jax.tree_util.KeyPath, x: jax.Array) -> jax.Array:
         if not jnp.issubdtype(x.dtype, jnp.floating):
             return x
-        share = _SUM_EPSILON if path_str(path) in unrounded else epsilon
-        return jax.device_put(_perturb_array(x, share, np.uint32(seed)), x.sharding)
+        amount = _SUM_EPSILON if path_str(path) in unrounded else epsilon
+        return jax.device_put(_perturb_array(x, amount, np.uint32(seed)), x.sharding)
 
-    return jax.tree.map_with_path(changed, tree)
+    return jax.tree.map_with_path(perturb_leaf, tree)
 
 
 @jax.jit

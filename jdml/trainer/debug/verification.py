@@ -1,4 +1,9 @@
-"""The result of ``Trainer.verify``, and the relative errors from which it is made."""
+"""The result of ``Trainer.verify``, and the error measures behind it.
+
+``verify`` compares the Trainer's step with a single-device reference. Each array is *equal* if its
+error is within the tolerance for rounding, *differing* if it is not, and *undecided* if the error
+is large but the tolerance is even larger.
+"""
 
 import dataclasses
 import math
@@ -13,26 +18,28 @@ from jdml.runtime.printable import for_print
 from jdml.sharding.host_arrays import is_key
 
 _MIN_GRADIENT_SCALE = 0.01
-"""A gradient counts as at least this share of a typical one. Some are 0 but for rounding, as that
-of a bias before a normalization is."""
+"""The floor on a gradient's norm in relative errors, as a fraction of a typical gradient.
+
+Some gradients are zero except for rounding, such as that of a bias before a normalization.
+"""
 
 ABSOLUTE_TOLERANCE = 1e-6
-"""A loss, a metric or a statistic may be off by so much, as the mean of centered data is."""
+"""The allowed absolute error of a loss, metric or statistic, such as the mean of centered data."""
 
 _COARSE_TOLERANCE = 0.1
-"""A tolerance above this is mentioned, because it may hide a fault."""
+"""A tolerance above this value is reported, because it may hide a bug."""
 
 _LARGEST_ERROR = 1 / 3
-"""Beyond this error, rounding cannot be told from a fault such as a factor of two."""
+"""Above this relative error, rounding is indistinguishable from a bug such as a factor of two."""
 
 _SMALL_ERROR = 0.05
-"""Up to this error, a step is close to the reference even if rounding could change everything."""
+"""Up to this relative error, an array counts as equal even if its tolerance reaches 100 %."""
 
 LOSS = "the loss"
 
 
 class StepOutcome(NamedTuple):
-    """What a step has computed, or the errors of that; the dicts go by paths."""
+    """The results of one step, or their errors. The dicts are keyed by path."""
 
     loss: Any
     metrics: dict[str, Any]
@@ -41,13 +48,13 @@ class StepOutcome(NamedTuple):
     weights: dict[str, Any]
 
     def non_gradients(self) -> dict[str, Any]:
-        """All but the gradients, by their names in a sentence."""
+        """Returns all entries but the gradients, under names such as "the metric accuracy"."""
         kinds = {"the metric": self.metrics, "the state": self.state, "the update of": self.weights}
         named = {f"{kind} {path}": x for kind, tree in kinds.items() for path, x in tree.items()}
         return {LOSS: self.loss, **named}
 
     def by_name(self) -> dict[str, Any]:
-        """The gradients by their paths, and the others by their names."""
+        """Returns the gradients by path, merged with :meth:`non_gradients`."""
         return self.gradients | self.non_gradients()
 
 
@@ -61,7 +68,7 @@ class Verification:
       reference: Where the user's program has run.
       loss, reference_loss: The losses of the step and of that program.
       errors: For each trained weight, the norm of its gradient's error over the gradient's norm.
-        One that is zero but for rounding may be measured against a typical gradient instead.
+        A gradient that is zero except for rounding may be measured against a typical one instead.
       tolerance: The largest error of a gradient that counts as rounding.
       other_errors: The relative errors of the loss, of the metrics, and of the changes of state and
         weights, under names such as ``"the state norm/mean"``.
@@ -71,10 +78,10 @@ class Verification:
         other attributes describe that step with exact values on the wire.
       num_zeros: How many gradients are exactly zero, and so prove nothing.
       undecided: The entries of ``errors`` and ``other_errors`` with a large error that rounding may
-        explain, the worst first. Nothing can be said of them.
+        explain, the worst first. The check is inconclusive for them.
       remedy: How to verify with less rounding.
       update_errors: With a codec in ``mean_gradients``, the relative error of each weight's update
-        against that of the same optimizer without it. These count as no difference.
+        against that of the same optimizer without it. These errors do not fail the check.
     """
 
     reference: str
@@ -152,7 +159,7 @@ class Verification:
                 f"the workers' codec changes the median update by {median:.2%}, and one by up to "
                 f"{error:.2%} ({path})"
             )
-        if self.num_zeros > len(self.errors) / 4:  # as behind a head that starts at zero
+        if self.num_zeros > len(self.errors) / 4:  # Typical of a zero-initialized head.
             parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
         if self.tolerance > _COARSE_TOLERANCE:
             parts.append(
@@ -173,7 +180,7 @@ class Verification:
 
 
 def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:
-    """The entries whose measured tolerance covers an error that proves nothing, the worst first."""
+    """Returns the entries whose error is within tolerance but too large to trust, worst first."""
 
     def is_hidden(name: str) -> bool:
         # A tolerance of 100 % would accept a gradient of zero.
@@ -190,27 +197,30 @@ def _format_error(name: str, error: float) -> str:
 
 
 @jax.jit
-def relative_errors(found: StepOutcome, expected: StepOutcome, before: StepOutcome) -> StepOutcome:
-    """The norm of each error over that of the value; for state and weights, of their change."""
+def relative_errors(actual: StepOutcome, expected: StepOutcome, before: StepOutcome) -> StepOutcome:
+    """Returns the norm of each array's error, relative to the norm of its expected value.
+
+    For state and weights, the error is relative to the expected change from ``before``.
+    """
     gradients = expected.gradients
     typical = _mean_square(*gradients.values())
 
-    def of_gradient(x: jax.Array, y: jax.Array) -> jax.Array:
+    def gradient_error(x: jax.Array, y: jax.Array) -> jax.Array:
         size = jnp.maximum(_squared_norm(y), _MIN_GRADIENT_SCALE**2 * typical * float(y.size))
         return jnp.sqrt(_squared_norm(_upcast(x) - _upcast(y)) / jnp.where(size == 0, 1, size))
 
-    def each(name: str, slack: float) -> dict[str, jax.Array]:
-        xs, ys, olds = (getattr(outcome, name) for outcome in (found, expected, before))
+    def field_errors(name: str, slack: float) -> dict[str, jax.Array]:
+        xs, ys, olds = (getattr(outcome, name) for outcome in (actual, expected, before))
         return {
             path: _relative_error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()
         }
 
     return StepOutcome(
-        _relative_error(found.loss, expected.loss, None, ABSOLUTE_TOLERANCE),
-        each("metrics", ABSOLUTE_TOLERANCE),
-        {path: of_gradient(found.gradients[path], y) for path, y in gradients.items()},
-        each("state", ABSOLUTE_TOLERANCE),
-        each("weights", 0.0),
+        _relative_error(actual.loss, expected.loss, None, ABSOLUTE_TOLERANCE),
+        field_errors("metrics", ABSOLUTE_TOLERANCE),
+        {path: gradient_error(actual.gradients[path], y) for path, y in gradients.items()},
+        field_errors("state", ABSOLUTE_TOLERANCE),
+        field_errors("weights", 0.0),
     )
 
 
@@ -222,9 +232,12 @@ class ArrayDistance(NamedTuple):
 
 
 @jax.jit
-def compute_distances(found: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
-    """For all floats but the weights, by name; gradients are in units of a typical gradient."""
-    typical, xs = _mean_square(*expected.gradients.values()), found.by_name()
+def compute_distances(actual: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
+    """Returns the distance of each float array except the weights, by name.
+
+    Gradients are measured in units of a typical gradient.
+    """
+    typical, xs = _mean_square(*expected.gradients.values()), actual.by_name()
 
     def distance(name: str, y: jax.Array) -> ArrayDistance:
         unit = typical if name in expected.gradients else 1
@@ -242,14 +255,15 @@ def compute_distances(found: StepOutcome, expected: StepOutcome) -> dict[str, Ar
 def _relative_error(
     x: jax.Array | None, y: jax.Array, old: jax.Array | None, slack: float
 ) -> jax.Array:
+    """Returns the error of ``x`` beyond ``slack``, relative to ``y`` or to ``y - old``."""
     if x is None or x.shape != y.shape:
         return jnp.float32(jnp.inf)
     if is_key(y):
         return jnp.where(jnp.all(jax.random.key_data(x) == jax.random.key_data(y)), 0.0, jnp.inf)
     # A small change of a large value is known only up to that value's last bit.
-    last_bit = float(jnp.finfo(y.dtype).eps) if jnp.issubdtype(y.dtype, jnp.inexact) else 0.0
+    epsilon = float(jnp.finfo(y.dtype).eps) if jnp.issubdtype(y.dtype, jnp.inexact) else 0.0
     x, y = _upcast(x), _upcast(y)
-    excess = jnp.maximum(jnp.abs(x - y) - slack - last_bit * jnp.abs(y), 0)
+    excess = jnp.maximum(jnp.abs(x - y) - slack - epsilon * jnp.abs(y), 0)
     error = _squared_norm(jnp.where((x == y) | (jnp.isnan(x) & jnp.isnan(y)), 0, excess))
     change = y if old is None else y - _zero_non_finite(_upcast(old))
     return jnp.where(error == 0, 0, jnp.sqrt(error / _squared_norm(_zero_non_finite(change))))

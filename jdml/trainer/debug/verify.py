@@ -1,7 +1,11 @@
-"""Compares a step of the Trainer with the user's own program (:mod:`.reference`).
+"""Implements ``Trainer.verify``, which compares one step with the user's single-device program.
 
-The Trainer's side is its real step, with its rewrites, kernels and precision, on a copy of its
-state. It only returns the gradients too.
+1. Choose a *scope*: the most complete comparison that fits in memory.
+2. Run the Trainer's real step, with its rewrites, kernels and precision, on a copy of the state.
+   The step is modified only to return its gradients as well.
+3. Run the reference (:mod:`.reference`) from the same inputs, and compute relative errors.
+4. If an error is large, *probe* whether rounding explains it, by rerunning the reference with
+   slightly perturbed weights (:mod:`.rounding`).
 """
 
 import dataclasses
@@ -68,12 +72,22 @@ from jdml.trainer.task.task import Task
 Rewrite = Callable[[Any], Any]
 
 _MAX_PROBES = 12
-"""How often the reference runs again before a difference counts. An accuracy or a ReLU near zero
-changes only in some of these runs."""
+"""The number of probes after which an unexplained error counts as a difference.
+
+Discontinuous results, such as an accuracy or a ReLU near zero, change in only some probes.
+"""
 
 
 class _ComparisonScope(NamedTuple):
-    """How much can be compared, and where; a codec of the workers makes the update inexact."""
+    """One way to run the comparison.
+
+    Attributes:
+      layout: The devices of the reference.
+      reference: The reference step.
+      not_compared: Descriptions of what this scope leaves out.
+      batch: The batch, possibly truncated to save memory.
+      has_exact_update: False if the workers compress their gradients, which changes the update.
+    """
 
     layout: ReferenceLayout
     reference: ReferenceStep
@@ -84,62 +98,64 @@ class _ComparisonScope(NamedTuple):
 
 def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
     """Runs the next step and the reference, and changes no state."""
-    chosen = state.planned_step
-    batch = chosen.step.place(batch) if jax.process_count() > 1 else batch
-    memory = state.task.options.budget(list(chosen.mesh.devices.flat)).limit
-    held = describe(chosen.abstract).bytes_per_device
-    for scope in _iter_scopes(state, batch, memory, held):
-        if (result := _compare(state, scope, tolerance, memory - held)) is not None:
+    planned = state.planned_step
+    batch = planned.step.place(batch) if jax.process_count() > 1 else batch
+    memory = state.task.options.budget(list(planned.mesh.devices.flat)).limit
+    state_bytes = describe(planned.abstract).bytes_per_device
+    for scope in _iter_scopes(state, batch, memory, state_bytes):
+        if (result := _compare(state, scope, tolerance, memory - state_bytes)) is not None:
             return result
     raise ValueError(
         f"verify: your own program does not fit into {format_bytes(memory)} on each device, beside "
-        f"the training state of {format_bytes(held)}. Pass shorter samples, or verify a smaller "
-        "model."
+        f"the training state of {format_bytes(state_bytes)}. Pass shorter samples, or verify a "
+        "smaller model."
     )
 
 
 def _compare(
     state: TrainerState, scope: _ComparisonScope, tolerance: float | None, free: float
 ) -> Verification | None:
-    """The result; None if the compiled reference needs more than the ``free`` bytes."""
+    """Runs one comparison; returns None if the reference needs more than ``free`` bytes."""
     layout, reference, not_compared, batch, has_exact_update = scope
-    chosen = state.planner.step_for(batch)
+    planned = state.planner.step_for(batch)
     if reference.optimizer is None:
-        chosen = build_step(_without_update(chosen.task), chosen.plan)
-    exact = _without_codecs(chosen)
+        planned = build_step(_without_update(planned.task), planned.plan)
+    exact = _without_codecs(planned)
     run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
-    start, found = run(exact)
-    coded = None if exact is chosen else run(chosen)[1]
+    start, actual = run(exact)
+    compressed = None if exact is planned else run(planned)[1]
     with jax.set_mesh(None):
         compiled, size = layout.compile(reference, start)
         if size > free:
             return None
-        comparison = _ReferenceComparison(compiled, start, found)
-        of_updates = {} if has_exact_update else comparison.pop_update_errors()
-        errors = comparison.errors(found)
+        comparison = _ReferenceComparison(compiled, start, actual)
+        update_errors = {} if has_exact_update else comparison.pop_update_errors()
+        errors = comparison.errors(actual)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
-        task, kind = state.task, platform(chosen.mesh)
-        last_bit = find_coarsest_epsilon(task.jaxpr, kind)
-        measured = RoundingTolerances(errors.by_name(), tolerance or min_tolerance(last_bit))
+        task, backend = state.task, platform(planned.mesh)
+        epsilon = find_coarsest_epsilon(task.jaxpr, backend)
+        measured = RoundingTolerances(errors.by_name(), tolerance or min_tolerance(epsilon))
         undecided: tuple[str, ...] = ()
         if tolerance is None and measured.are_exceeded:
-            undecided = comparison.widen_tolerances(measured, last_bit, find_angle_weights(task))
-        parts = reference.num_workers or 1
+            undecided = comparison.widen_tolerances(measured, epsilon, find_angle_weights(task))
+        num_workers = reference.num_workers or 1
         return Verification(
-            f"{parts} workers of one device each" if parts > 1 else layout.name,
-            float(found.loss),
+            f"{num_workers} workers of one device each" if num_workers > 1 else layout.name,
+            float(actual.loss),
             float(comparison.expected.loss),
             errors={path: measured.errors[path] for path in errors.gradients},
             tolerance=max(measured.limits[path] for path in errors.gradients),
             other_errors={name: measured.errors[name] for name in errors.non_gradients()},
             tolerances=measured.limits,
             not_compared=tuple(not_compared),
-            codec_errors={} if coded is None else comparison.errors(coded).gradients,
-            update_errors={path: x for path, x in of_updates.items() if path in errors.gradients},
+            codec_errors={} if compressed is None else comparison.errors(compressed).gradients,
+            update_errors={
+                path: x for path, x in update_errors.items() if path in errors.gradients
+            },
             num_zeros=int(_count_zeros(comparison.expected.gradients)),
             undecided=undecided,
-            remedy=suggest_higher_precision(task, kind),
+            remedy=suggest_higher_precision(task, backend),
         )
 
 
@@ -150,52 +166,52 @@ class _ReferenceComparison:
         self,
         reference: Callable[[ReferenceInputs], StepOutcome],
         start: ReferenceInputs,
-        found: StepOutcome,
+        actual: StepOutcome,
     ) -> None:
-        self._reference, self._start, self._actual = reference, start, found
+        self._reference, self._start, self._actual = reference, start, actual
         self._before = StepOutcome(
             None, {}, {}, _leaves_by_path(start.state), _leaves_by_path(start.params)
         )
         expected = reference(start)
-        self.expected = expected._replace(state={x: expected.state[x] for x in found.state})
+        self.expected = expected._replace(state={x: expected.state[x] for x in actual.state})
 
-    def errors(self, found: StepOutcome) -> StepOutcome:
-        """The relative errors, as Python's numbers."""
-        return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
+    def errors(self, actual: StepOutcome) -> StepOutcome:
+        """Returns the relative errors of an outcome, as Python floats."""
+        return jax.tree.map(float, to_host(relative_errors(actual, self.expected, self._before)))
 
     def pop_update_errors(self) -> dict[str, float]:
-        """The errors of the step's updated weights, which all later comparisons leave out."""
+        """Returns the errors of the updated weights, and excludes them from later comparisons."""
         errors = self.errors(self._actual).weights
         self.expected = self.expected._replace(weights={})
         return errors
 
     def widen_tolerances(
-        self, tolerances: RoundingTolerances, last_bit: float, unrounded: set[str]
+        self, tolerances: RoundingTolerances, epsilon: float, unrounded: set[str]
     ) -> tuple[str, ...]:
-        """Measures the rounding until it explains the step's errors; returns what it hides."""
-        start, of_step = self._start, self._distances(self._actual)
+        """Probes until rounding explains the step's errors; returns the undecided arrays' names."""
+        start, step_distances = self._start, self._distances(self._actual)
         for seed in range(1, _MAX_PROBES + 1):
-            params = perturb(start.params, last_bit, seed, unrounded)
-            gradients = perturb(start.gradients, last_bit, seed)
-            other = self._reference(start._replace(params=params, gradients=gradients))
-            weights = _rebase_updates(other.weights, _leaves_by_path(params), self._before.weights)
-            changes = self.errors(other._replace(weights=weights)).by_name()
-            tolerances.widen(changes, self._distances(other), of_step)
-            hidden = find_undecided(tolerances.errors, tolerances.limits)
-            # A further run may yet show that a hidden array is zero but for rounding.
-            if not tolerances.are_exceeded and not hidden:
+            params = perturb(start.params, epsilon, seed, unrounded)
+            gradients = perturb(start.gradients, epsilon, seed)
+            probe = self._reference(start._replace(params=params, gradients=gradients))
+            weights = _rebase_updates(probe.weights, _leaves_by_path(params), self._before.weights)
+            changes = self.errors(probe._replace(weights=weights)).by_name()
+            tolerances.widen(changes, self._distances(probe), step_distances)
+            undecided = find_undecided(tolerances.errors, tolerances.limits)
+            # Another probe may still show that an undecided array is zero except for rounding.
+            if not tolerances.are_exceeded and not undecided:
                 break
-        return hidden
+        return undecided
 
-    def _distances(self, found: StepOutcome) -> dict[str, ArrayDistance]:
-        return jax.tree.map(float, to_host(compute_distances(found, self.expected)))
+    def _distances(self, actual: StepOutcome) -> dict[str, ArrayDistance]:
+        return jax.tree.map(float, to_host(compute_distances(actual, self.expected)))
 
 
 @jax.jit
 def _rebase_updates(
     new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]
 ) -> dict[str, Any]:
-    """The weights ``old``, with the updates that have led from ``start`` to ``new``."""
+    """Returns ``old + (new - start)``: a probe's updates, applied to the unperturbed weights."""
     floats = {path: x for path, x in new.items() if jnp.issubdtype(x.dtype, jnp.floating)}
     return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
 
@@ -203,26 +219,27 @@ def _rebase_updates(
 def _iter_scopes(
     state: TrainerState, batch: PyTree, memory: float, held: float
 ) -> Iterator[_ComparisonScope]:
-    """The comparisons that seem to fit beside the ``held`` state, the most complete one first."""
-    chosen, loss = state.planned_step, state.task.model_loss
-    whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
+    """Yields the scopes estimated to fit beside ``held`` bytes of state, most complete first."""
+    planned, loss = state.planned_step, state.task.model_loss
+    full_task = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
-    means = _find_worker_means(whole)
+    means = _find_worker_means(full_task)
     has_codec = any(x.codec is not None for x in means or ())
-    for task, rewrite, notes in _iter_smaller_references(whole, chosen):
+    for task, rewrite, notes in _iter_smaller_references(full_task, planned):
         stateless = task.replace(
             optimizer=optax.identity(), has_workers=False, per_worker_reason=None
         )
-        # The copies are the gradients of the step and of a further run, and that run's weights.
-        if layout := find_reference_layout(chosen, stateless, memory - held, num_copies=3):
-            optimizer, parts = None, _num_reference_workers(chosen)
-            if (parts or 1) > 1:
+        # The three copies are the step's gradients, and a probe's gradients and weights.
+        if layout := find_reference_layout(planned, stateless, memory - held, num_copies=3):
+            optimizer, num_workers = None, _num_reference_workers(planned)
+            if (num_workers or 1) > 1:
                 notes.append("loss and state of the whole batch, as workers draw their own numbers")
             if task.options.privacy is not None:
                 notes.append("the clipping, the noise and the updated weights of the private step")
             elif means is None:
                 notes.append("what the workers exchange, and their updated weights")
-            # The effect of such an order could not be told from the codec's error.
+            # The effect of transforming gradients before their mean would be indistinguishable from
+            # the codec's error.
             elif has_codec and not all(x.is_first for x in means):
                 notes.append(
                     "the updated weights, because the chain changes each worker's gradient before "
@@ -232,16 +249,16 @@ def _iter_scopes(
                 optimizer = task.masks.reference
             else:
                 notes.append("the updated weights, for lack of memory")
-            form, trained = loss.structure, task.optimized
+            structure, trained = loss.structure, task.optimized
             step = ReferenceStep(
-                form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims
+                structure, rewrite(loss_fn), trained, optimizer, num_workers, task.sample_dims
             )
-            rows = jax.tree.map(_truncate, batch, task.batch)
-            yield _ComparisonScope(layout, step, notes, rows, has_exact_update=not has_codec)
+            truncated = jax.tree.map(_truncate, batch, task.batch)
+            yield _ComparisonScope(layout, step, notes, truncated, has_exact_update=not has_codec)
 
 
 def _find_worker_means(task: Task) -> list[MeanGradientsCall] | None:
-    """The means between the step's update and one device's; None if there is more between them."""
+    """Lists the optimizer's ``mean_gradients`` calls; None if one device cannot do its update."""
     if not task.has_workers:
         return []
     return (
@@ -252,22 +269,26 @@ def _find_worker_means(task: Task) -> list[MeanGradientsCall] | None:
 def _iter_smaller_references(
     task: Task, planned: BuiltStep
 ) -> Iterator[tuple[Task, Rewrite, list[str]]]:
-    """Ever smaller references: each with the rewrite of its loss, and what it leaves out."""
+    """Yields ``(task, loss rewrite, what is not compared)`` for ever smaller references.
+
+    It starts with the full task, then halves the batch repeatedly, and finally adds the rewrites
+    that save memory.
+    """
     yield task, lambda function: function, []
-    rows, notes = task.batch_size, []
+    full_size, notes = task.batch_size, []
     unit = count_shards(get_batch_axes(planned.mesh), planned.mesh)
     if (pipeline := planned.plan.stages.value) is not None:
         unit *= pipeline.micro_batches * task.accumulate
     elif task.options.loss_per_part or not task.whole_batch:
         unit *= task.accumulate
     while (half := task.batch_size // (2 * unit) * unit) > 0:
-        fewer = task.replace(batch=_resize_batch(task, half))
+        smaller = task.replace(batch=_resize_batch(task, half))
         try:
-            _ = fewer.jaxpr
-        except (TypeError, ValueError, AssertionError):  # the loss is written for more rows
+            _ = smaller.jaxpr
+        except (TypeError, ValueError, AssertionError):  # The loss needs a larger batch.
             break
-        task = fewer
-        notes = [f"all but the first {task.batch_size} of {rows} rows, for lack of memory"]
+        task = smaller
+        notes = [f"all but the first {task.batch_size} of {full_size} examples, for lack of memory"]
         yield task, lambda function: function, [*notes]
 
     def rewrite(function: Any) -> Any:
@@ -279,17 +300,17 @@ def _iter_smaller_references(
 
 
 def _resize_batch(task: Task, batch_size: int) -> PyTree:
-    """The shapes of the task's batch, if it had so many rows."""
+    """Returns the shapes of the task's batch for another batch size."""
     leaves, structure = jax.tree.flatten(task.batch)
     dims = resolve_sample_dims("verify", task.batch, task.sample_dims)
 
-    def shortened(x: jax.ShapeDtypeStruct, dim: int | None) -> jax.ShapeDtypeStruct:
+    def resize(x: jax.ShapeDtypeStruct, dim: int | None) -> jax.ShapeDtypeStruct:
         shape = [
             n // task.batch_size * batch_size if i == dim else n for i, n in enumerate(x.shape)
         ]
         return jax.ShapeDtypeStruct(shape, x.dtype)
 
-    return jax.tree.unflatten(structure, map(shortened, leaves, dims))
+    return jax.tree.unflatten(structure, map(resize, leaves, dims))
 
 
 def _truncate(x: Any, like: jax.ShapeDtypeStruct) -> Any:
@@ -297,17 +318,21 @@ def _truncate(x: Any, like: jax.ShapeDtypeStruct) -> Any:
 
 
 def _num_reference_workers(planned: BuiltStep) -> int | None:
-    """Only workers repeat the random numbers of workers; for collectives, a single one will do."""
+    """Returns the number of workers that the reference must emulate, or None.
+
+    A per-worker loss that draws random numbers needs all workers to reproduce them. A loss that
+    only uses collectives needs one worker, to bind the axis name.
+    """
     if not planned.task.loss_per_worker:
         return None
-    found = list(walk_equations(planned.task.jaxpr))
-    if any(name_of(equation) == "random_bits" for equation in found):
+    equations = list(walk_equations(planned.task.jaxpr))
+    if any(name_of(equation) == "random_bits" for equation in equations):
         return planned.mesh.shape[WORKERS]
-    return 1 if any(WORKERS in get_named_axes(equation) for equation in found) else None
+    return 1 if any(WORKERS in get_named_axes(equation) for equation in equations) else None
 
 
 def _without_update(task: Task) -> Task:
-    """The task with an optimizer that has no state; workers take the exact mean."""
+    """Returns the task with a no-op optimizer; workers average their gradients exactly."""
     optimizer: Any = optax.set_to_zero()
     if task.has_workers:
         optimizer = optax.chain(mean_gradients(WORKERS), optimizer)
@@ -337,13 +362,16 @@ def _without_codecs(planned: BuiltStep) -> BuiltStep:
 def _run_step(
     state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, planned: BuiltStep
 ) -> tuple[ReferenceInputs, StepOutcome]:
-    """One step on a copy of the state; its start and its outcome lie on the reference's devices."""
+    """Runs one step on a copy of the state; ``updates`` selects whether weights are compared.
+
+    Returns the inputs for the reference and the step's outcome, both on the reference's devices.
+    """
     loss, (params, model_state) = state.task.model_loss, state.weights()
     init_state, step = make_gradient_reporting_step(planned.step)
     live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
     opt_state = live.opt_state if live is not None and updates else None
 
-    def copied() -> TrainState:
+    def copy_state() -> TrainState:
         if opt_state is not None:
             init_state.abstract(params, state.key, model_state)
             return jax.tree.map(copy_with_sharding, live)
@@ -354,58 +382,59 @@ def _run_step(
             else new._replace(step=copy_with_sharding(live.step), key=copy_with_sharding(live.key))
         )
 
-    new, metrics, scale = _take_step(step, copied, batch)
+    new, metrics, scale = _take_step(step, copy_state, batch)
     num_workers = planned.mesh.shape[WORKERS] if planned.task.loss_per_worker else 1
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
 
-    def placed(tree: PyTree) -> PyTree:
+    def place(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
             return layout.place(convert_axis_types(tree))
 
-    gradients = _leaves_by_path(placed(metrics.pop(GradientReportingProgram.KEY)))
-    of_model = _leaves_by_path(placed(loss.unwrap_state(new_state))) if loss.stores_state else {}
-    if num_workers > 1:  # each of them has keys of its own
-        of_model = {path: x for path, x in of_model.items() if not is_key(x)}
-    weights = _leaves_by_path(placed(step.with_frozen(new_params))) if updates else {}
-    metrics = _leaves_by_path(placed(metrics))
+    gradients = _leaves_by_path(place(metrics.pop(GradientReportingProgram.KEY)))
+    state_arrays = _leaves_by_path(place(loss.unwrap_state(new_state))) if loss.stores_state else {}
+    if num_workers > 1:  # Each worker has different random keys, so keys are not compared.
+        state_arrays = {path: x for path, x in state_arrays.items() if not is_key(x)}
+    weights = _leaves_by_path(place(step.with_frozen(new_params))) if updates else {}
+    metrics = _leaves_by_path(place(metrics))
     average = loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
     if opt_state is not None:  # the reference is one worker
-        leaves, flags = map(jax.tree.leaves, (placed(opt_state), step.per_worker.opt_state))
+        leaves, flags = map(jax.tree.leaves, (place(opt_state), step.per_worker.opt_state))
         with jax.set_mesh(None):
             opt_state = [
-                mean_over_dim_0(x) if own else x for x, own in zip(leaves, flags, strict=True)
+                mean_over_dim_0(x) if per_worker else x
+                for x, per_worker in zip(leaves, flags, strict=True)
             ]
     start = ReferenceInputs(
-        placed(params),
-        placed(loss.unwrap_state(model_state, keys[0])),
+        place(params),
+        place(loss.unwrap_state(model_state, keys[0])),
         opt_state,
         layout.place_batch(batch),
-        placed(keys),
-        placed(update_key),
-        placed(np.float32(scale)),
+        place(keys),
+        place(update_key),
+        place(np.float32(scale)),
         gradients if updates else {},
-        placed(LossExtras(loss.get_step(model_state), average)),
+        place(LossExtras(loss.get_step(model_state), average)),
     )
-    return start, StepOutcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
+    return start, StepOutcome(metrics.pop("loss"), metrics, gradients, state_arrays, weights)
 
 
 def _take_step(
     step: TrainStep, copy_state: Callable[[], TrainState], batch: PyTree
 ) -> tuple[TrainState, dict[str, Any], float]:
-    """The results of a step and its loss scale, which falls as in training if it is too large."""
-    lowered = None
+    """Returns ``(state, metrics, loss scale)``, retrying with a lower scale after an overflow."""
+    reduced_scale = None
     while True:
         state, scale = copy_state(), 1.0
         if has_scale := isinstance(state.opt_state, DynamicLossScaleState):
-            if lowered is not None:
-                state = state._replace(opt_state=state.opt_state._replace(loss_scale=lowered))
+            if reduced_scale is not None:
+                state = state._replace(opt_state=state.opt_state._replace(loss_scale=reduced_scale))
             scale = float(state.opt_state.loss_scale)
         with warnings.catch_warnings():
             # The real step gives its own warnings, and here the comparison shows what they mean.
             warnings.simplefilter("ignore", UserWarning)
             state, metrics = jax.block_until_ready(step(step.stacked(state), batch))
-        if not has_scale or float(lowered := state.opt_state.loss_scale) >= scale:
+        if not has_scale or float(reduced_scale := state.opt_state.loss_scale) >= scale:
             return step.unstacked(state), metrics, scale
 
 

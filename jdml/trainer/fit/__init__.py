@@ -1,1 +1,1 @@
-"""``Trainer.fit``: its arguments, and its run. Begin with ``fitting``."""
+"""Implements ``Trainer.fit``. Start reading at ``fit_run``."""

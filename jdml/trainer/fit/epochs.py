@@ -1,4 +1,4 @@
-"""The length of a run, which ``Trainer.fit`` gets in steps or in epochs."""
+"""Converts the ``num_steps`` or ``epochs`` argument of ``Trainer.fit`` to the length of a run."""
 
 import math
 import sys
@@ -12,33 +12,33 @@ from jdml.train.running.sources import get_epoch_length
 
 
 class RunLength(NamedTuple):
-    """The steps of the whole run, and its epochs if it counts them."""
+    """The total number of steps, and an epoch counter if the run tracks epochs."""
 
     num_steps: int
     epochs: EpochCounter | None = None
 
     @property
     def eval_every(self) -> int:
-        """The default: after each epoch, or else ten times."""
+        """The default evaluation interval: one epoch, or else a tenth of the run."""
         return self.epochs.steps_per_epoch if self.epochs else max(self.num_steps // 10, 1)
 
     @property
     def last_step(self) -> int:
-        """The end of the run, once it has resumed; earlier epochs may have had other lengths."""
+        """The final step, allowing for epochs that had another length before the run resumed."""
         return self.epochs.last_step(self.num_steps) if self.epochs else self.num_steps
 
 
 def compute_run_length(
     batches: Any, num_steps: Any, epochs: Any, steps_per_epoch: Any, log: Callable[[str], None]
 ) -> RunLength:
-    """The length for these arguments of ``fit``; every process must call this function.
+    """Returns the run length for these arguments of ``fit``. Every process must call this.
 
     Raises:
-      ValueError: they give no length, or two.
+      ValueError: neither or both of ``num_steps`` and ``epochs`` are given.
     """
     if (num_steps is None) == (epochs is None):
-        came = "neither num_steps nor" if epochs is None else "both num_steps and"
-        raise ValueError(f"fit: got {came} epochs=; give the length of the run by one of them.")
+        given = "neither num_steps nor" if epochs is None else "both num_steps and"
+        raise ValueError(f"fit: got {given} epochs=; give the length of the run by one of them.")
     if steps_per_epoch is not None:
         check_int("fit", "steps_per_epoch", steps_per_epoch)
     if epochs is None:
@@ -54,11 +54,12 @@ def compute_run_length(
 
 
 def _num_batches(batches: Any, log: Callable[[str], None]) -> int:
+    """Returns the largest ``len(batches)`` among all processes."""
     lengths, name = (
         all_gather(get_epoch_length(batches), "the length of its data"),
         type(batches).__name__,
     )
-    if None in lengths or sys.maxsize in lengths:  # the latter is Grain's for an endless dataset
+    if None in lengths or sys.maxsize in lengths:  # Grain reports maxsize for endless data.
         raise ValueError(
             f"fit: epochs= needs the number of batches, but the {name} has no finite len(). Give "
             "steps_per_epoch= too, or pass a list or a loader with a length."

@@ -1,4 +1,7 @@
-"""What ``Trainer.fit`` measures at each evaluation: the validation, then the user's function."""
+"""The evaluation callback that ``Trainer.fit`` passes to the training loop.
+
+It evaluates the ``validation`` batches, calls the user's ``on_evaluation``, and merges the metrics.
+"""
 
 import dataclasses
 import os
@@ -17,15 +20,15 @@ from jdml.trainer.state.trainer_state import TrainerState
 
 @dataclasses.dataclass
 class EvaluationCallback:
-    """The argument ``evaluate`` of a Trainer's run.
+    """The ``evaluate`` argument of ``jdml.train.run``, for a Trainer.
 
     Attributes:
       state: The Trainer's state.
       validation: Evaluates the batches of ``validation=``.
-      on_evaluation: The user's function, with the Trainer bound.
-      prefix: Begins the name of each result.
-      checks_loss: Whether the loss may have changed between the run's start and the trace of the
-        validation, which its first call makes.
+      on_evaluation: The user's function, with the Trainer bound as its argument.
+      prefix: The prefix of each metric's name.
+      checks_loss: Whether the first call, which traces the validation, should warn if a value that
+        the loss reads has changed since the run started.
     """
 
     state: TrainerState
@@ -42,25 +45,26 @@ class EvaluationCallback:
         if self.on_evaluation is None:
             return metrics
         with self.state.override_weights((params, model_state)):
-            own = _to_log_entries(self.on_evaluation(), self.prefix)
-        if both := sorted(own.keys() & metrics.keys()):
+            user_metrics = _to_log_entries(self.on_evaluation(), self.prefix)
+        if duplicates := sorted(user_metrics.keys() & metrics.keys()):
             raise ValueError(
-                f"fit: on_evaluation and validation= both give {both[0]}; return it under another "
-                "name, as in {'test': trainer.evaluate(test)}."
+                f"fit: on_evaluation and validation= both give {duplicates[0]}; return it "
+                "under another name, as in {'test': trainer.evaluate(test)}."
             )
-        return metrics | own
+        return metrics | user_metrics
 
     def get_recheck_fn(self, best: str) -> Callable[..., dict[str, Any]] | None:
-        """What measures ``best`` again for a stored model, if the validation alone gives it.
+        """Returns a function that recomputes the metric ``best`` for a saved model.
 
-        The user's function is never called for that, because it may have effects.
+        Returns None if the metric comes from ``on_evaluation``, which may have side effects and so
+        is never called for this purpose.
 
         Raises:
-          ValueError: no evaluation can give this metric.
+          ValueError: no evaluation can produce this metric.
         """
         names = []
         if self.validation is not None:
-            is_loss = best == f"{self.prefix}loss"  # which saves a trace
+            is_loss = best == f"{self.prefix}loss"  # This case needs no trace.
             known = ["loss"] if is_loss else self.validation.inference.metric_names()
             names = [self.prefix + name for name in known]
         if best in names:
@@ -83,8 +87,8 @@ class EvaluationCallback:
 
 
 def _to_log_entries(results: Any, prefix: str) -> dict[str, Any]:
-    """The results of ``on_evaluation`` as JSON; a nested one is called ``outer/inner``."""
-    if isinstance(results, os.PathLike):  # the function ends with an export
+    """Flattens the results of ``on_evaluation`` to JSON values, named like ``outer/inner``."""
+    if isinstance(results, os.PathLike):  # The callback returned the path from ``export``.
         return {}
     if not isinstance(results, Mapping | None):
         raise ValueError(

@@ -1,4 +1,9 @@
-"""One call of ``Trainer.fit``: it runs the loop of ``jdml.train`` on the Trainer's own state."""
+"""Runs one call of ``Trainer.fit``, using the training loop of ``jdml.train``.
+
+``FitRun`` connects that loop to the Trainer's state, and enforces the differential privacy budget,
+if any. With ``island=``, it uses the loop of ``jdml.islands`` instead, in which independent jobs
+(*islands*) train one model through a shared store.
+"""
 
 import contextlib
 import dataclasses
@@ -28,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class FitRun:
-    """A run with its privacy budget, alone or as an island. ``TrainerState`` gives it its state.
+    """One training run, which advances the given ``TrainerState``.
 
     Attributes:
       stop_signal: The signal that has stopped the run before its end, or 0.
@@ -40,13 +45,15 @@ class FitRun:
         self._budget = make_run_budget(
             planner.task.options.privacy, self._folder, self._num_steps, request.enforce_budget
         )
-        groups = self._settings = request.settings(state, planner)
-        self._donates = groups.pop("donate", False)
-        groups["saving"] = dataclasses.replace(groups["saving"], on_save=state.on_checkpoint_saved)
+        settings = self._settings = request.settings(state, planner)
+        self._donates = settings.pop("donate", False)
+        settings["saving"] = dataclasses.replace(
+            settings["saving"], on_save=state.on_checkpoint_saved
+        )
         self.stop_signal = 0
 
     def run(self, batches: Any) -> RunResult:
-        """Trains, and returns a result with the weights that the Trainer then has."""
+        """Trains, and returns a result that holds the Trainer's final weights."""
         state, task = self._state, self._planner.task
         check_guarantee(
             *self._initial_guarantee(), task.options.privacy, self._budget, self._folder
@@ -71,7 +78,7 @@ class FitRun:
         return result._replace(params=params, model_state=model_state)
 
     def _initial_guarantee(self) -> tuple[PrivacyGuarantee, int]:
-        """The guarantee of the state with which the run will begin, and its step."""
+        """Returns the privacy guarantee and the step of the state that the run will start from."""
         held = self._state.held
         if self._state.belongs_to(self._folder):
             return held.guarantee, held.step_number
@@ -80,7 +87,7 @@ class FitRun:
         return inherit_guarantee(held.is_privacy_void), 0
 
     def _run(self, batches: Any) -> RunResult:
-        made = self._state.step_fns(
+        step_fns = self._state.step_fns(
             self._planner, reuse_current=self._state.belongs_to(self._folder)
         )
 
@@ -88,71 +95,74 @@ class FitRun:
             has_steps = (checkpointer.latest_step() or 0) < self._num_steps
             live, notes = self._state.begin_run(
                 self._planner,
-                made,
+                step_fns,
                 checkpointer,
                 key,
                 residual=self._settings["saving"].residual,
                 donates=self._donates,
                 first_batch_matches=has_steps and self._request.first_batch_matches,
             )
-            # The position of weights without a guarantee is that of plain batches.
+            # Weights without a privacy guarantee were trained on plain batches, so their data
+            # position is not a sampler's. Start the sampler at the current step.
             if isinstance(batches, PoissonSampler) and self._state.held.is_privacy_void:
                 position = batches.state() | {"step": live.number}
                 live.position = lambda: position
             return live, notes
 
         if self._request.island is not None:
-            return self._run_as_island(made, begin, batches, self._request.island)
-        groups, num_steps = self._settings, self._num_steps
-        placer, hook = made.step.placer, groups.get("between")
-        takes_means = self._planner.task.has_auto_local_steps and hook is not None
-        if takes_means:
+            return self._run_as_island(step_fns, begin, batches, self._request.island)
+        settings, num_steps = self._settings, self._num_steps
+        placer, hook = step_fns.step.placer, settings.get("between")
+        averages_for_hook = self._planner.task.has_auto_local_steps and hook is not None
+        if averages_for_hook:
             self._state.log(HOOK_MESSAGE)
-            groups = groups | {"between": WorkerMeans(made.step).wrap_hook(groups["between"])}
-        if (budget := self._budget) is not None:
-            groups = groups | {
-                "between": budget.wrap_hook(groups.get("between"), placer.check_used_batches)
+            settings = settings | {
+                "between": WorkerMeans(step_fns.step).wrap_hook(settings["between"])
             }
-            if not budget.steps_left:  # the checkpoint becomes the result
+        if (budget := self._budget) is not None:
+            settings = settings | {
+                "between": budget.wrap_hook(settings.get("between"), placer.check_used_batches)
+            }
+            if not budget.steps_left:  # The budget is spent, so return the last checkpoint.
                 num_steps = newest_record(checkpoint_folder(self._folder)).get("step") or num_steps
-        where = batches, self._folder, num_steps
-        with placer.allow_waiting() if takes_means else contextlib.nullcontext():
+        args = batches, self._folder, num_steps
+        with placer.allow_waiting() if averages_for_hook else contextlib.nullcontext():
             return runs.run_with_settings(
-                made, self._planner.task.params, *where, begin=begin, **groups
+                step_fns, self._planner.task.params, *args, begin=begin, **settings
             )
 
     def _run_as_island(
         self, step_fns: Step, begin: runs.StartFn, batches: Any, island: "Island"
     ) -> RunResult:
-        from jdml.islands import JobInfo  # which only a run with islands imports
+        from jdml.islands import JobInfo  # Imported lazily, as most runs do not need it.
         from jdml.islands.training import run as island_runs
 
         task, info = self._planner.task, self._request.job_info or JobInfo()
-        # With these the island joins its job.
+        # The island needs a copy of the weights to join its job, and frees the copy afterwards.
         params, model_state = self._state.copy_weights(self._planner)
 
         def after_joining(checkpointer: Checkpointer, key: Any) -> tuple[LiveState, list[str]]:
             runs.delete_trainable_arrays((params, model_state), (task.trained, task.model_state))
             return begin(checkpointer, key)
 
-        groups = {name: x for name, x in self._settings.items() if name != "between"}
-        groups["has_trained"] = self._state.belongs_to(self._folder)
-        groups |= {name: getattr(info, name) for name in ("shared", "about", "files", "pooled")}
+        settings = {name: x for name, x in self._settings.items() if name != "between"}
+        settings["has_trained"] = self._state.belongs_to(self._folder)
+        settings |= {name: getattr(info, name) for name in ("shared", "about", "files", "pooled")}
         if (budget := self._budget) is not None:
-            weight = info.private_weight or groups["monitoring"].tokens_per_step
-            groups["private"] = island_runs.Private(weight, budget.join(), budget.wrap_hook)
-        groups |= {"island": island, "model_state": model_state, "begin": after_joining}
+            weight = info.private_weight or settings["monitoring"].tokens_per_step
+            settings["private"] = island_runs.Private(weight, budget.join(), budget.wrap_hook)
+        settings |= {"island": island, "model_state": model_state, "begin": after_joining}
         return island_runs.run_with(
-            step_fns, params, batches, self._folder, self._num_steps, **groups
+            step_fns, params, batches, self._folder, self._num_steps, **settings
         )
 
     def _settle_budget(self, budget: PrivacyBudget, result: RunResult) -> RunResult:
-        """A run that has spent its budget is finished, whatever its step."""
+        """Releases unused reserved steps, and marks the run finished if its budget is spent."""
         budget.release_unused()
         if budget.steps_left or self._state.held.step_number >= self._num_steps:
             return result
         self._state.log(
-            f"the privacy budget, ε = {budget.terms.epsilon:g}, is spent, so the run ends before "
+            f"the privacy budget, ε = {budget.config.epsilon:g}, is spent, so the run ends before "
             f"step {self._num_steps}"
         )
         return result._replace(finished=True)

@@ -1,4 +1,8 @@
-"""The arguments of ``Trainer.fit``, and the settings of a run that follow from them."""
+"""Translates the arguments of ``Trainer.fit`` into settings for the loop of ``jdml.train``.
+
+This is where ``fit`` gets its defaults: when to evaluate, when to save, and which checkpoints to
+keep. They depend on the task, and on the settings that an existing run has stored.
+"""
 
 import dataclasses
 from collections.abc import Callable, Mapping
@@ -22,11 +26,14 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class FitRequest:
-    """Checked arguments of ``fit``; ``on_evaluation`` has the Trainer bound.
+    """The validated arguments of ``fit``; see there for the fields that are not listed.
 
     Attributes:
-      past_folder: The run whose settings this one keeps: ``folder``, or that of a rewound state.
-      runs_user_code: Whether a loader or a hook may change what the loss reads.
+      settings_folder: The run whose settings are inherited: ``folder``, or the original run after
+        ``restore(step=)``.
+      runs_user_code: Whether a loader or a hook may change values that the loss reads.
+      first_batch_matches: Whether the first batch is known to match the example batch.
+      on_evaluation: The user's function, with the Trainer bound as its argument.
     """
 
     folder: Path
@@ -53,18 +60,18 @@ class FitRequest:
             )
 
     def settings(self, state: TrainerState, planner: StepPlanner) -> dict[str, Any]:
-        """The keywords of ``run_with``.
+        """Returns the keyword arguments for ``run_with_settings``.
 
         Raises:
           ValueError: the options do not work together, or the validation does not fit the devices.
         """
-        held_out = (
+        validation = (
             None
             if self.validation is None
             else state.inference(planner).validation(self.validation)
         )
         evaluations = EvaluationCallback(
-            state, held_out, self.on_evaluation, self.prefix, self.runs_user_code
+            state, validation, self.on_evaluation, self.prefix, self.runs_user_code
         )
         defaults: RunKeywords = {
             "key": state.key,
@@ -74,7 +81,7 @@ class FitRequest:
             "keep_every"
         )
         defaults["counted_axes"] = _counted_axes(planner)
-        if held_out is not None or self.on_evaluation is not None:
+        if validation is not None or self.on_evaluation is not None:
             defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
         options = defaults | self.options
         if self.patience and options.get("best") is None:
@@ -84,7 +91,8 @@ class FitRequest:
             options["of_step"] = self._step_metrics
         recheck = evaluations.get_recheck_fn(best) if (best := options.get("best")) else None
         groups = group_options("fit", options)
-        # The length of a private run is part of its budget, and that of an island is its job's.
+        # A changed epoch length must not move the end of a private run (fixed by its budget) or of
+        # an island (fixed by its job).
         if planner.task.options.privacy is None and self.island is None:
             groups["saving"] = dataclasses.replace(groups["saving"], epochs=self.length.epochs)
         by_clock = self._saves_by_clock(planner)
@@ -98,16 +106,20 @@ class FitRequest:
         )
         if planner.task.has_rounds:
             groups = self._align_with_rounds(groups, planner)
-        if held_out is not None:
-            state.plan_for_training(planner)  # the validation starts from the step's choices
-            held_out.check_memory()
+        if validation is not None:
+            state.plan_for_training(planner)  # The validation's memory plan depends on the step's.
+            validation.check_memory()
         return groups
 
     def _align_with_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
-        """Lets the evaluations and checkpoints that are left to ``fit`` wait for a round's end."""
-        # A private run pays for the steps that it repeats, and an island has rounds of its own.
-        is_free = planner.task.options.privacy is None and self.island is None
-        default = "wait" if is_free and planner.task.behavior.waits_for_round_end else "take"
+        """Delays default evaluations and checkpoints until the workers finish their round.
+
+        An interval that the user has set is kept, with a message if it falls inside a round.
+        """
+        # A delayed checkpoint means more repeated steps after a crash, which cost a private run
+        # part of its budget. Islands have their own rounds.
+        can_wait = planner.task.options.privacy is None and self.island is None
+        default = "wait" if can_wait and planner.task.behavior.waits_for_round_end else "take"
         return groups | {
             name: dataclasses.replace(groups[name], in_round="say" if is_given else default)
             for name, is_given in (
@@ -117,10 +129,11 @@ class FitRequest:
         }
 
     def _saves_by_clock(self, planner: StepPlanner) -> bool:
-        """The default, unless the steps of the checkpoints can change the run's result.
+        """Checks whether checkpoints are scheduled by time, the default without ``save_every``.
 
-        They can if a run goes back after a NaN, pays for repeated steps with its privacy budget, or
-        has uploaded them as an island. A run of 0.4 keeps its hundred steps too.
+        They are scheduled by step if their timing can affect the result: when a run rolls back
+        after a NaN, spends privacy budget on repeated steps, or uploads steps as an island. A run
+        from jdml 0.4 also keeps its interval of 100 steps.
         """
         if (
             "save_every" in self.options
@@ -133,6 +146,7 @@ class FitRequest:
         return get_run_behavior(record).saves_by_clock
 
     def _step_metrics(self, step: int) -> Mapping[str, float]:
+        """Returns the epoch of a step, and the values of the user's ``of_step``, for the log."""
         assert self.length.epochs is not None
         given = self.options.get("of_step")
         epoch = self.length.epochs.epoch_at(step)
@@ -140,7 +154,10 @@ class FitRequest:
 
 
 def _counted_axes(planner: StepPlanner) -> list[str]:
-    """The axes besides the workers' whose bytes count; with workers, those between processes."""
+    """Returns the mesh axes whose traffic is logged in addition to the worker axis.
+
+    With workers, these are only the axes that span processes.
+    """
     mesh = planner.current.mesh
     if planner.task.has_workers:
         return [axis for axis in axes_across_processes(mesh) if axis != WORKERS]

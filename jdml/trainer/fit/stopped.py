@@ -1,7 +1,8 @@
-"""Keeps a script from counting as finished after a signal has stopped its ``fit``.
+"""Keeps a script from exiting successfully after a signal has interrupted its ``fit``.
 
-A script that reads ``result.finished`` decides by itself how it ends. Any other ends with the
-status ``STOPPED``, after which a scheduler starts it again.
+On Ctrl-C or SIGTERM, ``fit`` saves a checkpoint and returns normally. A script *acknowledges* the
+stop by reading ``result.finished``, and then controls its own exit status. Any other script exits
+with the status ``STOPPED``, so that a scheduler restarts it.
 """
 
 import atexit
@@ -20,7 +21,8 @@ from jdml.train import STOPPED, RunResult
 
 _unacknowledged: dict[
     Path, "StoppedRun"
-] = {}  # by folder; an exit status belongs to the whole process
+    # Stopped runs by folder. This is global because the exit status belongs to the whole process.
+] = {}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,17 +43,17 @@ class StoppedRun:
         return self.folder in _unacknowledged
 
     def watch_result(self, result: RunResult) -> RunResult:
-        """The same result; until its ``finished`` is read, the process ends with ``STOPPED``."""
+        """Wraps the result so that the process exits with ``STOPPED`` unless it is acknowledged."""
         _unacknowledged[self.folder] = self
         atexit.unregister(_set_exit_status)
-        atexit.register(_set_exit_status, says_so=jax.process_index() == 0)
+        atexit.register(_set_exit_status, verbose=jax.process_index() == 0)
         watched = StoppedResult(*result)
         watched.folder = self.folder
         return watched
 
 
 class StoppedResult(RunResult):
-    """Notes when the script reads ``finished``, by its name or by unpacking the result."""
+    """A ``RunResult`` that acknowledges the stop when ``finished`` is read or it is unpacked."""
 
     folder: Path | None = None
 
@@ -66,15 +68,16 @@ class StoppedResult(RunResult):
 
 
 def acknowledge(folder: Path | None) -> None:
-    """Leaves it to the script what becomes of a stopped run in this folder."""
+    """Marks the stopped run in this folder as handled, so it no longer affects the exit status."""
     if folder is not None:
         _unacknowledged.pop(folder, None)
 
 
 def exit_if_other_run_stopped(folder: Path, log: Callable[[str], None]) -> None:
-    """Ends a script that has overlooked the stop of another run, by whichever Trainer.
+    """Exits before a new run if any Trainer has an unacknowledged stop in another folder.
 
-    This run might save the other's half-trained weights, and resume from them after the restart.
+    The new run might save the other run's half-trained weights, and resume from them after the
+    restart. After Ctrl-C in an interactive session, this only warns.
     """
     for stop in [x for x in _unacknowledged.values() if x.folder != folder]:
         if stop.signal == signal.SIGTERM or not is_interactive():
@@ -87,11 +90,11 @@ def exit_if_other_run_stopped(folder: Path, log: Callable[[str], None]) -> None:
         )
 
 
-def _set_exit_status(says_so: bool = True) -> None:
+def _set_exit_status(verbose: bool = True) -> None:
     # An uncaught exception has its own status.
     if not _unacknowledged or hasattr(sys, "last_value") or is_interactive():
         return
-    if says_so:
+    if verbose:
         folders = ", ".join(sorted(map(str, _unacknowledged)))
         print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)
     set_exit_status(STOPPED)

@@ -1,7 +1,9 @@
-"""Gives the user means over the workers, also where jdml has chosen local steps.
+"""Averages metrics and model state over workers, to hide automatic local steps from user code.
 
-Such steps leave their metrics and the model's state on each worker. ``Trainer.step`` and a hook get
-what they would get from an ordinary step, for which the workers then wait for each other.
+With local steps, workers do not communicate between rounds, so metrics and model state have a
+leading worker dimension. If ``local_steps="auto"`` chose this, ``Trainer.step`` and the
+``between=`` hook must still see what an ordinary step would give. Computing those means
+synchronizes the workers.
 """
 
 import functools
@@ -29,26 +31,28 @@ HOOK_MESSAGE = (
 
 
 class WorkerMeans:
-    """The means for a step with ``local_steps``. They stay on the devices, and no host waits."""
+    """Jitted means over the workers of a step. Results stay on the devices; no host blocks."""
 
     def __init__(self, step: TrainStep) -> None:
         self._step = step
         stacked = jax.tree.map(lambda x: x.sharding, step.abstract_state.model_state)
-        once = jax.tree.map(lambda x: x.update(spec=PartitionSpec(*x.spec[1:])), stacked)
+        unstacked = jax.tree.map(lambda x: x.update(spec=PartitionSpec(*x.spec[1:])), stacked)
         self._metrics = jax.jit(
             functools.partial(_mean_metrics, step.program.get_unweighted_metrics()),
             out_shardings=NamedSharding(step.mesh, PartitionSpec()),
         )
-        self._mean = jax.jit(functools.partial(jax.tree.map, mean_over_dim_0), out_shardings=once)
+        self._mean = jax.jit(
+            functools.partial(jax.tree.map, mean_over_dim_0), out_shardings=unstacked
+        )
         repeat = functools.partial(_broadcast_to_workers, step.program.config.num_workers)
         self._repeat = jax.jit(repeat, out_shardings=stacked)
 
     def metrics(self, metrics: Mapping[str, Any]) -> Metrics:
-        """The metrics of the whole batch, from those of one step; every process must call it."""
+        """Averages the per-worker metrics of one step. Every process must call this."""
         return self._call(self._metrics, metrics)
 
     def wrap_hook(self, hook: StepHook) -> StepHook:
-        """The hook, which gets and returns the model's state without a worker dim."""
+        """Wraps a hook so that it receives means; a model state that it returns is broadcast."""
 
         def with_means(
             state: TrainState,
@@ -57,11 +61,11 @@ class WorkerMeans:
             stopping: Callable[[], int],
         ) -> HookResult:
             before = sent_bytes.total()
-            shown = state._replace(model_state=self._call(self._mean, state.model_state))
+            averaged = state._replace(model_state=self._call(self._mean, state.model_state))
             means = metrics and self.metrics(metrics)
             sent = sent_bytes.total() - before
-            result = hook(shown, number, means, stopping) or HookResult(shown, number)
-            if result.state is not shown:
+            result = hook(averaged, number, means, stopping) or HookResult(averaged, number)
+            if result.state is not averaged:
                 model_state = self._call(self._repeat, result.state.model_state)
                 state = result.state._replace(model_state=model_state)
             return result._replace(state=state, bytes_sent=result.bytes_sent + sent)
@@ -76,13 +80,19 @@ class WorkerMeans:
 
 
 def _mean_metrics(unweighted: dict[str, PyTree], metrics: Metrics) -> Metrics:
-    """Only the loss's metrics are weighed by its count; ``of_chain`` says which others differ."""
+    """Averages over workers, weighting the loss and its metrics by each worker's count.
+
+    ``unweighted`` maps the other metrics, such as the optimizer's, to flags that mark per-worker
+    leaves. Those leaves get a plain mean.
+    """
     plain = {name: x for name, x in metrics.items() if name in unweighted}
     flags = {name: unweighted[name] for name in plain}
-    plain = jax.tree.map(lambda x, own: jnp.mean(x, axis=0) if own else x, plain, flags)
-    weighed = {name: x for name, x in metrics.items() if name not in unweighted}
-    loss, weighed, _ = average_worker_metrics(weighed.pop("loss"), weighed)
-    return {"loss": loss, **weighed, **plain}
+    plain = jax.tree.map(
+        lambda x, per_worker: jnp.mean(x, axis=0) if per_worker else x, plain, flags
+    )
+    weighted = {name: x for name, x in metrics.items() if name not in unweighted}
+    loss, weighted, _ = average_worker_metrics(weighted.pop("loss"), weighted)
+    return {"loss": loss, **weighted, **plain}
 
 
 def _broadcast_to_workers(num_workers: int, tree: PyTree) -> PyTree:

@@ -1,1 +1,1 @@
-"""``Trainer.evaluate`` and ``Trainer.predict``. Begin with ``evaluator``."""
+"""Implements ``Trainer.evaluate`` and ``Trainer.predict``. Start reading at ``evaluator``."""

@@ -1,4 +1,9 @@
-"""Evaluates and predicts with a model in evaluation mode, on one batch or on many."""
+"""Implements ``Trainer.evaluate``, ``Trainer.predict`` and the validation of ``Trainer.fit``.
+
+This module interprets the user's input (one batch or many) by comparing it with the Trainer's
+example batch, prepares the weights and random streams, and caches the programs. :mod:`.forward`
+builds those programs.
+"""
 
 import collections
 import dataclasses
@@ -42,7 +47,7 @@ _VALIDATION = "fit(validation=...)"
 class InferencePrograms:
     """The programs of ``Trainer.evaluate`` and ``Trainer.predict``, each compiled once.
 
-    They run no pipeline: its stages share the samples and every layer, as with FSDP.
+    Inference is not pipelined. A ``stage`` axis shards the batch and every layer, as FSDP does.
     """
 
     def __init__(
@@ -57,7 +62,7 @@ class InferencePrograms:
         self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
         axes: Sequence[str] | None = None
-        # By default the samples might get the axis of the positions, and not that of the experts.
+        # The default batch axes might include the sequence axis, and omit the expert axis.
         if plan.sequence.value or "expert" in get_batch_axes(mesh):
             axes = get_batch_axes(mesh)
         elif plan.stages.value is not None and task.options.rules is None:
@@ -67,24 +72,25 @@ class InferencePrograms:
             "evaluate", self._batch_means, self._context, task.sample_dims
         )
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
-        # The model's streams at the last prediction, and where that has left them.
+        # The model's random streams at the time of the last prediction, and the advanced streams
+        # after it. The next prediction continues from the latter if the former are unchanged.
         self._prediction_streams: tuple[RandomStreams, RandomStreams] | None = None
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
-        """The means of the loss and its metrics over all rows."""
+        """Returns the mean loss and metrics over all examples of one batch or of many."""
         batches = finite_batches.iterate_with_limit(
             "evaluate", self._as_batches("evaluate", batches)
         )
         return self.means(weights, batches, prefix="")
 
     def means(self, weights: Weights, batches: Iterable[PyTree], prefix: str) -> dict[str, float]:
-        """Each evaluation of a state draws the same numbers, so that they can be compared."""
+        """Returns the mean metrics. The same state always draws the same random numbers."""
         return Evaluator(self._evaluation, prefix)(
             self._prepare_inputs(weights), map(self.read, batches)
         )
 
     def metric_names(self) -> list[str]:
-        """The names of the results of :meth:`evaluate`; nothing is compiled."""
+        """Returns the keys of the result of :meth:`evaluate`, without compiling."""
         means, _ = self._output_shapes(self._batch_means, self._example)
         return [name for name, _ in leaves_with_paths(means)]
 
@@ -98,27 +104,30 @@ class InferencePrograms:
         return jax.eval_shape(call, params, batch, state, streams, np.int32(0))[0]
 
     def validation(self, batches: Any) -> "ValidationSet":
-        """The argument ``evaluate`` of ``run``."""
+        """Prepares the batches of ``fit(validation=...)`` for repeated evaluation."""
         batches = self._as_batches(_VALIDATION, batches)
-        if isinstance(batches, Iterator):  # it would serve only the first evaluation
+        if isinstance(batches, Iterator):  # The first evaluation would exhaust it.
             batches = finite_batches.cache_batches(_VALIDATION, batches, self.read)
         return ValidationSet(self, batches)
 
     def check_memory(self, batch: PyTree = None) -> None:
-        """Raises ``ValueError`` if this batch, or else the example, cannot be evaluated."""
+        """Raises ``ValueError`` if this batch, by default the example, is too large to evaluate."""
         batch, jaxpr = self._example if batch is None else batch, self._task.jaxpr
-        arrays = sum(
-            num_bytes(x) for one in walk_equations(jaxpr) for x in (*one.invars, *one.outvars)
+        total_bytes = sum(
+            num_bytes(x)
+            for equation in walk_equations(jaxpr)
+            for x in (*equation.invars, *equation.outvars)
         )
-        # All arrays at once are an upper bound, and attention grows with the square of a length.
+        # The sum of all arrays is an upper bound, scaled quadratically to allow for attention. Only
+        # if it exceeds the budget is the program lowered, which measures its memory.
         if (
-            arrays * max(num_elements(batch) / num_elements(self._example), 1) ** 2
+            total_bytes * max(num_elements(batch) / num_elements(self._example), 1) ** 2
             > self._context.budget().usable
         ):
             self.lower(batch)
 
     def lower(self, batch: PyTree) -> jax.stages.Lowered:
-        """The evaluation of a global batch, or of its shapes; it allocates no weights."""
+        """Lowers the evaluation for a global batch or its shapes, without allocating weights."""
         task, mesh = self._task, with_auto_axes(self._plan.mesh.value)
         weights = task.params, task.model_state
         placed = jax.tree.map(
@@ -130,11 +139,11 @@ class InferencePrograms:
         return self._evaluation.lower((placed, streams), batch)
 
     def predict(self, weights: Weights, batches: Any, function: Function | None) -> PyTree:
-        """The outputs of ``function(model, batch)``, or of ``model(batch)``, for all rows."""
-        weights, first = self._prepare_inputs(weights)
-        streams = first
+        """Returns ``function(model, batch)``, or ``model(batch)``, for all examples."""
+        weights, initial = self._prepare_inputs(weights)
+        streams = initial
         if self._prediction_streams and all(
-            map(np.array_equal, self._prediction_streams[0].bits, first.bits)
+            map(np.array_equal, self._prediction_streams[0].bits, initial.bits)
         ):
             streams = self._prediction_streams[1]
         if not self._is_list_of_inputs(batches, function):
@@ -146,7 +155,7 @@ class InferencePrograms:
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._predictor(function, structure, tuple(dims))
         outputs = run_predictions(program, (weights, streams), itertools.chain(head, batches))
-        self._prediction_streams = first, program.streams
+        self._prediction_streams = initial, program.streams
         return outputs
 
     def _prepare_inputs(self, weights: Weights) -> tuple[Weights, RandomStreams]:
@@ -183,9 +192,9 @@ class InferencePrograms:
         return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))
 
     def _is_list_of_inputs(self, given: Any, function: Function | None) -> bool:
-        """Whether a list of arrays like the example ``[inputs, labels]`` holds several batches.
+        """Checks whether a list that looks like the example ``[inputs, labels]`` is many batches.
 
-        It does if its arrays are alike, and the model cannot take them together.
+        It is if its arrays have the same rank and dtype, and the model cannot take them together.
         """
         if not isinstance(given, list) or self._structure != jax.tree.structure(given):
             return False
@@ -195,33 +204,38 @@ class InferencePrograms:
         batch = self.read(given)
         try:
             shapes = self._output_shapes(functools.partial(_call_model, function), batch)
-        except Exception:  # if the fault is another one, the single arrays show it again
+        except Exception:  # An unrelated error will recur for the individual arrays.
             return True
         # A layer may also stack a list, and return a row for each of its arrays.
         dims = resolve_sample_dims("predict", batch, self._sample_dims)
-        rows = {(x.shape[dim],) for x, dim in zip(batch, dims, strict=True) if dim is not None}
-        return any(x.shape[:1] not in rows for x in jax.tree.leaves(shapes))
+        batch_sizes = {
+            (x.shape[dim],) for x, dim in zip(batch, dims, strict=True) if dim is not None
+        }
+        return any(x.shape[:1] not in batch_sizes for x in jax.tree.leaves(shapes))
 
     def _infer_sample_dims(self, batch: PyTree) -> PyTree:
-        """``sample_dims`` for a batch that may hold only a part of the example, as its inputs."""
+        """Infers ``sample_dims`` for a batch with only some of the example's arrays.
+
+        Arrays are matched with the example batch by path, or else by rank.
+        """
         dims = resolve_sample_dims("predict", self._example, self._sample_dims)
         known = list(zip(leaves_with_paths(self._example), dims, strict=True))
 
-        def dim_of(path: str, x: Any) -> int | None:
+        def find_dim(path: str, x: Any) -> int | None:
             named = {dim for (other, _), dim in known if other == path}
-            found = named or {dim for (_, other), dim in known if other.ndim == x.ndim}
-            if len(found) != 1:
+            candidates = named or {dim for (_, other), dim in known if other.ndim == x.ndim}
+            if len(candidates) != 1:
                 raise ValueError(
                     f"predict: sample_dims does not say where the samples of {path!r}, of shape "
-                    f"{x.shape}, lie. Pass it under the name that it has in the example batch."
+                    f"{x.shape}, are. Pass it under the name that it has in the example batch."
                 )
-            return found.pop()
+            return candidates.pop()
 
-        flat = [dim_of(path, x) for path, x in leaves_with_paths(batch)]
+        flat = [find_dim(path, x) for path, x in leaves_with_paths(batch)]
         return jax.tree.unflatten(jax.tree.structure(batch), flat)
 
     def _as_batches(self, caller: str, batches: Any) -> Iterable[PyTree]:
-        """An iterable of batches, from one, or from a single batch.
+        """Returns an iterable of batches, wrapping a single batch in a list.
 
         An array, a mapping and a tuple of arrays are single batches, and so is whatever has the
         structure of the example.
@@ -252,19 +266,19 @@ class InferencePrograms:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class ValidationSet:
-    """Evaluates the same batches during a run."""
+    """The validation batches of a run. Calling it evaluates the given weights on them."""
 
     inference: InferencePrograms
     batches: Iterable[PyTree]
 
     def __call__(self, weights: Weights, prefix: str) -> dict[str, float]:
-        each = finite_batches.iterate_with_limit(
+        batches = finite_batches.iterate_with_limit(
             _VALIDATION, self.batches, finite_batches.MAX_VALIDATION_BATCHES
         )
-        return self.inference.means(weights, each, prefix)
+        return self.inference.means(weights, batches, prefix)
 
     def check_memory(self) -> None:
-        """Refuses, before the run, a validation that does not fit the devices."""
+        """Raises ``ValueError`` before the run starts if validation would not fit in memory."""
         # Reading a loader may change it, and processes may have different batches.
         is_known = isinstance(self.batches, list | tuple) and jax.process_count() == 1
         known = map(self.inference.read, self.batches) if is_known else ()

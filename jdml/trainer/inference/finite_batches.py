@@ -1,4 +1,4 @@
-"""Reads batches that must come to an end, as those of an evaluation."""
+"""Guards evaluation and prediction, which read every batch, against endless data loaders."""
 
 import itertools
 import math
@@ -15,10 +15,10 @@ from jdml.runtime.wording import format_bytes
 from jdml.train.running.loaders import get_epoch_length
 
 WARN_AFTER_BATCHES = 1_000
-"""So many batches from a source without a length get a warning."""
+"""The number of batches after which a source without a length causes a warning."""
 
 MAX_VALIDATION_BATCHES = 100_000
-"""More batches from such a source are refused as a run's validation."""
+"""The maximum number of validation batches from a source without a length."""
 
 _REMEDY = "leave out its repeat(), or pass itertools.islice(batches, 100)"
 
@@ -35,7 +35,7 @@ def check_finite(caller: str, batches: Iterable[PyTree]) -> None:
 def iterate_with_limit(
     caller: str, batches: Iterable[PyTree], limit: float = math.inf
 ) -> Iterator[PyTree]:
-    """The batches; if they have no length and do not end, with a warning and then an error."""
+    """Yields the batches; for a long source without a length, warns and raises past ``limit``."""
     name, has_length = type(batches).__name__, get_epoch_length(batches) is not None
     for number, batch in enumerate(batches):
         if not has_length and number in (WARN_AFTER_BATCHES, limit):
@@ -52,14 +52,14 @@ def iterate_with_limit(
 def cache_batches(
     caller: str, batches: Iterator[Any], read: Callable[[Any], PyTree]
 ) -> list[PyTree]:
-    """Copies of an iterator's batches, which it may all have written to the same buffer."""
-    copies, size, room = [], 0, host_memory() / 2
+    """Reads an iterator into a list, copying each batch because the iterator may reuse a buffer."""
+    copies, size, max_bytes = [], 0, host_memory() / 2
     for batch in iterate_with_limit(caller, batches, MAX_VALIDATION_BATCHES):
         copies.append(jax.tree.map(lambda x: x.copy(), read(batch)))
         size += sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(copies[-1]))
-        if size > room:
+        if size > max_bytes:
             raise ValueError(
                 f"{caller}: an iterator's batches are kept in memory, and these take over "
-                f"{format_bytes(room)}. If it is endless, {_REMEDY}; if not, pass its loader."
+                f"{format_bytes(max_bytes)}. If it is endless, {_REMEDY}; if not, pass its loader."
             )
     return copies

@@ -1,7 +1,8 @@
-"""From a function of the model to a compiled program without gradients.
+"""Compiles a forward-only function of the model, for evaluation and prediction.
 
-It goes the step's way: mixed precision, fused attention, huge arrays in pieces, micro-batches with
-the whole batch's result, and constraints on the activations. It keeps to the step's budget too.
+The function gets the same treatment as the training step: mixed precision, fused attention and
+sharding constraints on activations. If a batch does not fit in the memory that training leaves
+free, it is split into micro-batches (only if that is exact), and huge arrays are then chunked.
 """
 
 import dataclasses
@@ -38,17 +39,18 @@ from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
 
 _CHUNK_COUNTS = (16, 256)
-"""The numbers of pieces that are tried, if micro-batches are not enough."""
+"""The numbers of chunks to try if micro-batches do not save enough memory."""
 
 
 @dataclasses.dataclass(frozen=True)
 class ForwardContext:
-    """What all forward programs of a ``Trainer`` share.
+    """The settings that all forward programs of a ``Trainer`` share.
 
     Attributes:
-      planner: Has the step. Once that is chosen, these programs save memory as it does.
-      batch_axes: The axes that split the samples; None for the default.
-      say: Shows a line.
+      planner: The planner of the training step. Once its plan is final, forward programs start from
+        the same memory savings.
+      batch_axes: The mesh axes that shard the batch; None for the default.
+      log: Logs a message.
     """
 
     planner: StepPlanner
@@ -57,7 +59,7 @@ class ForwardContext:
 
     @property
     def task(self) -> Task:
-        """What is trained."""
+        """The program that is trained."""
         return self.planner.task
 
     @property
@@ -67,20 +69,21 @@ class ForwardContext:
 
     @property
     def micro_batch_size(self) -> int | None:
-        """The rows of a micro-batch of the step, if it has several."""
+        """The micro-batch size of the training step, or None if it does not accumulate."""
         count = self.plan.accumulate.value
         return self.task.batch_size // count if count > 1 else None
 
     def budget(self) -> MemoryBudget:
-        """The memory of a device that training leaves; all processes ask."""
-        whole, beside = self.task.options.budget(list(self.plan.mesh.value.devices.flat)), 0
+        """Returns the memory per device that training leaves free. Every process must call this."""
+        total, reserved = self.task.options.budget(list(self.plan.mesh.value.devices.flat)), 0
         if self.planner.is_final:
-            # These programs get a mean of the workers' models, or a pipeline's layers spread out.
+            # With per-worker weights or a pipeline, inference uses an averaged or resharded copy of
+            # the weights, so the training weights take memory in addition.
             has_copy = self.task.loss_per_worker or self.plan.stages.value is not None
             state = self.planner.current.abstract
             held = jax.tree.leaves(state if has_copy else state.opt_state)
-            beside = count_device_bytes([x for x in held if x.sharding.memory_kind != HOST])
-        return MemoryBudget(*(max(x - beside, 0) for x in whole))
+            reserved = count_device_bytes([x for x in held if x.sharding.memory_kind != HOST])
+        return MemoryBudget(*(max(x - reserved, 0) for x in total))
 
 
 class _InexactSplitError(Exception):
@@ -88,7 +91,11 @@ class _InexactSplitError(Exception):
 
 
 class ForwardProgram(BatchProgram):
-    """Runs ``function(model, batch, key, extras)`` on the final model, for ``(weights, streams)``.
+    """A program that runs ``function(model, batch, key, extras)`` on a series of batches.
+
+    Its ``params`` are ``(weights, streams)``. The model is in evaluation mode, and uses the moving
+    average if there is one. A *variant* of the program is a ``MemoryPolicy``, chosen per batch
+    shape.
 
     Attributes:
       streams: The model's random streams after the last batch.
@@ -107,9 +114,8 @@ class ForwardProgram(BatchProgram):
         forward = apply_forward_rewrites(forward, task, context.plan)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
-        self._log_message = functools.cache(
-            lambda line: context.log(f"{caller}: {line}")
-        )  # each line once
+        # The cache logs each message only once.
+        self._log_message = functools.cache(lambda line: context.log(f"{caller}: {line}"))
         self._policies: dict[Hashable, MemoryPolicy] = {}
         constrains = options.constrain_activations
         self._activations = ActivationPass(
@@ -126,7 +132,7 @@ class ForwardProgram(BatchProgram):
         results, self.streams = super()._run_batch((params, self.streams), placed)
         return results
 
-    # While the program is traced
+    # Tracing
 
     def _trace_batch(
         self, params: PyTree, batch: PyTree, specs: Sequence[PartitionSpec], variant: Any
@@ -143,19 +149,19 @@ class ForwardProgram(BatchProgram):
                 final_params, batch, state, streams, context.task.model_loss.get_step(model_state)
             )
 
-        def laid_out(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
+        def call_sharded(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
             call: Any = self._guarded if is_explicit_mesh_set() else self._activations.call
             return call(function, weights, samples, specs=specs, sample_dims=dims)
 
         if variant.accumulate == 1:
-            return laid_out(function, params, batch, dims)
+            return call_sharded(function, params, batch, dims)
         traced = trace_call(function, params, batch)
-        cut = find_cheapest_split(BatchFlow(traced.jaxpr, len(specs), dims, variant.accumulate))
-        if not cut.report.is_exact:
-            raise _InexactSplitError(cut.report.reason)
-        return traced.rebuild(run_split_loss(cut, traced.inputs, laid_out, laid_out))
+        split = find_cheapest_split(BatchFlow(traced.jaxpr, len(specs), dims, variant.accumulate))
+        if not split.report.is_exact:
+            raise _InexactSplitError(split.report.reason)
+        return traced.rebuild(run_split_loss(split, traced.inputs, call_sharded, call_sharded))
 
-    # Choosing how it saves memory
+    # Choosing the memory policy
 
     def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
         if not self._context.task.options.limits_memory:
@@ -168,10 +174,13 @@ class ForwardProgram(BatchProgram):
         return self._policies[key]
 
     def _choose_policy(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
-        """Compiles with ever more micro-batches, then pieces; the call reuses the last program."""
-        context, rows = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
+        """Compiles with more micro-batches, and then more chunks, until the program fits.
+
+        The actual call reuses the last compiled program.
+        """
+        context, batch_size = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
         budget, obstacle = context.budget(), ""
-        pieces = _CHUNK_COUNTS if context.plan.pieces.value > 1 else (1, *_CHUNK_COUNTS)
+        chunk_counts = _CHUNK_COUNTS if context.plan.pieces.value > 1 else (1, *_CHUNK_COUNTS)
 
         @functools.cache
         def measure(policy: MemoryPolicy) -> MeasuredMemory:
@@ -181,35 +190,40 @@ class ForwardProgram(BatchProgram):
             return measure_memory(lower, self._mesh, budget.limit, across_processes=True)
 
         try:
-            found = search_by_extrapolation(self._micro_batch_counts(rows), pieces, budget, measure)
+            result = search_by_extrapolation(
+                self._micro_batch_counts(batch_size), chunk_counts, budget, measure
+            )
         except _InexactSplitError as error:
             obstacle = f"; micro-batches would change the result, because {error}"
-            found = search_by_extrapolation([1], pieces, budget, measure)
-        count = found.policy.accumulate
-        if found.verdict == "too large":
-            parts = f" in {count} micro-batches" if count > 1 else ""
+            result = search_by_extrapolation([1], chunk_counts, budget, measure)
+        count = result.policy.accumulate
+        if result.verdict == "too large":
+            details = f" in {count} micro-batches" if count > 1 else ""
             raise ValueError(
-                f"{self._caller}: a batch of {rows} rows{parts} does not fit into the "
-                f"{format_bytes(budget.limit)} that training leaves on a device: "
-                f"{_describe_memory_need(measure(found.policy))}{obstacle}. Pass smaller batches or shorter "
-                "samples; if the devices have more memory, give it as memory=."
+                f"{self._caller}: a batch of {batch_size} examples{details} does not fit into "
+                f"the {format_bytes(budget.limit)} that training leaves on a device: "
+                f"{_describe_memory_need(measure(result.policy))}{obstacle}. Pass smaller batches "
+                "or shorter samples; if the devices have more memory, give it as memory=."
             )
         if count > 1:
-            context.log(f"{self._caller} takes {rows} rows in {count} micro-batches")
-        return found.policy
+            context.log(f"{self._caller} takes {batch_size} examples in {count} micro-batches")
+        return result.policy
 
     def _micro_batch_counts(self, batch_size: int) -> list[int]:
-        """The numbers of micro-batches to try, of which none has more rows than the step's."""
-        parts = count_shards(self._batch_axes, self._mesh)
-        each = (
-            batch_size if batch_size % parts else batch_size // parts
-        )  # every device keeps a row, if it can
-        least = min(batch_size / (self._context.micro_batch_size or batch_size), each)
-        return [count for count in range(1, each + 1) if each % count == 0 and count >= least]
+        """Returns the counts to try, with micro-batches no larger than the training step's."""
+        num_shards = count_shards(self._batch_axes, self._mesh)
+        # If the batch can be sharded, every device gets at least one example per micro-batch.
+        local_size = batch_size if batch_size % num_shards else batch_size // num_shards
+        min_count = min(batch_size / (self._context.micro_batch_size or batch_size), local_size)
+        return [
+            count
+            for count in range(1, local_size + 1)
+            if local_size % count == 0 and count >= min_count
+        ]
 
 
 def _describe_memory_need(memory: MeasuredMemory) -> str:
     if memory.compiler_error:
-        return f"the compiler refuses it: {memory.compiler_error}"
+        return f"the compiler rejects it: {memory.compiler_error}"
     size, fixed = format_bytes(memory.size), format_bytes(memory.fixed)
     return f"it needs {size}, {fixed} of it for weights, batch and results"

@@ -1,4 +1,9 @@
-"""The random streams of a model in evaluation mode, which go on from batch to batch."""
+"""Threads a model's random streams (its keys and NNX counters) through inference.
+
+A model that samples in evaluation mode needs new random numbers for each batch, but inference must
+not modify the training state. The streams are therefore extracted from the model state, and passed
+from batch to batch separately.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,7 +20,7 @@ from jdml.trainer.task.loss_call import LossExtras
 from jdml.trainer.task.model_structure import ModelStructure
 
 ModelFunction = Callable[[Any, PyTree, jax.Array, LossExtras], tuple[PyTree, Any]]
-"""From ``(model, batch, key, extras)`` to outputs, and the model with its new state or None."""
+"""Maps ``(model, batch, key, extras)`` to ``(outputs, updated model or None)``."""
 
 
 class RandomStreams(NamedTuple):
@@ -26,7 +31,7 @@ class RandomStreams(NamedTuple):
 
 
 def get_initial_streams(loss: ModelLoss, model_state: PyTree) -> RandomStreams:
-    """The model's streams as training has left them."""
+    """Extracts the model's random streams from the training state."""
     streams = _find_streams(loss.unwrap_state(model_state))
     return RandomStreams(np.uint32(0), list(map(_to_bits, streams.values())))
 
@@ -42,27 +47,27 @@ def call_with_streams(
 ) -> tuple[PyTree, RandomStreams]:
     """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
     pairs = zip(_find_streams(state).items(), streams.bits, strict=True)
-    given = {path: _from_bits(x, bits) for (path, x), bits in pairs}
-    state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
+    by_path = {path: _from_bits(x, bits) for (path, x), bits in pairs}
+    state = jax.tree.map_with_path(lambda path, x: by_path.get(path, x), state)
     model = structure.in_evaluation_mode(structure.merge(params, state))
     extras = LossExtras(step, (params, state))  # with ema=, the evaluated model is the average
     outputs, returned = function(model, batch, jax.random.key(streams.num_batches), extras)
-    if given:
+    if by_path:
         after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
-        given = {path: after.get(path, x) for path, x in given.items()}
-    return outputs, RandomStreams(streams.num_batches + 1, list(map(_to_bits, given.values())))
+        by_path = {path: after.get(path, x) for path, x in by_path.items()}
+    return outputs, RandomStreams(streams.num_batches + 1, list(map(_to_bits, by_path.values())))
 
 
 def _find_streams(state: PyTree) -> dict[Any, jax.Array]:
-    """The random keys in a model's state, and the counters of NNX's ``Rngs``, by their paths."""
+    """Returns the random keys and the counters of NNX's ``Rngs`` in a model's state, by path."""
 
     def is_stream(x: Any) -> bool:
         return isinstance(x, nnx.RngState)
 
-    kept = jax.tree.map(
+    streams = jax.tree.map(
         lambda x: x if is_stream(x) or is_key(x) else None, state, is_leaf=is_stream
     )
-    return dict(jax.tree.leaves_with_path(kept))
+    return dict(jax.tree.leaves_with_path(streams))
 
 
 def _to_bits(x: jax.Array) -> jax.Array:

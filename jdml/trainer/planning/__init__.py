@@ -1,1 +1,1 @@
-"""From a task to a ``StepPlan``. Begin with ``planner``."""
+"""Decides how to distribute a ``Task``, as a ``StepPlan``. Start reading at ``planner``."""

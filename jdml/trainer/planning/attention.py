@@ -1,4 +1,10 @@
-"""Decides which attention in a ``Trainer``'s loss is fused."""
+"""Decides which attention in a Trainer's loss is replaced with fused attention.
+
+Fused attention does not store the score matrix, and jdml can shard it over heads and sequence
+positions. ``choose_layout`` records these decisions in the step's plan, and
+``jdml.rewrite.attention`` implements the rewrite. A decision's report lists the attention sites
+that are ``replaced``, and those that are ``kept`` unfused, with the reason.
+"""
 
 from typing import Any
 
@@ -12,37 +18,44 @@ from jdml.trainer.planning.sequence import raise_sequence_error
 from jdml.trainer.task.task import Task
 
 MIN_LENGTH = 512
-"""Without a kernel, shorter sequences keep their scores, which is no slower than computing them
-again in tiles."""
+"""The shortest sequence that is fused on devices without an attention kernel.
+
+For shorter sequences, storing the scores is no slower than recomputing them in tiles.
+"""
 
 
 def choose_fusion(task: Task, device: Any) -> Decision[FusedAttention]:
-    """What is fused on devices of this kind."""
+    """Decides which attention sites are fused on this kind of device."""
     report = explain_traced_attention(task.jaxpr, task.params, MIN_LENGTH, device)
     if task.options.fuse_attention:
         return Decision(FusedAttention(MIN_LENGTH, report), "jdml", "it is provably the same")
     reason, change = "fusing is turned off", "leave out fuse_attention=False"
     turned_off = (site._replace(reason=reason, change=change) for site in report.replaced)
-    kept = AttentionReport(kept=(*turned_off, *report.kept))
-    return Decision(FusedAttention(None, kept), "user", reason)
+    unfused = AttentionReport(kept=(*turned_off, *report.kept))
+    return Decision(FusedAttention(None, unfused), "user", reason)
 
 
 def with_shardable_cudnn(
     task: Task, fusion: Decision[FusedAttention], mesh: Mesh | None
 ) -> tuple[Task, Decision[FusedAttention]]:
-    """The task with jdml's call of cuDNN in place of the model's, and what is then fused.
+    """Replaces the model's cuDNN attention calls with jdml's, which can be sharded.
 
-    The specs and the stages are found in the task's loss, where JAX's call would hide its heads.
+    This must precede the inference of specs and pipeline stages, because JAX's call hides the head
+    dimension. If the mesh has a ``stage``, ``seq`` or ``model`` axis, attention with a bias is
+    computed in query blocks instead of with cuDNN.
+
+    Returns:
+      The updated task and fusion decision.
 
     Raises:
-      ValueError: a call has to stay, and JAX cannot partition it in this mesh's pipeline.
+      ValueError: a call cannot be replaced, and JAX cannot partition it in this mesh's pipeline.
     """
     min_length, report, _ = fusion.value
     axes = {axis for axis, size in (mesh.shape if mesh else {}).items() if size > 1}
-    stays = [x for x in report.kept if x.calls_cudnn]
-    takes_strips = min_length is not None and not axes.isdisjoint(("stage", "seq", "model"))
-    biased = [x for x in stays if takes_strips and x.reason == FusionObstacle.BIAS.value]
-    for site in stays:
+    unreplaced = [x for x in report.kept if x.calls_cudnn]
+    allows_blocks = min_length is not None and not axes.isdisjoint(("stage", "seq", "model"))
+    biased = [x for x in unreplaced if allows_blocks and x.reason == FusionObstacle.BIAS.value]
+    for site in unreplaced:
         if site not in biased and "stage" in axes and not axes.isdisjoint(("fsdp", "model")):
             raise ValueError(
                 f"Trainer: JAX cannot partition the call of cuDNN at {site.line} in a "
@@ -53,19 +66,19 @@ def with_shardable_cudnn(
         return task, fusion
     report = AttentionReport(report.replaced, tuple(x for x in report.kept if x not in biased))
     effects = tuple(
-        f"the attention at {x.line} has a bias, so it runs in strips instead of cuDNN, whose call "
-        "this mesh cannot split"
+        f"the attention at {x.line} has a bias, so it runs in query blocks instead of cuDNN, "
+        "whose call this mesh cannot split"
         for x in biased
     )
     value = FusedAttention(min_length, report, has_query_blocks=bool(biased))
     fusion = Decision(value, fusion.chosen_by, fusion.reason, effects)
-    return task.replace(loss=replace_cudnn_calls(task.loss, takes_strips)), fusion
+    return task.replace(loss=replace_cudnn_calls(task.loss, allows_blocks)), fusion
 
 
 def fuse_for_sequence_sharding(
     task: Task, fusion: Decision[FusedAttention], mesh: Mesh
 ) -> Decision[FusedAttention]:
-    """Only fused attention can be split over ``seq``, so short sequences are fused too."""
+    """Extends fusion to short sequences, because ``seq`` can shard only fused attention."""
     report = explain_traced_attention(task.jaxpr, task.params, 0, first_device(mesh))
     is_allowed = fusion.value.min_length is not None
     if report.replaced and not is_allowed:
@@ -78,6 +91,6 @@ def fuse_for_sequence_sharding(
 
 
 def memory_advice(attention: FusedAttention) -> str:
-    """For a message that nothing fits: the attention whose scores a change would save."""
+    """Returns sentences for an out-of-memory error on how to make unfused attention fusible."""
     sites = (x for x in attention.report.kept if x.change and not x.calls_cudnn)
     return "".join(f". The attention at {x.line} keeps its scores: {x.change}" for x in sites)

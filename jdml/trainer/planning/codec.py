@@ -1,4 +1,9 @@
-"""Decides how FSDP sends weights and gradients; ``fsdp_codec`` also changes mesh and specs."""
+"""Chooses the collectives with which FSDP gathers weights and reduces gradients.
+
+By default XLA inserts them. With ``Trainer(fsdp_codec=...)``, jdml inserts its own collectives,
+which compress their values (to int8, for example), and the planned mesh and specs favor FSDP.
+Between CPU processes, jdml's collectives are also used without compression, since they are faster.
+"""
 
 import dataclasses
 
@@ -21,16 +26,19 @@ from jdml.sharding.quantized.marks import QuantizationRequest, mark_p
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.step import BuiltStep, build_step
-from jdml.trainer.planning.mesh import build_mesh, describe_mesh
+from jdml.trainer.planning.mesh import build_mesh, format_mesh
 from jdml.trainer.task.task import Task
 
 MIN_SIZE = 2**12
-"""With a codec, FSDP shards weights from this size on. The exact all-reduce of a replicated
-weight's gradient sends up to four times the bytes of a gather and a reduction in int8."""
+"""With a codec, FSDP shards weights that have at least this many elements.
+
+The threshold is low because the exact all-reduce of a replicated weight's gradient sends up to four
+times the bytes of a gather and a reduction in int8.
+"""
 
 
 def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
-    """With a codec, ``fsdp`` gets the devices that the planner has given to ``data``."""
+    """Moves devices from ``data`` to ``fsdp`` if there is a codec; ``data`` still spans slices."""
     if task.options.fsdp_codec is None or task.has_workers:
         return planned
     mesh = planned.value
@@ -44,16 +52,16 @@ def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
 
 
 def specs_for_codec(task: Task, mesh: Mesh) -> PyTree:
-    """Inferred specs that also shard small weights."""
+    """Infers specs that also shard small weights."""
     keywords = task.loss_keywords
     return infer_specs(task.loss, task.params, task.batch, mesh, min_size=MIN_SIZE, **keywords)
 
 
 def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest | None]:
-    """The collectives of FSDP, for a plan that has its mesh and specs.
+    """Chooses FSDP's collectives for the plan's mesh and specs; a value of None means XLA's.
 
     Raises:
-      ValueError: the task has another codec, or FSDP shards no weight over several devices.
+      ValueError: the task already has a codec, or FSDP shards no weight over several devices.
     """
     mesh, codec = plan.mesh.value, task.options.fsdp_codec
     if codec is None:
@@ -70,7 +78,7 @@ def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest 
         sizes = {WORKERS: 2, "fsdp": -1} if task.has_workers else {"fsdp": -1}
         raise ValueError(
             f"Trainer: fsdp_codec= needs an axis 'fsdp' of several devices, but the mesh is "
-            f"{describe_mesh(mesh)}. Pass one such as mesh={sizes}, or leave the codec out."
+            f"{format_mesh(mesh)}. Pass one such as mesh={sizes}, or leave the codec out."
         )
     if not _find_sharded_weights(task, plan):
         raise ValueError(
@@ -82,12 +90,12 @@ def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest 
 
 
 def with_codec_report(built: BuiltStep) -> BuiltStep:
-    """The step, whose plan says which weights go through the user's codec."""
+    """Adds a message to the step's plan on which weights are sent through the user's codec."""
     exchange, task = built.plan.fsdp_exchange, built.task
     codec = task.options.fsdp_codec
     if exchange.chosen_by == "jdml" or exchange.value is None:
         return built
-    built.lower()  # which reports them; the step reuses this trace
+    built.lower()  # Tracing fills in ``built.gathered``. The step reuses this trace.
     weights, gathered = leaves_with_paths(task.params), built.gathered
     share = sum(weights[i][1].size for i in gathered) / sum(x.size for _, x in weights)
     line = (
@@ -102,14 +110,14 @@ def with_codec_report(built: BuiltStep) -> BuiltStep:
 
 
 def exact_request() -> QuantizationRequest:
-    """The gathers and reductions of a codec, but of exact values."""
+    """Returns a request for jdml's FSDP collectives without compression."""
     return dataclasses.replace(fsdp_request("fsdp", None, None), is_optional=True)
 
 
 def _choose_exact_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest | None]:
-    """Between CPU processes, jdml's collectives are faster than XLA's even without a codec.
+    """Chooses jdml's uncompressed collectives if FSDP spans CPU processes, and otherwise XLA's.
 
-    XLA sums a gradient by an all-reduce, which sends twice the bytes of their all-to-all.
+    XLA sums a gradient with an all-reduce, which sends twice the bytes of jdml's all-to-all.
     """
     mesh, by_compiler = plan.mesh.value, Decision(None, "jdml")
     if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
@@ -127,20 +135,20 @@ def _choose_exact_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationR
 
 
 def _has_user_codec(task: Task) -> bool:
-    """Whether the user has called ``compress_fsdp`` or ``quantize_fsdp``."""
+    """Checks whether the user has called ``compress_fsdp`` or ``quantize_fsdp``."""
     rules = task.options.rules
     is_marked = any(equation.primitive is mark_p for equation in walk_equations(task.jaxpr))
     return is_marked or (rules is not None and rules.fsdp_codec is not None)
 
 
 def _find_sharded_weights(task: Task, plan: StepPlan) -> list[int]:
-    """The numbers of the weights that FSDP shards."""
+    """Returns the leaf indices of the weights that are sharded over ``fsdp``."""
     specs = dict(leaves_with_paths(plan.specs.value))
-    if task.options.zero == 3:  # the step adds to the specs
+    if task.options.zero == 3:  # ZeRO-3 shards the weights further than the plan's specs do.
         stored = leaves_with_paths(build_step(task, plan).abstract.params)
         specs |= {path: get_array_spec(x) for path, x in stored}
     return [
-        number
-        for number, (path, _) in enumerate(leaves_with_paths(task.params))
+        index
+        for index, (path, _) in enumerate(leaves_with_paths(task.params))
         if any("fsdp" in entry_to_axes(entry) for entry in specs[path])
     ]

@@ -1,4 +1,10 @@
-"""Describes a task to the planner, whose cost model both searches ask."""
+"""Builds the cost models that estimate a task's step time and memory without compiling.
+
+The mesh search and the memory search in ``jdml.plan`` rank their candidates with a
+``TracedCostModel``. ``TaskCosts`` creates that model from a Trainer's ``Task``, and supplies the
+size of the optimizer state. Computing large intermediate arrays in chunks changes the loss's jaxpr,
+so there is a separate cost model for each number of chunks.
+"""
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
@@ -23,9 +29,10 @@ from jdml.trainer.task.task import Task
 
 
 class TaskCosts:
-    """The cost model of a task on these devices, and those of its loss in pieces.
+    """The cost models of a task on given devices, traced on first use and cached.
 
-    Nothing is traced until a model or the pieces are asked for.
+    Attributes:
+      chunk_choices: The numbers of chunks that have an effect on the loss.
     """
 
     def __init__(self, task: Task, devices: Sequence[Any], remat: Remat) -> None:
@@ -36,33 +43,36 @@ class TaskCosts:
 
     @property
     def model(self) -> TracedCostModel:
-        """The cost model of the loss without pieces."""
+        """The cost model of the loss without chunking."""
         return self.chunked_model(1)
 
     def chunked_model(self, num_chunks: int) -> TracedCostModel:
-        """The cost model of the loss in so many pieces."""
+        """Returns the cost model of the loss with its largest array in ``num_chunks`` chunks."""
         return self._models(num_chunks)
 
     def chunk_counts(self) -> Iterator[int]:
-        """The numbers of pieces to try, ascending. Pieces are a kind of recomputation."""
+        """Returns the numbers of chunks to try, in ascending order.
+
+        Chunking recomputes values in the backward pass, so ``remat="none"`` disables it.
+        """
         return iter(() if self._remat == "none" else self.chunk_choices)
 
     def exchanges_weights(self) -> bool:
-        """Whether a method of the chain says that it does, as local SGD and gossip do."""
-        found: list[PlacedMethod] = []
+        """Checks whether the optimizer exchanges weights between workers, as local SGD does."""
+        methods: list[PlacedMethod] = []
         init = self.task.optimizer.init
         self._eval_shape_on_worker(
-            lambda params: found.extend(find_methods(init, params)), len(self.devices)
+            lambda params: methods.extend(find_methods(init, params)), len(self.devices)
         )
-        return any(x.description.exchanges == "weights" for x in found)
+        return any(x.description.exchanges == "weights" for x in methods)
 
     def _make_model(self, num_chunks: int) -> TracedCostModel:
         task = self.task
-        given = LossCase(
+        case = LossCase(
             in_pieces(task.loss, num_chunks) if num_chunks > 1 else task.loss,
             task.params,
             task.batch,
-            topology_of(self.devices, memory=1),  # each question names the memory
+            topology_of(self.devices, memory=1),  # A placeholder; each query passes the memory.
             accumulate=task.accumulate,
             model_state=task.model_state,
             sample_dims=task.sample_dims,
@@ -72,31 +82,33 @@ class TaskCosts:
             whole_batch=task.whole_batch and not task.options.loss_per_part,
         )
         return TracedCostModel(
-            given, task.loss_per_worker, task.may_accumulate, self._optimizer_bytes
+            case, task.loss_per_worker, task.may_accumulate, self._optimizer_bytes
         )
 
     def _optimizer_bytes(self, layout: Layout) -> float:
+        """Returns the bytes of optimizer state per position on the layout's ``data`` axis."""
         if self.task.has_workers:
             return self._worker_bytes(layout.data)
         return self._worker_bytes(1) / (layout.data if self.task.options.zero else 1)
 
     def _compute_worker_bytes(self, num_workers: int) -> float:
-        """What the chain and the moving average of one worker take of its devices."""
+        """Returns the device memory of one worker's optimizer state and moving average."""
         task, trained = self.task, filter_trainable(self.task.trained)
         size: float = sum(_leaf_bytes(self._eval_shape_on_worker(task.optimizer.init, num_workers)))
-        if task.options.optimizer_memory == HOST:  # it comes for one weight at a time
+        # Offloaded state is moved to the devices for one weight at a time.
+        if task.options.optimizer_memory == HOST:
             size *= max(_leaf_bytes(trained)) / sum(_leaf_bytes(trained))
         return size + (sum(_leaf_bytes(task.model_state["average"])) if task.average else 0)
 
     def _eval_shape_on_worker(self, init: Callable[[PyTree], PyTree], num_workers: int) -> PyTree:
-        """The shapes of ``init(params)`` on one of so many workers; ``()`` if it refuses them."""
+        """Returns the shapes of ``init(params)`` on one of ``num_workers``; ``()`` if it raises."""
         trained = filter_trainable(self.task.trained)
         mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
         region = WorkerRegion(mesh, WORKERS if self.task.has_workers else ())
         try:
             with jax.set_mesh(None):
                 return region.trace(init, (trained,), (jax.tree.map(lambda _: False, trained),))[0]
-        except ValueError:  # the chain is for another number of workers, and the step will say so
+        except ValueError:  # The optimizer needs another number of workers; the step reports that.
             return ()
 
 

@@ -1,6 +1,8 @@
-"""The first part of a plan, which the Trainer's constructor makes: where the training state lies.
+"""The first phase of planning: chooses the mesh, the weights' specs, and the pipeline stages.
 
-It follows from the trace and from formulas. Nothing is compiled here.
+The Trainer's constructor runs this phase, which determines how the training state is sharded. It
+only traces and uses cost models; nothing is compiled. The second phase (:mod:`.memory_plan`)
+chooses rematerialization, micro-batches and chunking when the step is first needed.
 """
 
 import dataclasses
@@ -37,12 +39,15 @@ from jdml.trainer.task.task import Task
 def choose_layout(
     task: Task, trainer_arrays: PyTree, mesh: Decision[Mesh] | None = None
 ) -> tuple[BuiltStep, TaskCosts]:
-    """The step that saves memory only as the user has asked, and the cost model of its loss.
+    """Chooses the layout of a task, and builds its baseline step.
 
     Args:
-      task: What is trained.
-      own: The arrays that the Trainer has on the devices already.
-      mesh: The mesh, if it has been chosen before.
+      task: The program to train.
+      trainer_arrays: The Trainer's device arrays, which are not deducted from the memory budget.
+      mesh: The mesh, if it was chosen earlier.
+
+    Returns:
+      The step without any automatic memory savings, and the cost models of its loss.
     """
     options = task.options
     if mesh is None and not options.plans_mesh:
@@ -51,9 +56,9 @@ def choose_layout(
     devices = list(options.devices or jax.devices() if given is None else given.devices.flat)
     device = devices[0] if given is None else first_device(given)
 
-    # 1. The kernels of these devices, because the costs of every mesh depend on them.
-    on_precision = describe_precision(task)
-    task, on_groups = apply_grouped_matmuls(task, device)
+    # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.
+    precision_notes = describe_precision(task)
+    task, ragged_notes = apply_grouped_matmuls(task, device)
     task, fusion = attention.with_shardable_cudnn(
         task, attention.choose_fusion(task, device), given
     )
@@ -63,14 +68,16 @@ def choose_layout(
         options.remat,
     )
 
-    # 2. The mesh. With it, the task is complete.
+    # 2. Choose the mesh, and complete the parts of the task that depend on it.
     mesh = mesh or _choose_mesh(task, costs, trainer_arrays, attention.memory_advice(fusion.value))
     task = with_optimizer_paths(
         task.with_notes(*describe_loss(task)), mesh.value.shape.get(WORKERS, 1)
     )
-    task = task.with_notes(*on_precision, *_describe_dtype_costs(costs, mesh.value), *on_groups)
+    task = task.with_notes(
+        *precision_notes, *_describe_dtype_costs(costs, mesh.value), *ragged_notes
+    )
 
-    # 3. The specs of the weights, and the axis of the positions.
+    # 3. Choose the sharding of the weights and of the sequence dimension.
     specs = _choose_specs(task, mesh.value)
     sequence = choose_sequence(task, mesh.value, specs.value)
     if sequence.value:
@@ -89,36 +96,36 @@ def choose_layout(
         pieces=Decision(1, "jdml"),
     )
 
-    # 4. How FSDP sends the weights, and the stages.
+    # 4. Choose FSDP's collectives and the pipeline stages.
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
     built = build_step(task, with_stages(task, plan))
 
-    # 5. Whether the workers can share a loss, and whether they wait for each other between rounds.
+    # 5. Decide whether the workers can share a loss, and can skip communication between rounds.
     if (reason := _find_per_worker_reason(built)) is not None:
         task = task.replace(per_worker_reason=reason)
         costs = TaskCosts(costs.task.replace(per_worker_reason=reason), devices, options.remat)
     if (task := with_local_steps(task, built)) is not built.task:
-        built = build_step(task, built.plan)  # which reuses the first step's traces
+        built = build_step(task, built.plan)  # This reuses the traces from above.
     stages = dataclasses.replace(built.plan.stages, effects=describe_pipeline(built))
     return built.with_explanations(stages=stages), costs
 
 
 def _find_per_worker_reason(built: BuiltStep) -> PerWorkerLossReason | None:
-    """A reason for own losses that only the step shows."""
+    """Returns a reason for per-worker losses that only the built step reveals, or None."""
     if not built.task.workers_share_loss:
         return None
     if any(jax.tree.leaves(built.step.per_worker.params)):
         return PerWorkerLossReason.WEIGHTS_DIFFER
-    is_hidden = built.task.has_custom_pipeline and not built.step.program.config.is_pipeline
-    return PerWorkerLossReason.CALLS_PIPELINE if is_hidden else None
+    wraps_pipeline = built.task.has_custom_pipeline and not built.step.program.config.is_pipeline
+    return PerWorkerLossReason.CALLS_PIPELINE if wraps_pipeline else None
 
 
 def _resolve_user_mesh(task: Task) -> Decision[Mesh]:
     options = task.options
     mesh = resolve_mesh(options.mesh, options.devices)
     idle = len(options.devices or jax.devices()) - mesh.size
-    may_be_unmeant = idle > 0 and not isinstance(options.mesh, Mesh)
-    reason = f"this leaves {counted(idle, 'device')} idle" if may_be_unmeant else ""
+    may_be_unintended = idle > 0 and not isinstance(options.mesh, Mesh)
+    reason = f"this leaves {counted(idle, 'device')} idle" if may_be_unintended else ""
     return Decision(mesh, "user", reason)
 
 
@@ -130,10 +137,11 @@ def _choose_mesh(
         raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
     budget = compute_available_budget(options, costs.devices, trainer_arrays)
     allows_stages = options.fsdp_codec is None and options.specs is None and not task.scales_loss
-    # Only the step shows whether the workers' weights differ, and it needs the mesh.
+    # Only the built step shows whether the workers' weights differ, but building it needs the mesh.
+    # Predict the answer from the optimizer's description.
     if task.workers_share_loss and costs.exchanges_weights():
-        own_task = costs.task.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
-        costs = TaskCosts(own_task, costs.devices, options.remat)
+        per_worker_task = costs.task.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
+        costs = TaskCosts(per_worker_task, costs.devices, options.remat)
     mesh, reason = plan_mesh(costs, budget, advice, allows_stages, find_unestimated_operation(task))
     planned = Decision(mesh, "jdml", reason)
     return planned if options.mesh else codec.mesh_for_codec(task, planned)
@@ -141,7 +149,8 @@ def _choose_mesh(
 
 def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
     task = costs.task
-    if not task.checks_memory or costs.devices[0].platform == "cpu":  # whose speed is not known
+    # The cost model does not know the speed of CPUs.
+    if not task.checks_memory or costs.devices[0].platform == "cpu":
         return []
     return describe_dtype_costs(
         costs.model.case(mesh_to_layout(mesh), task.options.budget(costs.devices).usable)
@@ -149,7 +158,7 @@ def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
 
 
 def _choose_specs(task: Task, mesh: Mesh) -> Decision[PyTree]:
-    """The specs are given, follow from rules, or are inferred."""
+    """Returns a spec per parameter, taken from ``specs=`` or ``rules=``, or else inferred."""
     options = task.options
     specs: Any
     if options.specs is not None:

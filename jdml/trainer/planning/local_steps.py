@@ -1,4 +1,9 @@
-"""Chooses whether workers exchange nothing between the rounds of their method."""
+"""Resolves ``local_steps="auto"``.
+
+Methods such as local SGD exchange weights only once per *round* of several steps. With *local
+steps*, the workers do not communicate at all in between, not even to average metrics. The planner
+turns local steps on whenever that does not change the result.
+"""
 
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import walk_equations
@@ -11,11 +16,11 @@ from jdml.trainer.task.task import Task
 
 
 def with_local_steps(task: Task, built: BuiltStep) -> Task:
-    """The task with local steps, or with the reason against them, if they are left to jdml.
+    """Records in the task whether it has rounds, and whether or why not it gets local steps.
 
     Args:
-      task: What is trained.
-      built: Any step with its chain and its mesh.
+      task: The program to train.
+      built: Any step with the task's optimizer and mesh.
     """
     num_workers = built.mesh.shape.get(WORKERS, 1)
     if num_workers == 1 or find_method_with_rounds(built.step) is None:
@@ -27,6 +32,7 @@ def with_local_steps(task: Task, built: BuiltStep) -> Task:
 
 
 def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
+    """Returns the first reason why the workers must synchronize in every step, or None."""
     given = {
         SyncReason.OLD_RUN: not task.behavior.auto_local_steps,
         SyncReason.PRIVACY: task.options.privacy is not None,

@@ -1,4 +1,9 @@
-"""Asks the memory search for a step's micro-batches, recomputed layers and pieces."""
+"""Chooses a step's memory policy: its micro-batches, rematerialization and chunking.
+
+This module connects a Trainer's task to the generic search in ``jdml.plan.search.memory``. If the
+estimated memory is far below the budget, the estimate is trusted. Otherwise candidate steps are
+compiled and measured. The search aims for ``budget.usable``, and fails only above ``budget.limit``.
+"""
 
 import dataclasses
 import functools
@@ -34,10 +39,10 @@ _TRUSTED_SHARE = 1 / 3
 """A step fits without a check if its estimate is at most this share of the usable memory."""
 
 _TRUSTED_SHARE_WITH_USER_REMAT = 1 / 2
-"""The same share if the user has chosen the recomputation."""
+"""The threshold that replaces ``_TRUSTED_SHARE`` if the user has set ``remat``."""
 
 _SEARCH_RULES = MemorySearchOptions(safety_factor=1.25, max_guesses=2)
-"""The first guess is cautious, and each number of micro-batches takes at most three programs."""
+"""A conservative first guess, and at most three compilations per number of micro-batches."""
 
 _BASIS_BY_VERDICT: dict[str, Literal["estimate", "compiler", "too large"]] = {
     "trusted": "estimate",
@@ -51,23 +56,24 @@ def compute_available_budget(
     trainer_arrays: PyTree,
     log: Callable[[str], None] | None = None,
 ) -> MemoryBudget:
-    """The budget less what the devices hold beside the Trainer's ``own`` arrays.
+    """Returns the budget minus the device memory of arrays other than ``trainer_arrays``.
 
-    The limit stays, so nothing is refused for arrays that the program may yet free.
+    Only ``usable`` shrinks. ``limit`` is unchanged, so no step is rejected because of arrays that
+    the program may still free.
     """
     budget = options.budget(devices)
-    least = _NEGLIGIBLE_SHARE * budget.usable
-    others = count_other_array_bytes(devices, jax.tree.leaves(trainer_arrays), least)
-    if others and log is not None:
+    negligible = _NEGLIGIBLE_SHARE * budget.usable
+    other_bytes = count_other_array_bytes(devices, jax.tree.leaves(trainer_arrays), negligible)
+    if other_bytes and log is not None:
         log(
-            f"other arrays of this program take {format_bytes(others)} of the "
+            f"other arrays of this program take {format_bytes(other_bytes)} of the "
             f"{format_bytes(budget.usable)} on a device; the step gets the rest"
         )
-    return budget._replace(usable=max(budget.usable - others, least))
+    return budget._replace(usable=max(budget.usable - other_bytes, negligible))
 
 
 def find_unestimated_operation(task: Task) -> str:
-    """The name and line of an operation whose memory only the compiler knows, or ``""``."""
+    """Returns the name and source line of an operation without a memory estimate, or ``""``."""
     if not task.checks_memory:
         return ""
     structure: Any = jax.tree.structure(task.params)
@@ -76,7 +82,7 @@ def find_unestimated_operation(task: Task) -> str:
 
 
 class MemoryChoice(NamedTuple):
-    """The result of :func:`choose_memory`; ``on_pieces`` has a line for each huge array."""
+    """The chosen policy, the step's memory use, and a message per candidate array for chunking."""
 
     policy: MemoryPolicy
     memory: StepMemory
@@ -93,21 +99,21 @@ def choose_memory(
     advice: str,
     must_fit: bool,
 ) -> MemoryChoice:
-    """Chooses by the estimate where that leaves no doubt, and else by compiling.
+    """Chooses a memory policy, from the estimate if that is conclusive, and else by compiling.
 
     Args:
-      first: The step that saves memory only as the user has asked.
-      build: Gives the step with a policy, the same one each time.
-      costs: The formulas for its loss.
-      layout: Its mesh and pipeline for the formulas. If the devices do not divide the batch, it has
-        no axis of samples.
-      budget: The bytes that a step may use.
-      say: Shows a line.
-      advice: Ends the message if nothing fits.
-      may_refuse: Otherwise the smallest step is the result if none fits.
+      baseline: The step without any automatic memory savings.
+      build: Returns the step for a policy. It must cache its results.
+      costs: The cost models of the loss.
+      layout: The mesh and the pipeline, for the cost model. If the batch cannot be sharded evenly,
+        the layout has no batch axes.
+      budget: The memory per device.
+      log: Logs a message.
+      advice: Text to append to the error if nothing fits.
+      must_fit: Whether to raise if nothing fits, instead of returning the smallest step.
 
     Raises:
-      ValueError: the step does not fit with anything that is left to the Trainer.
+      ValueError: the step does not fit under any policy that the user's options allow.
     """
     task, unknown = baseline.task, find_unestimated_operation(baseline.task)
     state = jax.tree.leaves((baseline.abstract, baseline.step.frozen_shapes))
@@ -115,71 +121,80 @@ def choose_memory(
     known_bytes = state_bytes, count_device_bytes(baseline.abstract.params)
 
     @functools.cache
-    def model_with(pieces: int) -> TracedMemoryCosts:
+    def get_memory_costs(num_chunks: int) -> TracedMemoryCosts:
         return TracedMemoryCosts(
-            costs.chunked_model(pieces), layout, budget.usable, *known_bytes, pieces
+            costs.chunked_model(num_chunks), layout, budget.usable, *known_bytes, num_chunks
         )
 
-    whole = model_with(1)
-    default = whole.default()
-    is_given = task.options.remat != "auto" and default.accumulate == task.accumulate
-    share = 0 if unknown else _trusted_share(task, is_given)
-    is_close = whole.estimate(default).size > share * budget.usable
-    # If the user has chosen the recomputation, a measurement could only lead to pieces.
-    is_settled = (
-        is_given and not unknown and is_close and not any(_usable_chunk_counts(costs, layout))
+    unchunked = get_memory_costs(1)
+    default = unchunked.default()
+    is_user_policy = task.options.remat != "auto" and default.accumulate == task.accumulate
+    share = 0 if unknown else _trusted_share(task, is_user_policy)
+    is_near_budget = unchunked.estimate(default).size > share * budget.usable
+    # If the user has set remat, a measurement could only lead to chunking. Skip it if nothing can
+    # be chunked.
+    skips_measuring = (
+        is_user_policy
+        and not unknown
+        and is_near_budget
+        and not any(_usable_chunk_counts(costs, layout))
     )
-    rules = dataclasses.replace(_SEARCH_RULES, trusted_fraction=math.inf if is_settled else share)
+    rules = dataclasses.replace(
+        _SEARCH_RULES, trusted_fraction=math.inf if skips_measuring else share
+    )
     if unknown:
         log(f"only the compiler knows the memory of the {unknown}")
-    say_once = functools.cache(log)
+    log_once = functools.cache(log)
 
     def measure(policy: MemoryPolicy) -> MeasuredMemory:
-        say_once(_describe_compilation(policy, may_recompute=len(whole.remat_levels) > 1))
+        log_once(_describe_compilation(policy, may_recompute=len(unchunked.remat_levels) > 1))
         built = build(policy)
         built.check_hosts()
         return measure_memory(built.lower, built.mesh, budget.limit, built.step.placer.is_active)
 
-    models = map(model_with, itertools.chain([1], _usable_chunk_counts(costs, layout)))
-    found = search_memory(models, budget, measure, rules)
-    chosen = model_with(found.policy.pieces)
-    if found.verdict == "too large" and must_fit:
-        error = make_step_too_large_error(costs, chosen, found, budget, advice)
-        if not is_given:
+    models = map(get_memory_costs, itertools.chain([1], _usable_chunk_counts(costs, layout)))
+    result = search_memory(models, budget, measure, rules)
+    final_costs = get_memory_costs(result.policy.pieces)
+    if result.verdict == "too large" and must_fit:
+        error = make_step_too_large_error(costs, final_costs, result, budget, advice)
+        if not is_user_policy:
             raise error
-        log(str(error))  # a step with the user's own choice is not refused
-    # A process whose program differs may be about to measure a step, and meets this one here.
-    build(found.policy).check_hosts()
+        log(str(error))  # A policy that the user chose is reported, but not rejected.
+    # A process with a different program may be waiting in the check inside measure(). Joining that
+    # check here reports the mismatch instead of hanging.
+    build(result.policy).check_hosts()
 
-    size = found.size if math.isfinite(found.size) else chosen.estimate(found.policy).size
-    needed = size / share if found.verdict == "trusted" else size
-    # A last resort may exceed the budget. With the same budget, a search would end there again.
+    size = result.size if math.isfinite(result.size) else final_costs.estimate(result.policy).size
+    needed = size / share if result.verdict == "trusted" else size
+    # Record the smallest budget for which a restart may reuse this plan. It is capped at the
+    # current budget, which a last resort may exceed, because a new search would give the same plan.
     least_budget = float(min(needed, budget.usable))
-    basis = _BASIS_BY_VERDICT.get(found.verdict, "compiler")
-    memory = StepMemory(float(size), basis, least_budget, chosen.case().blocks.count, unknown)
-    return MemoryChoice(found.policy, memory, costs.chunk_choices.describe(found.policy.pieces))
+    basis = _BASIS_BY_VERDICT.get(result.verdict, "compiler")
+    memory = StepMemory(float(size), basis, least_budget, final_costs.case().blocks.count, unknown)
+    return MemoryChoice(result.policy, memory, costs.chunk_choices.describe(result.policy.pieces))
 
 
 def _usable_chunk_counts(costs: TaskCosts, layout: Layout) -> Iterator[int]:
-    """The numbers of pieces that keep the result of the micro-batches which are fixed already."""
+    """Yields the chunk counts that preserve the result of the already fixed micro-batches."""
     fixed = costs.task.accumulate * layout.micro_batches
-    for pieces in costs.chunk_counts():
-        # Pieces of the samples themselves may cross those micro-batches.
-        if costs.chunked_model(pieces).is_exact(layout, fixed) == costs.model.is_exact(
+    for num_chunks in costs.chunk_counts():
+        # Chunks along the batch dimension may straddle those micro-batches.
+        if costs.chunked_model(num_chunks).is_exact(layout, fixed) == costs.model.is_exact(
             layout, fixed
         ):
-            yield pieces
+            yield num_chunks
 
 
 def _trusted_share(task: Task, is_user_policy: bool) -> float:
+    """Returns the fraction of the budget up to which an estimate needs no measurement."""
     if is_user_policy:
         return _TRUSTED_SHARE_WITH_USER_REMAT
-    # The estimate lacks a private step's gradient for each row.
+    # The estimate omits the per-example gradients of DP-SGD.
     return _TRUSTED_SHARE if task.options.privacy is None else 0
 
 
 def _describe_compilation(policy: MemoryPolicy, may_recompute: bool) -> str:
-    parts = " in pieces" if policy.pieces > 1 else ""
-    parts += f" with {policy.accumulate} micro-batches" if policy.accumulate > 1 else ""
+    details = " in chunks" if policy.pieces > 1 else ""
+    details += f" with {policy.accumulate} micro-batches" if policy.accumulate > 1 else ""
     question = "what must be recomputed" if may_recompute else "whether it fits"
-    return f"compiling the step{parts}, to see {question}"
+    return f"compiling the step{details}, to see {question}"

@@ -1,4 +1,8 @@
-"""The errors for a step that fits no mesh, or does not fit its own; both say what would help."""
+"""Builds the out-of-memory errors that planning raises, with advice on what would help.
+
+The mesh search fails if no mesh has enough memory. The memory search fails if the step exceeds the
+budget on the chosen mesh, despite rematerialization, micro-batches and chunking.
+"""
 
 import dataclasses
 import math
@@ -18,22 +22,25 @@ from jdml.trainer.planning.costs import TaskCosts
 def make_no_mesh_error(
     costs: TaskCosts, layouts: Sequence[Layout], limit: float, advice: str
 ) -> ValueError:
-    """The error if none of these layouts fits, even in pieces; ``advice`` ends its message."""
-    most_pieces = max(costs.chunk_counts(), default=1)
-    if most_pieces > 1:
-        advice = f". These figures are with huge arrays in pieces{advice}"
+    """Returns the error for a step that fits none of ``layouts``, even with chunking.
+
+    ``limit`` is the memory per device in bytes, and ``advice`` is appended to the message.
+    """
+    max_chunks = max(costs.chunk_counts(), default=1)
+    if max_chunks > 1:
+        advice = f". These figures are with huge arrays in chunks{advice}"
     elif any(costs.chunk_choices):
-        advice = f". With remat='auto', huge arrays can be computed in pieces{advice}"
-    advice, model = costs.chunk_choices.advice + advice, costs.chunked_model(most_pieces)
+        advice = f". With remat='auto', huge arrays can be computed in chunks{advice}"
+    advice, model = costs.chunk_choices.advice + advice, costs.chunked_model(max_chunks)
     case = model.case(Layout(), limit)
     smallest = min(layouts, key=lambda x: case.predict(x).memory.total)
     case = model.case(smallest, limit, max(model.list_micro_batch_counts(smallest), default=None))
-    try:
+    try:  # make_plan is called only for its error, which lists sizes and remedies.
         make_plan(case, only=layouts if costs.task.options.mesh else ())
     except ValueError as error:
         return ValueError(f"{error}{_why_not_accumulated(model, smallest)}{advice}")
     return ValueError(
-        f"Trainer: the step fits no mesh with {format_bytes(limit)} a device{advice}."
+        f"Trainer: the step fits no mesh with {format_bytes(limit)} per device{advice}."
     )
 
 
@@ -44,20 +51,28 @@ def make_step_too_large_error(
     budget: MemoryBudget,
     advice: str,
 ) -> ValueError:
-    """The error if the smallest step, of the cost model ``tried``, is too large."""
+    """Returns the error for a step that exceeds the budget under every memory policy.
+
+    Args:
+      costs: The task's cost models.
+      memory_costs: The cost model of the smallest step that the search found.
+      result: The policy and the size of that step.
+      budget: The memory per device.
+      advice: Text to append to the message.
+    """
     layout, case = memory_costs.layout, memory_costs.case(result.policy.accumulate)
     start = f"Trainer: with {_describe_policy(result.policy, case.blocks.count)}"
     if result.policy.remat != memory_costs.remat_levels[-1]:
         start += " (more recomputation takes more memory)"
     if math.isinf(result.size):
-        # Another memory may be full, such as that of a kernel, so no remedy is known.
+        # The compiler gave no size. It may have run out of another kind of memory, such as a
+        # kernel's, so no remedy is known.
         return ValueError(
-            f"{start}, the compiler refuses a step on {layout}: {result.compiler_error}"
+            f"{start}, the compiler rejects a step on {layout}: {result.compiler_error}"
         )
     size = format_bytes(result.size) if result.is_measured else f"about {format_bytes(result.size)}"
-    if (
-        result.compiler_error
-    ):  # it counts from the chip's whole memory, which may be more than the limit
+    # The compiler reports sizes relative to the chip's capacity, which may exceed the limit.
+    if result.compiler_error:
         size += " or more"
     if costs.task.options.memory is None:
         advice += ". If the devices have more memory, give it as memory="
@@ -67,14 +82,15 @@ def make_step_too_large_error(
     quoted = f" The compiler says: {result.compiler_error}" if result.compiler_error else ""
     return ValueError(
         f"{start}, a step on {layout} needs {size} on a device, which may use "
-        f"{format_bytes(budget.limit)}. What would help: {_suggest_remedies(memory_costs, result, budget.limit)}. "
+        f"{format_bytes(budget.limit)}. What would help: "
+        f"{_suggest_remedies(memory_costs, result, budget.limit)}. "
         f"{case.largest_arrays(layout)}Parameters and optimizer take "
         f"{format_bytes(memory_costs.state_bytes)}{advice}.{quoted}"
     )
 
 
 def _describe_policy(policy: MemoryPolicy, num_layers: int) -> str:
-    """Such as ``all 8 layers recomputed and 4 micro-batches``."""
+    """Returns a phrase such as ``all 8 layers recomputed and 4 micro-batches``."""
     layers = f"all {num_layers} layers" if num_layers > 1 else "its layer"
     if policy.remat == NO_REMAT:
         layers = "no layer"
@@ -83,22 +99,23 @@ def _describe_policy(policy: MemoryPolicy, num_layers: int) -> str:
     words = f"{layers} recomputed"
     words += " except for matmuls" if policy.remat.others == "dots" else ""
     words += f" and {policy.accumulate} micro-batches" if policy.accumulate > 1 else ""
-    return words + (" and huge arrays in pieces" if policy.pieces > 1 else "")
+    return words + (" and huge arrays in chunks" if policy.pieces > 1 else "")
 
 
 def _suggest_remedies(
     memory_costs: TracedMemoryCosts, result: MemoryResult[MemoryPolicy], limit: float
 ) -> str:
-    """The planner's advice, for a chip that is as much smaller as its prediction was too low."""
+    """Returns the planner's advice, scaling the limit down by as much as it underestimated."""
     case, layout = memory_costs.case(result.policy.accumulate), memory_costs.layout
-    if case.refusal(layout):  # the planner cannot divide a batch that the devices do not divide
+    # The cost model does not support a batch that cannot be sharded evenly.
+    if case.refusal(layout):
         return "fewer samples"
     predicted = min(
         memory_costs.predict_memory(result.policy._replace(remat=x)).total
         for x in memory_costs.remat_levels
     )
-    room = limit * min(predicted / result.size, 1)
-    case = dataclasses.replace(case, topology=case.topology.with_memory(room))
+    scaled_limit = limit * min(predicted / result.size, 1)
+    case = dataclasses.replace(case, topology=case.topology.with_memory(scaled_limit))
     return suggest_remedies(case, case.predict(layout), result.size if result.is_measured else None)
 
 

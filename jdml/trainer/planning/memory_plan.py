@@ -1,4 +1,9 @@
-"""The second part of a plan, for one shape of batch: how its step fits into a device's memory."""
+"""The second phase of planning: builds a step that fits in device memory, for one batch shape.
+
+It starts from the *baseline* step, which has its mesh and specs but no automatic memory savings.
+The memory policy (micro-batches, remat, chunking) comes from a checkpoint's saved plan, or from the
+search in :mod:`.memory`.
+"""
 
 import dataclasses
 import functools
@@ -16,9 +21,9 @@ from jdml.trainer.planning.memory import MemoryChoice, choose_memory
 
 
 def keep_if_exact(built: BuiltStep) -> BuiltStep | None:
-    """The step, unless jdml's micro-batches would change the result of its task.
+    """Returns the step, or None if its automatic micro-batches would change the result.
 
-    The proof is the step's own trace, which its first call reuses.
+    Tracing the step performs this check, and the step's first call reuses the trace.
     """
     try:
         if built.plan.has_chosen_micro_batches:
@@ -29,7 +34,7 @@ def keep_if_exact(built: BuiltStep) -> BuiltStep | None:
 
 
 def build_from_saved_plan(baseline: BuiltStep, saved: StepPlan) -> BuiltStep | None:
-    """The step of a plan that an earlier start has made, if it holds for this program."""
+    """Builds the step for a checkpoint's plan; returns None if its micro-batches are inexact."""
     if saved.policy == baseline.plan.policy:
         return dataclasses.replace(baseline, plan=saved)
     return keep_if_exact(build_step(baseline.task, saved))
@@ -43,22 +48,26 @@ def build_within_budget(
     log: Callable[[str], None],
     must_fit: bool,
 ) -> BuiltStep:
-    """The fastest step that fits, and else the smallest. It may compile a few, and reuses one.
+    """Returns the fastest step that fits, or else the smallest one.
+
+    The search may compile a few candidates. Training reuses the chosen one's executable.
 
     Args:
-      first: The step that saves memory only as the user has asked.
-      costs: The cost model of its loss.
-      layout: Its mesh and pipeline, for the cost model.
-      budget: The bytes that a step may use.
-      say: Shows a line.
-      may_refuse: Whether a step that does not fit raises ``ValueError``.
+      baseline: The step without any automatic memory savings.
+      costs: The cost models of the loss.
+      layout: The mesh and the pipeline, for the cost model.
+      budget: The memory per device.
+      log: Logs a message.
+      must_fit: Whether to raise ``ValueError`` if no step fits.
     """
 
     @functools.cache
     def build(policy: MemoryPolicy) -> BuiltStep:
-        is_first = policy == baseline.plan.policy
+        is_baseline = policy == baseline.plan.policy
         return (
-            baseline if is_first else build_step(baseline.task, baseline.plan.with_policy(policy))
+            baseline
+            if is_baseline
+            else build_step(baseline.task, baseline.plan.with_policy(policy))
         )
 
     advice = attention.memory_advice(baseline.plan.attention.value)
@@ -80,15 +89,17 @@ def _describe_memory_use(choice: MemoryChoice, budget: MemoryBudget) -> str:
 
 
 def _describe_accumulation(built: BuiltStep) -> tuple[str, ...]:
-    """What the step's own trace says of its accumulation, if it has any."""
+    """Describes the step's gradient accumulation, if any, and whether it is exact."""
     if (count := built.plan.accumulate.value) == 1:
         return ()
     built.lower()  # the step reuses this trace
-    line, cut = f"the gradients of {count} micro-batches are", built.step.cut
-    if cut is None:
+    line, report = f"the gradients of {count} micro-batches are", built.step.cut
+    if report is None:
         return (f"{line} accumulated",)
-    if not cut.is_exact:
-        return (f"{line} averaged, which is not the whole batch's result: {cut.reason}",)
-    whole = "each worker's whole part" if built.task.loss_per_worker else "the whole batch"
-    second = f"; a second forward pass is needed, because {cut.reason}" if cut.passes > 1 else ""
-    return (f"{line} accumulated, with the result of {whole}{second}",)
+    if not report.is_exact:
+        return (f"{line} averaged, which is not the whole batch's result: {report.reason}",)
+    scope = "each worker's whole part" if built.task.loss_per_worker else "the whole batch"
+    second_pass = (
+        f"; a second forward pass is needed, because {report.reason}" if report.passes > 1 else ""
+    )
+    return (f"{line} accumulated, with the result of {scope}{second_pass}",)

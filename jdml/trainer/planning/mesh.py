@@ -1,4 +1,9 @@
-"""The mesh of a ``Trainer``: from sizes, as given, or planned for the devices at hand."""
+"""Creates the mesh of a ``Trainer``, from the user's axis sizes or by searching for the best ones.
+
+:func:`resolve_mesh` handles a fully specified ``mesh=``. :func:`plan_mesh` chooses the open sizes
+with a cost model. The cost model describes a mesh as a ``Layout``: axis sizes and pipeline
+settings, without devices.
+"""
 
 import dataclasses
 import itertools
@@ -25,10 +30,10 @@ from jdml.trainer.planning.costs import TaskCosts
 from jdml.trainer.planning.memory_errors import make_no_mesh_error
 
 AXES = ("data", "fsdp", "model")
-"""The axes that every mesh from sizes has."""
+"""The axes that a mesh built from sizes always has, even with size 1."""
 
 _MAX_WORK_RATIO = 1.25
-"""A layout is left out if it computes more than so many times what another does."""
+"""A layout is discarded if it computes more than this multiple of another layout's work."""
 
 _REASONS: dict[MeshGoal, str] = {
     "time": "the fastest mesh that fits",
@@ -38,7 +43,7 @@ _REASONS: dict[MeshGoal, str] = {
 
 
 def resolve_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
-    """The mesh of the argument ``mesh``, which is a ``Mesh`` or has sizes."""
+    """Validates the ``mesh`` argument, a ``Mesh`` or a dict of axis sizes, and returns a mesh."""
     if isinstance(mesh, Mesh):
         if devices is not None:
             raise ValueError("Trainer: a Mesh has its devices; leave out devices=, or give sizes.")
@@ -51,7 +56,7 @@ def resolve_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
     if not all(is_int(size) and (size > 0 or size == -1) for size in sizes.values()):
         refuse("Trainer", "mesh", mesh, "positive sizes, -1 for all remaining devices, or 'auto'")
     used, devices = math.prod(sizes.values()), list(devices or jax.devices())
-    # Every process needs devices, so only a single one can leave some out.
+    # Every process needs devices, so only a single-process job can leave some unused.
     if -1 not in sizes.values() and used <= len(devices) and jax.process_count() == 1:
         devices = devices[:used]
     unused = (1, -1) if used == -len(devices) else (1,)  # -1 is 1 if no devices remain
@@ -68,7 +73,7 @@ def _check_axes(sizes: Mapping[str, Any]) -> None:
 
 
 def _fixed_sizes(mesh: Any) -> dict[str, int]:
-    """The sizes that the user has fixed in a mesh that is planned; a missing axis has size 1."""
+    """Returns the axis sizes that the search must keep; an omitted axis is fixed to 1."""
     if mesh is None:
         return {}
     _check_axes(mesh)
@@ -79,14 +84,14 @@ def _fixed_sizes(mesh: Any) -> dict[str, int]:
 
 
 def mesh_to_layout(mesh: Mesh, **pipeline: Any) -> Layout:
-    """The mesh for the planner; ``pipeline`` has further fields, such as ``micro_batches``."""
+    """Converts a mesh to a ``Layout``; ``pipeline`` sets fields such as ``micro_batches``."""
     fields: dict[str, Any] = {axis: mesh.shape.get(axis, 1) for axis in _ALL_AXES}
-    fields["fsdp"] *= fields.pop("expert")  # which also divides the samples and the weights
+    fields["fsdp"] *= fields.pop("expert")  # Like fsdp, expert shards the batch and the weights.
     return Layout(**fields, **pipeline)
 
 
 def plan_to_layout(step_plan: StepPlan) -> Layout:
-    """The plan's mesh and pipeline, for the planner; any other schedule counts as 1F1B."""
+    """Converts a plan's mesh and pipeline to a ``Layout``; unknown schedules count as 1F1B."""
     if (pipeline := step_plan.stages.value) is None:
         return mesh_to_layout(step_plan.mesh.value)
     schedule = pipeline.schedule
@@ -97,7 +102,7 @@ def plan_to_layout(step_plan: StepPlan) -> Layout:
 
 
 def build_mesh(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
-    """A mesh on which ``data``, or else ``stage``, spans the network between slices of TPUs."""
+    """Builds a mesh. With several TPU slices, ``data`` (or else ``stage``) spans the slices."""
     slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
     if len(slices) < 2:
         return make_mesh(sizes, None, devices)
@@ -113,12 +118,19 @@ def plan_mesh(
     allows_stages: bool = True,
     unknown: str = "",
 ) -> tuple[Mesh, str]:
-    """The best mesh by the planner's formulas, and the reason for it; nothing is compiled.
+    """Returns the best mesh according to the cost model, and a sentence that justifies it.
 
-    The reason names the ``unknown`` operation, if the loss has one whose memory is not estimated.
+    Nothing is compiled.
+
+    Args:
+      costs: The task, its devices and its cost models.
+      budget: The memory per device.
+      advice: Text to append to the error if no mesh fits.
+      allows_stages: Whether to consider pipeline parallelism.
+      unknown: An operation without a memory estimate, if any, which the sentence then mentions.
 
     Raises:
-      ValueError: no mesh fits; ``advice`` ends the message.
+      ValueError: no mesh fits.
     """
     task, devices = costs.task, costs.devices
     fixed = _fixed_sizes(task.options.mesh)
@@ -126,27 +138,29 @@ def plan_mesh(
         return build_mesh(dict.fromkeys(AXES, 1), devices), ""
     allows_stages &= task.options.privacy is None and task.auto_shards_activations
     allows_stages &= not get_fp8_scales(task.model_state) and fixed.get("stage") != 1
-    plain = TracedMeshCosts(
+    baseline = TracedMeshCosts(
         costs.model,
         budget.limit,
         is_allowed=lambda x: _with_experts(x, fixed).has_sizes(fixed),
         accumulates=False,
         allows_stages=allows_stages,
     )
-    layouts = plain.layouts()
-    if not layouts and not ((layouts := plain.pipeline_layouts()) and plain.has_exact_pipelines):
+    layouts = baseline.layouts()
+    if not layouts and not (
+        (layouts := baseline.pipeline_layouts()) and baseline.has_exact_pipelines
+    ):
         raise ValueError(
             f"Trainer: the planner knows no mesh of {len(devices)} devices that has the sizes of "
             f"mesh={task.options.mesh} and suits this model and batch. Change them, or give all."
         )
     goal = _choose_goal(costs)
     preference = MeshPreference(goal, tolerance=TIME_TOLERANCE, max_flops_ratio=_MAX_WORK_RATIO)
-    found = search_mesh(_iter_cost_models(plain, costs, budget, goal), preference)
-    if (best := found.best) is None:
+    result = search_mesh(_iter_cost_models(baseline, costs, budget, goal), preference)
+    if (best := result.best) is None:
         raise make_no_mesh_error(costs, layouts, budget.limit, advice)
 
-    reason = "the most workers that fit" if task.has_workers else _REASONS[found.decided_by]
-    if task.batch_size % len(devices):  # which rules out the usual meshes
+    reason = "the most workers that fit" if task.has_workers else _REASONS[result.decided_by]
+    if task.batch_size % len(devices):  # Such a batch size rules out the usual meshes.
         reason += f" for the example's batch size of {task.batch_size}"
     reason += f", with an estimated {format_bytes(best.memory.total)}"
     reason += f" of the {format_bytes(best.capacity)} on a device"
@@ -155,7 +169,8 @@ def plan_mesh(
 
 
 def _choose_goal(costs: TaskCosts) -> MeshGoal:
-    if costs.task.has_workers:  # the user has chosen a method for them, so their number comes first
+    # The user has chosen a method for workers, so maximize their number.
+    if costs.task.has_workers:
         return "data parallelism"
     return "time" if costs.model.knows_speed else "least recomputation"
 
@@ -163,11 +178,16 @@ def _choose_goal(costs: TaskCosts) -> MeshGoal:
 def _iter_cost_models(
     baseline: TracedMeshCosts, costs: TaskCosts, budget: MemoryBudget, goal: MeshGoal
 ) -> Iterator[TracedMeshCosts]:
-    """What the search may resort to, in turn: micro-batches, the margin, and ever more pieces."""
-    for pieces in itertools.chain([1], costs.chunk_counts()):
+    """Yields cost models that allow progressively more ways to fit in memory.
+
+    They add micro-batches, then the margin up to ``budget.limit``, then more and more chunks.
+    """
+    for num_chunks in itertools.chain([1], costs.chunk_counts()):
         for memory in dict.fromkeys((budget.usable, budget.limit)):
-            model = dataclasses.replace(baseline, model=costs.chunked_model(pieces), memory=memory)
-            if goal == "time":  # micro-batches then compete with the other ways from the start
+            model = dataclasses.replace(
+                baseline, model=costs.chunked_model(num_chunks), memory=memory
+            )
+            if goal == "time":  # When optimizing for time, consider micro-batches from the start.
                 yield dataclasses.replace(model, accumulates=True)
             else:
                 yield model
@@ -175,13 +195,13 @@ def _iter_cost_models(
 
 
 def _with_experts(layout: Layout, fixed: Mapping[str, int]) -> Layout:
-    """The planner counts the axis of experts as part of ``fsdp``; see :func:`layout_of`."""
-    parts = math.gcd(layout.fsdp, fixed.get("expert", 1))
-    return dataclasses.replace(layout, fsdp=layout.fsdp // parts, expert=parts)
+    """Splits ``expert`` back out of ``fsdp``, into which :func:`mesh_to_layout` folds it."""
+    expert_size = math.gcd(layout.fsdp, fixed.get("expert", 1))
+    return dataclasses.replace(layout, fsdp=layout.fsdp // expert_size, expert=expert_size)
 
 
-def describe_mesh(mesh: Mesh) -> str:
-    """Such as ``data=2 × fsdp=4 on 8 devices (cpu)``."""
+def format_mesh(mesh: Mesh) -> str:
+    """Formats a mesh, as in ``data=2 × fsdp=4 on 8 devices (cpu)``."""
     axes = " × ".join(f"{axis}={size}" for axis, size in mesh.shape.items() if size > 1)
     kind = f"({mesh.devices.flat[0].device_kind})"
     return f"{axes} on {mesh.size} devices {kind}" if axes else f"one device {kind}"

@@ -1,4 +1,9 @@
-"""Makes a pipeline of a ``Trainer``'s loss, if its mesh has stages."""
+"""Plans pipeline parallelism for a Trainer whose mesh has a ``stage`` axis.
+
+Normally :func:`jdml.rewrite.pipeline_layers` splits the layers of the single-device loss into
+stages. If the user's loss already runs a pipeline (a *custom* pipeline), it is left unchanged, and
+only the options are validated.
+"""
 
 import dataclasses
 from collections.abc import Sequence
@@ -15,29 +20,29 @@ from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_specs
 from jdml.sharding.samples import split_batch_shapes
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.planning.mesh import describe_mesh
+from jdml.trainer.planning.mesh import format_mesh
 from jdml.trainer.task.task import Task
 
 _PIPELINE_OPTIONS = ("micro_batches", "schedule", "stage_codec", "ends_codec")
 
 
 def with_stages(task: Task, plan: StepPlan) -> StepPlan:
-    """The plan with a pipeline and its specs, if its mesh has stages.
+    """Adds a pipeline and its parameter specs to the plan, if the mesh has several stages.
 
     Raises:
-      ValueError: the mesh has no stages for these options, or the task cannot have any.
+      ValueError: pipeline options are set without stages, or an option conflicts with a pipeline.
     """
     mesh, options = plan.mesh.value, task.options
     if mesh.shape.get("stage", 1) == 1:
         _check_no_pipeline_options(task, mesh)
         return plan
-    others = {
+    conflicts = {
         "the axis 'seq'": mesh.shape.get("seq", 1) > 1 and not task.has_custom_pipeline,
         "the axis 'expert'": mesh.shape.get("expert", 1) > 1 and not task.has_custom_pipeline,
         "privacy=": options.privacy is not None,
         "fsdp_codec=": options.fsdp_codec is not None,
     }
-    if given := [name for name, is_given in others.items() if is_given]:
+    if given := [name for name, is_given in conflicts.items() if is_given]:
         raise ValueError(
             f"Trainer: {given[0]} does not work with a pipeline. Leave it out, or give the "
             "devices of 'stage' to 'fsdp'."
@@ -64,6 +69,7 @@ def with_stages(task: Task, plan: StepPlan) -> StepPlan:
 
 
 def _check_no_pipeline_options(task: Task, mesh: Mesh) -> None:
+    """Rejects pipeline options for a mesh without stages; on a single device, only warns."""
     given = _find_given_options(task, _PIPELINE_OPTIONS)
     hint = " Without stages, accumulate= gives micro-batches." * ("micro_batches" in given)
     if given and mesh.size == 1:  # the same program should also run on a laptop
@@ -71,13 +77,13 @@ def _check_no_pipeline_options(task: Task, mesh: Mesh) -> None:
         warn_once_per_job(f"Trainer: {line}.{hint}")
     elif given:
         raise ValueError(
-            f"Trainer: {given[0]}= needs a pipeline, but the mesh is {describe_mesh(mesh)}. "
+            f"Trainer: {given[0]}= needs a pipeline, but the mesh is {format_mesh(mesh)}. "
             f"Pass one such as mesh={{'stage': 2, 'data': -1}}.{hint}"
         )
 
 
 def _check_custom_pipeline(task: Task) -> None:
-    """Refuses the options for which the Trainer would have to look into the user's pipeline."""
+    """Rejects options that would require the Trainer to analyze or modify a custom pipeline."""
     given = _find_given_options(
         task, (*_PIPELINE_OPTIONS, "memory") if task.options.limits_memory else _PIPELINE_OPTIONS
     )
@@ -89,9 +95,10 @@ def _check_custom_pipeline(task: Task) -> None:
 
 
 def check_stage_boundaries(task: Task, saved: Sequence[int], where: str) -> None:
-    """Refuses weights that a user's own pipeline has arranged for other stages.
+    """Raises ``ValueError`` if weights were saved by a custom pipeline with other stage sizes.
 
-    They can have the right shapes, with padding where a layer should be.
+    Such weights can have the right shapes, but padding where a layer should be. ``saved`` holds the
+    number of layers per stage, and ``where`` names the source for the message.
     """
     if saved and task.stage_layers and list(saved) != task.stage_layers:
         raise ValueError(
@@ -106,21 +113,23 @@ def _find_given_options(task: Task, names: Sequence[str]) -> list[str]:
 
 
 def describe_pipeline(built: BuiltStep) -> tuple[str, ...]:
-    """The stages with their bubble, and the weights that have to reach them in every step."""
+    """Describes the stages, their bubble, and any weights that are sent to them in every step."""
     if (pipeline := built.plan.stages.value) is None:
         line = "the loss runs its own pipeline, which averages the results of its micro-batches"
         return (line,) if built.task.has_custom_pipeline else ()
     stacking = built.step.stacking
-    staying = {
+    resident_paths = {
         path for stack in (stacking.persistent_stacks if stacking else ()) for path in stack.paths
     }
     leaves = leaves_with_specs(built.task.params, pipeline.specs)
-    moving = sum(
+    moved_bytes = sum(
         x.size * x.dtype.itemsize
         for (path, x, spec), spread in zip(
             leaves, jax.tree.leaves(pipeline.spread_specs), strict=True
         )
-        if path not in staying and spec == spread and "stage" in sum(map(entry_to_axes, spec), ())
+        if path not in resident_paths
+        and spec == spread
+        and "stage" in sum(map(entry_to_axes, spec), ())
     )
     codecs = {"activations": pipeline.codec, "gradients outside the layers": pipeline.ends_codec}
     lines = [str(pipeline)]
@@ -131,15 +140,16 @@ def describe_pipeline(built: BuiltStep) -> tuple[str, ...]:
         for what, codec in codecs.items()
         if codec
     ]
-    if moving:
+    if moved_bytes:
         lines.append(
-            f"{format_bytes(moving)} of the layers' weights are sent to their stages in every "
+            f"{format_bytes(moved_bytes)} of the layers' weights are sent to their stages in every "
             f"step, because {_why_weights_move(built.task, pipeline)}"
         )
     return tuple(lines)
 
 
 def _why_weights_move(task: Task, pipeline: LayerPipeline) -> str:
+    """Returns the first reason why the layers' weights cannot be stored on their stages."""
     options, has_loop = task.options, bool(pipeline.stacks)
     causes = {
         "their custom derivative runs outside the stages": pipeline.has_weight_rules

@@ -1,4 +1,12 @@
-"""Makes the plans of a task, each when it is first needed, and keeps the steps built from them."""
+"""Plans a task's training step in two phases, and caches the resulting steps.
+
+1. The constructor chooses the layout (mesh, specs, pipeline) without compiling anything.
+2. ``finalize`` chooses how to fit in memory (remat, micro-batches, chunking). This may compile
+several programs, so it is deferred until the step is needed, and a resumed run reuses the plan from
+its checkpoint.
+
+Both phases use the Trainer's example batch. ``step_for`` plans other batch shapes on demand.
+"""
 
 from collections.abc import Callable, Hashable
 
@@ -24,20 +32,20 @@ from jdml.trainer.task.task import Task
 
 
 class StepPlanner:
-    """Chooses the layout at once, and how to save memory when the step is first needed.
+    """The planner of one task.
 
-    It holds no array. Every process makes the same calls, and comes to the same plans.
+    It holds no arrays. Every process must make the same calls, and arrives at the same plans.
 
     Args:
-      task: What is trained.
-      own: The arrays that the Trainer has on the devices already.
-      say: Shows a line.
-      mesh: The mesh, if it has been chosen before.
+      task: The program to train.
+      trainer_arrays: The Trainer's device arrays, which are not deducted from the memory budget.
+      log: Logs a message.
+      mesh: The mesh, if it was chosen earlier.
 
     Attributes:
-      current: The step for the example batch. Until :meth:`choose` it saves no memory by itself.
-      is_chosen: Whether :meth:`choose` has been called.
-      record: The plan as a checkpoint keeps it; until :meth:`choose`, that of an earlier start.
+      current: The step for the example batch; without memory savings until :meth:`finalize`.
+      is_final: Whether :meth:`finalize` has completed.
+      record: The plan as JSON, for checkpoints. Before :meth:`finalize`, the saved plan to try.
     """
 
     def __init__(
@@ -57,27 +65,27 @@ class StepPlanner:
 
     @property
     def task(self) -> Task:
-        """What is trained."""
+        """The program to train."""
         return self.current.task
 
     def use_saved_plan(self, record: Json) -> None:
-        """Takes note of the plan that a run has kept, unless the step has been chosen."""
+        """Offers a checkpoint's plan for reuse; has no effect after :meth:`finalize`."""
         if not self.is_final:
             self.record = record
 
     @collecting_rarely()
     def finalize(self, trainer_arrays: PyTree) -> BuiltStep:
-        """The step for the example batch, which fits beside the Trainer's ``own`` arrays.
+        """Plans memory on the first call, and returns the step for the example batch.
 
         Raises:
-          ValueError: the step does not fit with anything that is left to jdml.
+          ValueError: the step does not fit under any policy that the user's options allow.
         """
         if not self.is_final:
             built, record = self.current, {}
             self.task.model_loss.renew_trace()
-            # A run that goes on has named its exchange at its start.
-            on_result = [] if self.record else describe_one_message(built)
-            for line in (*on_result, *describe_rewrites(built.plan)):
+            # A resumed run already logged this when it was started.
+            exchange_lines = [] if self.record else describe_one_message(built)
+            for line in (*exchange_lines, *describe_rewrites(built.plan)):
                 self._log(line)
             if self.task.checks_memory:
                 program = saved_plan.fingerprint(built)
@@ -91,27 +99,28 @@ class StepPlanner:
         return self.current
 
     def _plan_memory(self, trainer_arrays: PyTree, program: str) -> BuiltStep:
-        first, costs = self.current, self._costs
+        """Reuses the saved plan if it fits and has the fingerprint ``program``, or searches."""
+        baseline, costs = self.current, self._costs
         self._budget = budget = compute_available_budget(
             self.task.options, costs.devices, trainer_arrays, self._log
         )
-        kept = saved_plan.read_plan(self.record, program, first.plan) if self.record else None
-        still_fits = kept and kept.memory and kept.memory.least_budget <= budget.usable
-        if kept and still_fits and (built := build_from_saved_plan(first, kept)):
+        saved = saved_plan.read_plan(self.record, program, baseline.plan) if self.record else None
+        still_fits = saved and saved.memory and saved.memory.least_budget <= budget.usable
+        if saved and still_fits and (built := build_from_saved_plan(baseline, saved)):
             return built
-        layout = plan_to_layout(first.plan)
-        return build_within_budget(first, costs, layout, budget, self._log, must_fit=True)
+        layout = plan_to_layout(baseline.plan)
+        return build_within_budget(baseline, costs, layout, budget, self._log, must_fit=True)
 
     def step_for(self, batch: PyTree) -> BuiltStep:
-        """The step for a global batch, after :meth:`choose`. Each new shape is planned once."""
+        """Returns the step for a global batch, after :meth:`finalize`. Plans each shape once."""
         task = self.task
-        # A private batch always has one shape, and the user's pipeline its own micro-batches.
+        # DP-SGD batches have a fixed shape, and a user-defined pipeline has fixed micro-batches.
         if task.options.privacy is not None or task.has_custom_pipeline:
             return self.current
         if (key := _cache_key(batch)) not in self._by_shapes:
             shapes = jax.tree.map(_to_abstract, batch)
             with collecting_rarely():
-                if len(self._by_shapes) == 1:  # once, because it takes a trace
+                if len(self._by_shapes) == 1:  # Check only once, because this retraces the loss.
                     task.model_loss.warn_if_changed("a batch of another shape")
                 built = plan_step_for_shapes(
                     self.current, self._costs, shapes, self._budget, self._log
@@ -120,7 +129,7 @@ class StepPlanner:
         return self._by_shapes[key]
 
     def check_hosts(self) -> None:
-        """Compares the processes' chosen steps once, before the optimizer's state is created."""
+        """Checks once, before the optimizer state is created, that all processes have this step."""
         if not self._are_hosts_compared:
             self.current.check_hosts()
             self._are_hosts_compared = True

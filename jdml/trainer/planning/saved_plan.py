@@ -1,6 +1,8 @@
-"""The entry ``plan`` of a checkpoint's record, with which a restart skips the search for memory.
+"""Stores the result of the memory search in checkpoints, so that a restart can skip the search.
 
-A plan changes no result. One of another format, program or device is therefore just made again.
+The search may compile several programs. Its decisions are saved under ``plan`` in a checkpoint's
+JSON record, with a fingerprint of the program. They do not affect training results, so a plan for
+another format, program or device is ignored, and the search runs again.
 """
 
 import dataclasses
@@ -25,16 +27,16 @@ from jdml.trainer.compilation.step import BuiltStep
 FORMAT = "jdml.plan.2"
 
 _SAVED_DECISIONS = ("accumulate", "remat", "pieces")
-"""The decisions that a restart takes over. It makes the others again, which compiles nothing."""
+"""The decisions that a restart reuses (``pieces`` is chunking). The rest need no compilation."""
 
 _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "devices", "specs", "privacy")
-"""Options that count through the training state and the mesh, or whose values take no memory."""
+"""Options that do not affect memory, or that are covered by the state's shapes and the mesh."""
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
 def fingerprint(built: BuiltStep) -> str:
-    """A digest of the shapes, operations, options and devices; every process must call it."""
+    """Hashes the step's shapes, operations, options and devices. Every process must call this."""
     task, options, mesh = built.task, built.task.options, built.mesh
     parts = (
         (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.behavior.version),
@@ -49,14 +51,14 @@ def fingerprint(built: BuiltStep) -> str:
 
 
 def _summarize_equations(jaxpr: ClosedJaxpr) -> Iterator[Any]:
-    """Each equation with its parameters, such as axes, and with the origins of its operands.
+    """Yields each equation's primitive, parameters, operand ids and output types.
 
-    The values of constants are left out, because they change neither the memory nor a proof.
+    The values of constants are omitted. They affect neither memory nor the validity of a rewrite.
     """
-    numbers: dict[Any, int] = {}
+    var_ids: dict[Any, int] = {}
     for x in walk_equations(jaxpr):
-        operands = [None if isinstance(one, Literal) else numbers.get(one) for one in x.invars]
-        numbers |= {result: len(numbers) + i for i, result in enumerate(x.outvars)}
+        operands = [None if isinstance(var, Literal) else var_ids.get(var) for var in x.invars]
+        var_ids |= {result: len(var_ids) + i for i, result in enumerate(x.outvars)}
         settings = {name: value for name, value in x.params.items() if not _has_jaxpr(value)}
         yield name_of(x), settings, operands, [result.aval for result in x.outvars]
 
@@ -67,7 +69,7 @@ def _has_jaxpr(value: Any) -> bool:
 
 
 def as_json(plan: StepPlan, program: str) -> Json:
-    """The record of a plan for the program with this fingerprint; empty without a search."""
+    """Serializes a plan with the fingerprint ``program``; empty if memory was not planned."""
     if plan.memory is None:
         return {}
     mesh = Decision(dict(plan.mesh.value.shape), plan.mesh.chosen_by, plan.mesh.reason)
@@ -81,17 +83,17 @@ def as_json(plan: StepPlan, program: str) -> Json:
 
 
 def read_plan(record: Json, program: str, baseline: StepPlan) -> StepPlan | None:
-    """``first`` with the record's decisions, if they are for this program in all processes.
+    """Returns ``baseline`` with the saved decisions applied. Every process must call this.
 
-    Every process must call it.
+    Returns None unless the record matches the fingerprint ``program`` in all processes.
     """
-    holds = (record.get("format"), record.get("program")) == (FORMAT, program)
-    if not all(all_gather(holds, "reading the plan")):
+    matches = (record.get("format"), record.get("program")) == (FORMAT, program)
+    if not all(all_gather(matches, "reading the plan")):
         return None
 
     def decision(name: str, value: Any) -> Decision[Any]:
-        kept = record[name]
-        return Decision(value, kept["chosen_by"], kept["reason"], tuple(kept["effects"]))
+        saved = record[name]
+        return Decision(value, saved["chosen_by"], saved["reason"], tuple(saved["effects"]))
 
     return dataclasses.replace(
         baseline,

@@ -1,4 +1,9 @@
-"""Checks that the axis ``seq`` can split a ``Trainer``'s model, and says what it does."""
+"""Validates sequence (context) parallelism for a Trainer whose mesh has a ``seq`` axis.
+
+jdml can shard the sequence dimension of an unmodified model if all of its attention is jdml's fused
+attention, or can be rewritten to it. ``choose_layout`` uses this module to check that, and to
+report overheads or explain what the user has to change.
+"""
 
 from typing import NoReturn
 
@@ -23,7 +28,7 @@ _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
 
 
 def _shards_sequence(task: Task, mesh: Mesh) -> bool:
-    """Whether the Trainer splits the positions; with a rule for the axis, the model does."""
+    """Checks whether the mesh has a ``seq`` axis that the user's sharding rules do not handle."""
     rules = task.options.rules
     has_rule = rules is not None and any(
         SEQ in entry_to_axes(x) for _, x in rules.activations.table
@@ -32,15 +37,15 @@ def _shards_sequence(task: Task, mesh: Mesh) -> bool:
 
 
 def choose_sequence(task: Task, mesh: Mesh, specs: PyTree) -> Decision[bool]:
-    """Whether jdml splits the positions, and how.
+    """Decides whether jdml shards the sequence dimension, with messages on the effects.
 
     Raises:
-      ValueError: the model's attention is neither jdml's nor recognized, the axis does not divide
-        the positions, or another argument rules the axis out.
+      ValueError: the model's attention is neither jdml's nor recognized, the sequence length is not
+        divisible by the axis size, or another argument rules the axis out.
     """
     if not _shards_sequence(task, mesh):
         return Decision(False, get_decision_source(not task.options.plans_mesh))
-    parts, flat_specs = mesh.shape[SEQ], jax.tree.leaves(specs)
+    num_shards, flat_specs = mesh.shape[SEQ], jax.tree.leaves(specs)
     if not task.options.constrain_activations:
         raise_sequence_error(mesh, "constrain_activations=False forbids that; leave it out")
     if any(SEQ in entry_to_axes(entry) for spec in flat_specs for entry in spec):
@@ -48,32 +53,33 @@ def choose_sequence(task: Task, mesh: Mesh, specs: PyTree) -> Decision[bool]:
     device = first_device(mesh)
     fused = fuse_attention(task.loss, device=device)
     graph = trace_loss(fused, task.params, task.batch, **task.loss_keywords)
-    positions = SequenceDims(graph, parts)
+    positions = SequenceDims(graph, num_shards)
     if not positions.max_length or positions.find_unfused_attention():
-        kept = explain_traced_attention(task.jaxpr, task.params, 0, device).kept
-        raise_sequence_error(mesh, _describe_unshardable_attention(positions, kept))
-    if positions.max_length % parts:
+        unfused = explain_traced_attention(task.jaxpr, task.params, 0, device).kept
+        raise_sequence_error(mesh, _describe_unshardable_attention(positions, unfused))
+    if positions.max_length % num_shards:
         raise_sequence_error(
             mesh,
             f"it does not divide the length {positions.max_length:,} of the attention at "
-            f"{positions.max_length_line}; use {positions.max_length + -positions.max_length % parts:,}",
+            f"{positions.max_length_line}; use "
+            f"{positions.max_length + -positions.max_length % num_shards:,}",
         )
     placement = ArrayPlacement(graph, flat_specs, mesh.shape, (WORKERS, "fsdp"))
-    first = (
-        f"{SEQ!r} splits the {positions.max_length:,} positions, {positions.max_length // parts:,} for "
-        "each device"
+    summary = (
+        f"{SEQ!r} splits the {positions.max_length:,} positions, "
+        f"{positions.max_length // num_shards:,} for each device"
     )
-    effects = (first, *_describe_kernel_overheads(positions, placement, task.accumulate))
+    effects = (summary, *_describe_kernel_overheads(positions, placement, task.accumulate))
     return Decision(True, get_decision_source(not task.options.plans_mesh), effects=effects)
 
 
 def raise_sequence_error(mesh: Mesh, reason: str) -> NoReturn:
-    """Raises the ``ValueError`` for a task whose positions cannot be split."""
+    """Raises the ``ValueError`` for a task whose sequence dimension cannot be sharded."""
     raise ValueError(f"Trainer: {SEQ}={mesh.shape[SEQ]} is to split the positions, but {reason}.")
 
 
 def _describe_unshardable_attention(positions: SequenceDims, unfused: tuple[Site, ...]) -> str:
-    """Names the attention that needs whole sequences, and the change that would split it."""
+    """Names the attention that needs unsharded sequences, and suggests a fix."""
     remedy = f"Call jdml.models.attention.dot_product_attention in the model, or {_OTHER_AXES}"
     if node := positions.find_unfused_attention():
         unfused = tuple(site for site in unfused if site.line == node.line)
@@ -83,16 +89,16 @@ def _describe_unshardable_attention(positions: SequenceDims, unfused: tuple[Site
         by_rules = f"jdml's own decoder needs rules= with seq={SEQ!r}"
         return f"no attention was found in the loss. {remedy}; {by_rules}"
     site = unfused[0]
-    found = f"the attention at {site.line} is not jdml's and cannot be replaced: {site.reason}"
+    problem = f"the attention at {site.line} is not jdml's and cannot be replaced: {site.reason}"
     if site.change in (None, REMAT_ADVICE):
-        return f"{found}. Change that, or {_OTHER_AXES}"
-    return f"{found}. To split it, {site.change}"
+        return f"{problem}. Change that, or {_OTHER_AXES}"
+    return f"{problem}. To split it, {site.change}"
 
 
 def _describe_kernel_overheads(
     positions: SequenceDims, placement: ArrayPlacement, accumulate: int
 ) -> list[str]:
-    """A line for each attention whose work or memory the axis does not divide in full."""
+    """Returns a message for each attention with padded heads or a replicated mask."""
     lines = []
     for node in positions.kernels.values():
         if (padding := get_head_partition(node, placement, accumulate).padding_factor) > 1:

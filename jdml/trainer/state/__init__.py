@@ -1,1 +1,1 @@
-"""The one training state of a ``Trainer``. Begin with ``owner``."""
+"""Manages the training state of a ``Trainer``. Start reading at ``trainer_state``."""

@@ -1,7 +1,10 @@
-"""What a ``Trainer`` holds: its first weights until training begins, and then a training state.
+"""The two kinds of state that a ``Trainer`` can hold.
 
-Both can leave the devices while their replacement is made, and come back when they are next used.
-So the devices never hold two states, and a replacement that fails has lost nothing.
+Before training starts, it holds only weights (``HeldWeights``). Afterwards it holds a full training
+state, including the optimizer state (``HeldTrainState``). ``TrainerState`` switches between them.
+
+Both can be offloaded to the host while a replacement is built, and return to the devices on their
+next use. The devices therefore never hold two states, and a failed replacement loses nothing.
 """
 
 import functools
@@ -35,16 +38,17 @@ from jdml.trainer.weights.loading.frozen import Digests
 
 
 class HeldWeights:
-    """The first weights, which are placed when a method needs them; or those of ``load``.
+    """Weights without an optimizer state: initial weights, created lazily, or loaded ones.
 
     Attributes:
-      loaded_frozen: The frozen weights that do not come from the Trainer's first argument.
-      guarantee: What is left of the privacy of the run that has made the weights.
-      number: The steps behind the weights, which only ``fit(donate=True)`` leaves without a state.
+      loaded_frozen: The digests of frozen weights that were loaded, instead of coming from the
+        Trainer's ``model`` argument.
+      guarantee: The differential privacy guarantee of the run that produced the weights.
+      step_number: The number of steps trained. It is nonzero only after ``fit(donate=True)``.
     """
 
     is_donated = False
-    """Whether the trained arrays are deleted when they leave the devices."""
+    """Whether :meth:`offload` deletes the trained arrays instead of copying them to the host."""
 
     def __init__(
         self,
@@ -61,7 +65,7 @@ class HeldWeights:
 
     @property
     def arrays(self) -> PyTree:
-        """What this has on the devices."""
+        """The arrays that this object holds on the devices."""
         return self._placed, self._initial and self._initial.on_devices
 
     @property
@@ -75,18 +79,20 @@ class HeldWeights:
         return self._placed is not None
 
     def weights(self) -> Weights:
-        """All parameters and the model's state, on the mesh."""
+        """Returns ``(params, model_state)`` on the mesh, creating them on first use."""
         if self._placed is None:
             assert self._initial is not None
             built = self.planner.current
-            # Checkpoints lack the frozen weights, so every reader must create the very same bits.
+            # Checkpoints omit frozen weights, so these must be recreated bit for bit. Other
+            # compiler options could change them.
             options = (
                 fast_compile_options(built.mesh) if built.task.options.frozen is None else None
             )
             with collecting_rarely():
                 params, state = self._initial.place(built.mesh, built.plan.specs.value, options)
             self._placed = params, self.planner.task.model_loss.initial_state(params, state)
-            # A model that was given in JAX's arrays would also stay whole on one device.
+            # Release a model that was passed as JAX arrays, or its unsharded copy would stay on one
+            # device.
             if self._initial.on_devices:
                 self._initial.release()
                 self._initial = None
@@ -94,36 +100,36 @@ class HeldWeights:
         return placed
 
     def leaves(self, indices: Sequence[int]) -> list[jax.Array]:
-        """Some leaves of the model's ``(parameters, state)``; the others need not be created."""
+        """Returns some leaves of the model's ``(params, state)``, without creating the others."""
         if self._initial is None:
             return _select_leaves(self, indices)
         built = self.planner.current
         return self._initial.place_leaves(built.mesh, built.plan.specs.value, indices)
 
     def digests(self) -> Json:
-        """What identifies the weights without creating them, if anything does."""
+        """Returns digests that identify the initial weights without creating them, if available."""
         return {} if self._initial is None else self._initial.digests()
 
     def shard_user_arrays(self) -> None:
-        """Shards a model that was given in JAX's arrays; these are then the user's alone."""
+        """Shards a model that was passed as JAX arrays, and drops the references to them."""
         if self._initial and self._initial.on_devices:
             self.weights()
 
     def offload(self) -> None:
-        """Forgets weights that can be placed again, and moves others to the host."""
+        """Frees device memory: drops weights that can be recreated, and offloads the others."""
         if self._initial is None and self._placed is not None:
-            leave = _delete_array if self.is_donated else offload_to_host
-            self._placed = map_unfrozen(leave, self._placed, self.planner.task)
+            release = _delete_array if self.is_donated else offload_to_host
+            self._placed = map_unfrozen(release, self._placed, self.planner.task)
         else:
             self._placed = None
 
 
 class HeldTrainState:
-    """A training state, where it comes from, and the planner of its step.
+    """A full training state, with its checkpoint lineage and the planner of its step.
 
     Attributes:
-      guarantee: What is left of its privacy, also after the steps that this task adds.
-      own_steps: Follows the steps of the user's own loop.
+      guarantee: The differential privacy guarantee, allowing for the steps that this task adds.
+      skip_monitor: Tracks skipped steps in a custom training loop.
     """
 
     def __init__(
@@ -143,31 +149,31 @@ class HeldTrainState:
 
     @property
     def step_number(self) -> int:
-        """The number of steps behind it."""
+        """The number of completed steps."""
         return self._live.number
 
     @property
     def arrays(self) -> PyTree:
-        """What this has on the devices."""
+        """The arrays that this object holds on the devices."""
         return self._live.arrays, self._live.step.frozen
 
     @property
     def model_metadata(self) -> Json:
-        """What a reader of its checkpoints needs besides their arrays."""
+        """The metadata that a checkpoint's readers need in addition to its arrays."""
         task = self.planner.task
-        about = {
+        metadata = {
             "ema": task.average and float(task.average.decay),
             "adapters": task.model_loss.structure.adapters,
             "plan": self.planner.record,
             "stage_layers": task.stage_layers,
             "layout": {"mesh": dict(self.step.mesh.shape), "processes": jax.process_count()},
         }
-        given = {name: x for name, x in about.items() if x}
-        return given | self.guarantee.to_record(task.options.privacy)
+        non_empty = {name: x for name, x in metadata.items() if x}
+        return non_empty | self.guarantee.to_record(task.options.privacy)
 
     @property
     def step(self) -> TrainStep:
-        """The step that trains it, which holds its frozen weights."""
+        """The training step, which also holds the frozen weights."""
         return self._live.step
 
     @property
@@ -177,11 +183,11 @@ class HeldTrainState:
 
     @property
     def is_lost(self) -> bool:
-        """Whether a program has failed after it had taken the arrays."""
+        """Whether the arrays were donated to a program that then failed."""
         return self._live.is_deleted
 
     def live(self) -> LiveState:
-        """The state on the devices."""
+        """Returns the state, after moving it back to the devices if it was offloaded."""
         if self._is_on_host:
             self._live.arrays, self._is_on_host = restore_to_devices(self._live.arrays), False
         return self._live
@@ -195,26 +201,26 @@ class HeldTrainState:
             )
 
     def weights(self) -> Weights:
-        """All parameters and the model's state; the next step deletes the trained ones."""
+        """Returns ``(params, model_state)``. The next step donates the trained arrays."""
         self.check_not_lost()
         live = self.live()
         params, model_state = live.step.consensus(live.read())
         return live.step.with_frozen(params), model_state
 
     def leaves(self, indices: Sequence[int]) -> list[jax.Array]:
-        """Some leaves of the model's ``(parameters, state)``."""
+        """Returns the leaves of the model's ``(params, state)`` at these indices."""
         return _select_leaves(self, indices)
 
     def share_weights(self, weights: Weights | None = None) -> Weights:
-        """Like :meth:`weights`, but they last: the state copies them when training goes on.
+        """Returns weights that stay valid, because the state copies them before the next step.
 
-        A caller that has them already passes them, because the workers' mean crosses the network.
+        Pass ``weights`` if they are available, to avoid averaging over the workers again.
         """
         self._is_shared = True
         return weights or self.weights()
 
     def for_training(self, history: StepHistory | None) -> LiveState:
-        """The state, with arrays that a step may delete; ``history`` gets its steps."""
+        """Returns the state with arrays that are safe to donate; ``history`` records its steps."""
         live = self.live()
         live.history = history
         if self._is_shared:
@@ -227,16 +233,16 @@ class HeldTrainState:
         return live
 
     def take_step(self, batch: PyTree, history: StepHistory | None) -> Metrics:
-        """A step on a batch of the user's own loop; returns the metrics of all workers."""
+        """Takes a step for ``Trainer.step``, and returns the metrics averaged over all workers."""
         live = self.for_training(history)
 
-        def move_data() -> None:
+        def advance_position() -> None:
             live.position = _PositionAfterSteps(live.position)
 
         live.for_step()
-        with live.step.placer.allow_waiting():  # for the means of the metrics
+        with live.step.placer.allow_waiting():  # Averaging the metrics synchronizes the workers.
             placed = live.step.place(batch)
-        metrics = live.advance(live.step.on_global_batch, placed, move_data)
+        metrics = live.advance(live.step.on_global_batch, placed, advance_position)
         if self.planner.task.has_auto_local_steps:
             metrics = self._means.metrics(metrics)
         elif live.step.local_steps:
@@ -265,11 +271,14 @@ def _select_leaves(held: HeldWeights | HeldTrainState, indices: Sequence[int]) -
         return []
     params, model_state = held.weights()
     leaves = jax.tree.leaves((params, held.planner.task.model_loss.unwrap_state(model_state)))
-    return [leaves[number] for number in indices]
+    return [leaves[index] for index in indices]
 
 
 class _PositionAfterSteps:
-    """Gives the position of ``before``, one step of the user's own loop later."""
+    """A callable that lazily returns the data position one step after ``before()``.
+
+    Nested instances collapse into a step count, so that a long loop builds no chain of calls.
+    """
 
     def __init__(self, before: Callable[[], Any]) -> None:
         self.first: Callable[[], Any] = before
@@ -292,7 +301,7 @@ def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -
 
 
 def copy_with_sharding(x: jax.Array) -> jax.Array:
-    """A copy with the very same sharding, so that the step is not compiled again."""
+    """Copies an array with exactly the same sharding, so that the step is not recompiled."""
     if x.sharding.memory_kind == HOST:  # on CPUs, JAX cannot copy what a step has offloaded
         return HostCopy(x).to_array()
     return jax.device_put(jnp.copy(x), x.sharding)

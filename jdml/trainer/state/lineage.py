@@ -1,6 +1,8 @@
-"""How the state of a ``Trainer`` relates to the checkpoints in a folder, and saving it there.
+"""Tracks which checkpoints a training state descends from, and saves the state safely.
 
-A checkpoint is recognized by the digests of its arrays, so a run's folder may be moved or copied.
+The lineage tells ``fit`` whether to continue from the state in memory or to resume from the folder,
+and keeps ``save`` from overwriting an unrelated run. A checkpoint is identified by the step and the
+array digests in its *record* (its JSON metadata), so a run's folder may be moved or copied.
 """
 
 import dataclasses
@@ -22,14 +24,14 @@ from jdml.trainer.state.rewinding import RewindOrigin
 
 @dataclasses.dataclass
 class CheckpointLineage:
-    """The past of a training state.
+    """The checkpoints that a training state was restored from or saved to.
 
     Attributes:
-      config: The ``config=`` of its run, which a copy in another folder gets too.
-      begun_in: The folder of checkpoints in which ``fit`` has begun it, while that has none.
-      damaged: For a folder of checkpoints, the steps that a restore has skipped.
-      best_step: The step of the best model, if the state was made from that.
-      origin: The arguments of ``restore(folder, step=)``, until ``fit`` has saved the state.
+      config: The ``config=`` of the state's run, which is also saved with copies in other folders.
+      started_in: The checkpoint folder of the run that created the state, until its first save.
+      damaged: For each checkpoint folder, the damaged steps that a restore skipped.
+      best_step: The step of a run's best model, if the state was created from that model.
+      origin: The checkpoint selected by ``restore(folder, step=)``, until ``fit`` saves the state.
     """
 
     config: Any = None
@@ -41,29 +43,30 @@ class CheckpointLineage:
     _current_run_ancestors: set[int] = dataclasses.field(default_factory=set)
 
     def add(self, record: Json) -> None:
-        """Notes a checkpoint from which the state was read, or to which it was saved."""
+        """Records a checkpoint that the state was restored from or saved to."""
         self._ancestors.add(_checkpoint_id(record))
         self._current_run_ancestors.add(_checkpoint_id(record))
         self.config = record["config"]
 
     def restrict_to_run(self, checkpoints: Path) -> None:
-        """After ``fit`` the state belongs to that run alone; copies elsewhere are other runs."""
+        """Ties the state to this run after ``fit``; copies elsewhere then count as other runs."""
         newest = newest_record(checkpoints)
         self._current_run_ancestors &= {_checkpoint_id(newest)} if newest else set()
         if newest:
             self.started_in = self.origin = None
 
     def descends_from(self, record: Json) -> bool:
-        """Whether the state is that of this checkpoint, or was trained on from it."""
+        """Checks whether the state equals this checkpoint, or was trained further from it."""
         return bool(record) and _checkpoint_id(record) in self._ancestors
 
     def continues(self, checkpoints: Path) -> bool:
-        """Whether the state belongs to this run, and is at least as far as its checkpoints."""
+        """Checks whether the state belongs to this run, and is not behind its newest checkpoint."""
         if newest := newest_record(checkpoints):
             return _checkpoint_id(newest) in self._current_run_ancestors
         if self.origin is not None:  # a rewound state continues in any empty folder
             return True
-        # The run's first save has failed. Without the log, the user has removed the run.
+        # The state may have started this run and failed to save. If the log is missing too, the
+        # user has deleted the run.
         return checkpoints == self.started_in and (checkpoints.parent / "metrics.jsonl").exists()
 
     def protect_other_runs(self, caller: str, checkpoints: Path) -> None:
@@ -85,19 +88,20 @@ def _checkpoint_id(record: Json) -> int:
 
 
 def checkpoint_folder(folder: Path) -> Path:
-    """The folder of a run's checkpoints."""
+    """Returns the absolute path of a run's ``checkpoints/``."""
     return folders.absolute(folder / "checkpoints")
 
 
 def best_record(folder: Path) -> Json:
-    """The record of a run's best model; empty if it has none."""
+    """Returns the record of a run's best model, or an empty dict if there is none."""
     return newest_record(folders.absolute(folder / "best"))
 
 
 def num_checkpoints_to_keep(folder: Path) -> int:
-    """The number of checkpoints that the run in this folder keeps."""
-    saved = Checkpointer(checkpoint_folder(folder), read_only=True)  # refuses other files
-    # Records up to 0.4 lack the number. More checkpoints than the default were kept on purpose.
+    """Returns the ``keep=`` setting of the run in this folder."""
+    saved = Checkpointer(checkpoint_folder(folder), read_only=True)  # Rejects unrelated files.
+    # Up to jdml 0.4, records lack this setting. If there are more checkpoints than the default,
+    # assume that they were kept on purpose.
     count = len(saved.steps())
     return newest_record(saved.folder).get(
         "keep", count + 1 if count > SaveSettings.keep else SaveSettings.keep
@@ -107,14 +111,15 @@ def num_checkpoints_to_keep(folder: Path) -> int:
 def open_for_saving(
     folder: Path, step_number: int, lineage: CheckpointLineage, log: Callable[[str], None]
 ) -> Checkpointer:
-    """The checkpoints of a folder, with the settings of its run, for a state of step ``number``."""
+    """Opens a checkpointer with the settings of the folder's run, to save ``step_number``."""
     checkpoints, keep = checkpoint_folder(folder), num_checkpoints_to_keep(folder)
     newest = newest_record(checkpoints)
     is_related = lineage.descends_from(newest) or newest.get("step") in lineage.damaged.get(
         checkpoints, ()
     )
     if newest and newest["step"] < step_number and not is_related:
-        keep = max(keep, len(folders.complete_steps(checkpoints)) + 1)  # so that none is removed
+        # Do not remove any checkpoint of the unrelated run.
+        keep = max(keep, len(folders.complete_steps(checkpoints)) + 1)
         log(
             f"this state was not trained from step {newest['step']} in {folder}, but becomes that "
             "run's newest checkpoint; if it is another run, give it a folder of its own"
@@ -153,17 +158,17 @@ def save(
     elif number in steps and _is_same_state(record := checkpointer.metadata(number), live, lineage):
         lineage.add(record)
         if number < newest:
-            log(f"{folder} holds step {number} already, and its run has gone on to step {newest}")
+            log(f"{folder} holds step {number} already, and its run has continued to step {newest}")
     else:
         raise ValueError(
             f"save: the trainer is at step {number}, but {folder} has a checkpoint of step "
-            f"{newest} with another state. Nothing was written; give another folder, or go on "
+            f"{newest} with another state. Nothing was written; give another folder, or resume "
             "from that checkpoint with restore()."
         )
 
 
 def _is_same_state(record: Json, live: LiveState, lineage: CheckpointLineage) -> bool:
-    """Whether a checkpoint of the state's step is this state, as when a script is run again."""
+    """Checks whether a checkpoint of the same step holds this state, as when a script is rerun."""
     return lineage.descends_from(record) or record["digests"] == digest_inputs(
         leaves.by_path(live.read())
     )

@@ -1,4 +1,9 @@
-"""Finds the planner with which the run in a folder goes on; a run keeps the rules of its start."""
+"""Selects the planner for a run, so that runs from earlier releases resume unchanged.
+
+A checkpoint stores the behavior version (see ``jdml._behavior``) with which its run was started. If
+a newer default would change the result of the user's task, the run gets a separate planner with the
+old behavior. Otherwise it shares the planner, and the compiled step, of new runs.
+"""
 
 import functools
 from collections.abc import Callable
@@ -19,22 +24,22 @@ from jdml.trainer.task.task import Task, get_run_behavior
 
 
 class RunPlanners:
-    """The planner of new runs, and those for older runs, which are made when they are needed."""
+    """The planner for new runs (``new``), and lazily created planners for earlier behaviors."""
 
     def __init__(self, new: StepPlanner, log: Callable[[str], None]) -> None:
         self.new, self._log = new, log
         self._get_old_planner = functools.cache(self._make_old_planner)
 
     def for_folder(self, folder: Path) -> StepPlanner:
-        """The planner for the run in a folder, or for a new run there.
+        """Returns the planner for the run in a folder, or for a new run there.
 
         Raises:
-          ValueError: the run cannot go on with this task.
+          ValueError: the run cannot resume with this task.
         """
         record, task = newest_record(checkpoint_folder(folder)), self.new.task
         _check_compatible(task, record, folder)
         if (behavior := get_run_behavior(record)) > TrainerBehavior.latest():
-            raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
+            raise ValueError(f"Trainer: jdml {record['jdml']} started this run; upgrade to it.")
         task.model_loss.check_resumable(record.get("leaves", ()))
         adapters: frozenset[str] = frozenset()
         if not behavior.adapts_all_layers:
@@ -70,7 +75,7 @@ class RunPlanners:
 
     @property
     def _has_user_micro_batches(self) -> bool:
-        """Whether the user has asked for micro-batches; jdml's own never change a result."""
+        """Whether the user requested micro-batches; automatic ones never change the result."""
         task, pipeline = self.new.task, self.new.current.plan.stages.value
         has_stages = pipeline is not None and task.options.mesh is not None
         return (has_stages or task.accumulate > 1) and not task.options.loss_per_part
@@ -95,13 +100,13 @@ class RunPlanners:
     ) -> StepPlanner:
         """Creates the planner for an earlier behavior, and tells the user that it applies."""
         if new_adapters or any(self._compare_updates(behavior)):
-            self._log("this run goes on by the rules of jdml 0.4, under which it has begun")
+            self._log("this run resumes with the behavior of jdml 0.4, which started it")
         else:
             phrases = self._describe_worker_differences(behavior)
-            self._log(f"this run goes on as it has begun: {'; '.join(phrases)}")
+            self._log(f"this run resumes as it was started: {'; '.join(phrases)}")
         if new_adapters:
             self._log(
-                f"it has begun without {abridged(sorted(new_adapters), 3)}, which stay frozen"
+                f"it was started without {abridged(sorted(new_adapters), 3)}, which stay frozen"
             )
         whole_batch = behavior.exact_accumulation or not self._has_user_micro_batches
         task = with_behavior(self.new.task, behavior, new_adapters, whole_batch)
@@ -109,15 +114,15 @@ class RunPlanners:
 
 
 def _check_compatible(task: Task, record: Json, folder: Path) -> None:
-    """Refuses a run that differs in having a moving average, in its adapters or in its stages."""
+    """Raises ``ValueError`` if the run's ``ema=``, adapters or stages do not match the task."""
     had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))
     has_average = any(x.startswith("average") for x, _ in leaves_with_paths(task.model_state))
-    # A step without any model state just leaves the saved one out.
+    # A step without any model state ignores the saved model state.
     if record and had_average != has_average and jax.tree.leaves(task.model_state):
         raise ValueError(
-            f"Trainer: the run in {folder} has begun {'with' if had_average else 'without'} "
-            "ema=, and can only go on so. To change that, restore it as it began, and give its "
-            "model to a new Trainer with another folder."
+            f"Trainer: the run in {folder} was started {'with' if had_average else 'without'} "
+            "ema=, and must resume that way. To change that, restore it with its original "
+            "options, and give its model to a new Trainer with another folder."
         )
     for path, saved in record.get("adapters", {}).items():
         if (given := task.model_loss.structure.adapters.get(path, saved)) != saved:

@@ -1,4 +1,9 @@
-"""Notices float16 and skipped steps outside the loop of ``fit``, which has its own checks."""
+"""Detects float16 overflow and skipped steps outside the training loop of ``fit``.
+
+A dynamic loss scale or ``skip_not_finite`` skips non-finite steps, so a custom loop could run
+without ever learning. ``fit`` has its own checks for this; these cover ``Trainer.step``, evaluation
+and prediction.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -15,9 +20,9 @@ from jdml.trainer.task.task import Task
 
 
 class SkippedStepMonitor:
-    """Follows the steps that a user's own loop skips, by the rules of ``fit``.
+    """A monitor for skipped steps in a custom training loop, with the same limits as ``fit``.
 
-    It reads each step's metrics when the next has begun, so that the devices never wait for it.
+    A step's metrics are read only after the next step is dispatched, which keeps the devices busy.
     """
 
     def __init__(self, step: TrainStep) -> None:
@@ -26,31 +31,32 @@ class SkippedStepMonitor:
         self._unread: Row = {}
 
     def add(self, number: int, metrics: Metrics) -> None:
-        """Notes a step; raises ``NotFiniteError`` if ``fit`` had stopped at the one before."""
+        """Records a step; raises ``NotFiniteError`` if ``fit`` would have stopped before it."""
         if self._may_skip:
-            row: Row = {name: metrics[name] for name in METRICS if name in metrics}
-            if fault := self._read(row | {"step": number}):
-                raise NotFiniteError(f"{fault}. {self._skips.advice}")
+            record: Row = {name: metrics[name] for name in METRICS if name in metrics}
+            if problem := self._read(record | {"step": number}):
+                raise NotFiniteError(f"{problem}. {self._skips.advice}")
 
     def warn_if_untrained(self, caller: str, number: int) -> None:
         """Warns if all ``number`` steps of the state were skipped."""
         self._read({})
-        if fault := self._skips.nothing_trained(caller, number):
-            warn_once_per_job(f"{fault}. {self._skips.advice}")
+        if problem := self._skips.nothing_trained(caller, number):
+            warn_once_per_job(f"{problem}. {self._skips.advice}")
 
     def _read(self, following: Row) -> str | None:
-        row, self._unread = self._unread, following
-        return self._skips.add(jax.device_get(row)) if row else None
+        """Processes the pending record, queues ``following``, and returns any error message."""
+        record, self._unread = self._unread, following
+        return self._skips.add(jax.device_get(record)) if record else None
 
 
 def has_float16(task: Task) -> bool:
-    """Whether the loss computes anything in float16, by ``precision=`` or by itself."""
+    """Checks whether the loss computes anything in float16, with or without ``precision=``."""
     results = (x for equation in walk_equations(task.jaxpr) for x in equation.outvars)
     return any(get_dtype(x) == jnp.float16 for x in results)
 
 
 def warn_of_overflow(caller: str, what: str, results: PyTree, task: Task) -> None:
-    """Names float16 if it may have made a NaN or an infinity; -inf may come from a mask."""
+    """Warns if the loss uses float16 and a result is NaN or +inf; -inf may come from a mask."""
     arrays = [np.asarray(x) for x in jax.tree.leaves(results)]
     floats = [x for x in arrays if x.dtype.kind == "f" and x.size]
     if not all(x.max() < np.inf for x in floats) and has_float16(task):

@@ -1,4 +1,4 @@
-"""The checks and files of a run that continues from an earlier checkpoint of another one.
+"""Supports rewinding: branching a new run from an earlier checkpoint of another run.
 
 ``restore(folder, step=N)`` marks the state with its origin. ``fit`` in an empty folder then saves
 that state there, and resumes from it like any run. Nothing is written to the original folder.
@@ -17,7 +17,7 @@ from jdml.train.saving.record import Json
 
 
 class RewindOrigin(NamedTuple):
-    """The checkpoint from which a state was restored; ``digest`` is that of its arrays."""
+    """The checkpoint that a state was rewound to; ``digest`` identifies its arrays."""
 
     folder: Path
     step: int
@@ -28,13 +28,17 @@ class RewindOrigin(NamedTuple):
         return cls(folder, record["step"], fingerprint.summary(record["digests"]))
 
     def mark_position(self, stored: Any) -> Any:
-        """The position for a new run, in which ``skip_batches`` and ``restart_data`` act again."""
+        """Returns a stored data position, tagged with this origin.
+
+        Earlier uses of ``skip_batches`` and ``restart_data`` are cleared, so that these options
+        take effect again in the new run.
+        """
         position, progress = split_progress(stored)
         marked = progress._replace(skipped=0, restarted_for=None, origin=self.digest)
         return with_progress(position, marked)
 
     def is_start_of(self, record: Json) -> bool:
-        """Whether a checkpoint belongs to a run that has continued from this one."""
+        """Checks whether a checkpoint belongs to a run that branched from this origin."""
         return split_progress(record["data"])[1].origin == self.digest
 
 
@@ -55,11 +59,11 @@ def check_step(checkpointer: Checkpointer, step: int, is_private: bool) -> None:
 
 
 def copy_log(origin: RewindOrigin, folder: Path) -> None:
-    """Gives a new run the rows up to its origin; every process must call it."""
+    """Copies the metrics up to the origin's step to the new run. Every process must call this."""
 
     def copy() -> None:
-        rows = read_metrics(origin.folder / "metrics.jsonl")
-        lines = (json.dumps(row) + "\n" for row in rows if row["step"] <= origin.step)
+        records = read_metrics(origin.folder / "metrics.jsonl")
+        lines = (json.dumps(record) + "\n" for record in records if record["step"] <= origin.step)
         storage.replace_text(folder / "metrics.jsonl", "".join(lines))
 
     run_on_rank0(copy)

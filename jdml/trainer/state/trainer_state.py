@@ -1,6 +1,9 @@
-"""The one training state of a ``Trainer``: ``step`` and ``fit`` advance it, and all else reads it.
+"""Owns the weights and the optimizer state of a ``Trainer``, and controls every change to them.
 
-``restore``, ``load`` and a ``fit`` in another run's folder replace it (:mod:`.successors`).
+``step`` and ``fit`` advance the state. ``restore``, ``load`` and a ``fit`` in another run's folder
+replace it with a state built by :mod:`.transitions`. Each state has a *planner*, which plans and
+builds its training step. There can be several planners, because the loss may be retraced and runs
+from earlier releases keep their old behavior.
 """
 
 import contextlib
@@ -43,19 +46,20 @@ from jdml.trainer.weights.loading.loader import LoadOptions
 
 
 class TrainerState:
-    """Owns the arrays of a ``Trainer``. No other class assigns the training state.
+    """The owner of a Trainer's arrays. No other class replaces the training state.
 
-    The state is exchanged by one assignment, once its successor is whole. If a run replaces it, the
-    former state waits on the host until that run has a checkpoint.
+    The state is replaced in a single assignment once the new one is complete, so an error never
+    leaves a partial state. When ``fit`` replaces it, the previous state is kept on the host for
+    rollback until the run saves a checkpoint.
 
     Args:
-      first: The first weights.
-      reader: Reads the user's batches.
-      key: The key of a new training state.
-      say: Shows a line.
+      initial: The initial weights.
+      reader: Converts the user's batches.
+      key: The random key for a new training state.
+      log: Logs a message.
 
     Attributes:
-      history: The last steps, for ``find_nan``; None if they are not kept.
+      history: The most recent steps, for ``find_nan``; None if they are not recorded.
     """
 
     def __init__(
@@ -68,48 +72,52 @@ class TrainerState:
         self._held: HeldWeights | HeldTrainState = initial
         self._previous: HeldWeights | HeldTrainState | None = None
         self._weights_override: Weights | None = None
-        self._run_checkpointer: Checkpointer | None = None  # that of the fit that is going on
-        self._run_start_step = 0  # with which that run has begun
+        self._run_checkpointer: Checkpointer | None = None  # Set only while fit is running.
+        self._run_start_step = 0
         self._compile_seconds = 0.0
         self._reader, self.key, self.log = reader, key, log
         self._planners = RunPlanners(initial.planner, log)
         self._inferences = functools.cache(lambda planner: InferencePrograms(planner, reader, log))
-        is_private = self.task.options.privacy is not None  # its noise cannot be repeated
+        is_private = self.task.options.privacy is not None  # DP noise cannot be replayed.
         self.history = None if is_private else StepHistory(lambda step, *xs: NanSearch(step)(*xs))
 
     # Reading the state
 
     @property
     def held(self) -> HeldWeights | HeldTrainState:
-        """The present state."""
+        """The current state."""
         return self._held
 
     @property
     def planner(self) -> StepPlanner:
-        """The planner of the present state."""
+        """The planner of the current state."""
         return self._held.planner
 
     @property
     def task(self) -> Task:
-        """The task of the present state."""
+        """The task of the current state."""
         return self.planner.task
 
     def inference(self, planner: StepPlanner | None = None) -> InferencePrograms:
-        """What evaluates and predicts for a planner's task, by default the present one."""
+        """Returns the evaluation and prediction programs of a planner, by default the current."""
         return self._inferences(planner or self.planner)
 
     def weights(self, planner: StepPlanner | None = None) -> Weights:
-        """The present weights, in a planner's form if given; the next step may delete them."""
+        """Returns the weights, converted for ``planner`` if given; a step may donate them."""
         weights = self._weights_override or self._held.weights()
         return transitions.convert_weights(planner or self.planner, self._held, weights)
 
     def copy_weights(self, planner: StepPlanner | None = None) -> Weights:
-        """The present weights, with copies of those that the next step would delete."""
+        """Returns the current weights, with copies of the arrays that a step would donate."""
         return map_unfrozen(jnp.copy, self.weights(planner), (planner or self.planner).task)
 
     @contextlib.contextmanager
     def override_weights(self, weights: Weights) -> Iterator[None]:
-        """Readers get what a run evaluates: its workers' mean, or its islands' model."""
+        """Makes :meth:`weights` return these weights within the context.
+
+        ``on_evaluation`` then sees the model that the run evaluates, such as the workers' mean or
+        the islands' shared model.
+        """
         self._weights_override = weights
         try:
             yield
@@ -117,14 +125,14 @@ class TrainerState:
             self._weights_override = None
 
     def belongs_to(self, folder: Path) -> bool:
-        """Whether the state has trained on from the newest checkpoint of the run in a folder."""
+        """Checks whether the state continues from the newest checkpoint of the run in a folder."""
         held = self._held
         return isinstance(held, HeldTrainState) and held.lineage.continues(
             checkpoint_folder(folder)
         )
 
     def origin_for(self, folder: Path) -> rewinding.RewindOrigin | None:
-        """The checkpoint to which the state was rewound, if a run in this folder starts from it.
+        """Returns the checkpoint of ``restore(step=)``, if a run in this folder starts from it.
 
         Raises:
           ValueError: the folder holds the original run, or any other.
@@ -143,15 +151,15 @@ class TrainerState:
                 "batches can use model, evaluate, predict, export and save."
             )
 
-    # Its step
+    # Planning and compiling the step
 
     def planner_for(self, folder: Path) -> StepPlanner:
-        """The planner with which the run in a folder begins or goes on."""
+        """Returns the planner with which the run in a folder starts or resumes."""
         return self._planners.for_folder(folder)
 
     @collecting_rarely()
     def retrace_if_changed(self, retrace: Callable[[Task], Task]) -> None:
-        """Plans the next runs again if the loss reads a value that has changed since its trace."""
+        """Replaces the planners if a value that the loss reads has changed since it was traced."""
         planner = self._planners.new
         loss = planner.task.model_loss
         has_evaluated = self._inferences.cache_info().currsize > 0
@@ -167,37 +175,42 @@ class TrainerState:
 
     @property
     def planned_step(self) -> BuiltStep:
-        """The step for the example batch."""
+        """The step for the example batch. The first access finalizes its plan."""
         with self._count_compile_time():
             return self.planner.finalize(self._held.arrays)
 
     def plan_for_training(self, planner: StepPlanner) -> BuiltStep:
-        """A planner's step, with the memory counted that the user's own copy of the model keeps."""
+        """Finalizes a planner's step, and checks that all processes agree on it.
+
+        The user's arrays are sharded first, so that any copy the user retains counts against the
+        memory budget.
+        """
         if isinstance(self._held, HeldWeights):
             self._held.shard_user_arrays()
         with self._count_compile_time():
-            chosen = planner.finalize(self._held.arrays)
+            planned = planner.finalize(self._held.arrays)
         planner.check_hosts()
-        return chosen
+        return planned
 
     def step_fns(self, planner: StepPlanner, reuse_current: bool = False) -> Step:
-        """``(init_state, step)`` for a successor, or with ``is_own`` those of the present state.
+        """Returns ``(init_state, step)`` for a planner.
 
-        A successor gets a fork of the step, because a step holds the frozen weights.
+        A step object holds the frozen weights, so a new state gets a fork of the step. With
+        ``reuse_current``, the current state's step is returned if it has this planner.
         """
-        chosen, held = self.plan_for_training(planner), self._held
+        planned, held = self.plan_for_training(planner), self._held
         if isinstance(held, HeldTrainState) and held.planner is planner:
             return (
                 Step(Init(held.step.program, held.step), held.step)
                 if reuse_current
                 else held.step.fork()
             )
-        return chosen.step.fork(lambda batch: planner.step_for(batch).step.jitted)
+        return planned.step.fork(lambda batch: planner.step_for(batch).step.jitted)
 
     @contextlib.contextmanager
     def _compile_in_background(self, planner: StepPlanner, is_needed: bool) -> Iterator[None]:
-        """A second thread compiles the step while the block creates or reads the first state."""
-        chosen, held = self.plan_for_training(planner), self._held
+        """Compiles the step in a second thread while the block creates or restores the state."""
+        planned, held = self.plan_for_training(planner), self._held
         # Processes with GPUs tune their kernels together, so they must compile in the same order.
         if (
             not is_needed
@@ -208,34 +221,34 @@ class TrainerState:
             yield
             return
         with ThreadPoolExecutor(1) as thread:
-            # The step is lowered in this thread, because JAX's contexts hold only here.
+            # Lower in this thread, because JAX's contexts are thread-local.
             with self._count_compile_time(), log_if_slow(self.log, "tracing the step"):
-                compiled = thread.submit(chosen.lower().compile)
+                compiled = thread.submit(planned.lower().compile)
             yield
             with self._count_compile_time(), log_if_slow(self.log, "compiling the step"):
                 compiled.result()
 
     @contextlib.contextmanager
     def _count_compile_time(self) -> Iterator[None]:
-        """Counts the time of a block as that of the compiler, which the next run shows."""
+        """Adds the block's duration to the compilation time that the next run reports."""
         started, before = time.perf_counter(), self._compile_seconds
         yield
         self._compile_seconds = before + time.perf_counter() - started
 
-    # The methods of a user's own loop
+    # Custom training loops
 
     def step(self, batch: PyTree) -> Metrics:
         """Takes one step."""
         self.check_not_fitting("step")
         if isinstance(self._held, HeldWeights):
-            # The example's program may never run.
+            # Precompile the step for the example batch only if this batch will use it.
             with self._compile_in_background(self.planner, self._reader.matches_example(batch)):
                 self._ensure_train_state()
         training = self._ensure_train_state()
         if training.step_number == training.lineage.best_step:
             self.log(
-                f"training goes on from the best weights, of step {training.step_number}, with a new "
-                "state of the optimizer; restore() gives the run's last state instead"
+                f"training continues from the best weights, of step {training.step_number}, with a "
+                "new optimizer state; restore() gives the run's last state instead"
             )
         if training.step_number == training.guarantee.last_step:
             warn_once_per_job(
@@ -280,9 +293,9 @@ class TrainerState:
                 if missing_ok:
                     return
                 raise FileNotFoundError(
-                    f"Trainer: {folder} holds no checkpoint to go on from. restore() takes a run's "
-                    "folder, and step= for an earlier checkpoint; for the weights of its best/ or "
-                    "of an export, use load()."
+                    f"Trainer: {folder} holds no checkpoint to resume from. restore() takes a "
+                    "run's folder, and step= for an earlier checkpoint; for the weights of its "
+                    "best/ or of an export, use load()."
                 )
             if step is not None:
                 rewinding.check_step(checkpointer, step, self.task.options.privacy is not None)
@@ -294,6 +307,7 @@ class TrainerState:
             self.log(note)
 
     def _ensure_train_state(self) -> HeldTrainState:
+        """Returns the training state, initializing the optimizer if only weights are held."""
         if isinstance(held := self._held, HeldTrainState):
             return held
         if held.step_number:
@@ -301,15 +315,15 @@ class TrainerState:
                 "Trainer: fit(donate=True) has freed the optimizer's state. Call restore() with "
                 "the run's folder before step() or save()."
             )
-        made = self.step_fns(held.planner)  # refuses a step that does not fit
+        step_fns = self.step_fns(held.planner)  # Raises if the step does not fit in memory.
         new = transitions.from_weights(
-            held, held.planner, made, self.weights(), self.key, CheckpointLineage()
+            held, held.planner, step_fns, self.weights(), self.key, CheckpointLineage()
         )
         self._held = new
         return new
 
     def _save_frozen(self, checkpointer: Checkpointer) -> None:
-        """Gives a run the frozen weights that were loaded, unless it has them."""
+        """Saves the loaded frozen weights in the run's folder, unless they are there already."""
         if loaded := self._held.loaded_frozen:
             step = self._ensure_train_state().step
             params = step.with_frozen(step.abstract_state.params)
@@ -328,23 +342,28 @@ class TrainerState:
         donates: bool,
         first_batch_matches: bool,
     ) -> tuple[LiveState, list[str]]:
-        """Takes the state with which a run begins: the present one, a new one, or its checkpoint's.
+        """Selects the state with which a run starts.
+
+        This is the current state if it continues the folder's run, a new state if the folder has no
+        checkpoint, and otherwise the newest checkpoint.
 
         Args:
-          planner, made: The run's planner, and its result of :meth:`step_fns`.
-          checkpointer, key: Those of the run.
-          residual: As for ``run``.
-          donates: Whether nothing is kept that the run does not need.
-          begins_like_example: Whether it has steps to take, and a first batch like the example.
+          planner: The run's planner.
+          step_fns: The result of :meth:`step_fns` for that planner.
+          checkpointer: The run's checkpointer.
+          key: The run's random key.
+          residual: The policy for restoring error-feedback residuals; see ``jdml.train.run``.
+          donates: Whether to free everything that the run does not need, which rules out rollback.
+          first_batch_matches: Whether steps remain, and the first batch matches the example batch.
 
         Returns:
-          The state, and notes on what the script has changed.
+          The state, and messages on how the script differs from the saved run.
         """
         held, notes = self._held, list[str]()
         if isinstance(held, HeldWeights):
             held.is_donated = donates
         if donates:
-            self.history = None  # which would keep batches and a copy of the state
+            self.history = None  # It would retain batches and a copy of the state.
         read = functools.partial(
             transitions.from_checkpoint, held, planner, step_fns, checkpointer, key
         )
@@ -356,9 +375,10 @@ class TrainerState:
                 self._save_frozen(checkpointer)
             checkpointer.about_model = held.model_metadata
             checkpointer.track(held.step, key=key)
-            # Steps that the folder lacks, those of step() or of a failed save, are saved first.
+            # First save any progress that the folder lacks, after step() or a failed save.
             lineage.save(checkpointer, held.live(), held.lineage, self.log)
-            # The step of a changed loss may lay the state out differently.
+            # Reload to reset the residuals, or because the step of a retraced loss may shard the
+            # state differently.
             if residual == "reset" or held.step is not step_fns.step:
                 self._held, notes = read(residual)
         elif checkpointer.latest_step() is None:
@@ -370,10 +390,10 @@ class TrainerState:
         else:
             with self._compile_in_background(planner, first_batch_matches):
                 resumed, notes = read(residual, compares_initial=True)
-            # Untrained weights are nothing to return to, once a checkpoint has been read.
+            # Once a checkpoint is restored, untrained weights are not worth a rollback.
             if isinstance(held, HeldTrainState):
                 self._previous = held
-                if held.lineage.origin is None:  # otherwise a script that rewinds was run again
+                if held.lineage.origin is None:  # A rerun script that rewinds expects this.
                     notes.append(_describe_replaced_state(held, resumed.step_number))
             self._held = resumed
         self._previous = None if donates else self._previous
@@ -391,21 +411,21 @@ class TrainerState:
         if number := self._held.step_number:
             self.log(f"this new run starts from the weights of step {number}, at its step 0")
         params, model_state = weights = self.weights(planner)
-        past = CheckpointLineage(started_in=checkpointer.folder)
-        new = transitions.from_weights(self._held, planner, step_fns, weights, key, past)
+        new_lineage = CheckpointLineage(started_in=checkpointer.folder)
+        new = transitions.from_weights(self._held, planner, step_fns, weights, key, new_lineage)
         digests = self._held.digests() if isinstance(self._held, HeldWeights) else {}
         checkpointer.track(step_fns.step, params, key, model_state, digests=digests)
         return new
 
     def on_checkpoint_saved(self) -> None:
-        """The run has saved its state, so the former one is no longer needed."""
+        """Records the run's new checkpoint, and drops the state that was kept for rollback."""
         assert self._run_checkpointer is not None
         self._ensure_train_state().lineage.add(self._run_checkpointer.last_record)
         self._previous = None
 
     @contextlib.contextmanager
     def running(self, folder: Path, donates: bool) -> Iterator[None]:
-        """The block in which a run begins and trains; after an error the state is a whole one."""
+        """Wraps a run of ``fit``, and leaves a consistent state if the run raises."""
         self._run_start_step = 0
         try:
             try:
@@ -421,10 +441,13 @@ class TrainerState:
             self._previous = None
 
     def _recover(self, error: BaseException, folder: Path, donates: bool) -> None:
-        """Keeps the last whole step, or says in the error to what the Trainer has gone back."""
-        held, former = self._held, self._previous
-        if former is not None and held.step_number == self._run_start_step:
-            self._held = former  # the run has taken no step
+        """Rolls back a failed run if it took no step, or if its state is no longer finite.
+
+        Otherwise the last completed step is kept. A rollback after a NaN is noted on ``error``.
+        """
+        held, previous = self._held, self._previous
+        if previous is not None and held.step_number == self._run_start_step:
+            self._held = previous  # the run has taken no step
             return
         is_nan = isinstance(error, recovery.NotFiniteError)
         if not (
@@ -435,23 +458,28 @@ class TrainerState:
             return
         if donates:  # nothing is read now, but the next fit resumes from the folder
             held.lineage = CheckpointLineage()
-        elif former is not None and self._run_start_step == 0:
-            self._held = former
+        elif previous is not None and self._run_start_step == 0:
+            self._held = previous
             error.add_note("The trainer has returned to its state before this call of fit.")
         elif self.belongs_to(folder):
             self.restore(folder, missing_ok=True)
             error.add_note(f"The trainer has returned to step {self._held.step_number}.")
 
     def finish_donated_run(self, weights: Weights, number: int) -> None:
-        """Ends a run with ``donate=True``: its result stays, and the optimizer's state does not."""
+        """Ends a run with ``donate=True``, keeping its weights and dropping the optimizer state."""
         held = self._held
         self._held = HeldWeights(weights, held.planner, held.loaded_frozen, held.guarantee, number)
 
     def finish_run(self, weights: Weights, number: int, folder: Path) -> Weights:
-        """Ends a run with its last or its best weights; returns them as arrays that last."""
+        """Ends a run with the weights of step ``number``, which is its last or its best step.
+
+        Returns these weights as arrays that later steps do not donate.
+        """
         if number != self._held.step_number:
-            made, record = self.step_fns(self.planner), lineage.best_record(folder)
-            self._held = transitions.from_best(self._held, made, weights, self.key, number, record)
+            step_fns, record = self.step_fns(self.planner), lineage.best_record(folder)
+            self._held = transitions.from_best(
+                self._held, step_fns, weights, self.key, number, record
+            )
             return self._held.share_weights()
         return self._ensure_train_state().share_weights(weights)
 
@@ -459,10 +487,10 @@ class TrainerState:
 def _describe_replaced_state(held: HeldTrainState, resumed: int) -> str:
     if held.step_number == held.lineage.best_step:
         return (
-            f"this run goes on from its last checkpoint, of step {resumed}, not from the best "
+            f"this run resumes from its last checkpoint, of step {resumed}, not from the best "
             f"weights of step {held.step_number}"
         )
     return (
-        f"this run goes on from its checkpoint of step {resumed}, not from the trainer's step "
+        f"this run resumes from its checkpoint of step {resumed}, not from the trainer's step "
         f"{held.step_number}; to train those weights, give a new folder"
     )

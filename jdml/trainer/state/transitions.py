@@ -1,6 +1,8 @@
-"""Makes the successor of a Trainer's state: a new one, a checkpoint's, or loaded weights.
+"""Builds a Trainer's next state from weights, from a checkpoint, or from an external source.
 
-The present state leaves the devices meanwhile, but stays whole. Only ``TrainerState`` replaces it.
+Each ``from_*`` function takes the current state, ``held``, and returns a new one. The current state
+may be offloaded to the host to free device memory, but stays intact. The caller, ``TrainerState``,
+installs the result, so a failure leaves the Trainer unchanged.
 """
 
 from typing import Any
@@ -36,10 +38,10 @@ HeldState = HeldWeights | HeldTrainState
 
 
 def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> Weights:
-    """Weights of the held state, with the model's state as this planner's task stores it."""
+    """Converts weights of ``held`` to the ``model_state`` layout of another planner's task."""
     if planner is held.planner:
         return weights
-    # The planner of a changed loss has the same rules, and usually the same state.
+    # A retraced loss has the same behavior version, and usually the same state layout.
     tasks = planner.task, held.planner.task
     new, old = ((x.behavior, jax.tree.flatten(x.model_state)) for x in tasks)
     if new == old:
@@ -58,7 +60,7 @@ def from_weights(
     key: Any,
     lineage: CheckpointLineage,
 ) -> HeldTrainState:
-    """A state at step 0 with copies of these weights, and a new state of the optimizer."""
+    """Returns a state at step 0, with copies of these weights and a fresh optimizer state."""
     params, model_state = weights
     if isinstance(held, HeldTrainState):
         held.offload()
@@ -73,14 +75,14 @@ def from_weights(
 def from_best(
     held: HeldState, step_fns: Step, weights: Weights, key: Any, number: int, record: Json
 ) -> HeldTrainState:
-    """A state with the best weights of a run, which are those of this step and this record.
+    """Returns a state with a run's best weights, which have step ``number`` and this ``record``.
 
-    The last state of the optimizer does not belong to them: an anchor, a consensus or a master copy
-    in it would bring the last weights back.
+    The optimizer state is reset. The run's last one may contain copies of the last weights (an
+    anchor, a consensus or master weights), which would overwrite the best weights.
     """
-    past = CheckpointLineage(best_step=number)
-    past.add(record)
-    best = from_weights(held, held.planner, step_fns, weights, key, past)
+    lineage = CheckpointLineage(best_step=number)
+    lineage.add(record)
+    best = from_weights(held, held.planner, step_fns, weights, key, lineage)
     best.guarantee = held.guarantee.continue_from(number, held.planner.task.options.privacy)
     live, position = best.live(), (record["data"] or {}).get("position") or {"step": number}
     live.replace(_set_step_counters(live.read(), number), number)
@@ -89,10 +91,10 @@ def from_best(
 
 
 def _set_step_counters(state: TrainState, number: int) -> TrainState:
-    """A new state with its step, and the schedules of its optimizer, at this number."""
+    """Sets the state's step, and the counters of the optimizer's schedules, to ``number``."""
     counts = {"step", *find_schedule_counts(state.opt_state, state.params)}
 
-    def moved(path: Any, x: jax.Array) -> jax.Array:
+    def set_counter(path: Any, x: jax.Array) -> jax.Array:
         sharding: Any = x.sharding
         return (
             put_local_shards(np.full(x.shape, number, x.dtype), sharding)
@@ -100,7 +102,7 @@ def _set_step_counters(state: TrainState, number: int) -> TrainState:
             else x
         )
 
-    return jax.tree.map_with_path(moved, state)
+    return jax.tree.map_with_path(set_counter, state)
 
 
 @collecting_rarely()
@@ -114,29 +116,43 @@ def from_checkpoint(
     compares_initial: bool = False,
     number: int | None = None,
 ) -> tuple[HeldTrainState, list[str]]:
-    """The state of step ``number`` or the newest intact one; notes on what the script changes."""
+    """Restores a training state.
+
+    Args:
+      held: The current state, which supplies the frozen weights.
+      planner, step_fns: The run's planner, and its ``(init_state, step)``.
+      checkpointer: Reads the run's checkpoints.
+      key: The run's random key.
+      residual: The policy for restoring error-feedback residuals; see ``jdml.train.run``.
+      compares_initial: Whether to compare untrained ``held`` weights with the run's initial ones.
+      number: The step to rewind to; None selects the newest intact checkpoint.
+
+    Returns:
+      The state, and messages on how the script differs from the saved run.
+    """
     (init_state, step), abstract, loaded = step_fns, planner.current.abstract, held.loaded_frozen
     params = model_state = None
-    wanted = (
+    target_record = (
         newest_record(checkpointer.folder)
         if number is None
         else frozen.SavedStep.open(checkpointer.folder, number).record
     )
     compares_initial &= isinstance(held, HeldWeights)
     initial = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}
-    # The same function creates the same weights, whose digests the run has recorded.
-    recorded = wanted.get("inputs", {}).get("initial", {})
+    # If the model's function is unchanged, reuse the recorded digests instead of creating the
+    # weights to compare them.
+    recorded = target_record.get("inputs", {}).get("initial", {})
     if initial and all(all_gather(initial.items() <= recorded.items(), "comparing the models")):
         initial, compares_initial = recorded, False
-    # Checkpoints leave out the frozen weights, so the step gets the present ones, apart from those
-    # that the run has loaded.
-    of_run = frozen.find(checkpointer.folder.parent, wanted)
-    digests = of_run.record["digests"] if of_run else {}
-    other = [path for path, digest in digests.items() if loaded.get(path) != digest]
-    if compares_initial or (step.frozen_shapes and (other or not step.frozen)):
+    # Checkpoints omit frozen weights. Use the current ones, except where the run has saved loaded
+    # weights in its frozen/ folder.
+    saved_frozen = frozen.find(checkpointer.folder.parent, target_record)
+    digests = saved_frozen.record["digests"] if saved_frozen else {}
+    differing = [path for path, digest in digests.items() if loaded.get(path) != digest]
+    if compares_initial or (step.frozen_shapes and (differing or not step.frozen)):
         params, model_state = convert_weights(planner, held, held.weights())
-        if of_run and other:
-            params = frozen.restore(of_run, params)
+        if saved_frozen and differing:
+            params = frozen.restore(saved_frozen, params)
         abstract = init_state.abstract(params, key, model_state)
     if not compares_initial:
         params = model_state = None
@@ -144,40 +160,41 @@ def from_checkpoint(
     del params, model_state
     held.offload()
     state, position, notes = recovery.resume(checkpointer, abstract, step, residual, number)
-    past = CheckpointLineage(damaged={checkpointer.folder: checkpointer.damaged})
-    position, record = position or {"step": int(state.step)}, wanted
+    lineage = CheckpointLineage(damaged={checkpointer.folder: checkpointer.damaged})
+    position, record = position or {"step": int(state.step)}, target_record
     if number is None:
         record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
     else:
-        past.origin = rewinding.RewindOrigin.from_record(checkpointer.folder.parent, record)
-        position = past.origin.mark_position(position)
+        lineage.origin = rewinding.RewindOrigin.from_record(checkpointer.folder.parent, record)
+        position = lineage.origin.mark_position(position)
     live = LiveState(step, state, position)
-    past.add(record)
-    if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
+    lineage.add(record)
+    if overruled := [path.removeprefix("params/") for path in differing if path in loaded]:
         notes.append(
             f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
         )
     return HeldTrainState(
-        live, past, planner, {**loaded, **digests}, PrivacyGuarantee.from_record(record)
+        live, lineage, planner, {**loaded, **digests}, PrivacyGuarantee.from_record(record)
     ), notes
 
 
 def from_source(
     held: HeldState, planner: StepPlanner, options: LoadOptions
 ) -> tuple[HeldWeights, list[str]]:
-    """The weights of a source, at step 0, and lines on what was read."""
+    """Loads weights for ``Trainer.load``; returns them at step 0, with messages to log."""
     task, built = planner.task, planner.current
     loss = task.model_loss
     shapes = task.params, jax.eval_shape(loss.unwrap_state, task.model_state)
     loader = WeightLoader(options, loss.structure, shapes, built.mesh, built.plan.specs.value)
     check_stage_boundaries(task, loader.source.stage_layers, loader.source.description)
 
-    def present(numbers: list[int]) -> list[jax.Array]:
-        kept = held.leaves(numbers)
+    def take_current_leaves(indices: list[int]) -> list[jax.Array]:
+        """Returns the current leaves that the source does not replace, and offloads the rest."""
+        leaves = held.leaves(indices)
         held.offload()
-        return kept
+        return leaves
 
-    params, state = loader.read(present)
+    params, state = loader.read(take_current_leaves)
     trained = {f"params/{path}" for path, _ in leaves_with_paths(task.trained)}
     digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
     weights = params, loss.initial_state(params, state)

@@ -1,1 +1,1 @@
-"""The user's model, loss and optimizer, as a ``Task``. Begin with ``task``."""
+"""Converts the user's model, loss and optimizer into a ``Task``. Start reading at ``task``."""

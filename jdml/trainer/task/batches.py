@@ -1,4 +1,8 @@
-"""Reads what a user passes to a ``Trainer`` as batches, and names the usual mistakes."""
+"""Converts the user's batches to arrays, and reports common mistakes.
+
+Batches are compared with the *example batch*, which the user passed to the Trainer's constructor
+and for which the step is planned and compiled.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -18,14 +22,14 @@ _BATCHING_HINT = "a list such as [(x[i : i + 64], y[i : i + 64]) for i in range(
 
 
 class BatchReader:
-    """Converts batches to arrays, and says once which columns of text it leaves out.
+    """A callable that converts a batch to arrays, and logs once which text columns it drops.
 
     Attributes:
-      example: The shapes of the batch of all processes.
-      is_placed: Whether the example lies on a mesh.
+      example: The global shapes of the example batch, across all processes.
+      is_placed: Whether the example batch is already sharded over a mesh.
 
     Raises:
-      ValueError: the example is not one batch.
+      ValueError: the example is not a single batch.
     """
 
     def __init__(
@@ -50,44 +54,45 @@ class BatchReader:
         return as_arrays(batch, self._log_once)
 
     def for_step(self, batch: Any) -> PyTree:
-        """The arrays of a batch that is to be trained on.
+        """Converts and validates a training batch.
 
         Raises:
-          ValueError: beside the example, it is a single row, or one column of the data.
+          ValueError: the batch looks like a single example, or like one column of the dataset.
         """
         batch = self(batch)
         given, expected = jax.tree.leaves(unwrap_batch(batch)), jax.tree.leaves(self.example)
         if hasattr(batch, "shape") and len(expected) > 1:
-            fault = "is a single array"
+            problem = "is a single array"
         elif [x.ndim + 1 for x in given] == [x.ndim for x in expected]:
-            fault = "is a single row"
+            problem = "is a single row"
         else:
             return batch
         shapes = [abridged([x.shape for x in leaves], 3) for leaves in (given, expected)]
         raise ValueError(
-            f"Trainer: a batch {fault}, {shapes[0]}, but the example has {shapes[1]}. Pass the "
+            f"Trainer: a batch {problem}, {shapes[0]}, but the example has {shapes[1]}. Pass the "
             f"data in batches: a loader with a batch size, or {_BATCHING_HINT}."
         )
 
     def matches_example(self, batch: PyTree) -> bool:
-        """Whether the program for the example is also that for these arrays."""
+        """Checks whether this batch can reuse the program compiled for the example batch."""
         given, structure = jax.tree.flatten(unwrap_batch(batch))
         expected = jax.tree.leaves(self.example)
-        usual: Any = jax.tree.structure(self.example)
-        return usual == structure and all(
+        expected_structure: Any = jax.tree.structure(self.example)
+        return expected_structure == structure and all(
             (x.shape, jnp.result_type(x), getattr(x, "committed", False))
             == (y.shape, y.dtype, self.is_placed)
             for x, y in zip(given, expected, strict=True)
         )
 
     def first_batch_matches(self, batches: Any) -> bool:
-        """Whether that is known of the first batch of ``fit``; only a list can be looked into."""
+        """Checks whether ``batches`` is a list or tuple whose first batch matches the example."""
         is_listed = isinstance(batches, list | tuple) and len(batches) > 0
         return is_listed and self.matches_example(self(batches[0]))
 
     def for_fit(self, batches: Any) -> Any:
-        """The argument of ``fit`` as a resumable iterator."""
-        # To look into a loader might change its order, so it is checked when the run reads it.
+        """Wraps the ``batches`` argument of ``fit`` in a resumable iterator."""
+        # Peeking into a loader might change its order, so a loader's batches are only checked when
+        # the run reads them.
         if (isinstance(batches, list | tuple) or hasattr(batches, "dtype")) and len(batches):
             self.for_step(batches[0])
         return make_resumable(batches, self.for_step)
@@ -99,7 +104,7 @@ class BatchReader:
 
 
 def unwrap_batch(batch: PyTree) -> PyTree:
-    """What the loss gets of a batch, which may be that of a private step."""
+    """Returns the examples of a DP-SGD ``PoissonSample``, and any other batch unchanged."""
     return batch.rows if isinstance(batch, PoissonSample) else batch
 
 

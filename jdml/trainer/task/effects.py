@@ -1,4 +1,17 @@
-"""Finds out by tracing what a loss does to its model, and warns of what a step cannot keep."""
+"""Traces the user's loss to find its side effects on the model.
+
+A loss may update batch statistics, overwrite parameters, or set Python attributes. The training
+step is a pure function, so ``make_task`` needs to know which arrays change, and warns about changes
+that cannot be carried over to the next step. For example::
+
+    def loss_fn(model, x):
+        model.calls += 1                 # a Python int: reported in lost_changes
+        y = model.norm(model.linear(x))  # norm/mean and norm/var: changed, and statistics
+        return (y**2).mean()
+
+An array counts as changed unless the jaxpr provably returns it as it was passed in, so the result
+of an unknown primitive counts as a change.
+"""
 
 import dataclasses
 from collections.abc import Collection, Sequence
@@ -21,7 +34,7 @@ from jdml.trainer.task.model_structure import ModelStructure
 
 
 class TracedConstantError(ValueError):
-    """The loss reads an array of another trace, such as that of the model's function."""
+    """The loss reads a tracer that leaked from another trace, such as the model's creation."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -32,18 +45,18 @@ class TracedConstantError(ValueError):
 
 @dataclasses.dataclass(frozen=True)
 class LossEffects:
-    """What a call of the loss in training mode does.
+    """The side effects of one call of the loss in training mode.
 
     Attributes:
-      state: The shapes of the model's state, with dtypes that can hold its new values.
-      widened: The paths of the state whose dtype differs from the first one for that reason.
-      changed: The paths of the state that gets a new value.
-      statistics: Those of them that are floats, and follow from trained weights.
-      written: The paths of the parameters that get a new value.
-      lost: Sentences on the changes that no step can keep.
-      trains: Whether any trained weight has a gradient.
-      tallies: The metrics that may be meant as sums: arrays and integers.
-      trace: From ``(params, state, batch, key, extras)`` to ``(params, state, loss, metrics)``.
+      state: The shapes of the model state, with dtypes wide enough for its updated values.
+      widened: The paths of state arrays whose initial dtype had to be widened.
+      changed: The paths of state arrays that the loss updates.
+      statistics: The paths in ``changed`` that are floats and depend on trained weights.
+      written: The paths of parameters that the loss overwrites.
+      lost_changes: Warnings about changes that do not persist between steps.
+      has_gradient: Whether any trained weight receives a gradient.
+      count_metrics: The integer and array metrics, which the user may expect to be summed.
+      trace: Maps ``(params, state, batch, key, extras)`` to ``(params, state, loss, metrics)``.
     """
 
     state: PyTree
@@ -64,7 +77,7 @@ class LossEffects:
             warn_once_per_job(
                 "Trainer: no trained weight has a gradient, so nothing is learned. loss_fn must "
                 "call the model in its first argument, not another one; also check frozen=, and "
-                "that no stop_gradient or argmax lies on every way to the loss."
+                "that no stop_gradient or argmax blocks every path to the loss."
             )
 
 
@@ -76,41 +89,50 @@ def find_effects(
     trained: Collection[str],
     axis_names: Sequence[str],
 ) -> LossEffects:
-    """Traces the loss for the shapes of parameters and state, until their dtypes stay the same.
+    """Traces the loss, repeatedly until the state's dtypes are stable, and returns its effects.
+
+    Args:
+      call: The user's loss.
+      structure: Rebuilds the model from arrays.
+      shapes: The shapes of the model's ``(params, state)``.
+      batch: The shapes of the global batch.
+      trained: The paths of the parameters that the optimizer updates.
+      axis_names: The mesh axes that the loss may use in collectives.
 
     Raises:
-      ValueError: the loss changes the shape of the state, or returns other parameters.
-      TracedConstantError: the model has to be created without tracing.
+      ValueError: the loss changes the shape of the state, or returns modified parameters.
+      TracedConstantError: a tracer has leaked, so the model must be created eagerly.
     """
     (params, state), observer = shapes, _LossObserver(call, structure)
     trace = observer.trace(params, state, batch, axis_names)
-    # One leaf may become a float only in the second step, from another that did in the first.
+    # Widening can cascade: a leaf that becomes a float in the first step may turn another leaf into
+    # a float in the second.
     while (wider := _widen_dtypes(state, trace.results[1])) is not None:
         trace = observer.trace(params, state := wider, batch, axis_names)
     paths = [path for path, _ in leaves_with_paths(params)]
-    first = jax.tree.leaves(shapes)
-    is_trained = [path in trained for path in paths] + [False] * (len(first) - len(paths))
-    # The moving average is the last argument, and follows from the trained weights too.
-    of_average = is_trained if call.takes_average else []
-    num_others = len(trace.jaxpr.in_avals) - len(is_trained) - len(of_average)
-    is_trained = [*is_trained, *[False] * num_others, *of_average]
+    initial_leaves = jax.tree.leaves(shapes)
+    is_trained = [path in trained for path in paths] + [False] * (len(initial_leaves) - len(paths))
+    # The moving average is the last argument, and also depends on the trained weights.
+    average_flags = is_trained if call.takes_average else []
+    num_others = len(trace.jaxpr.in_avals) - len(is_trained) - len(average_flags)
+    is_trained = [*is_trained, *[False] * num_others, *average_flags]
     # The jaxpr returns the parameters and the state in the order in which it takes them.
     origins, from_weights = (
         find_forwarded_arguments(trace.jaxpr),
         find_dependent_results(trace.jaxpr, is_trained),
     )
-    of_state = list(enumerate(leaves_with_paths(state), len(paths)))
-    changed = [(i, path, x) for i, (path, x) in of_state if origins[i] != i]
+    state_leaves = list(enumerate(leaves_with_paths(state), len(paths)))
+    changed = [(i, path, x) for i, (path, x) in state_leaves if origins[i] != i]
     metrics = leaves_with_paths(split_count(trace.results[3])[0])
     return LossEffects(
         state=state,
-        widened=tuple(path for i, (path, x) in of_state if x.dtype != first[i].dtype),
+        widened=tuple(path for i, (path, x) in state_leaves if x.dtype != initial_leaves[i].dtype),
         changed=tuple(path for _, path, _ in changed),
         statistics=tuple(path for i, path, x in changed if from_weights[i] and _is_float(x)),
         written=tuple(path for i, path in enumerate(paths) if origins[i] != i),
         lost_changes=tuple(observer.lost_changes),
         has_gradient=find_dependent_results(trace.jaxpr, is_trained, with_gradient=True)[
-            len(first)
+            len(initial_leaves)
         ],
         count_metrics=tuple(path for path, x in metrics if _may_be_count(x)),
         trace=trace,
@@ -118,24 +140,24 @@ def find_effects(
 
 
 def get_updated_arrays(model: Any, results: LossResults) -> dict[Any, Any]:
-    """The leaves of the loss's third result, or else of the model that it may have changed."""
+    """Returns the leaves, by key path, of the model that the loss returned or mutated in place."""
     return _leaves_by_path(model if results.model is None else results.model)
 
 
 def with_new_arrays(tree: PyTree, arrays: dict[Any, Any]) -> PyTree:
-    """Parameters or state, with their values in the result of :func:`arrays_after`."""
+    """Replaces the leaves of ``tree`` with their values from :func:`get_updated_arrays`."""
     return jax.tree.map_with_path(lambda path, old: arrays.get(path, old), tree)
 
 
 def _widen_dtypes(state: PyTree, new_state: PyTree) -> PyTree | None:
-    """The state's shapes with the wider dtypes of the new state; None if no dtype is wider."""
+    """Promotes the state's dtypes to hold the new state; returns None if none has to change."""
 
-    def widened(old: Any, new: Any) -> Any:
+    def widen(old: Any, new: Any) -> Any:
         is_wider = new.dtype != old.dtype and jnp.result_type(old, new) == new.dtype
         return old.update(dtype=new.dtype) if is_wider else old
 
     with jax.numpy_dtype_promotion("standard"):
-        wider = jax.tree.map(widened, state, new_state)
+        wider = jax.tree.map(widen, state, new_state)
     return None if jax.tree.leaves(wider) == jax.tree.leaves(state) else wider
 
 
@@ -143,7 +165,7 @@ class _LossObserver:
     """Traces the loss, and compares the model before and after it.
 
     Attributes:
-      lost: Sentences on the changes in the last trace that no step can keep.
+      lost_changes: Warnings about changes in the last trace that do not persist between steps.
     """
 
     def __init__(self, call: LossCall, structure: ModelStructure) -> None:
@@ -153,7 +175,7 @@ class _LossObserver:
     def trace(
         self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
     ) -> CachedTrace:
-        """The value of ``LossEffects.trace`` for these shapes."""
+        """Traces the loss for these shapes; see ``LossEffects.trace``."""
         self.lost_changes, call = [], self._call
         step: Any = jax.ShapeDtypeStruct((), jnp.int32) if call.takes_step else None
         extras = LossExtras(step, (params, state) if call.takes_average else None)
@@ -171,7 +193,8 @@ class _LossObserver:
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
         model = self._structure.merge(params, state)
-        is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox
+        # Check this before the call, because the loss invalidates an Equinox State.
+        is_mutable = holds_modules(model)
         before = _snapshot_attributes(model) if is_mutable else {}
         results = self._call(model, batch, key, extras, True)
         arrays = get_updated_arrays(model, results)
@@ -189,9 +212,10 @@ class _LossObserver:
         )
 
     def _new_params(self, params: PyTree, arrays: dict[Any, Any], is_mutable: bool) -> PyTree:
+        """Returns the parameters after the loss, ignoring writes of another shape or dtype."""
         retyped = []
 
-        def kept(path: Any, old: jax.Array) -> jax.Array:
+        def select(path: Any, old: jax.Array) -> jax.Array:
             if (new := arrays.get(path, old)) is not old and not is_mutable:
                 raise ValueError(
                     f"loss_fn changes {path_str(path)!r}, which the optimizer trains. Keep state "
@@ -202,7 +226,7 @@ class _LossObserver:
             retyped.append(path_str(path))
             return old
 
-        new = jax.tree.map_with_path(kept, params)
+        new = jax.tree.map_with_path(select, params)
         if retyped:
             self.lost_changes.append(
                 f"loss_fn gives {abridged(retyped, 3)} another dtype or shape, which lasts only "
@@ -219,17 +243,17 @@ class _LossObserver:
 
 
 def _snapshot_attributes(model: Any) -> dict[str, Any]:
-    """The Python numbers of an NNX model, and the classes of its variables, by their paths.
+    """Returns the Python numbers and the variable classes of an NNX model, by path.
 
-    Flags are left out, because a loss may call ``model.train()``, and so is what it sows.
+    Booleans are omitted because a loss may call ``model.train()``. Sown values are omitted too.
     """
-    found: dict[str, Any] = {}
+    snapshot: dict[str, Any] = {}
     for keys, x in nnx.iter_graph(model):
         if isinstance(x, nnx.Variable) and not isinstance(x, nnx.Intermediate):
-            found["/".join(map(str, keys))] = type(x)
+            snapshot["/".join(map(str, keys))] = type(x)
         elif type(x) in (int, float):
-            found["/".join(map(str, keys))] = repr(x)  # NaN equals itself as text
-    return found
+            snapshot["/".join(map(str, keys))] = repr(x)  # NaN equals itself as text
+    return snapshot
 
 
 def _check_returned(returned: Any, arrays: dict[Any, Any], state: PyTree) -> None:

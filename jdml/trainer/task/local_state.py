@@ -1,8 +1,15 @@
-"""Finds out whether each worker can keep the model's state for itself without changing a result.
+"""Checks whether averaging the model state across workers can be deferred.
 
-By default a step averages the workers' states. That can be put off until the model is read if
-training does not read what differs between them, and if the new state is ``A · old + b`` with the
-same ``A`` on all workers, as BatchNorm's running statistics are.
+By default, every step averages the workers' model states, such as BatchNorm statistics.
+``local_steps="auto"`` avoids that communication by averaging only when the model is read. This
+gives the same result under two conditions: the loss and its metrics do not read state that differs
+between workers, and the update is ``A · old + b`` with the same ``A`` on all workers::
+
+    mean = 0.9 * mean + 0.1 * x.mean()   # can be deferred
+    peak = maximum(peak, x.max())        # STATE_IS_NOT_AFFINE
+    loss = ((x - mean) ** 2).mean()      # STATE_IS_READ
+
+The check propagates labels through the loss's jaxpr. An unknown primitive counts as non-affine.
 """
 
 import jax
@@ -28,47 +35,56 @@ _LINEAR = frozenset(
 
 
 def find_state_sync_reason(task: Task) -> SyncReason | None:
-    """Why the mean of the workers' states must be taken in every step, if it must."""
+    """Returns why the workers' states must be averaged in every step, or None if they need not."""
     state = jax.tree.leaves(task.model_state)
-    if not state or task.average is not None:  # with a moving average it is local in any case
+    # With a moving average, the state is always stored per worker.
+    if not state or task.average is not None:
         return None
-    if get_fp8_scales(task.model_state):  # their new values come from the backward pass
+    if get_fp8_scales(task.model_state):  # FP8 scales are updated by the backward pass.
         return SyncReason.STATE_IS_READ
-    jaxpr, first = task.jaxpr, len(jax.tree.leaves(task.params))
+    jaxpr, num_params = task.jaxpr, len(jax.tree.leaves(task.params))
     origins = find_forwarded_arguments(jaxpr)[-len(state) :]
-    is_changed = [origin != first + i for i, origin in enumerate(origins)]
+    is_changed = [origin != num_params + i for i, origin in enumerate(origins)]
     # The step mixes each worker's own key into the model's random keys.
-    of_state = [_PER_WORKER if is_prng_key(x) else NO_LABELS for x in state]
-    others = [_PER_WORKER] * (len(jaxpr.in_avals) - first - len(state))
-    while True:  # a leaf may begin to differ only in a later step, from another one
+    state_labels = [_PER_WORKER if is_prng_key(x) else NO_LABELS for x in state]
+    batch_labels = [_PER_WORKER] * (len(jaxpr.in_avals) - num_params - len(state))
+    # Iterate to a fixed point: a leaf that differs between workers can make another leaf differ in
+    # the next step.
+    while True:
         results = propagate_labels(
-            jaxpr, [*[_PER_WORKER] * first, *of_state, *others], _affine_rule
+            jaxpr, [*[_PER_WORKER] * num_params, *state_labels, *batch_labels], _affine_rule
         )
-        of_loss, new = results[: -len(state)], results[-len(state) :]
-        rows = zip(of_state, new, is_changed, strict=True)
-        marked = [_AFFINE if changes and labels else old for old, labels, changes in rows]
-        if marked == of_state:
+        loss_labels, new_labels = results[: -len(state)], results[-len(state) :]
+        leaves = zip(state_labels, new_labels, is_changed, strict=True)
+        next_labels = [_AFFINE if changes and labels else old for old, labels, changes in leaves]
+        if next_labels == state_labels:
             break
-        of_state = marked
-    if any(labels - _PER_WORKER for labels in of_loss):
+        state_labels = next_labels
+    if any(labels - _PER_WORKER for labels in loss_labels):
         return SyncReason.STATE_IS_READ
-    return SyncReason.STATE_IS_NOT_AFFINE if any(labels >= _NON_AFFINE for labels in new) else None
+    return (
+        SyncReason.STATE_IS_NOT_AFFINE
+        if any(labels >= _NON_AFFINE for labels in new_labels)
+        else None
+    )
 
 
 def _affine_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
+    """Returns the labels of an equation's outputs, or None for the default propagation."""
     labels, kind = NO_LABELS.union(*operands), get_op_kind(equation)
     if name_of(equation) == "axis_index":
         return [_PER_WORKER]
     if not labels >= _AFFINE or _is_affine(equation, operands):
         return None
-    # ``follow`` looks into the bodies; only a condition that differs makes the result another one.
+    # The default propagation handles the bodies of control flow. Only a while loop, or a cond whose
+    # predicate differs between workers, is non-affine in itself.
     if kind in CONTROL_FLOW - {OpKind.WHILE} and not (kind is OpKind.COND and operands[0]):
         return None
     return [labels | _NON_AFFINE] * len(equation.outvars)
 
 
 def _is_affine(equation: JaxprEqn, operands: list[Labels]) -> bool:
-    """Whether the result is affine in the operands that differ between workers."""
+    """Checks whether the result is affine in the operands that differ between workers."""
     match name_of(equation):
         case "mul":
             return not all(operands)
@@ -76,7 +92,8 @@ def _is_affine(equation: JaxprEqn, operands: list[Labels]) -> bool:
             return not operands[1] and is_float(equation.outvars[0].aval)
         case "select_n":
             return not operands[0]
-        case "convert_element_type":  # of integers, the step takes the first worker's
+        # Integer state is not averaged; the step takes the first worker's value.
+        case "convert_element_type":
             return is_float(equation.invars[0].aval) == is_float(equation.outvars[0].aval)
         case name:
             return name in _LINEAR or get_op_kind(equation) is OpKind.ANNOTATION

@@ -1,4 +1,9 @@
-"""The user's loss of a model, as a pure function of parameters and state."""
+"""Wraps the user's ``loss_fn(model, batch)`` as a pure function of parameters and state.
+
+``ModelLoss`` rebuilds the model from arrays, calls the user's loss, and returns the updated state
+explicitly, as ``make_step`` and the jaxpr rewrites require. It also defines the layout of
+``model_state``, which may hold a moving average and the step number besides the model's state.
+"""
 
 from collections.abc import Callable, Collection
 from typing import Any
@@ -28,22 +33,23 @@ Weights = tuple[PyTree, PyTree]
 
 
 class ModelLoss:
-    """A :data:`PureLoss` from ``loss_fn(model, batch)``.
+    """A :data:`PureLoss` made from ``loss_fn(model, batch)``.
 
-    Its ``model_state`` is the state of the model, or ``()`` if none is stored. With a moving
-    average or the step's number it is a dict that has the model's state under ``"model"``.
+    Its ``model_state`` is the state of the model, or ``()`` if none is stored. If a moving average
+    or the step number is needed, it is a dict with the model's state under ``"model"``.
 
     Args:
-      call: Calls the user's function.
-      trace: Its trace for the example batch, which stands in for it wherever it holds.
+      call: The user's loss.
+      trace: The cached trace for the example batch. It is replayed for matching arguments, instead
+        of running the user's Python code again.
       state: The shapes and dtypes in which the model's state is stored.
-      written: The paths of the parameters whose new values the step keeps.
+      written: The paths of parameters that the loss overwrites, and whose new values are kept.
       average: The moving average, if any.
-      is_private: Whether the step is private, and so may store no state. The model's random streams
-        then start anew from the key of each call, which is secret.
+      is_private: Whether the step uses DP-SGD, and so must not store state. The model's random
+        streams are then derived from the secret key of each call.
 
     Attributes:
-      state_paths: The paths of the stored state, apart from NNX's random streams.
+      state_paths: The paths of the stored state, excluding NNX's random streams.
       stores_state: Whether ``model_state`` holds the model's state.
     """
 
@@ -109,22 +115,22 @@ class ModelLoss:
         return loss, (metrics, model_state | {"model": state})
 
     def renew_trace(self) -> None:
-        """Reads the arrays from outside again, such as a teacher's that were loaded meanwhile."""
+        """Refreshes the arrays that the loss closes over, such as a newly loaded teacher."""
         with allow_missing_rules():
             self._trace.refresh()
 
     @property
     def closes_over_arrays(self) -> bool:
-        """Whether :meth:`renew_trace` traces the loss."""
+        """Whether the loss closes over arrays, in which case :meth:`renew_trace` retraces it."""
         return bool(self._trace.jaxpr.consts)
 
     def has_changed(self) -> bool:
-        """Whether the loss, run in Python again, would differ from its trace; it takes a trace."""
+        """Traces the loss again, and checks whether it differs from the cached trace."""
         with allow_missing_rules():
             return self._trace.is_outdated()
 
     def warn_if_changed(self, reader: str) -> None:
-        """Warns if ``reader``, for which the loss runs in Python, would get another loss."""
+        """Warns if the cached trace is stale; ``reader`` names what will retrace the loss."""
         with allow_missing_rules():
             is_outdated = self._trace.is_outdated()
         if is_outdated:
@@ -135,15 +141,21 @@ class ModelLoss:
             )
 
     def apply_rewrite(self, rewrite: Callable[[Any], Any]) -> PureLoss:
-        """Applies a rewrite that takes the first argument for the weights, to a teacher too."""
+        """Applies a rewrite that treats a function's first argument as the weights.
+
+        If the loss takes ``ema_model``, the averaged weights are moved into that argument too, so
+        that both models are rewritten.
+        """
         if not self.call.takes_average:
             return rewrite(self)
 
-        def of_both(weights: tuple[PyTree, PyTree], model_state: PyTree, *others: Any) -> Any:
+        def loss_with_average(
+            weights: tuple[PyTree, PyTree], model_state: PyTree, *others: Any
+        ) -> Any:
             params, average = weights
             return self(params, model_state | {"average": average}, *others)
 
-        function = rewrite(of_both)
+        function = rewrite(loss_with_average)
 
         def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> Any:
             others = {name: x for name, x in model_state.items() if name != "average"}
@@ -152,18 +164,21 @@ class ModelLoss:
         return loss
 
     def check_resumable(self, saved: Collection[str]) -> None:
-        """Raises ``ValueError`` if a checkpoint with these leaves differs in having ``step``."""
+        """Raises ``ValueError`` if the loss has gained or lost ``step`` since a checkpoint.
+
+        ``saved`` holds the paths of the checkpoint's leaves, and is empty for a new run.
+        """
         had_step = f"model_state/{STEP}" in saved
-        # A step without any model state just leaves the saved one out.
+        # A step without any model state ignores the saved model state.
         if saved and had_step != self.call.takes_step and (self._is_dict or self.stores_state):
             raise ValueError(
-                f"Trainer: this run has begun {'with' if had_step else 'without'} the argument "
-                "step of loss_fn, and can only go on so. To change that, start a new run from its "
-                "weights in another folder."
+                f"Trainer: this run was started {'with' if had_step else 'without'} the argument "
+                "step of loss_fn, and must resume that way. To change that, start a new run from "
+                "its weights in another folder."
             )
 
     def initial_state(self, params: PyTree, state: PyTree) -> PyTree:
-        """The ``model_state`` with which training starts."""
+        """Returns the ``model_state`` with which training starts."""
         state = self._cast_to_stored_dtypes(state)
         if not self._is_dict:
             return state if self.stores_state else ()
@@ -171,21 +186,21 @@ class ModelLoss:
         return entries | ({STEP: jnp.zeros((), jnp.int32)} if self.call.takes_step else {})
 
     def get_step(self, model_state: PyTree) -> jax.Array | None:
-        """The step's number, if the loss takes it."""
+        """Returns the stored step number, or None if the loss does not take it."""
         return model_state[STEP] if self.call.takes_step else None
 
     def unwrap_state(self, model_state: PyTree, key: jax.Array | None = None) -> PyTree:
-        """The part of ``model_state`` that belongs to the model; or new random streams."""
+        """Extracts the model's state; if none is stored, derives random streams from ``key``."""
         if not self.stores_state:
             return _make_rng_streams(self._shapes, key)
         return model_state["model"] if self._is_dict else model_state
 
     def model(self, params: PyTree, model_state: PyTree) -> Any:
-        """The user's model with these arrays."""
+        """Builds the user's model from these arrays."""
         return self.structure.merge(params, self.unwrap_state(model_state))
 
     def evaluation_weights(self, params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
-        """The parameters and the state that are evaluated and exported: the averages, if any."""
+        """Returns the ``(params, state)`` to evaluate and export: the moving average, if any."""
         if self.average is None:
             return params, self.unwrap_state(model_state)
         return self.average.current_average(params, model_state)
@@ -199,7 +214,7 @@ class ModelLoss:
 
 
 def apply_precision(function: Function, precision: Precision | None) -> Function:
-    """A function of the parameters, with the precision that the user has asked for."""
+    """Applies mixed precision to a function of the parameters, unless ``precision`` is None."""
     return function if precision is None else mixed_precision(function, precision)
 
 
@@ -208,13 +223,13 @@ def _is_random_stream(x: Any) -> bool:
 
 
 def _make_rng_streams(shapes: PyTree, key: jax.Array | None) -> PyTree:
-    """Keys that follow from ``key``, and counters of 0, for the shapes of NNX's random streams."""
+    """Creates NNX random streams of these shapes, with keys from ``key`` and zero counts."""
 
-    def new(number: int, x: jax.ShapeDtypeStruct) -> jax.Array:
+    def make_leaf(index: int, x: jax.ShapeDtypeStruct) -> jax.Array:
         if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
             return jnp.zeros(x.shape, x.dtype)
-        own = jax.random.fold_in(jax.random.key(0) if key is None else key, number)
-        return jax.random.split(own, x.shape)
+        leaf_key = jax.random.fold_in(jax.random.key(0) if key is None else key, index)
+        return jax.random.split(leaf_key, x.shape)
 
     leaves, structure = jax.tree.flatten(shapes)
-    return jax.tree.unflatten(structure, [new(number, x) for number, x in enumerate(leaves)])
+    return jax.tree.unflatten(structure, [make_leaf(index, x) for index, x in enumerate(leaves)])

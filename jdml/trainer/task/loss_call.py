@@ -1,4 +1,9 @@
-"""Calls the user's loss with the arguments that it asks for, and checks what it returns."""
+"""Calls the user's loss with the arguments that it asks for, and checks what it returns.
+
+Besides ``(model, batch)``, a loss may take a random key, a training flag, ``step`` and
+``ema_model``. ``LossCall`` detects these from the signature, so that the rest of the Trainer can
+call every loss in the same way.
+"""
 
 import contextlib
 import functools
@@ -15,20 +20,20 @@ from jdml.train.step.validate import check_loss
 from jdml.trainer.task.model_structure import ModelStructure
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
-"""The usual names of a loss's argument for the mode, with its value in training."""
+"""The recognized names of the train/eval flag, each with its value during training."""
 
 _KEY_NAMES = ("key", "rng")
 
 _EXTRAS = {"step": "the step's number", "ema_model": "the moving average"}
-"""What a required argument of each name gets."""
+"""Arguments that are supplied only if they have no default, with descriptions for messages."""
 
 
 class LossExtras(NamedTuple):
-    """The arrays for a loss's ``step`` and ``ema_model``; None will do for one that it lacks.
+    """The arrays for a loss's ``step`` and ``ema_model``; each may be None if it is not needed.
 
     Attributes:
-      step: The number of steps that the model has behind it.
-      average: The parameters and the state of the moving average.
+      step: The number of completed steps.
+      average: The ``(params, state)`` of the moving average.
     """
 
     step: jax.Array | None
@@ -36,7 +41,7 @@ class LossExtras(NamedTuple):
 
 
 class LossResults(NamedTuple):
-    """What a loss has returned; ``model`` is its third result, or None."""
+    """The results of the user's loss; ``model`` is its optional third result, or None."""
 
     loss: Any
     metrics: dict[str, Any]
@@ -48,10 +53,10 @@ class LossCall:
 
     Attributes:
       takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
-      lines: Sentences on the arguments that look like one of these, and get no value.
+      messages: Notes on arguments that the user might expect to be supplied, but that are not.
 
     Raises:
-      ValueError: ``loss_fn`` is no function, or needs other arguments.
+      ValueError: ``loss_fn`` is not callable, or needs other arguments.
     """
 
     def __init__(self, loss_fn: Any, structure: ModelStructure) -> None:
@@ -62,20 +67,20 @@ class LossCall:
             )
         self._loss_fn, self.structure = loss_fn, structure
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
-        further = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
-        self._modes = [x.name for x in further if x.name in _MODES]
+        parameters = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
+        self._modes = [x.name for x in parameters if x.name in _MODES]
         self._positional_key = (
-            further[0].name if further and _takes_key_by_position(further[0]) else None
+            parameters[0].name if parameters and _takes_key_by_position(parameters[0]) else None
         )
         self._keyword_keys = (
-            [] if self._positional_key else [x.name for x in further if x.name in _KEY_NAMES]
+            [] if self._positional_key else [x.name for x in parameters if x.name in _KEY_NAMES]
         )
-        required = [x.name for x in further if x.name in _EXTRAS and x.default is x.empty]
+        required = [x.name for x in parameters if x.name in _EXTRAS and x.default is x.empty]
         self.takes_step, self.takes_average = "step" in required, "ema_model" in required
-        self.messages = _describe_unused_arguments(further, bound)
-        more, named = self._arguments(None, True)
+        self.messages = _describe_unused_arguments(parameters, bound)
+        args, kwargs = self._arguments(None, True)
         try:
-            signature.bind(None, None, *more, **bound, **named, **dict.fromkeys(required))
+            signature.bind(None, None, *args, **bound, **kwargs, **dict.fromkeys(required))
         except TypeError as error:
             raise ValueError(
                 "Trainer: loss_fn must take (model, batch), and may take key, training, step and "
@@ -85,25 +90,28 @@ class LossCall:
     def __call__(
         self, model: Any, batch: PyTree, key: jax.Array, extras: LossExtras, training: bool
     ) -> LossResults:
-        more, named = self._arguments(key, training)
+        args, kwargs = self._arguments(key, training)
         if self.takes_step:
-            named["step"] = extras.step
+            kwargs["step"] = extras.step
         if self.takes_average:
             assert extras.average is not None
-            # A model of its own, which nobody reads afterwards, so its writes are dropped.
-            # With the student's random streams, it would also have the student's dropout masks.
-            # NNX folds in the count of a stream's draws, which stays below this number.
+            # The teacher is a separate model whose state updates are discarded. Its random keys are
+            # changed so that its dropout masks differ from the student's. NNX folds a draw count
+            # into each key, so the constant is larger than any such count.
             params, state = jax.lax.stop_gradient(extras.average)
             teacher = self.structure.merge(params, fold_into_keys(2**31 - 1, state))
-            named["ema_model"] = teacher if training else self.structure.in_evaluation_mode(teacher)
+            kwargs["ema_model"] = (
+                teacher if training else self.structure.in_evaluation_mode(teacher)
+            )
         try:
             with allow_missing_rules():
-                results = self._loss_fn(model, batch, *more, **named)
+                results = self._loss_fn(model, batch, *args, **kwargs)
         except Exception as error:
             if self._positional_key not in (None, *_KEY_NAMES):
                 error.add_note(
-                    f"The Trainer called loss_fn(model, batch, key), so its argument {self._positional_key} "
-                    "is a random key. All arrays of a batch come in the second argument."
+                    "The Trainer called loss_fn(model, batch, key), so its argument "
+                    f"{self._positional_key} is a random key. All arrays of a batch come in the "
+                    "second argument."
                 )
             if self.takes_step and isinstance(error, jax.errors.ConcretizationTypeError):
                 error.add_note(
@@ -119,6 +127,7 @@ class LossCall:
         return _parse_results(results)
 
     def _arguments(self, key: Any, training: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Returns the ``(args, kwargs)`` that pass the random key and the training flag."""
         modes = {name: _MODES[name] == training for name in self._modes}
         return (key,) if self._positional_key else (), modes | dict.fromkeys(
             self._keyword_keys, key
@@ -126,18 +135,21 @@ class LossCall:
 
 
 def allow_missing_rules() -> contextlib.AbstractContextManager[None]:
-    """Lets a model that calls ``constrain`` run without rules, like any other model."""
+    """Returns a context in which ``constrain`` does nothing if no sharding rules are active."""
     return no_mesh() if current_param_rules() is None else contextlib.nullcontext()
 
 
 def _takes_key_by_position(third: inspect.Parameter) -> bool:
-    """An argument with a default, such as ``smoothing=0.1``, is the key only by its name."""
+    """Checks whether the third parameter is required and positional, and so receives the key.
+
+    A parameter with a default, such as ``smoothing=0.1``, gets the key only if its name says so.
+    """
     is_positional = third.kind in (third.POSITIONAL_ONLY, third.POSITIONAL_OR_KEYWORD)
     return is_positional and third.default is third.empty and third.name not in (*_MODES, *_EXTRAS)
 
 
 def _bound_keywords(function: Any) -> dict[str, Any]:
-    """What ``functools.partial`` has bound, also inside wrappers such as ``jax.jit``."""
+    """Returns the keywords bound by ``functools.partial``, even in wrappers like ``jax.jit``."""
     if isinstance(function, functools.partial):
         return _bound_keywords(function.func) | function.keywords
     return _bound_keywords(function.__wrapped__) if hasattr(function, "__wrapped__") else {}
@@ -170,6 +182,7 @@ def _describe_unused_arguments(
 
 
 def _parse_results(results: Any) -> LossResults:
+    """Validates and normalizes ``loss``, ``(loss, metrics)`` or ``(loss, metrics, model)``."""
     match results:
         case tuple((loss, metrics, returned)):
             pass

@@ -1,4 +1,10 @@
-"""Makes a ``Task`` of the user's model, loss and optimizer, which it checks by tracing them."""
+"""Builds a ``Task`` by tracing the user's model, loss and optimizer.
+
+A task is the user's program as pure functions and shapes. Tracing validates the program, and shows
+which parameters are trained, which state the loss updates, and whether the Optax chain communicates
+between workers (the positions on the ``data`` axis). The Trainer's constructor calls
+:func:`make_task`; the other public functions adapt or describe an existing task.
+"""
 
 import dataclasses
 from collections.abc import Callable, Collection
@@ -40,7 +46,7 @@ def make_task(
     reader: BatchReader,
     options: TrainerOptions,
 ) -> Task:
-    """The task of a new run; the arguments are those of ``Trainer``.
+    """Returns the task for a new run, given the arguments of ``Trainer``.
 
     Raises:
       ValueError: the loss or the optimizer does not work with this model.
@@ -63,7 +69,7 @@ def retrace_task(
     options: TrainerOptions,
     old: Task,
 ) -> Task:
-    """Like :func:`make_task`, for the model of an earlier task whose loss has changed."""
+    """Returns a new task for the model of ``old``, after its loss has changed."""
     shapes = old.params, old.initial_state
     task = _trace_task(old.model_loss.structure, shapes, loss_fn, optimizer, reader, options)
     task.effects.warn()
@@ -87,8 +93,8 @@ def _trace_task(
     frozen, optimized = _leaf_paths(params) - _leaf_paths(unfrozen), filter_trainable(unfrozen)
 
     paths = options.optimizer_paths
-    kinds: list[PathStyle] = ["full", "short"] if paths == "auto" else [paths]
-    chain = find_optimizer_call(optimizer, structure, optimized, kinds)
+    path_styles: list[PathStyle] = ["full", "short"] if paths == "auto" else [paths]
+    chain = find_optimizer_call(optimizer, structure, optimized, path_styles)
     if options.precision == "float16":
         chain = chain.with_loss_scale()
 
@@ -97,9 +103,9 @@ def _trace_task(
 
     with explain_axis_errors(WORKERS if chain.has_workers else ()):
         if chain.has_workers:
-            effects, own_losses = _find_worker_effects(effects_with, options)
+            effects, per_worker_reason = _find_worker_effects(effects_with, options)
         else:
-            effects, own_losses = effects_with([]), None
+            effects, per_worker_reason = effects_with([]), None
     loss = _make_model_loss(call, params, optimized, effects, options, TrainerBehavior.latest())
     return Task(
         **_derive_task_fields(loss, params, state, frozen, chain, options),
@@ -109,7 +115,7 @@ def _trace_task(
         optimized=optimized,
         effects=effects,
         has_workers=chain.has_workers,
-        per_worker_reason=own_losses,
+        per_worker_reason=per_worker_reason,
         scales_loss=has_loss_scale(chain.tx),
         is_batch_placed=reader.is_placed,
         custom_pipeline=loss_fn if isinstance(loss_fn, Pipeline) else None,
@@ -119,13 +125,15 @@ def _trace_task(
 def _find_worker_effects(
     effects_with: Callable[[list[str]], LossEffects], options: TrainerOptions
 ) -> tuple[LossEffects, PerWorkerLossReason | None]:
-    """The loss's effects, and the reason for own losses that the options or the loss give.
+    """Returns the loss's effects, and the reason for per-worker losses, if one is known yet.
 
-    Whether the workers' weights differ shows only in the step; ``choose_layout`` asks that.
+    ``effects_with(axes)`` traces the loss with those axis names bound. Differing weights are
+    another reason, but only the built step reveals them, so ``choose_layout`` checks that later.
     """
     if (reason := find_per_worker_reason(options)) is not None:
         return effects_with([WORKERS]), reason
-    # A trace with the axis would not show that the loss reads its size.
+    # Trace without the worker axis first. With the axis bound, a loss that only reads the axis size
+    # would leave no sign of that in its jaxpr.
     try:
         return effects_with([]), None
     except Exception as error:  # Flax may wrap JAX's error in one of its own
@@ -150,7 +158,7 @@ def with_behavior(
         optimized = _freeze_all_but(params, _leaf_paths(optimized) - new_adapters).trained(params)
         chain = dataclasses.replace(chain, full_paths_jaxpr=None)
     if not behavior.keeps_model_writes:
-        remedy = "a run of 0.4 goes on as it began. Start a new run in another folder"
+        remedy = "a run of 0.4 keeps its original behavior. Start a new run in another folder"
         _warn_of_dropped_writes((*task.effects.written, *task.effects.widened), remedy)
         effects = dataclasses.replace(
             task.effects, state=task.initial_state, written=(), statistics=()
@@ -172,14 +180,14 @@ def with_behavior(
 
 
 def with_optimizer_paths(task: Task, num_workers: int) -> Task:
-    """The task whose chain gets the paths that its masks are written for.
+    """Returns the task with the style of parameter paths that the optimizer's masks expect.
 
     This needs the mesh, because some chains can be traced only for their number of workers.
     """
     if task.options.optimizer_paths != "auto":
         return task
-    first = task.masks.used
-    masks = choose_paths(first, task.optimized, num_workers if task.has_workers else None)
+    call = task.masks.used
+    masks = choose_paths(call, task.optimized, num_workers if task.has_workers else None)
     masks = masks if task.behavior.short_optimizer_paths else masks.with_full_paths()
     masks.warn()
     optimizer = masks.used.for_step(task.frozen & _leaf_paths(task.trained))
@@ -187,7 +195,10 @@ def with_optimizer_paths(task: Task, num_workers: int) -> Task:
 
 
 def find_unsaved_adapters(task: Task, saved: Collection[str]) -> frozenset[str]:
-    """The trained adapters that a checkpoint with these leaves lacks, if it has others."""
+    """Returns the paths of trained LoRA weights that are missing from the ``saved`` leaf paths.
+
+    The result is empty if the checkpoint has none of the adapters.
+    """
     adapters = frozenset(path for path in _leaf_paths(task.optimized) if "/lora/" in path)
     lacking = frozenset(path for path in adapters if f"params/{path}" not in saved)
     return lacking if lacking < adapters else frozenset()
@@ -224,9 +235,9 @@ def _derive_task_fields(
     chain: OptimizerCall,
     options: TrainerOptions,
 ) -> dict[str, Any]:
-    """The fields of a task that depend on the loss's rules and on the frozen parameters."""
-    # Frozen parameters are no part of the training state, so one that the loss changes is only
-    # hidden from the optimizer.
+    """Returns the ``Task`` fields that depend on the pure loss and on the frozen parameters."""
+    # Frozen parameters are normally left out of the training state. A frozen parameter that the
+    # loss overwrites must stay in it, and is only hidden from the optimizer.
     constant = frozen.difference(loss.written)
     return {
         "model_loss": loss,
@@ -241,15 +252,15 @@ def _derive_task_fields(
 
 
 def describe_loss(task: Task) -> list[str]:
-    """What a user might not expect of the loss."""
+    """Returns messages on behavior of the loss that might surprise the user."""
     loss, effects = task.model_loss, task.effects
     lines = list(loss.call.messages)
     if loss.state_paths and not (effects.changed or get_fp8_scales(task.initial_state)):
         lines.append(f"{abridged(loss.state_paths, 3)}: neither trained nor changed by the loss")
     if effects.count_metrics:
         lines.append(
-            f"{abridged(effects.count_metrics, 3)}: metrics are averaged over batches and workers, not "
-            "summed; divide a count by the batch's rows to get its share of all rows"
+            f"{abridged(effects.count_metrics, 3)}: metrics are averaged over batches and workers, "
+            "not summed; divide a count by the batch size to get its share of all examples"
         )
     if loss.structure.adapters and not task.frozen:
         lines.append("all weights are trained; for adapters alone, pass frozen=all_but('lora')")
@@ -276,6 +287,6 @@ def _leaf_paths(tree: PyTree) -> frozenset[str]:
 
 
 def _freeze_all_but(tree: PyTree, paths: Collection[str]) -> FrozenSplit:
-    """The split that calls all other leaves frozen."""
+    """Returns a split of ``tree`` that marks every leaf outside ``paths`` as frozen."""
     is_other = tuple(path not in paths for path, _ in leaves_with_paths(tree))
     return FrozenSplit(jax.tree.structure(tree), is_other)

@@ -1,7 +1,12 @@
-"""Chooses the paths that the optimizer's masks and labels see.
+"""Detects which style of parameter paths an optimizer's masks and labels expect.
 
-A chain that reads paths is traced with the short and with the full ones. If its updates differ, it
-is traced again with all names replaced, which shows in which kind of paths it finds a name.
+A Linen weight has the *full* path ``params/dense/bias`` in the model, but an ordinary training loop
+shows the optimizer the *short* path ``dense/bias``. A mask that is written for one style may
+silently select the wrong weights in the other.
+
+For ``optimizer_paths="auto"``, the Optax chain is traced with both styles. If the updates differ,
+each style is traced again with meaningless key names. The masks are written for the style whose
+updates then change.
 """
 
 import dataclasses
@@ -21,13 +26,14 @@ from jdml.trainer.task.optimizer import OptimizerCall, raise_optimizer_error
 
 
 class MaskChoice(NamedTuple):
-    """The way in which a chain is called.
+    """The chosen path style of the optimizer.
 
     Attributes:
-      used: The way of the step.
-      plain: That of the framework's own loop, unless the masks are known to be for other paths.
-      differing: The weights whose updates depend on the paths, if the chain takes both kinds.
-      examples: The short and the full path of the first of them.
+      used: The optimizer call that the training step makes.
+      reference: The call that ``Trainer.verify`` compares against. It acts like the framework's
+        ordinary loop, unless the masks are known to expect other paths.
+      differing: The weights whose updates depend on the style, if the chain accepts both styles.
+      examples: The short and the full path of the first differing weight.
     """
 
     used: OptimizerCall
@@ -37,17 +43,17 @@ class MaskChoice(NamedTuple):
 
     @property
     def depends_on_short_paths(self) -> bool:
-        """Whether 0.4, which always gave the full paths, has trained otherwise."""
+        """Whether short paths are used, and full paths (as in jdml 0.4) would train differently."""
         return bool(self.differing) and self.used.paths == "short"
 
     def with_full_paths(self) -> "MaskChoice":
-        """The same with the full paths, if the chain takes them."""
+        """Returns this choice with full paths, if the chain accepts them."""
         full = dataclasses.replace(self.used, paths="full")
         return self._replace(used=full) if self.depends_on_short_paths else self
 
     @property
     def messages(self) -> list[str]:
-        """Says which paths were chosen, if it matters."""
+        """A message that names the chosen style, if the style affects training."""
         if not self.differing:
             return []
         example = self.examples[self.used.paths == "full"]
@@ -65,55 +71,63 @@ class MaskChoice(NamedTuple):
 
 
 def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None) -> MaskChoice:
-    """Compares both kinds of paths for a result of ``find_call``.
+    """Traces the optimizer with both path styles, and chooses one.
+
+    Args:
+      first: The first working call that ``find_optimizer_call`` found.
+      trained: The shapes of the parameters that the optimizer updates.
+      num_workers: The size of the worker axis, or None if the chain does not communicate.
 
     Raises:
-      ValueError: a chain with workers fails for both.
+      ValueError: a chain with workers fails for both styles.
     """
     short, full = (dataclasses.replace(first, paths=x) for x in ("short", "full"))
     if first.ignores_paths:
         return MaskChoice(full, full)
     expressions, errors = ValueNumbering(), []
 
-    def updates(seen: PyTree) -> list[int] | None:
+    def trace_updates(params: PyTree) -> list[int] | None:
+        """Returns an id per update (equal for equal computations), or None if tracing fails."""
         try:
             with explain_chain_errors(WORKERS, trained):
-                return expressions.number_results(first.trace(seen, num_workers))
+                return expressions.number_results(first.trace(params, num_workers))
         except Exception as error:  # a mask that gets another tree may fail in any way
             errors.append(error)
             return None
 
     trees = short.optimizer_view(trained), trained
-    known = first.full_paths_jaxpr
-    of_full = updates(trained) if known is None else expressions.number_results(known)
-    of_short = of_full if trees[0] is trained else updates(trees[0])
-    if of_short is None and of_full is None:
-        if isinstance(errors[0], ValueError):  # jdml's methods say what is wrong
+    full_jaxpr = first.full_paths_jaxpr
+    full_ids = (
+        trace_updates(trained) if full_jaxpr is None else expressions.number_results(full_jaxpr)
+    )
+    short_ids = full_ids if trees[0] is trained else trace_updates(trees[0])
+    if short_ids is None and full_ids is None:
+        if isinstance(errors[0], ValueError):  # jdml's methods raise clear errors already.
             raise errors[0]
         raise_optimizer_error(first, errors[0], trained)
-    if of_short is None or of_short == of_full:
+    if short_ids is None or short_ids == full_ids:
         return MaskChoice(full, full)
-    if of_full is None:
+    if full_ids is None:
         return MaskChoice(short, short)
-    numbers = [i for i, (a, b) in enumerate(zip(of_short, of_full, strict=True)) if a != b]
+    differing = [i for i, (a, b) in enumerate(zip(short_ids, full_ids, strict=True)) if a != b]
     paths = [path for path, _ in leaves_with_paths(trained)]
-    keys = (jax.tree.leaves_with_path(tree)[numbers[0]][0] for tree in trees)
+    keys = (jax.tree.leaves_with_path(tree)[differing[0]][0] for tree in trees)
     examples = tuple(jax.tree_util.keystr(x, simple=True, separator="/") for x in keys)
     reads_short, reads_full = (
-        updates(_anonymize_keys(tree)) != found
-        for tree, found in zip(trees, (of_short, of_full), strict=True)
+        trace_updates(_anonymize_keys(tree)) != ids
+        for tree, ids in zip(trees, (short_ids, full_ids), strict=True)
     )
-    # In doubt, the step keeps the full paths, for which released programs were written.
+    # If the result is ambiguous, use full paths, which programs for earlier releases expect.
     used = short if reads_short and not reads_full else full
     plain = full if reads_full and not reads_short else short
-    return MaskChoice(used, plain, tuple(paths[i] for i in numbers), examples)
+    return MaskChoice(used, plain, tuple(paths[i] for i in differing), examples)
 
 
 def _anonymize_keys(tree: PyTree) -> PyTree:
-    """The same leaves in the same order, under names that no mask looks for."""
+    """Returns the same leaves in the same order, under keys that no mask will match."""
     if jax.tree_util.all_leaves([tree]) or isinstance(tree, nnx.Variable):
         return tree
     children = jax.tree.leaves(tree, is_leaf=lambda x: x is not tree)
-    # Unicode's private characters, because a mask may also look for digits.
+    # Use Unicode private-use characters, because a mask may also match digits.
     renamed = {chr(0xF0000 + i): _anonymize_keys(x) for i, x in enumerate(children)}
     return nnx.State(renamed) if isinstance(tree, nnx.State) else renamed

@@ -21,12 +21,13 @@ from jdml.sharding.paths import holds_modules, path_str
 
 
 class ModelStructure(abc.ABC):
-    """What a model is apart from its arrays.
+    """The static part of a model (everything but its arrays), like NNX's ``GraphDef``.
+
+    It lets the rest of the Trainer work on pytrees of arrays, whatever the user's framework.
 
     Attributes:
-      shared: The paths of each module or variable that the model has in several places. Its arrays
-        go by the first of them.
-      adapters: The ``rank`` and ``alpha`` of each layer that has an adapter of ``add_lora``.
+      shared: All paths of each tied module or variable. Its arrays are stored under the first.
+      adapters: The ``rank`` and ``alpha`` of each layer that has an adapter from ``add_lora``.
     """
 
     shared: Sequence[Sequence[str]] = ()
@@ -34,28 +35,35 @@ class ModelStructure(abc.ABC):
 
     @abc.abstractmethod
     def merge(self, params: PyTree, state: PyTree) -> Any:
-        """A new model of the user's class with these arrays."""
+        """Builds a new model of the user's class from these arrays."""
 
     def in_evaluation_mode(self, model: Any) -> Any:
-        """A result of :meth:`merge` without dropout, and with its running statistics."""
+        """Returns a merged model with dropout turned off and running statistics in use."""
         return model
 
     @abc.abstractmethod
     def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
-        """The key below which it lies, or None, and the tree that a plain loop's optimizer gets."""
+        """Returns ``(root_key, tree)``, where ``tree`` is what this framework's optimizers see.
+
+        For Linen, that is ``params["params"]``. ``root_key`` is the stripped pytree key, or None.
+        """
 
 
 def split_model(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
-    """``(form, parameters, state)``; both trees hold only arrays or their shapes."""
+    """Returns ``(structure, params, state)``; both trees hold only arrays or their shapes."""
     if holds_modules(model):
         graphdef, *states = nnx.split(model, nnx.Param, ...)
         params, state = jax.tree.map(_number_as_array, states)
         shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
         return _NnxStructure(graphdef, shared, _find_adapters(model)), params, state
     if isinstance(model, Mapping) and "params" in model:
-        form, params, _ = _split_tree({"params": model["params"]})
+        structure, params, _ = _split_tree({"params": model["params"]})
         state = {name: x for name, x in model.items() if name != "params"}
-        return _LinenStructure(type(model), form), params, jax.tree.map(_number_as_array, state)
+        return (
+            _LinenStructure(type(model), structure),
+            params,
+            jax.tree.map(_number_as_array, state),
+        )
     return _split_tree(model)
 
 
@@ -101,7 +109,7 @@ class _LinenStructure(ModelStructure):
 
 
 class _PytreeStructure(ModelStructure):
-    """``roles`` says of each leaf whether it is a parameter, state, or one of the ``constants``."""
+    """A pytree or Equinox model. ``roles`` labels each leaf "params", "state" or "constant"."""
 
     def __init__(self, structure: Any, roles: list[str], constants: list[Any]) -> None:
         self._structure = structure
@@ -117,10 +125,10 @@ class _PytreeStructure(ModelStructure):
         return self._structure.unflatten(next(leaves[role]) for role in self._roles)
 
     def in_evaluation_mode(self, model: Any) -> Any:
-        def switched(node: Any) -> Any:
+        def to_inference_mode(node: Any) -> Any:
             return _equinox().nn.inference_mode(node) if _is_equinox_module(node) else node
 
-        return jax.tree.map(switched, model, is_leaf=_is_equinox_module)
+        return jax.tree.map(to_inference_mode, model, is_leaf=_is_equinox_module)
 
     def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
         match params:
@@ -130,7 +138,7 @@ class _PytreeStructure(ModelStructure):
 
 
 def _split_tree(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
-    def roles_of(path: Any, node: Any) -> list[str]:
+    def get_roles(path: Any, node: Any) -> list[str]:
         if _is_equinox_state(node):
             return ["state"] * len(jax.tree.leaves(node))
         if not is_array(node) and hasattr(node, "shape"):
@@ -143,19 +151,19 @@ def _split_tree(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
     # A Python float is trained, except in an Equinox module, where it is a setting.
     model = jax.tree.map(_float_as_array, model, is_leaf=_is_equinox_module)
     nodes = jax.tree_util.tree_leaves_with_path(model, is_leaf=_is_equinox_state)
-    roles = [role for path, node in nodes for role in roles_of(path, node)]
+    roles = [role for path, node in nodes for role in get_roles(path, node)]
     leaves, structure = jax.tree.flatten(model)
 
-    def only(kept: str) -> PyTree:
+    def select(wanted: str) -> PyTree:
         pairs = zip(leaves, roles, strict=True)
-        return jax.tree.unflatten(structure, [x if role == kept else None for x, role in pairs])
+        return jax.tree.unflatten(structure, [x if role == wanted else None for x, role in pairs])
 
     constants = [x for x, role in zip(leaves, roles, strict=True) if role == "constant"]
-    return _PytreeStructure(structure, roles, constants), only("params"), only("state")
+    return _PytreeStructure(structure, roles, constants), select("params"), select("state")
 
 
 def is_array(x: Any) -> bool:
-    """Whether this is an array of JAX or NumPy, or the shape of one."""
+    """Checks whether ``x`` is a JAX or NumPy array, or a ``ShapeDtypeStruct``."""
     return isinstance(x, jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct)
 
 
@@ -168,7 +176,7 @@ def _float_as_array(x: Any) -> Any:
 
 
 def _equinox() -> Any:
-    """The package, if the program has imported it; jdml does not depend on it."""
+    """Returns the ``equinox`` module if it is imported, or None; jdml does not depend on it."""
     return sys.modules.get("equinox")
 
 

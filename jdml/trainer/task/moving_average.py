@@ -1,12 +1,16 @@
-"""An exponential moving average of the trained parameters and their statistics.
+"""An exponential moving average of the trained parameters and their batch statistics.
 
-``a_t = d_t · a_(t-1) + (1 - d_t) · p_t``, with ``a_0 = p_0`` and ``d_t = min(decay, (1 + t) / (10 +
-t))``. This warm-up is that of TensorFlow's ``ExponentialMovingAverage``. Without it, a decay of
-0.999 keeps 37 % of the random first weights after 1,000 steps.
+For parameters ``p_t`` after step t, the average for ``Trainer(ema=decay)`` is::
 
-The average is part of the model's state, so it is sharded like the parameters, saved, and kept with
-the best model. A step updates it first. The state after step t therefore holds ``a_(t-1)``, and
-:meth:`MovingAverage.current` adds the last term.
+    a_0 = p_0
+    a_t = d_t · a_(t-1) + (1 - d_t) · p_t,   d_t = min(decay, (1 + t) / (10 + t))
+
+The warm-up of ``d_t`` follows TensorFlow's ``ExponentialMovingAverage``. Without it, a decay of
+0.999 retains 37 % of the random initial weights after 1,000 steps.
+
+The average is stored in ``model_state``, so it is sharded like the parameters, checkpointed, and
+saved with the best model. Each step updates it before the parameters. The state after step t
+therefore holds ``a_(t-1)``, and :meth:`MovingAverage.current_average` applies the last update.
 """
 
 import dataclasses
@@ -21,12 +25,15 @@ from jdml.train.step.frozen import FrozenSplit
 
 @dataclasses.dataclass(frozen=True)
 class MovingAverage:
-    """Keeps the entries of a ``model_state`` beside ``"model"``, which is the model's own state.
+    """Pure functions that maintain the average inside a ``model_state`` dict.
+
+    The dict's keys are ``"model"`` (the model's own state), ``"average"`` (averaged parameters),
+    ``"statistics"`` (averaged state) and, with warm-up, ``"steps"``.
 
     Attributes:
-      decay: The share of the old average in each step.
-      of_params, of_state: The leaves that they call frozen are not averaged.
-      warms_up: Whether the decay starts small; if not, no steps are counted.
+      decay: The weight of the old average in each update.
+      params_split, state_split: Select the leaves to average; leaves marked frozen are skipped.
+      warms_up: Whether the decay starts small.
     """
 
     decay: float
@@ -35,53 +42,53 @@ class MovingAverage:
     warms_up: bool
 
     def init(self, params: PyTree, state: PyTree) -> dict[str, PyTree]:
-        """The averages are in float32 at least, because smaller steps would be rounded away."""
+        """Returns the initial dict, with averages in at least float32 so small updates survive."""
 
-        def widened(x: jax.Array) -> jax.Array:
+        def upcast(x: jax.Array) -> jax.Array:
             return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
         steps = {"steps": jnp.zeros((), jnp.int32)} if self.warms_up else {}
         return {
             "model": state,
-            **jax.tree.map(widened, self._select_averaged(params, state)),
+            **jax.tree.map(upcast, self._select_averaged(params, state)),
             **steps,
         }
 
     def update(self, params: PyTree, model_state: dict[str, PyTree]) -> dict[str, PyTree]:
-        """The state with the term of these parameters added."""
+        """Returns ``model_state`` with the averages moved towards the current values."""
         rate: Any = 1 - self.decay
         new = dict(model_state)
         if self.warms_up:
             rate = jnp.maximum(rate, 9 / (10 + model_state["steps"].astype(jnp.float32)))
             new["steps"] = model_state["steps"] + 1
 
-        def moved(average: jax.Array, x: jax.Array) -> jax.Array:
+        def interpolate(average: jax.Array, x: jax.Array) -> jax.Array:
             x, step = x.astype(average.dtype), jnp.asarray(rate, average.dtype)
             # A running minimum may start at infinity.
             return jnp.where(jnp.isinf(average), x, average + step * (x - average))
 
-        for name, terms in self._select_averaged(params, model_state["model"]).items():
-            new[name] = jax.tree.map(moved, model_state[name], terms)
+        for name, values in self._select_averaged(params, model_state["model"]).items():
+            new[name] = jax.tree.map(interpolate, model_state[name], values)
         return new
 
     def current_average(
         self, params: PyTree, model_state: dict[str, PyTree]
     ) -> tuple[PyTree, PyTree]:
-        """The model's parameters and state, with averages in place of the averaged leaves."""
+        """Applies the pending update, and returns the averaged ``(params, state)`` of the model."""
         return self.stored_average(params, self.update(params, model_state))
 
     def stored_average(
         self, params: PyTree, model_state: dict[str, PyTree]
     ) -> tuple[PyTree, PyTree]:
-        """Like :meth:`current`, for a state that has the last term already, as inside a step."""
+        """Returns the averaged ``(params, state)`` without updating, for use inside a step."""
 
-        def replaced(tree: PyTree, split: FrozenSplit, averages: PyTree) -> PyTree:
+        def substitute(tree: PyTree, split: FrozenSplit, averages: PyTree) -> PyTree:
             cast = jax.tree.map(lambda a, x: a.astype(x.dtype), averages, split.trained(tree))
             return split.join(cast, split.frozen(tree))
 
         return (
-            replaced(params, self.params_split, model_state["average"]),
-            replaced(model_state["model"], self.state_split, model_state["statistics"]),
+            substitute(params, self.params_split, model_state["average"]),
+            substitute(model_state["model"], self.state_split, model_state["statistics"]),
         )
 
     def _select_averaged(self, params: PyTree, state: PyTree) -> dict[str, PyTree]:

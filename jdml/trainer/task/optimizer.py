@@ -1,7 +1,10 @@
-"""The user's Optax chain: which tree it gets, which further arguments, and whether it can work.
+"""Finds out how to call the user's Optax chain, and adapts it to the training step.
 
-A weight has a *full* path in the model, and a *short* one in the tree that the usual loop of its
-framework gives to the optimizer (``ModelForm.shortened``). Masks may be written for either.
+Chains differ in the keywords that ``update`` accepts: ``value`` is the loss, and ``wire`` holds the
+random key and sharding information for communication between workers. They also differ in the
+parameter tree that their masks expect. A weight has a *full* path in the model, such as
+``params/dense/bias``, and a *short* path in the tree that its framework's usual loop passes to the
+optimizer, such as ``dense/bias``. :func:`find_optimizer_call` tries the combinations by tracing.
 """
 
 import dataclasses
@@ -30,21 +33,21 @@ from jdml.trainer.task.model_structure import ModelStructure
 PathStyle = Literal["short", "full"]
 
 _KEYWORD_SETS = (("wire", "value"), ("value",), ())
-"""The keywords that a step offers to ``update``, and fewer for a chain that refuses some."""
+"""The sets of keywords to try for ``update``, starting with all that the step can supply."""
 
 
 @dataclasses.dataclass(frozen=True)
 class OptimizerCall:
-    """One way to call a chain.
+    """An Optax chain with a calling convention.
 
     Attributes:
       tx: The user's chain.
-      form: The form of the model.
-      paths: The paths that the chain sees.
-      extras: The keywords that its ``update`` gets.
-      has_workers: Whether it exchanges between workers.
-      ignores_paths: Whether it is known to compute the same for both kinds of paths.
-      with_full_paths: The result of :meth:`trace` for the full paths, if it is known already.
+      structure: The static part of the model, which defines the short paths.
+      paths: The style of the paths that the chain sees.
+      extras: The keywords that are passed to ``update``.
+      has_workers: Whether the chain communicates between workers.
+      ignores_paths: Whether the chain is known to compute the same for both path styles.
+      full_paths_jaxpr: The cached result of :meth:`trace` for full paths, if any.
     """
 
     tx: optax.GradientTransformationExtraArgs
@@ -56,15 +59,15 @@ class OptimizerCall:
     full_paths_jaxpr: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
 
     def optimizer_view(self, params: PyTree) -> PyTree:
-        """The tree that the chain gets for these parameters or gradients."""
+        """Converts parameters or gradients to the tree that the chain sees."""
         return self.structure.with_short_paths(params)[1] if self.paths == "short" else params
 
     def keywords(self, wire: Wire, value: jax.Array) -> dict[str, Any]:
-        """The further arguments of the chain's ``update``."""
+        """Returns the keyword arguments for the chain's ``update``."""
         return {name: {"wire": wire, "value": value}[name] for name in self.extras}
 
     def with_loss_scale(self) -> "OptimizerCall":
-        """The same chain inside a dynamic loss scale, unless it has one."""
+        """Wraps the chain in a dynamic loss scale, unless it already has one."""
         if has_loss_scale(tx := self.tx):
             return self
 
@@ -75,14 +78,14 @@ class OptimizerCall:
         return dataclasses.replace(self, tx=scaled, extras=_KEYWORD_SETS[0], full_paths_jaxpr=None)
 
     def first_updates(self, gradients: PyTree, params: PyTree, has_workers: bool = False) -> PyTree:
-        """The updates of the first step, for trees as the chain gets them.
+        """Runs ``init`` and one ``update`` on trees from :meth:`optimizer_view`.
 
         Raises:
           UnstableStateError: a chain without workers changes the types of its state.
         """
         wire = Wire(jax.random.key(0), has_workers=has_workers)
-        state, more = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
-        updates, new_state = self.tx.update(gradients, state, params, **more)
+        state, keywords = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
+        updates, new_state = self.tx.update(gradients, state, params, **keywords)
         if not has_workers:  # the step checks the state of workers
             check_stable(
                 ((), keyless_trees_to_lists(state)),
@@ -91,14 +94,14 @@ class OptimizerCall:
         return updates
 
     def trace(self, params: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
-        """The jaxpr of :meth:`first_updates`, on one of so many workers if they are given."""
+        """Returns the jaxpr of :meth:`first_updates`, on one of ``num_workers`` if given."""
         if num_workers is None:
             return jax.make_jaxpr(self.first_updates)(params, params)
         updates = functools.partial(self.first_updates, has_workers=True)
         return _trace_on_worker(jax.make_jaxpr(updates), params, num_workers)
 
     def reads_loss(self, params: PyTree, num_workers: int) -> bool:
-        """Whether the updates or the state of a chain for workers depend on the loss."""
+        """Checks whether the updates or the state of a chain with workers depend on the loss."""
 
         def trace(gradients: PyTree, params: PyTree) -> ClosedJaxpr:
             def update(loss: jax.Array) -> PyTree:
@@ -115,37 +118,38 @@ class OptimizerCall:
         )
 
     def for_step(self, hidden: Collection[str] = ()) -> optax.GradientTransformation:
-        """The chain for the model's own tree; it neither sees nor changes the ``hidden`` paths.
+        """Returns a chain that accepts the model's full tree and all of the step's keywords.
 
-        Its state has the full paths in any case, so checkpoints do not depend on :attr:`paths`.
+        The user's chain neither sees nor updates the parameters at the ``hidden`` paths. The
+        optimizer state always has full paths, so checkpoints do not depend on :attr:`paths`.
         """
         tx = self.tx
         if (self.paths, self.extras) == ("full", _KEYWORD_SETS[0]) and not hidden:
             return tx
 
-        def shown(tree: PyTree) -> tuple[Any, PyTree]:
+        def make_view(tree: PyTree) -> tuple[Any, PyTree]:
             tree = jax.tree.map_with_path(lambda p, x: None if path_str(p) in hidden else x, tree)
             return self.structure.with_short_paths(tree) if self.paths == "short" else (None, tree)
 
         def init(params: PyTree) -> PyTree:
-            root, seen = shown(params)
-            return _prefix_state(root, seen, tx.init(seen))
+            root, view = make_view(params)
+            return _prefix_state(root, view, tx.init(view))
 
         def update(
             gradients: PyTree, state: PyTree, params: PyTree, *, wire: Wire, value: Any = None
         ) -> tuple[PyTree, PyTree]:
-            root, seen = shown(params)
+            root, view = make_view(params)
             state = jax.tree.map(
                 lambda x: x.tree if _is_prefixed(x) else x, state, is_leaf=_is_prefixed
             )
             keywords = self.keywords(_strip_wire_prefix(root, wire), value)
-            updates, state = tx.update(shown(gradients)[1], state, seen, **keywords)
+            updates, state = tx.update(make_view(gradients)[1], state, view, **keywords)
             remaining = iter(jax.tree.leaves(updates))
 
-            def update_of(path: Any, x: jax.Array) -> jax.Array:
+            def get_update(path: Any, x: jax.Array) -> jax.Array:
                 return jnp.zeros(x.shape, x.dtype) if path_str(path) in hidden else next(remaining)
 
-            return jax.tree.map_with_path(update_of, params), _prefix_state(root, seen, state)
+            return jax.tree.map_with_path(get_update, params), _prefix_state(root, view, state)
 
         return optax.GradientTransformationExtraArgs(init, update)
 
@@ -153,23 +157,26 @@ class OptimizerCall:
 def _trace_on_worker(
     trace: Callable[[PyTree, PyTree], ClosedJaxpr], params: PyTree, num_workers: int
 ) -> ClosedJaxpr:
-    """``trace(gradients, params)`` on one of so many workers."""
-    found: list[ClosedJaxpr] = []
+    """Calls ``trace(gradients, params)`` under an abstract worker axis of size ``num_workers``."""
+    jaxprs: list[ClosedJaxpr] = []
     mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
     varying = jax.tree.map(lambda _: True, params), jax.tree.map(lambda _: False, params)
     with jax.set_mesh(None):
         region = WorkerRegion(mesh, WORKERS)
-        region.trace(lambda *trees: found.append(trace(*trees)), (params, params), varying)
-    return found[0]
+        region.trace(lambda *trees: jaxprs.append(trace(*trees)), (params, params), varying)
+    return jaxprs[0]
 
 
 def find_optimizer_call(
     tx: Any, structure: ModelStructure, trained: PyTree, paths: Collection[PathStyle]
 ) -> OptimizerCall:
-    """The first way in which the chain can be traced, up to its first exchange between workers.
+    """Returns the first calling convention with which the chain can be traced.
+
+    No mesh axis is bound here, so an unbound-axis error shows that the chain communicates between
+    workers. Such a chain is only checked up to its first collective.
 
     Raises:
-      ValueError: there is none; the message says what to take instead.
+      ValueError: no convention works; the message suggests an alternative.
     """
     if isinstance(tx, nnx.Optimizer):
         raise ValueError(
@@ -183,31 +190,31 @@ def find_optimizer_call(
     if isinstance(trained, optax.LookaheadParams):
         raise ValueError(f"Trainer: {_UNSUPPORTED_OPTIMIZERS[optax.LookaheadState]}")
     tx, errors = optax.with_extra_args_support(tx), []
-    ways = [
-        OptimizerCall(tx, structure, kind, extras) for extras in _KEYWORD_SETS for kind in paths
+    candidates = [
+        OptimizerCall(tx, structure, style, extras) for extras in _KEYWORD_SETS for style in paths
     ]
-    # Most chains only map over the leaves. They need no trace of the whole model before the step's.
-    if ignores_pytree_keys(lambda tree: ways[0].first_updates(tree, tree), trained):
-        return dataclasses.replace(ways[0], ignores_paths=True)
-    for way in ways:
+    # Most chains only map over the leaves, which can be checked without tracing the whole model.
+    if ignores_pytree_keys(lambda tree: candidates[0].first_updates(tree, tree), trained):
+        return dataclasses.replace(candidates[0], ignores_paths=True)
+    for call in candidates:
         try:
-            jaxpr = way.trace(way.optimizer_view(trained))
+            jaxpr = call.trace(call.optimizer_view(trained))
         except UnstableStateError:
             raise
         except Exception as error:  # a mask that gets another tree may fail in any way
             if not is_of_unbound_axis(error):
-                errors.append((way, error))
+                errors.append((call, error))
                 continue
             if (axis := unbound_axis(error)) not in (WORKERS, None):  # the step would fail too
                 raise ValueError(
                     f"Trainer: the optimizer exchanges over the axis {axis!r}, but a Trainer's "
                     f"workers are the positions of {WORKERS!r}. Name that axis, or use make_step."
                 ) from None
-            if "wire" not in way.extras:  # codecs need it for their keys and shards
+            if "wire" not in call.extras:  # codecs need it for their keys and shards
                 break
-            return dataclasses.replace(way, has_workers=True)
-        return dataclasses.replace(way, full_paths_jaxpr=jaxpr if way.paths == "full" else None)
-    # Without keywords, the error is about the chain and not about these.
+            return dataclasses.replace(call, has_workers=True)
+        return dataclasses.replace(call, full_paths_jaxpr=jaxpr if call.paths == "full" else None)
+    # The last attempt had the fewest keywords, so its error is about the chain itself.
     raise_optimizer_error(*errors[-1], trained)
 
 
@@ -224,17 +231,17 @@ _UNSUPPORTED_OPTIMIZERS: dict[type, str] = {
         "outer=optax.sgd(slow_step_size))), which is lookahead on each mesh with data=1."
     ),
     optax.contrib.SAMState: (
-        "the Trainer computes one gradient in a step, and passes keywords that SAM refuses. Use "
+        "the Trainer computes one gradient in a step, and passes keywords that SAM rejects. Use "
         "optax.GradientTransformation(*optax.contrib.sam(..., opaque_mode=False))."
     ),
 }
 
 
 def raise_optimizer_error(call: OptimizerCall, error: Exception, trained: PyTree) -> NoReturn:
-    """Raises the ``ValueError`` for a chain that has failed with this error."""
+    """Raises a ``ValueError`` that explains why tracing the chain failed with ``error``."""
     try:
         state = jax.eval_shape(call.tx.init, call.optimizer_view(trained))
-    except Exception:  # then ``error`` comes from there
+    except Exception:  # ``error`` already describes this failure of ``init``.
         state = ()
     for node in jax.tree.leaves(state, is_leaf=lambda x: type(x) in _UNSUPPORTED_OPTIMIZERS):
         if type(node) in _UNSUPPORTED_OPTIMIZERS:
@@ -251,7 +258,7 @@ def raise_optimizer_error(call: OptimizerCall, error: Exception, trained: PyTree
 @jax.tree_util.register_pytree_with_keys_class
 @dataclasses.dataclass(frozen=True)
 class _Below:
-    """A tree whose paths begin with one more key."""
+    """A pytree node that prefixes all paths of ``tree`` with ``key``."""
 
     key: Any
     tree: PyTree
@@ -269,18 +276,20 @@ def _is_prefixed(x: Any) -> bool:
 
 
 def _prefix_state(root: Any, params: PyTree, state: PyTree) -> PyTree:
-    """The chain's state, in which the trees like ``seen``, such as moments, lie below ``root``."""
+    """Restores full paths by nesting each ``params``-like subtree of the state under ``root``."""
     if root is None:
         return state
 
-    def mirrors(x: Any) -> bool:
+    def is_like_params(x: Any) -> bool:
         return type(x) is type(params) and (not hasattr(x, "keys") or {*x} == {*params})
 
-    return jax.tree.map(lambda x: _Below(root, x) if mirrors(x) else x, state, is_leaf=mirrors)
+    return jax.tree.map(
+        lambda x: _Below(root, x) if is_like_params(x) else x, state, is_leaf=is_like_params
+    )
 
 
 def _strip_wire_prefix(root: Any, wire: Wire) -> Wire:
-    """The wire for the tree below ``root``."""
+    """Removes the leading key ``root`` from the parameter paths in ``wire``."""
     if root is None:
         return wire
     prefix = f"{path_str((root,))}/"

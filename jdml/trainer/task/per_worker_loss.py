@@ -1,7 +1,8 @@
-"""Why each worker has a loss of its own, on its part of the batch.
+"""The reasons why each worker may need a separate loss on its shard of the batch.
 
-Without such a reason the loss is one program on the whole batch, as with a plain optimizer, and the
-workers only exchange their terms of its gradient.
+Workers are the positions on the ``data`` axis. By default they compute one loss on the global
+batch, as with a plain optimizer, and only exchange their partial gradients. Per-worker losses can
+give a different result (with BatchNorm, for example), so the Trainer logs the reason for them.
 """
 
 import enum
@@ -10,21 +11,21 @@ from jdml.trainer.options import TrainerOptions
 
 
 class PerWorkerLossReason(enum.Enum):
-    """The reasons; each value completes a sentence that ends in "because"."""
+    """A reason for per-worker losses. Its value follows "because" in a log message."""
 
     ASKED = "loss_per_part=True asks for it"
-    PRIVACY = "privacy= clips each row's gradient on its worker"
+    PRIVACY = "privacy= clips each example's gradient on its worker"
     LOCAL_STEPS = "local_steps=True lets the workers exchange nothing between their rounds"
     NAMES_AXIS = "the loss names that axis"
     WEIGHTS_DIFFER = "their weights differ"
     CALLS_PIPELINE = (
         "the loss calls a pipeline, inside which jdml cannot keep their gradients apart"
     )
-    OLD_RUN = "the run has begun so"
+    OLD_RUN = "the run was started that way"
 
 
 def find_per_worker_reason(options: TrainerOptions) -> PerWorkerLossReason | None:
-    """The first reason that the options give, if there are workers."""
+    """Returns the first reason for per-worker losses that the options imply, or None."""
     given = {
         PerWorkerLossReason.ASKED: options.loss_per_part,
         PerWorkerLossReason.PRIVACY: options.privacy is not None,

@@ -1,4 +1,7 @@
-"""Says what ``precision`` of a ``Trainer`` does, and what the model's dtypes cost."""
+"""Reports the effect of ``Trainer(precision=...)``, and points out slow or unsafe dtypes.
+
+The planner logs these messages. The mixed-precision rewrite itself is ``jdml.rewrite.precision``.
+"""
 
 import jax
 
@@ -11,44 +14,52 @@ from jdml.tracing.walk import get_dtype, source_line, walk_equations
 from jdml.trainer.task.task import Task
 
 _MIN_REPORTED_SHARE = 0.25
-"""The share of the matmuls' operations from which a slow dtype is mentioned."""
+"""A costly dtype is reported if it accounts for at least this fraction of the matmul FLOPs."""
 
 
 def describe_precision(task: Task) -> list[str]:
-    """What has 16 bits; warns of a ``precision`` without effect, and of float16 without a scale.
+    """Returns messages on which operations run in 16 bits, and which stay in float32.
+
+    Warns if ``precision`` has no effect, or if the model uses float16 without a loss scale.
 
     Raises:
-      ValueError: float16 is asked for, but there is nothing to scale; or the loss is a pipeline.
+      ValueError: float16 was requested but applies to no operation, or ``precision`` was given for
+        a loss that runs a user-defined pipeline.
     """
     if task.options.precision and task.has_custom_pipeline:
         raise ValueError(
             "Trainer: precision= does not reach into a pipeline of your own; cast in its layers."
         )
-    products = [
+    matmuls = [
         x
         for x in walk_equations(task.jaxpr)
         if get_op_kind(x) in (OpKind.MATMUL, OpKind.CONVOLUTION)
     ]
     wanted = task.options.precision or "float16"
-    short = [x for x in products if get_dtype(x.invars[0]) == wanted]
+    half_matmuls = [x for x in matmuls if get_dtype(x.invars[0]) == wanted]
     if task.options.precision is None:
-        if short and not task.scales_loss:
+        if half_matmuls and not task.scales_loss:
             warn_once_per_job(
-                f"Trainer: the matmul at {source_line(short[0])} is in float16, in which small "
-                "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale."
+                f"Trainer: the matmul at {source_line(half_matmuls[0])} is in float16, in which "
+                "small gradients become 0. Pass precision='float16', which adds a "
+                "dynamic_loss_scale."
             )
         return []
-    count = len(jax.tree.leaves((task.params, task.model_state)))  # a teacher is in the state
-    kept = plan_precision(
-        task.jaxpr, [i < count for i in range(len(task.jaxpr.in_avals))]
+    # The model state counts as weights too, because it may hold a teacher model.
+    num_weights = len(jax.tree.leaves((task.params, task.model_state)))
+    float32_sites = plan_precision(
+        task.jaxpr, [i < num_weights for i in range(len(task.jaxpr.in_avals))]
     ).float32_lines
-    stays = [f"float32 stays at {abridged(x, 3)}, {reason.value}" for reason, x in kept.items()]
-    if not short and kept.keys() - {Float32Reason.USER_DEFINED}:
-        # No error in float16, as a run with such a model may have begun, and keeps its loss scale.
-        message = f"Trainer: precision={wanted!r} changes no matmul: {'; '.join(stays)}."
+    float32_lines = [
+        f"float32 stays at {abridged(x, 3)}, {reason.value}" for reason, x in float32_sites.items()
+    ]
+    if not half_matmuls and float32_sites.keys() - {Float32Reason.USER_DEFINED}:
+        # Only warn, even for float16: an existing run of such a model must be able to resume with
+        # its loss scale.
+        message = f"Trainer: precision={wanted!r} changes no matmul: {'; '.join(float32_lines)}."
         warn_once_per_job(message)
         return []
-    if not short:
+    if not half_matmuls:
         message = (
             f"Trainer: precision={wanted!r} changes nothing, because no matmul or convolution with "
             "weights has float32 and JAX's default precision. Leave it out."
@@ -58,11 +69,11 @@ def describe_precision(task: Task) -> list[str]:
         warn_once_per_job(message)
         return []
     scale = "; a dynamic loss scale skips the steps that overflow" if wanted == "float16" else ""
-    return [f"matmuls and convolutions with weights are in {wanted}{scale}", *stays]
+    return [f"matmuls and convolutions with weights are in {wanted}{scale}", *float32_lines]
 
 
 def describe_dtype_costs(case: plan.LossCase) -> list[str]:
-    """On accelerators, a line for a dtype that makes much of the step slower or larger."""
+    """Returns a message for each heavily used dtype that wastes accelerator time or memory."""
     chip, lines = case.topology.chip, []
     fast = "bfloat16" if chip.slowness("bfloat16") == 1 else "float16"
     for dtype, share in case.dtype_shares.items():

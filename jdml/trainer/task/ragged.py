@@ -1,4 +1,10 @@
-"""Gives the ragged matmuls in a ``Trainer``'s loss grouped matmuls, and says which stay dense."""
+"""Replaces ``jax.lax.ragged_dot`` in a Trainer's loss with grouped matmuls.
+
+Except on TPUs, ``ragged_dot`` multiplies every row with the kernels of all groups, which wastes
+most of the work in a mixture of experts. The planner therefore applies
+:func:`jdml.rewrite.group_ragged_dots`, which preserves the result. Calls that cannot be replaced
+stay dense, and a message gives the reason.
+"""
 
 import dataclasses
 from typing import Any, NamedTuple
@@ -9,19 +15,19 @@ from jdml.rewrite.ragged.group import find_ragged_dots
 from jdml.trainer.task.task import Task
 
 _INSIDE_CUSTOM_PIPELINE = (
-    "it lies in your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"
+    "it is inside your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"
 )
 
 
 class GroupedMatmulResult(NamedTuple):
-    """A task whose loss has grouped matmuls, and the lines that say where."""
+    """The rewritten task, and messages on which calls were replaced."""
 
     task: Task
     messages: tuple[str, ...] = ()
 
 
 def apply_grouped_matmuls(task: Task, device: Any) -> GroupedMatmulResult:
-    """The grouping for devices of this kind. A loss in which nothing is replaced stays as it is."""
+    """Rewrites the loss for this kind of device; keeps the task if nothing can be replaced."""
     sites = [] if device.platform == "tpu" else list(dict.fromkeys(find_ragged_dots(task.jaxpr)))
     if sites and task.has_custom_pipeline:
         sites = [x._replace(obstacle=_INSIDE_CUSTOM_PIPELINE) for x in sites]

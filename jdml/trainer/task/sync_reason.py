@@ -1,15 +1,17 @@
-"""Why workers that have rounds still wait for each other in every step.
+"""The reasons why ``local_steps="auto"`` keeps workers synchronized in every step.
 
-Without such a reason the Trainer takes local steps by itself, because they change no result.
+Methods such as local SGD exchange weights only once per round of several steps. Between rounds, the
+Trainer drops all other communication too (metrics, model state), unless one of these reasons shows
+that this would change the result.
 """
 
 import enum
 
 
 class SyncReason(enum.Enum):
-    """The reasons; each value completes a sentence that ends in "because"."""
+    """A reason to synchronize. Its value follows "the workers wait ..., because" in a message."""
 
-    OLD_RUN = "the run has begun so"
+    OLD_RUN = "the run was started that way"
     PRIVACY = "privacy= sums the metrics of all workers"
     LOSS_SCALE = "they agree on the loss scale; bfloat16 needs none"
     SKIPS = (
@@ -22,6 +24,6 @@ class SyncReason(enum.Enum):
         "its own"
     )
     STATE_IS_NOT_AFFINE = (
-        "they average the model's state, which is no running mean or sum; with local_steps=True "
-        "each keeps its own until the model is read"
+        "they average the model's state, which is not a running mean or sum; with "
+        "local_steps=True each keeps its own until the model is read"
     )

@@ -1,4 +1,12 @@
-"""What a step computes: the user's program for one device, as pure functions and shapes."""
+"""The ``Task``: the user's single-device program, as pure functions and shapes.
+
+A task defines *what* a training step computes, while a ``StepPlan`` defines *how* it is
+distributed. ``make_task`` creates the task, and the planner fills in the fields that depend on the
+mesh.
+
+If the Optax chain communicates over the ``data`` axis, the positions on that axis are called
+*workers*. Methods such as local SGD communicate only every few steps, in *rounds*.
+"""
 
 import dataclasses
 import functools
@@ -36,32 +44,32 @@ def get_run_behavior(record: Json) -> TrainerBehavior:
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class Task:
-    """A loss with the shapes of its arguments, and its optimizer.
+    """A loss, the shapes of its arguments, and its optimizer.
 
     Attributes:
-      model_loss: The user's loss as a pure function; it also makes the model from arrays.
-      loss: The same in its ``precision`` and with the devices' kernels, without other rewrites.
-      params, model_state, batch: Shapes; the batch is that of all devices together.
-      first_state: The shapes of the model's state as the user creates it.
-      effects: What the loss does to the model.
+      model_loss: The user's loss as a pure function. It also rebuilds the model from arrays.
+      loss: ``model_loss`` with mixed precision and device-specific kernels, but no other rewrites.
+      params, model_state, batch: The shapes of the loss's arguments; the batch is global.
+      initial_state: The shapes of the model's state as the user creates it.
+      effects: The side effects of the loss on the model.
       frozen: The paths of the parameters that the optimizer does not change.
-      optimized: The parameters that the optimizer gets, with None for the others.
-      trained: The parameters of the training state: also frozen ones that the loss writes to.
-      masks: How the user's chain is called.
-      optimizer: That chain, for the tree of ``trained``.
-      has_workers: Whether the chain exchanges between workers.
-      own_losses: Why each worker has a loss of its own; None if there is one loss.
+      optimized: The parameters that the optimizer receives, with None for the others.
+      trained: The parameters in the training state, including frozen ones that the loss overwrites.
+      masks: The calling convention of the user's Optax chain.
+      optimizer: The user's chain, adapted to the tree of ``trained``.
+      has_workers: Whether the chain communicates between workers.
+      per_worker_reason: Why each worker computes a separate loss; None if there is one global loss.
       scales_loss: Whether the chain has a loss scale.
-      is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
-      given_pipeline: The user's loss, if that is a result of ``pipeline`` itself.
-      options: The user's options; ``frozen`` names the parameters that ``trained`` lacks.
+      is_batch_placed: Whether the example batch, and so each later batch, is already on a mesh.
+      custom_pipeline: The user's loss, if it is itself a ``Pipeline``.
+      options: The user's options, with ``frozen`` narrowed to the parameters not in ``trained``.
       behavior: The flags of the release that started the run.
-      whole_batch: Whether micro-batches give the result of the whole batch, where they can.
-      has_rounds: Whether several workers with their own weights exchange only in some steps.
-      has_chosen_local_steps: Whether ``local_steps="auto"`` has found that they change no result.
-      waiting: Otherwise its reason against them, if the workers have rounds.
-      is_for_example: False for the task of a later batch with other shapes.
-      notes: Sentences on what the user might not expect of the program.
+      whole_batch: Whether micro-batches reproduce the result of the global batch where possible.
+      has_rounds: Whether several workers have separate weights and exchange only in some steps.
+      has_auto_local_steps: Whether ``local_steps="auto"`` has turned local steps on.
+      sync_reason: Why ``local_steps="auto"`` has left them off, if the workers have rounds.
+      is_for_example: False if the task is for a batch whose shapes differ from the example batch.
+      notes: Messages on behavior that might surprise the user.
     """
 
     model_loss: ModelLoss
@@ -89,22 +97,22 @@ class Task:
     sync_reason: SyncReason | None = None
     is_for_example: bool = True
     notes: tuple[str, ...] = ()
-    # By the loss, and then by the batch's shapes. The results of ``replace`` share it.
+    # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
     _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
         default_factory=weakref.WeakKeyDictionary, repr=False
     )
 
     def replace(self, **changes: Any) -> "Task":
-        """The task with other values of some fields."""
+        """Returns a copy with the given fields changed."""
         return dataclasses.replace(self, **changes)
 
     def with_notes(self, *lines: str) -> "Task":
-        """The task with further :attr:`notes`."""
+        """Returns a copy with these messages appended to :attr:`notes`."""
         return self.replace(notes=(*self.notes, *lines))
 
     @property
     def loss_per_worker(self) -> bool:
-        """Whether each worker has a loss of its own, on its part of the batch."""
+        """Whether each worker computes a separate loss on its shard of the batch."""
         return self.per_worker_reason is not None
 
     @property
@@ -129,55 +137,58 @@ class Task:
 
     @property
     def accumulate(self) -> int:
-        """The number of micro-batches that the user has given; 1 if it is left to jdml."""
+        """The number of micro-batches that the user requested, or 1 for ``"auto"``."""
         given = self.options.accumulate
         return 1 if given == "auto" else given
 
     @property
     def may_accumulate(self) -> bool:
-        """Whether that number is left to the Trainer, and nothing rules out an exact result."""
+        """Whether ``accumulate="auto"``, and no option rules out exact gradient accumulation."""
         options = self.options
-        by_parts = options.loss_per_part or options.privacy is not None
-        return options.accumulate == "auto" and not by_parts
+        splits_loss = options.loss_per_part or options.privacy is not None
+        return options.accumulate == "auto" and not splits_loss
 
     @property
     def checks_memory(self) -> bool:
-        """Whether jdml finds out what a step needs; it cannot look into the user's pipeline."""
+        """Whether the step's memory is planned, which is impossible for a user-defined pipeline."""
         return self.options.limits_memory and not self.has_custom_pipeline
 
     @functools.cached_property
     def has_custom_pipeline(self) -> bool:
-        """Whether the loss itself exchanges between stages, as ``jdml.partition.pipeline`` does."""
+        """Whether the user's loss communicates over the ``stage`` axis itself."""
         return any("stage" in get_named_axes(equation) for equation in walk_equations(self.jaxpr))
 
     @property
     def stage_layers(self) -> list[int]:
-        """The layers of each part of the given pipeline, by which its parameters are arranged."""
+        """The number of layers in each stage of ``custom_pipeline``; empty without one.
+
+        The arrangement of the pipeline's parameters depends on these numbers.
+        """
         return list(self.custom_pipeline.division.layers) if self.custom_pipeline else []
 
     @property
     def auto_shards_activations(self) -> bool:
-        """Whether jdml lays out the activations, as it must to choose ``seq`` or ``stage``."""
+        """Whether jdml shards the activations, which planning ``seq`` or ``stage`` requires."""
         return self.options.rules is None and self.options.constrain_activations
 
     @property
     def sample_dims(self) -> PyTree:
-        """The dim of the samples in each leaf of the batch."""
+        """The batch dimension of each leaf of the batch."""
         return self.options.sample_dims
 
     @property
     def batch_size(self) -> int:
-        """The samples of the batch; if its leaves differ in them, their largest common divisor."""
+        """The global batch size; if the leaves differ in it, their greatest common divisor."""
         return batch_size_gcd(self.batch, self.sample_dims)
 
     @property
     def loss_keywords(self) -> dict[str, Any]:
-        """What ``infer_specs`` and ``explain_specs`` need besides parameters and batch."""
+        """The keyword arguments that ``infer_specs`` and ``explain_specs`` need for this loss."""
         return {"model_state": self.model_state, "sample_dims": self.sample_dims}
 
     @property
     def jaxpr(self) -> ClosedJaxpr:
-        """The traced loss, which may name the axis of workers."""
+        """The cached jaxpr of ``loss``, traced with ``loss_axes`` bound to size 1."""
         leaves, structure = jax.tree.flatten(self.batch)
         traces = self._traces.setdefault(self.loss, {})
         if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:

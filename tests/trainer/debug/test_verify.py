@@ -1,4 +1,4 @@
-"""``Trainer.verify`` finds each kind of fault, and takes rounding for none."""
+"""``Trainer.verify`` finds each kind of bug, and does not mistake rounding for one."""
 
 import warnings
 
@@ -164,7 +164,7 @@ FAULTS = {
     "rounded state": (
         (
             ModelLoss,
-            "_in_stored_dtypes",
+            "_cast_to_stored_dtypes",
             lambda _, x: jax.tree.map(
                 lambda y: y if jnp.issubdtype(y.dtype, jax.dtypes.prng_key) else jnp.floor(y), x
             ),

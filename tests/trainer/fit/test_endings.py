@@ -1,4 +1,4 @@
-"""A run that has not done its job does not look as if it had."""
+"""A run that was stopped, skipped its steps or lost its privacy does not look successful."""
 
 import json
 import math

@@ -56,7 +56,7 @@ def test_an_evaluation_has_fused_attention_and_sends_only_weights():
 def test_a_validation_that_cannot_fit_is_refused_before_the_run(tmp_path):
     options = {"mesh": {}, "memory": 4e5, "console": Console(quiet=True)}
     trainer = jdml.Trainer(WEIGHTS, normalizing, SGD, X[:1], **options)
-    with pytest.raises(ValueError, match=r"512 rows does not fit.*would change the result"):
+    with pytest.raises(ValueError, match=r"512 examples does not fit.*would change the result"):
         trainer.fit([X[:1]], tmp_path, 10, validation=[X[:1], np.tile(X, (4, 1, 1))])
     assert (trainer.step_number, list(tmp_path.iterdir())) == (0, [])
 
@@ -65,7 +65,7 @@ def test_verify_takes_as_many_rows_as_the_plain_program_can():
     result = make(masked_mean, mesh={}).verify(X)
     assert result
     (rows,) = map(
-        int, re.findall(r"not compared: all but the first (\d+) of 128 rows", str(result))
+        int, re.findall(r"not compared: all but the first (\d+) of 128 examples", str(result))
     )
     assert rows in (8, 16)  # a row's hidden units and their gradients take 0.07 MB at least
     assert result.loss == pytest.approx(float(masked_mean(WEIGHTS, X[:rows])), rel=1e-5)

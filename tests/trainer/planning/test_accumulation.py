@@ -157,7 +157,7 @@ def test_the_short_end_of_an_epoch_is_neither_filled_up_nor_refused(tmp_path):
     assert peak_bytes(step_of(trainer, batches[1]).lower().compile()) <= MEMORY
     verified = trainer.verify(batches[1])
     assert verified
-    assert "of 127 rows" in " ".join(verified.not_compared)
+    assert "of 127 examples" in " ".join(verified.not_compared)
 
 
 @pytest.mark.slow

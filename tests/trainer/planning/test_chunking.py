@@ -1,4 +1,4 @@
-"""A ``Trainer`` computes huge arrays in pieces if nothing else fits, and says what went wrong."""
+"""A ``Trainer`` chunks huge arrays if nothing else fits, and explains failures."""
 
 import json
 import re
@@ -56,7 +56,7 @@ def test_a_step_fits_and_is_that_of_one_device(create, optimizer, options, monke
     for old, new, gradient in zip(*leaves, strict=True):
         np.testing.assert_allclose(old - new, gradient, atol=1e-4 * np.abs(gradient).max())
     assert peak_bytes(trainer.lower().compile()) <= memory
-    assert re.search(r"huge.py:\d+ is computed in 16 pieces", str(trainer.explain().lines))
+    assert re.search(r"huge.py:\d+ is computed in 16 chunks", str(trainer.explain().lines))
 
 
 @pytest.mark.slow
@@ -75,7 +75,7 @@ def test_the_error_begins_with_what_is_enough_and_names_what_stays_whole():
         return jnp.abs(logits - logits.mean()).sum()
 
     words = (
-        r"needs (\S+ MB) .* help: chips with room for \1.* cannot be computed in pieces, because"
+        r"needs (\S+ MB) .* help: chips with room for \1.* cannot be computed in chunks, because"
     )
     with pytest.raises(ValueError, match=words):
         make(TABLE, centered, SGD, ROWS, mesh={}, memory=1e5).lower()
@@ -106,8 +106,8 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
     def planner(record):
         weights = {"layers": [np.eye(8, dtype="f")] * 2, "table": TABLE}
         trainer = make(weights, loss_fn, SGD, ROWS.repeat(2, 0), mesh={}, memory=5e5, remat="full")
-        trainer._state.planner.offer(json.loads(json.dumps(record)))
-        trainer._state.planner.choose(())
+        trainer._state.planner.use_saved_plan(json.loads(json.dumps(record)))
+        trainer._state.planner.finalize(())
         return trainer._state.planner
 
     first = planner({})

@@ -1,4 +1,4 @@
-"""``Trainer(fsdp_codec=)``: what it sends, what it says, and what it refuses."""
+"""``Trainer(fsdp_codec=)``: the bytes sent, the log messages, and the rejected options."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""``local_steps="auto"``: workers are silent between rounds wherever that changes no result."""
+"""``local_steps="auto"`` skips communication between rounds whenever that changes no result."""
 
 import io
 

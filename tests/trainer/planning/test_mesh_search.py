@@ -53,7 +53,11 @@ def test_bounds_rule_out_no_winner():
     costs, winners = costs_on_512_gpus(4), set()
     for memory in (60e9, 2.5e9, 1.5e9):
         case = costs.case(Layout(), memory)
-        options = [x.prediction for one in case.layouts() if (x := costs.best(one, memory))]
+        options = [
+            x.prediction
+            for one in case.layouts()
+            if (x := costs.find_best_accumulation(one, memory))
+        ]
         for one in options:
             bound = case.lower_bound(one.layout)
             assert bound.seconds <= one.seconds * (1 + 1e-9)
@@ -69,10 +73,10 @@ def test_bounds_rule_out_no_winner():
 def test_work_grows_neither_with_the_layouts_nor_with_the_layers():
     costs = costs_on_512_gpus(12)
     with (
-        spy(loss_analysis.PipelineLossCall, "traced") as traces,
-        spy(loss_analysis, "choose") as choices,
-        spy(weight_sharding, "_wanted_dims") as divisions,
-        spy(costs_module, "find_cut") as gradients,
+        spy(loss_analysis.PipelineLossCall, "trace") as traces,
+        spy(loss_analysis, "choose_weight_sharding") as choices,
+        spy(weight_sharding, "_find_preferred_fsdp_dims") as divisions,
+        spy(costs_module, "plan_accumulation") as gradients,
         spy(LossCase, "estimate") as estimates,
     ):
         case = costs.case(Layout(), 60e9)
@@ -81,4 +85,4 @@ def test_work_grows_neither_with_the_layouts_nor_with_the_layers():
     assert (traces.call_count, divisions.call_count, gradients.call_count) == (1, 0, 0)
     assert choices.call_count == len({x.model for x in layouts})
     assert estimates.call_count < len(layouts) / 10
-    assert [x.repeats for x in case._analysis.merged(8, None, False).products] == [12, 12]
+    assert [x.repeats for x in case._analysis.merged(8, None, False).matmuls] == [12, 12]

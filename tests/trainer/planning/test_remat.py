@@ -37,7 +37,7 @@ def make(mesh=(("data", 2),), **options):
 
 
 def plan_of(trainer):
-    return trainer._state.chosen.plan
+    return trainer._state.planned_step.plan
 
 
 def recomputed(trainer):

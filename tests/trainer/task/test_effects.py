@@ -218,7 +218,7 @@ def test_the_moving_average_warms_up_and_has_its_own_statistics():
 @pytest.mark.slow
 def test_a_run_cannot_get_a_moving_average_later(tmp_path):
     trainer_of(linear(), squares).save(tmp_path)
-    with pytest.raises(ValueError, match="has begun without ema="):
+    with pytest.raises(ValueError, match="was started without ema="):
         trainer_of(linear(), squares, ema=0.9).restore(tmp_path)
 
 

@@ -112,7 +112,7 @@ def test_step_follows_skips_jumps_resumes_and_the_best_model(tmp_path):
     rows = trainer.fit([X], tmp_path / "b", 6, between=jump, validation=X, eval_every=1).rows
     assert [(row["seen"], row["val_seen"]) for row in rows] == [(0, 5), (5, 6)]
     create(squares).save(tmp_path / "c")
-    with pytest.raises(ValueError, match="begun without the argument step"):
+    with pytest.raises(ValueError, match="started without the argument step"):
         trainer.restore(tmp_path / "c")
 
 

@@ -53,7 +53,7 @@ def as_on_gpus(monkeypatch):
     def rewrite(function, device):
         return group_ragged_dots(function, device=types.SimpleNamespace(platform="gpu"))
 
-    for module in ("task.ragged", "build.rewrites"):
+    for module in ("task.ragged", "compilation.rewrites"):
         monkeypatch.setattr(f"jdml.trainer.{module}.group_ragged_dots", rewrite)
     monkeypatch.setattr(batched, "FEW_ROWS", 2)
 

@@ -1,4 +1,4 @@
-"""How often the user's functions run, and how far below ``step``."""
+"""The number of times that the user's functions are traced, and the call depth below ``step``."""
 
 import traceback
 from pathlib import Path
