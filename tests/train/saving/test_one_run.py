@@ -23,10 +23,10 @@ import pathlib, sys, types
 from importlib.util import module_from_spec, spec_from_file_location
 sys.modules["jdml.train"] = types.ModuleType("train")  # importing it would take seconds
 sys.modules["jdml.train"].__path__ = ["jdml/train"]
-spec = spec_from_file_location("claim", "jdml/train/saving/file_lock.py")  # without JAX
+spec = spec_from_file_location("file_lock", "jdml/train/saving/file_lock.py")  # without JAX
 module = module_from_spec(spec)
 spec.loader.exec_module(module)
-module.claim(pathlib.Path(sys.argv[1]), "it")
+module.acquire(pathlib.Path(sys.argv[1]), "it")
 print("claimed", flush=True)
 input()
 """
