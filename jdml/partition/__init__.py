@@ -1,4 +1,4 @@
-"""Partitioning: how samples, features, layers and computation are divided among workers."""
+"""Partitioning of samples, features, layers and computation across workers."""
 
 # divisions, label_skew and features compute one index set per worker. samples orders sample
 # indices into batches. sources reads samples from files and arrays, or draws them from a

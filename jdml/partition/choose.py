@@ -1,4 +1,8 @@
-"""Chooses how to divide a linear model's data, by sample, feature or both, to send fewest bytes."""
+"""Chooses the partitioning of a linear model's data that minimizes communication.
+
+The data matrix X can be partitioned by sample (rows), by feature (columns), or both. The *margins*
+are the model's raw predictions ``X w``, one per sample.
+"""
 
 import dataclasses
 from typing import Any
@@ -8,13 +12,13 @@ import numpy as np
 
 @dataclasses.dataclass(frozen=True)
 class DataSplit:
-    """One way to divide the data, with the cost per worker of a pass (``X w`` and ``Xᵀ v``).
+    """A partitioning of the data, with the per-worker cost of one pass (``X w`` and ``Xᵀ v``).
 
     Attributes:
       by: ``"sample"``, ``"feature"`` or ``"both"``.
-      grid: ``(S, F)``: the number of parts of the samples and of the columns.
-      margin_bytes: Bytes sent to sum the partial margins ``X_sf w_f`` over the F column parts.
-      parameter_bytes: Bytes sent to sum the partial gradients ``X_sfᵀ v_s`` over the S row parts.
+      grid: ``(S, F)``: the number of shards of the samples and of the columns.
+      margin_bytes: Bytes sent to sum the partial margins ``X_sf w_f`` over the F column shards.
+      parameter_bytes: Bytes sent to sum the partial gradients ``X_sfᵀ v_s`` over the S row shards.
       work: Multiplications of one worker, ``2 nnz / K`` where non-zeros are balanced.
     """
 
@@ -35,8 +39,8 @@ class Choice:
     """The result of :func:`choose_partition`.
 
     Attributes:
-      best: The division that sends the fewest bytes; of two that send the same, the simpler one.
-      candidates: The best division of each possible kind, sorted by bytes.
+      best: The partitioning that sends the fewest bytes. Ties go to the simpler one.
+      candidates: The best partitioning of each possible kind, sorted by bytes.
       reasons: Sentences that explain the choice, with the figures.
     """
 
@@ -57,7 +61,7 @@ class Choice:
 
 
 def choose_partition(n: int, d: int, nnz: int, workers: int, *, dtype: Any = np.float64) -> Choice:
-    """Finds the division of ``X [n, d]`` over K workers that sends the fewest bytes per pass.
+    """Finds the partitioning of ``X [n, d]`` over K workers that sends the fewest bytes per pass.
 
     A pass is one matmul with X and one with Xᵀ, the cost of a gradient. On an ``S × F`` grid each
     worker takes part in an all-reduce of ``n/S`` margins among F workers, and in an all-reduce of
@@ -65,9 +69,9 @@ def choose_partition(n: int, d: int, nnz: int, workers: int, *, dtype: Any = np.
 
         bytes = 2 (F-1)/F · n/S · size + 2 (S-1)/S · d/F · size.
 
-    ``F = 1`` divides by sample and sends only parameters. ``S = 1`` divides by feature and sends
-    only margins. The sums are dense even if the rows are sparse, so the number of non-zeros changes
-    the computation but not the bytes.
+    ``F = 1`` partitions by sample and sends only parameters. ``S = 1`` partitions by feature and
+    sends only margins. The sums are dense even if the rows are sparse, so the number of non-zeros
+    changes the computation but not the bytes.
 
     Args:
       n: Number of samples.
@@ -87,25 +91,28 @@ def choose_partition(n: int, d: int, nnz: int, workers: int, *, dtype: Any = np.
             f"choose_partition(n={n}, d={d}, nnz={nnz}, workers={workers}): expected at least one "
             "sample, column and worker, and 0 <= nnz <= n d."
         )
-    size = np.dtype(dtype).itemsize
+    itemsize = np.dtype(dtype).itemsize
     grids = [(s, workers // s) for s in range(1, workers + 1) if workers % s == 0]
-    found = [_make_split(n, d, nnz, grid, size) for grid in grids if grid[0] <= n and grid[1] <= d]
-    if not found:
+    splits = [
+        _make_split(n, d, nnz, grid, itemsize) for grid in grids if grid[0] <= n and grid[1] <= d
+    ]
+    if not splits:
         raise ValueError(
             f"choose_partition: {workers} workers cannot form a grid with at most {n} parts of the "
             f"samples and {d} parts of the columns, and each worker needs at least one sample and "
             "one column. Use fewer workers."
         )
-    simple = {"sample": 0, "feature": 1, "both": 2}
-    found.sort(key=lambda division: (division.sent_bytes, simple[division.by]))
-    kinds: dict[str, DataSplit] = {}
-    for division in found:
-        kinds.setdefault(division.by, division)
-    candidates = tuple(kinds.values())
+    complexity = {"sample": 0, "feature": 1, "both": 2}
+    splits.sort(key=lambda split: (split.sent_bytes, complexity[split.by]))
+    best_by_kind: dict[str, DataSplit] = {}
+    for split in splits:
+        best_by_kind.setdefault(split.by, split)
+    candidates = tuple(best_by_kind.values())
     return Choice(candidates[0], candidates, tuple(_explain_choice(n, d, nnz, workers, candidates)))
 
 
 def _make_split(n: int, d: int, nnz: int, grid: tuple[int, int], size: int) -> DataSplit:
+    """Computes the costs of one grid, for elements of ``size`` bytes."""
     s, f = grid
     by = "sample" if f == 1 else "feature" if s == 1 else "both"
     margins, parameters = -(-n // s), -(-d // f)
@@ -119,24 +126,24 @@ def _make_split(n: int, d: int, nnz: int, grid: tuple[int, int], size: int) -> D
 
 
 def _explain_choice(n, d, nnz, workers, candidates):
+    """Yields the sentences of ``Choice.reasons``."""
     if workers == 1:
         yield "One worker sends nothing."
         return
-    for division in candidates:
-        s, f = division.grid
-        parts = []
+    for split in candidates:
+        s, f = split.grid
+        clauses = []
         if s > 1:
-            parts.append(
-                f"{division.parameter_bytes:,} for summing {-(-d // f):,} parameters over {s} "
-                "workers"
+            clauses.append(
+                f"{split.parameter_bytes:,} for summing {-(-d // f):,} parameters over {s} workers"
             )
         if f > 1:
-            parts.append(
-                f"{division.margin_bytes:,} for summing {-(-n // s):,} margins over {f} workers"
+            clauses.append(
+                f"{split.margin_bytes:,} for summing {-(-n // s):,} margins over {f} workers"
             )
         yield (
-            f"Division by {division.by} ({s} × {f}): a worker sends {division.sent_bytes:,} bytes "
-            f"per pass, {' and '.join(parts)}."
+            f"Division by {split.by} ({s} × {f}): a worker sends {split.sent_bytes:,} bytes "
+            f"per pass, {' and '.join(clauses)}."
         )
     best = candidates[0]
     if best.by == "both":
@@ -152,8 +159,8 @@ def _explain_choice(n, d, nnz, workers, candidates):
             if n != d
             else f"There are as many columns as samples; a division by {best.by} is the simplest."
         )
-    share = best.sent_bytes / max(best.work, 1)
+    bytes_per_multiplication = best.sent_bytes / max(best.work, 1)
     yield (
         f"A worker computes {best.work:,} multiplications per pass ({nnz / (n * d):.2g} of X is "
-        f"not 0) and sends {share:.2g} bytes for each."
+        f"not 0) and sends {bytes_per_multiplication:.2g} bytes for each."
     )

@@ -1,4 +1,4 @@
-"""Division of samples over workers, as one index set per worker.
+"""Partitions samples across workers, returning one index set per worker.
 
 The index sets are disjoint (except those of ``with_replacement``), and their sizes differ by at
 most one, or their total weights are balanced. The result depends on the arguments alone. To give
@@ -37,18 +37,18 @@ def contiguous(
     samples = np.arange(num_samples, dtype=np.int64)
     if weights is None:
         return np.array_split(samples, num_workers)
-    running = np.cumsum(validate_weights("contiguous", "samples", weights, num_samples))
-    if not running[-1]:
+    cumulative = np.cumsum(validate_weights("contiguous", "samples", weights, num_samples))
+    if not cumulative[-1]:
         return np.array_split(samples, num_workers)
-    aims = running[-1] * np.arange(1, num_workers) / num_workers
-    cuts = np.searchsorted(running, aims, side="left")
-    before = np.concatenate(([0.0], running))[cuts]
-    cuts = cuts + (running[cuts] - aims <= aims - before)
+    targets = cumulative[-1] * np.arange(1, num_workers) / num_workers
+    boundaries = np.searchsorted(cumulative, targets, side="left")
+    before = np.concatenate(([0.0], cumulative))[boundaries]
+    boundaries = boundaries + (cumulative[boundaries] - targets <= targets - before)
     # Every worker gets at least one sample.
     k = np.arange(num_workers - 1)
-    cuts = np.maximum.accumulate(np.maximum(cuts - k, 1)) + k
-    cuts = np.minimum(cuts, num_samples - num_workers + 1 + k)
-    return np.split(samples, cuts)
+    boundaries = np.maximum.accumulate(np.maximum(boundaries - k, 1)) + k
+    boundaries = np.minimum(boundaries, num_samples - num_workers + 1 + k)
+    return np.split(samples, boundaries)
 
 
 def shuffle_split(
@@ -59,11 +59,12 @@ def shuffle_split(
     *,
     reshuffle: str = "global",
 ) -> list[Indices]:
-    """Shuffles the samples and cuts the permutation into one contiguous part per worker.
+    """Shuffles the samples and splits the permutation into one contiguous shard per worker.
 
-    With ``reshuffle="global"`` each epoch cuts a new permutation, ``permutation(n, seed, epoch)``,
-    so that a worker's samples change every epoch. With ``"local"`` the division of epoch 0 is kept:
-    in later epochs each worker shuffles its own samples, and no sample moves between workers.
+    With ``reshuffle="global"`` each epoch splits a new permutation, ``permutation(n, seed,
+    epoch)``, so that a worker's samples change every epoch. With ``"local"`` the partition of epoch
+    0 is kept: in later epochs each worker shuffles its own samples, and no sample moves between
+    workers.
 
     Args:
       num_samples: n.
@@ -87,10 +88,10 @@ def shuffle_split(
     if epoch < 0:
         raise ValueError(f"shuffle_split(epoch={epoch}): epochs count from 0.")
     order = permutation(num_samples, seed, epoch if reshuffle == "global" else 0)
-    parts = np.array_split(order, num_workers)
+    shards = np.array_split(order, num_workers)
     if reshuffle == "local" and epoch:
-        parts = [shuffle_worker_samples(part, seed, epoch, k) for k, part in enumerate(parts)]
-    return parts
+        shards = [shuffle_worker_samples(shard, seed, epoch, k) for k, shard in enumerate(shards)]
+    return shards
 
 
 def shuffle_worker_samples(part: Indices, seed: int, epoch: int, worker: int) -> Indices:
@@ -127,17 +128,17 @@ def with_replacement(
         )
     if epoch < 0:
         raise ValueError(f"with_replacement(epoch={epoch}): epochs count from 0.")
-    share, more = divmod(num_samples, num_workers)
+    per_worker, remainder = divmod(num_samples, num_workers)
     return [
         generator(seed, epoch, k).integers(
-            num_samples, size=share + (k < more) if size is None else size
+            num_samples, size=per_worker + (k < remainder) if size is None else size
         )
         for k in range(num_workers)
     ]
 
 
 def stratified(labels: npt.ArrayLike, num_workers: int, seed: int = 0) -> list[Indices]:
-    """Divides samples so that all workers have the same label distribution.
+    """Partitions samples so that all workers have the same label distribution.
 
     Between any two workers, the number of samples of each label and the total number of samples
     differ by at most one. Samples are shuffled, sorted by label, and assigned round-robin.
@@ -158,12 +159,12 @@ def stratified(labels: npt.ArrayLike, num_workers: int, seed: int = 0) -> list[I
         raise ValueError(f"stratified: labels of shape {labels.shape}; expected [num_samples].")
     check_partition_args("stratified", "samples", len(labels), num_workers, seed)
     shuffled = permutation(len(labels), seed, 0)
-    dealt = shuffled[np.argsort(labels[shuffled], kind="stable")]
-    return [np.sort(dealt[k::num_workers]) for k in range(num_workers)]
+    by_label = shuffled[np.argsort(labels[shuffled], kind="stable")]
+    return [np.sort(by_label[k::num_workers]) for k in range(num_workers)]
 
 
 def check_partition_args(caller: str, what: str, num: int, num_workers: int, seed: int = 0) -> None:
-    """Raises ``ValueError`` unless ``num`` items can be divided over ``num_workers`` workers."""
+    """Raises ``ValueError`` unless ``num`` items can be split across ``num_workers`` workers."""
     if num_workers < 1:
         raise ValueError(f"{caller}(num_workers={num_workers}): expected at least one worker.")
     if num < num_workers:
@@ -183,12 +184,12 @@ def validate_weights(
     Raises:
       ValueError: the shape is wrong, or a weight is negative or not finite.
     """
-    found = np.asarray(weights, np.float64)
-    if found.shape != (num,):
-        raise ValueError(f"{caller}: weights of shape {found.shape}; expected [{num}], of {what}.")
-    if not np.all(np.isfinite(found)) or np.min(found, initial=0) < 0:
-        where = int(np.flatnonzero(~(np.isfinite(found) & (found >= 0)))[0])
+    array = np.asarray(weights, np.float64)
+    if array.shape != (num,):
+        raise ValueError(f"{caller}: weights of shape {array.shape}; expected [{num}], of {what}.")
+    if not np.all(np.isfinite(array)) or np.min(array, initial=0) < 0:
+        index = int(np.flatnonzero(~(np.isfinite(array) & (array >= 0)))[0])
         raise ValueError(
-            f"{caller}: the weight {found[where]} (position {where}); expected finite and >= 0."
+            f"{caller}: the weight {array[index]} (position {index}); expected finite and >= 0."
         )
-    return found
+    return array

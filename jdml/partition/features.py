@@ -1,7 +1,8 @@
-"""Division of features over workers: worker k has the columns X_k and the coordinates w_k.
+"""Partitions features across workers: worker k has the columns X_k and the coordinates w_k.
 
-Workers exchange partial margins ``X_k w_k [n]`` and sum them. Contiguous blocks of columns are
-slices of X. All dense columns cost the same; the cost of a sparse column is its non-zeros.
+This is model parallelism for linear models. The predictions ``X w`` are called *margins*. Workers
+exchange partial margins ``X_k w_k [n]`` and sum them. Contiguous blocks of columns are slices of X.
+All dense columns cost the same; the cost of a sparse column is its non-zeros.
 
 For block coordinate descent, Gauss-Seidel updates one block after the other. Jacobi updates all
 blocks in parallel from the same margins, and must damp the sum of the updates. The damping factor
@@ -30,7 +31,7 @@ def contiguous_features(
       num_features: d.
       num_workers: 1 <= K <= d.
       nonzeros: ``[num_features]``, from :func:`nonzeros_of_columns`. With it, blocks have about the
-        same number of non-zeros: at most the mean plus those of the fullest column. Without it, the
+        same number of non-zeros: at most the mean plus those of the densest column. Without it, the
         numbers of columns differ by at most one.
 
     Raises:
@@ -43,11 +44,11 @@ def contiguous_features(
 
 
 def balanced_features(nonzeros: npt.ArrayLike, num_workers: int) -> list[Indices]:
-    """Divides columns so that all workers have nearly the same number of non-zeros.
+    """Partitions columns so that all workers have nearly the same number of non-zeros.
 
-    Columns are assigned from the fullest to the emptiest, each to the worker that has the fewest
+    Columns are assigned from the densest to the sparsest, each to the worker that has the fewest
     non-zeros so far. The largest load is then at most ``4/3 - 1/(3K)`` times that of the best
-    division, and exceeds any other worker's load by at most one column. Empty columns are assigned
+    partition, and exceeds any other worker's load by at most one column. Empty columns are assigned
     last, to the workers with the fewest columns.
 
     Args:
@@ -71,19 +72,19 @@ def balanced_features(nonzeros: npt.ArrayLike, num_workers: int) -> list[Indices
     check_partition_args("balanced_features", "features", len(costs), num_workers)
     costs = validate_weights("balanced_features", "features", costs, len(costs))
     order = np.argsort(-costs, kind="stable")
-    num_full = int(np.count_nonzero(costs))
+    num_nonempty = int(np.count_nonzero(costs))
     owner = np.empty(len(costs), np.int64)
-    least = [(0.0, 0, k) for k in range(num_workers)]
-    for column in order[:num_full].tolist():
-        load, count, k = least[0]
+    load_heap = [(0.0, 0, k) for k in range(num_workers)]
+    for column in order[:num_nonempty].tolist():
+        load, count, k = load_heap[0]
         owner[column] = k
-        heapq.heapreplace(least, (load + float(costs[column]), count + 1, k))
-    fewest = [(count, k) for _, count, k in least]
-    heapq.heapify(fewest)
-    for column in order[num_full:].tolist():
-        count, k = fewest[0]
+        heapq.heapreplace(load_heap, (load + float(costs[column]), count + 1, k))
+    count_heap = [(count, k) for _, count, k in load_heap]
+    heapq.heapify(count_heap)
+    for column in order[num_nonempty:].tolist():
+        count, k = count_heap[0]
         owner[column] = k
-        heapq.heapreplace(fewest, (count + 1, k))
+        heapq.heapreplace(count_heap, (count + 1, k))
     # A stable sort by owner leaves each worker's columns ascending.
     ends = np.cumsum(np.bincount(owner, minlength=num_workers))[:-1]
     return np.split(np.argsort(owner, kind="stable").astype(np.int64), ends)
@@ -97,7 +98,7 @@ def nonzeros_of_columns(rows: Any) -> Indices:
     Returns:
       int64 ``[num_features]``.
     """
-    import scipy.sparse  # here, as it takes longer to import than all of jdml
+    import scipy.sparse  # Imported lazily, because it takes longer to import than all of jdml.
 
     if scipy.sparse.issparse(rows):
         csr = scipy.sparse.csr_array(rows)
@@ -113,7 +114,7 @@ def nonzeros_of_columns(rows: Any) -> Indices:
 def coordinate_blocks(
     num_coordinates: int, num_blocks: int, seed: int | None = None
 ) -> list[Indices]:
-    """Divides coordinates into blocks of equal size (within one), consecutive or random.
+    """Splits coordinates into blocks of equal size (within one), consecutive or random.
 
     Random blocks separate correlated columns that are next to each other. If the columns have very
     different numbers of non-zeros, ``balanced_features`` gives blocks of equal cost.
@@ -139,7 +140,7 @@ def coordinate_blocks(
 
 
 def block_order(num_blocks: int, epoch: int, seed: int = 0, order: str = "cyclic") -> Indices:
-    """The order in which a Gauss-Seidel epoch updates the blocks, int64 ``[num_blocks]``.
+    """Returns the order in which a Gauss-Seidel epoch updates the blocks, int64 ``[num_blocks]``.
 
     Args:
       num_blocks: B >= 1.
@@ -171,7 +172,7 @@ def separability(rows: Any, blocks: list[Indices]) -> int:
     Raises:
       ValueError: the blocks do not contain each column exactly once.
     """
-    import scipy.sparse  # here, as it takes longer to import than all of jdml
+    import scipy.sparse  # Imported lazily, because it takes longer to import than all of jdml.
 
     csr = scipy.sparse.csr_array(rows)
     num_columns = csr.shape[1]
@@ -185,13 +186,14 @@ def separability(rows: Any, blocks: list[Indices]) -> int:
             "them different."
         )
     row = np.repeat(np.arange(csr.shape[0]), np.diff(csr.indptr))
-    full = csr.data != 0
-    touched = np.unique(row[full] * len(blocks) + owner[csr.indices[full]]) // len(blocks)
+    is_nonzero = csr.data != 0
+    row_block_pairs = np.unique(row[is_nonzero] * len(blocks) + owner[csr.indices[is_nonzero]])
+    touched = row_block_pairs // len(blocks)
     return int(np.max(np.bincount(touched, minlength=1)))
 
 
 def safe_damping(omega: int, num_blocks: int, num_parallel: int | None = None) -> float:
-    """Damping factor β for updating τ blocks in parallel, ``w += β Σ_b h_b``.
+    """Returns the damping factor β for updating τ blocks in parallel, ``w += β Σ_b h_b``.
 
     ``β = 1 / (1 + (ω - 1)(τ - 1) / max(1, B - 1))``, where h_b is the update of block b alone, and
     the τ blocks are drawn uniformly. With this β the objective does not increase in expectation.

@@ -1,4 +1,4 @@
-"""Non-IID division of samples: the label distribution differs between workers."""
+"""Non-IID partitioning of samples: the label distribution differs between workers."""
 
 import math
 
@@ -14,18 +14,18 @@ _MAX_ATTEMPTS = 1000
 def label_skew(
     labels: npt.ArrayLike, num_workers: int, alpha: float, seed: int = 0, min_samples: int = 1
 ) -> list[Indices]:
-    """Divides each label's samples over workers in random proportions, ``p_c ~ Dir_K(alpha)``.
+    """Splits each label's samples over workers in random proportions, ``p_c ~ Dir_K(alpha)``.
 
     The proportions come from a Dirichlet distribution. With a small ``alpha`` few workers get most
     samples of a label (with 0.1, one or two workers do). With a large ``alpha`` all workers have
     nearly the same label distribution, and ``math.inf`` gives equal shares. Every sample goes to
-    exactly one worker. If a worker has fewer than ``min_samples``, the division is drawn again.
+    exactly one worker. If a worker has fewer than ``min_samples``, the partition is drawn again.
 
     Args:
       labels: ``[num_samples]``; of any type that can be compared.
       num_workers: K >= 1.
       alpha: Concentration > 0.
-      seed: Seed of the division, ``0 <= seed < 2**64``.
+      seed: Seed of the partition, ``0 <= seed < 2**64``.
       min_samples: Minimum number of samples of each worker, for example its batch size.
 
     Returns:
@@ -59,20 +59,20 @@ def label_skew(
         if np.min(counts) >= min_samples:
             return [np.flatnonzero(owner == k) for k in range(num_workers)]
     raise ValueError(
-        f"label_skew: in {_MAX_ATTEMPTS} random draws with alpha={alpha}, one of {num_workers} workers "
-        f"always had fewer than {min_samples} samples. Use a larger alpha, fewer workers or a "
-        "smaller min_samples."
+        f"label_skew: in {_MAX_ATTEMPTS} random draws with alpha={alpha}, one of {num_workers} "
+        f"workers always had fewer than {min_samples} samples. Use a larger alpha, fewer workers "
+        "or a smaller min_samples."
     )
 
 
 def _assign_workers(
     num_samples: int, num_workers: int, alpha: float, random: np.random.Generator
 ) -> Indices:
-    """The worker of each sample of one label, int64 ``[num_samples]``, in random proportions."""
+    """Returns a worker index for each sample of one label, in random proportions."""
     if math.isinf(alpha):
         # Round-robin from a random worker, so that the remainder does not always go to worker 0.
         return (np.arange(num_samples) + random.integers(num_workers)) % num_workers
     ends = np.cumsum(random.dirichlet(np.full(num_workers, alpha)))
     ends[-1] = 1.0  # removes the rounding error of the sum
-    places = (np.arange(num_samples) + 0.5) / num_samples
-    return np.searchsorted(ends, places).astype(np.int64)
+    quantiles = (np.arange(num_samples) + 0.5) / num_samples
+    return np.searchsorted(ends, quantiles).astype(np.int64)

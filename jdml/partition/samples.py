@@ -2,7 +2,7 @@
 
 The permutation depends on (seed, epoch) alone, so the state of a sampler is a single number: how
 many batches it has returned. A run can therefore resume exactly from any step, on any number of
-processes: every process computes the same global batch and keeps its own rows.
+processes: every process computes the same global batch and keeps its local slice.
 
 An epoch has ``num_samples // batch`` batches, and no sample occurs twice in it. The last
 ``num_samples % batch`` samples of a permutation are dropped; the next epoch drops others. The
@@ -23,13 +23,13 @@ _NUM_FINGERPRINTED = 1000
 
 
 def permutation(num_samples: int, seed: int, epoch: int) -> Indices:
-    """The order of one epoch: int64 ``[num_samples]``, from Philox keyed by (seed, epoch)."""
+    """Returns one epoch's sample order, int64 ``[num_samples]``, keyed by (seed, epoch)."""
     key = np.array([seed, epoch], dtype=np.uint64)
     return np.random.Generator(np.random.Philox(key=key)).permutation(num_samples)
 
 
 def generator(seed: int, epoch: int, worker: int) -> np.random.Generator:
-    """A random generator for one worker in one epoch: Philox keyed by (seed, epoch).
+    """Returns a random generator for one worker in one epoch: Philox keyed by (seed, epoch).
 
     Each worker starts at a different counter, and so does :func:`permutation`, so that their random
     numbers do not overlap.
@@ -47,11 +47,11 @@ class Sampler:
 
     Args:
       num_samples: Number of samples in the data set.
-      batch: Rows of the global batch.
+      batch: The global batch size.
       seed: Seed of the order, ``0 <= seed < 2**64``.
       shuffle: ``False`` returns the samples in the order of the data set in every epoch.
-      rows: Which rows of the global batch this process keeps: a slice or row numbers; all of them
-        by default.
+      rows: The positions in the global batch that this process keeps, as a slice or as indices. The
+        default is all positions.
 
     Raises:
       ValueError: no full batch fits into an epoch, or an argument is out of range.
@@ -95,7 +95,7 @@ class Sampler:
         return self.step // self.batches_per_epoch
 
     def batch_at(self, step: int) -> Indices:
-        """This process's rows of batch ``step``, int64 ``[rows]``; does not change the position."""
+        """Returns this process's sample indices of batch ``step``, without advancing."""
         if step < 0:
             raise ValueError(f"batches are counted from 0, got step {step}.")
         epoch, k = divmod(step, self.batches_per_epoch)
@@ -117,7 +117,7 @@ class Sampler:
         return indices
 
     def state(self) -> dict[str, int]:
-        """The position and the settings it depends on, as JSON values, equal on all processes."""
+        """Returns the position and its settings as JSON values, identical on all processes."""
         first = permutation(min(self.num_samples, _NUM_FINGERPRINTED), self.seed, 0)
         return {
             "step": self.step,

@@ -5,7 +5,7 @@ assigned to one random worker. A worker's subnet has the connections between its
 Connections between units of different workers are not trained until the next assignment.
 
 Pipeline and tensor parallelism exchange activations between workers at every step. Subnets exchange
-none, but the network is trained without the connections that were cut.
+none, but the network is trained without the connections that were dropped.
 
 References: Yuan et al., "Distributed Learning of Deep Neural Networks using Independent Subnet
 Training", 2022 (arXiv:1910.02120; it has no backbone). Sun et al., "Slim-DP", 2018, also combines a
@@ -31,7 +31,8 @@ class Subnets(NamedTuple):
     """The hidden units that each worker trains.
 
     Attributes:
-      units: By layer, int32 ``[workers, kept]``: the units of the backbone, then the worker's own.
+      units: By layer, int32 ``[workers, kept]``: the indices of the backbone's units, followed by
+        the units that only this worker has.
       scales: By layer, f32 ``[kept]``, factors for the outputs of the hidden units: 1 for units of
         the backbone, and the number of workers for all others. With these factors, the input sum of
         the next layer has the same expectation as in the whole network.
@@ -42,13 +43,13 @@ class Subnets(NamedTuple):
 
 
 def num_kept(size: int, num_workers: int, backbone: float) -> tuple[int, int]:
-    """Number of ``(backbone, own)`` units of one worker in a layer of ``size`` units.
+    """Returns a worker's numbers of ``(backbone, exclusive)`` units in a layer of this size.
 
     The backbone has ``backbone * size`` units, plus the remainder that does not divide evenly over
     the workers.
     """
-    own = math.floor((1 - backbone) * size / num_workers + 1e-9)
-    return size - own * num_workers, own
+    exclusive = math.floor((1 - backbone) * size / num_workers + 1e-9)
+    return size - exclusive * num_workers, exclusive
 
 
 def draw_subnets(
@@ -63,7 +64,7 @@ def draw_subnets(
       key: Typed key.
       sizes: Number of units of each hidden layer, by the layer's name.
       num_workers: K; with 1 the only subnet is the whole network.
-      backbone: Share of each layer's units that all workers have, 0 to 1.
+      backbone: Fraction of each layer's units that all workers have, 0 to 1.
 
     Raises:
       ValueError: ``backbone`` is outside [0, 1], ``num_workers`` is less than 1, or a layer has too
@@ -72,19 +73,23 @@ def draw_subnets(
     check_number("draw_subnets", "backbone", backbone, most=1)
     check_number("draw_subnets", "num_workers", num_workers, least=1)
     units, scales = {}, {}
-    for number, (name, size) in enumerate(sorted(sizes.items())):
-        shared, own = num_kept(size, num_workers, backbone)
-        if own == 0 and backbone < 1 and num_workers > 1:
+    for layer_index, (name, size) in enumerate(sorted(sizes.items())):
+        shared, exclusive = num_kept(size, num_workers, backbone)
+        if exclusive == 0 and backbone < 1 and num_workers > 1:
             raise ValueError(
                 f"draw_subnets: layer {name!r} has {size} units, of which {backbone:.0%} are "
                 f"shared, which leaves less than one for each of {num_workers} workers. Use fewer "
                 "workers, a wider layer, or backbone=1."
             )
-        dealt = shared + jax.random.permutation(jax.random.fold_in(key, number), size - shared)
+        shuffled = shared + jax.random.permutation(
+            jax.random.fold_in(key, layer_index), size - shared
+        )
         common = jnp.broadcast_to(jnp.arange(shared), (num_workers, shared))
-        both = [common, dealt.reshape(num_workers, own)]
-        units[name] = jnp.concatenate(both, axis=1).astype(jnp.int32)
-        scales[name] = jnp.asarray(np.repeat(np.array([1, num_workers], np.float32), [shared, own]))
+        columns = [common, shuffled.reshape(num_workers, exclusive)]
+        units[name] = jnp.concatenate(columns, axis=1).astype(jnp.int32)
+        scales[name] = jnp.asarray(
+            np.repeat(np.array([1, num_workers], np.float32), [shared, exclusive])
+        )
     return Subnets(units, scales)
 
 
@@ -94,22 +99,22 @@ def extract_subnet(params: PyTree, names: PyTree, units: Mapping[str, jax.Array]
     Args:
       params: The parameters of the whole network.
       names: For each leaf a tuple with the hidden layer that each dim belongs to. A dim with None,
-        or with a name that is not a hidden layer's, is not cut.
+        or with a name that is not a hidden layer's, is not sliced.
       units: By layer, int32 ``[kept]``: one row of :class:`Subnets`' units.
 
     Raises:
       ValueError: a leaf has another number of dims than names, or no dim belongs to one of the
         hidden layers.
     """
-    named = _validate_dim_names(params, names, units)
+    dim_names = _validate_dim_names(params, names, units)
 
-    def one(x: jax.Array, dims: DimNames) -> jax.Array:
+    def slice_leaf(x: jax.Array, dims: DimNames) -> jax.Array:
         for dim, name in enumerate(dims):
             if name is not None and name in units:
                 x = jnp.take(x, units[name], axis=dim)
         return x
 
-    return jax.tree.map(one, params, named)
+    return jax.tree.map(slice_leaf, params, dim_names)
 
 
 def merge_subnets(
@@ -123,50 +128,51 @@ def merge_subnets(
 
     Args:
       params: The parameters of the whole network before training the subnets.
-      names: As in :func:`cut`.
+      names: As in :func:`extract_subnet`.
       subnets: The workers' parameters, stacked: leaves ``[workers, ...]``.
       units: By layer, int32 ``[workers, kept]``.
     """
-    named = _validate_dim_names(params, names, units)
+    dim_names = _validate_dim_names(params, names, units)
 
-    def one(x: jax.Array, dims: DimNames, parts: jax.Array) -> jax.Array:
+    def merge_leaf(x: jax.Array, dims: DimNames, worker_values: jax.Array) -> jax.Array:
         def indices(k: Any) -> tuple[jax.Array, ...]:
-            rows = [
+            dim_indices = [
                 units[name][k] if name in units else jnp.arange(size)
                 for name, size in zip(dims, x.shape, strict=True)
             ]
-            return jnp.ix_(*rows) if rows else ()
+            return jnp.ix_(*dim_indices) if dim_indices else ()
 
         def add(k: Any, carry: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
             total, count = carry
             where = indices(k)
-            return total.at[where].add(parts[k]), count.at[where].add(1.0)
+            return total.at[where].add(worker_values[k]), count.at[where].add(1.0)
 
         zeros = jnp.zeros_like(x), jnp.zeros(x.shape, jnp.float32)
-        total, count = jax.lax.fori_loop(0, parts.shape[0], add, zeros)
+        total, count = jax.lax.fori_loop(0, worker_values.shape[0], add, zeros)
         mean = total / jnp.maximum(count, 1.0).astype(total.dtype)
         return jnp.where(count > 0, mean, x)
 
-    return jax.tree.map(one, params, named, subnets)
+    return jax.tree.map(merge_leaf, params, dim_names, subnets)
 
 
 def _validate_dim_names(params: PyTree, names: PyTree, units: Mapping[str, Any]) -> PyTree:
+    """Checks the dim names against ``params``, and returns them in the structure of ``params``."""
     leaves = leaves_with_paths(params)
-    found = jax.tree.leaves(names, is_leaf=lambda x: isinstance(x, tuple))
-    if len(leaves) != len(found):
+    leaf_names = jax.tree.leaves(names, is_leaf=lambda x: isinstance(x, tuple))
+    if len(leaves) != len(leaf_names):
         raise ValueError(
-            f"names has {len(found)} leaves, but params has {len(leaves)}; expected a tuple of "
-            "names for each leaf, in the same tree."
+            f"names has {len(leaf_names)} leaves, but params has {len(leaves)}; expected a tuple "
+            "of names for each leaf, in the same tree."
         )
-    for (path, x), dims in zip(leaves, found, strict=True):
+    for (path, x), dims in zip(leaves, leaf_names, strict=True):
         if len(dims) != x.ndim:
             raise ValueError(
                 f"params leaf {path!r} has {x.ndim} dims and the names {dims}; expected a name or "
                 "None for each dim."
             )
-    missing = set(units) - {name for dims in found for name in dims}
+    missing = set(units) - {name for dims in leaf_names for name in dims}
     if missing:
         raise ValueError(
             f"no dim of params is named {sorted(missing)}; expected every hidden layer."
         )
-    return jax.tree.unflatten(jax.tree.structure(params), found)
+    return jax.tree.unflatten(jax.tree.structure(params), leaf_names)

@@ -1,4 +1,8 @@
-"""Files of token ids, memory-mapped or in a bucket: ``.npy``, or raw ``.bin`` with a dtype."""
+"""Reads files of token ids: ``.npy``, ``.npz``, or raw ``.bin`` with a given dtype.
+
+Local files are memory-mapped. Files in a cloud storage bucket are either downloaded
+(``read_tokens``) or read lazily with range requests (``open_tokens``).
+"""
 
 import concurrent.futures
 import dataclasses
@@ -29,14 +33,14 @@ TOKEN_SUFFIXES = (".bin", ".npy", ".npz")
 MAX_SAMPLED = 1 << 24
 _BLOCK_TOKENS = 1 << 14
 _HEADER_BYTES = 1024
-_MAX_PARALLEL_REQUESTS = 16  # to a bucket, at the same time
+_MAX_PARALLEL_REQUESTS = 16  # Applies to range requests to a bucket.
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class RemoteTokens(np.lib.mixins.NDArrayOperatorsMixin):
-    """Integers ``[size]`` that begin at byte ``offset`` of a file.
+    """A lazy 1-D array of ``size`` token ids that start at byte ``offset`` of a remote file.
 
-    A slice fetches nothing. Whatever else an array can do fetches the tokens first.
+    A contiguous slice is lazy too. Every other array operation downloads the tokens first.
     """
 
     url: str
@@ -54,9 +58,9 @@ class RemoteTokens(np.lib.mixins.NDArrayOperatorsMixin):
 
     def __getitem__(self, index: Any) -> Any:
         if isinstance(index, slice) and index.step in (None, 1):
-            part = range(self.size)[index]
-            offset = self.offset + part.start * self.dtype.itemsize
-            return dataclasses.replace(self, offset=offset, size=len(part))
+            selected = range(self.size)[index]
+            offset = self.offset + selected.start * self.dtype.itemsize
+            return dataclasses.replace(self, offset=offset, size=len(selected))
         if isinstance(index, (int, np.integer)):
             return self.windows([range(self.size)[index]], 1)[0, 0]
         return np.asarray(self)[index]
@@ -80,14 +84,14 @@ class RemoteTokens(np.lib.mixins.NDArrayOperatorsMixin):
         return getattr(np.asarray(self), name)
 
     def windows(self, starts: Iterable[int], length: int) -> npt.NDArray[Any]:
-        """The ``length`` tokens from each start on, ``[starts, length]``; one request for each."""
-        parts = [self[int(start) : int(start) + length] for start in starts]
+        """Fetches ``length`` tokens from each start in parallel; returns ``[starts, length]``."""
+        slices = [self[int(start) : int(start) + length] for start in starts]
         with concurrent.futures.ThreadPoolExecutor(_MAX_PARALLEL_REQUESTS) as threads:
-            return np.stack(list(threads.map(np.asarray, parts)))
+            return np.stack(list(threads.map(np.asarray, slices)))
 
 
 def holds_tokens(path: str | os.PathLike[str]) -> bool:
-    """Whether the file's suffix marks token ids and not text, also if the file is compressed."""
+    """Checks whether the suffix, ignoring compression, indicates token ids rather than text."""
     path = Path(path)
     return without_compression(path).suffix.lower() in TOKEN_SUFFIXES and not path.is_dir()
 
@@ -135,7 +139,7 @@ def read_tokens(path: str | os.PathLike[str], dtype: npt.DTypeLike | None = None
 def open_tokens(
     path: str | os.PathLike[str], dtype: npt.DTypeLike | None = None
 ) -> Tokens | RemoteTokens:
-    """Like ``read_tokens``, but a ``.bin`` or ``.npy`` file in a bucket is not copied."""
+    """Opens a file like ``read_tokens``, but reads a remote ``.bin`` or ``.npy`` file lazily."""
     url = existing(path, "token file")
     if isinstance(url, Path) or Path(url).suffix.lower() not in (".bin", ".npy"):
         return read_tokens(path, dtype)
@@ -160,7 +164,7 @@ def open_tokens(
 
 
 def check_ids(tokens: Tokens, vocab_size: int, name: str, position: int = 0) -> None:
-    """Raises ``ValueError`` if an id lies outside ``0 .. vocab_size - 1``.
+    """Raises ``ValueError`` if an id is outside ``0 .. vocab_size - 1``.
 
     Checks every token of a short array, and 16 M tokens in evenly spaced blocks of a long one.
 
@@ -244,6 +248,7 @@ def _map_bin(file: Path, dtype: np.dtype[Any] | None) -> Tokens:
 
 
 def _raw_dtype(file: Path | str, dtype: np.dtype[Any] | None, num_bytes: int) -> np.dtype[Any]:
+    """Validates the dtype of a raw ``.bin`` file, and returns it with an explicit byte order."""
     if dtype is None:
         raise ValueError(f"{file} is a raw file without a dtype; pass its dtype, such as uint16.")
     if num_bytes % dtype.itemsize:
@@ -256,7 +261,7 @@ def _raw_dtype(file: Path | str, dtype: np.dtype[Any] | None, num_bytes: int) ->
 
 
 def _decompress(file: Path) -> bytes | None:
-    """The content of a compressed file; None for another."""
+    """Returns the contents of a compressed file, or None if the file is not compressed."""
     if without_compression(file) == file:  # the first bytes of a raw file can have any value
         return None
     with opened(file) as content:

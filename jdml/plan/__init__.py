@@ -10,8 +10,8 @@ The command does both::
 # - chips, layout, algorithm: the hardware, a mesh on it, and what its workers exchange;
 # - roofline, with memory, exchange and ticks: the prediction for one step;
 # - traced and decoder: the two cost models, for any loss and for jdml's decoder;
-# - search: the search for a mesh, and that for a memory policy; both take a cost model;
-# - step_plan: what a Trainer has decided with them;
+# - search: the searches for a mesh and for a memory policy; both take a cost model;
+# - step_plan: the Trainer's decisions, which result from these searches;
 # - planned_run, planner, compiler, report: make_plan, which ranks all meshes.
 
 from typing import TYPE_CHECKING
@@ -53,5 +53,5 @@ __all__ = [
 ]
 
 serve_deprecated(__name__)
-# No Trainer needs these.
+# These are imported lazily, because the Trainer does not need them.
 import_on_demand(__name__, {"decoder.case": ["Case"], "report.tables": ["show"]})

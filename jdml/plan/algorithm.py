@@ -1,4 +1,8 @@
-"""Distributed algorithms by name: their Optax chain, stored state, and communication."""
+"""The distributed training algorithms that the planner can model.
+
+An algorithm determines how data-parallel workers synchronize. The planner needs its memory and
+traffic for predictions, and its Optax chain to compile a representative step.
+"""
 
 import re
 from collections.abc import Sequence
@@ -19,10 +23,10 @@ _NO_LINK = Link(0.0, 1.0)  # only the number of bytes is needed
 
 @dataclass(frozen=True)
 class Algorithm:
-    """A distributed algorithm, for one line of a run's Optax chain.
+    """A method of synchronizing data-parallel workers.
 
     Attributes:
-      name: The name in the command.
+      name: The name as given on the command line.
       every: Number of steps from one exchange to the next.
       codec: Compression of the exchange; None for the exact mean.
       averages: Whether workers exchange models instead of gradients.
@@ -42,7 +46,7 @@ class Algorithm:
         return int(feedback) + 2 * self.outer
 
     def chain(self, inner: optax.GradientTransformation) -> optax.GradientTransformation:
-        """The Optax chain, with ``inner`` as the optimizer of each worker."""
+        """Returns the Optax chain, with ``inner`` as the optimizer of each worker."""
         if not self.averages:
             content = None if self.codec is None else error_feedback(self.codec)
             return optax.chain(mean_gradients("data", content), inner)
@@ -50,7 +54,7 @@ class Algorithm:
         return optax.chain(inner, average_params("data", every=self.every, outer=outer))
 
     def sent_bytes(self, num_workers: int, shards: Sequence[int]) -> float:
-        """Bytes that a chip sends per step, on average.
+        """Returns the average number of bytes that a chip sends per step.
 
         Args:
           num_workers: Number of workers on the data axis.

@@ -1,4 +1,4 @@
-"""One kind of collective in a step, and the bytes that common collectives send."""
+"""The planner's record of predicted communication, and the bytes that common collectives send."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -9,17 +9,17 @@ class Transfer:
     """One kind of collective in a step.
 
     Attributes:
-      what: Description.
+      what: A label for reports.
       axis: Mesh axis over which the chips exchange; several axes as ``"fsdp+seq"``.
       sent_bytes: Bytes that a chip sends per step, if bandwidth-optimal.
-      hidden: Whether the exchange overlaps with matrix products, so that only its excess over their
+      hidden: Whether the exchange overlaps with matmuls, so that only its excess over their
         time counts.
       times: Number of executions per step.
       pattern: ``"ring"`` for sums and gathers over all chips; ``"neighbour"``; ``"all-to-all"``.
-      room: Bytes in the text of a compiled program per byte sent. It is above 1 if the number of
-        rows depends on the data, because the program then reserves space for more rows.
-      busy: The share of the exchange's time in which the chip sends; in the rest it waits for the
-        messages of others.
+      room: The ratio of the buffer size in the compiled program to the bytes sent. It exceeds 1 if
+        the amount depends on the data, as in expert routing, because the buffer is then padded.
+      busy: The fraction of the exchange's time in which the chip sends; in the rest it waits for
+        the messages of others.
     """
 
     what: str
@@ -33,10 +33,10 @@ class Transfer:
 
 
 def all_gather_bytes(size: int, payload: float) -> float:
-    """Bytes that each of ``size`` chips sends in an all-gather of shards of ``payload`` bytes."""
+    """Returns the bytes that each of ``size`` chips sends to gather ``payload``-byte shards."""
     return (size - 1) * payload
 
 
 def all_reduce_bytes(size: int, payload: float) -> float:
-    """Bytes that each of ``size`` chips sends in an all-reduce of arrays of ``payload`` bytes."""
+    """Returns the bytes that each of ``size`` chips sends to all-reduce ``payload`` bytes."""
     return 2 * (size - 1) / size * payload

@@ -1,4 +1,8 @@
-"""The sizes of a mesh with its pipeline, and whether they divide the chips and the batch."""
+"""A parallelism configuration: the sizes of the mesh axes, and the pipeline's settings.
+
+``Layout`` is the unit that the planner enumerates and ranks. This module also parses layouts from
+command-line text, and checks them against the number of chips and the batch size.
+"""
 
 import math
 import re
@@ -35,11 +39,11 @@ class Layout:
     Attributes:
       data: Number of workers, each with its own copy of the model, which the distributed algorithm
         synchronizes. This axis crosses slices, unless ``stage`` does.
-      fsdp: Number of shards of each copy and of its worker's samples; gathered layer by layer.
+      fsdp: Number of shards of each worker's weights and batch. Weights are gathered per layer.
       model: Number of shards of each layer's heads and hidden units, and of the vocabulary (tensor
         parallelism).
       stage: Number of pipeline stages. In a pipeline ``model`` does not shard the vocabulary.
-      seq: Number of parts of every sequence (context parallelism).
+      seq: Number of shards of every sequence (context parallelism).
       expert: Number of shards of the experts of a mixture, and of the worker's samples.
       micro_batches: Number of micro-batches per step, in a pipeline.
       schedule: The pipeline schedule, one of ``SCHEDULES``.
@@ -68,28 +72,28 @@ class Layout:
 
     @property
     def samples(self) -> int:
-        """Number of parts of the batch."""
+        """Number of shards of the batch."""
         return self.data * self.fsdp * self.expert
 
     @property
     def chunks(self) -> int:
-        """Number of parts of the stack of layers in each stage."""
+        """Number of separate runs of layers on each stage; above 1 for interleaved schedules."""
         return parse_schedule(self.schedule).chunks
 
     def has_sizes(self, sizes: Mapping[str, int]) -> bool:
-        """Whether these axes have these sizes."""
+        """Checks whether these axes have these sizes."""
         return all(getattr(self, axis) == size for axis, size in sizes.items())
 
     def layers_of(self, config: "TransformerConfig") -> int:
-        """Number of layers of a stage, if each of its parts were the pipeline's largest."""
+        """Returns the number of layers per stage, with every chunk padded to the largest."""
         chunks = self.chunks if self.stage > 1 else 1
         return chunks * -(-config.num_layers // (self.stage * chunks))
 
     @property
     def mesh(self) -> str:
         """The axes of size above 1 as text: ``stage=4 × fsdp=16``."""
-        longer = [f"{name}={size}" for name, size in self.sizes.items() if size > 1]
-        return " × ".join(longer) or "one chip"
+        entries = [f"{name}={size}" for name, size in self.sizes.items() if size > 1]
+        return " × ".join(entries) or "one chip"
 
     def __str__(self) -> str:
         if self.stage == 1:
@@ -103,20 +107,20 @@ class Layout:
         return f"{self.schedule}, {self.micro_batches} micro-batches{codec}"
 
     def spans(self, topology: Topology) -> dict[str, tuple[int, int]]:
-        """``(inside, across)`` of each axis: chips within a slice or node, and the number of those.
+        """Factors each axis size into ``(chips within a slice or node, slices or nodes)``.
 
         Chips along the last axis are closest together.
         """
-        room = topology.num_chips // topology.num_groups
-        found = {}
+        remaining = topology.num_chips // topology.num_groups
+        factors = {}
         for axis, size in reversed(self.sizes.items()):
-            inside = math.gcd(size, room)
-            found[axis] = (inside, size // inside)
-            room //= inside
-        return {axis: found[axis] for axis in self.sizes}
+            inside = math.gcd(size, remaining)
+            factors[axis] = (inside, size // inside)
+            remaining //= inside
+        return {axis: factors[axis] for axis in self.sizes}
 
     def crossing(self, topology: Topology) -> dict[str, int] | None:
-        """The axis that crosses slices, and their number, for ``dcn`` of ``make_mesh``."""
+        """Returns ``{axis: number of slices}`` for ``make_mesh(dcn=...)``; None for one slice."""
         if topology.num_slices == 1:
             return None
         axis = "stage" if self.data % topology.num_slices else "data"
@@ -125,7 +129,7 @@ class Layout:
 
 @cache
 def parse_schedule(name: str) -> Schedule:
-    """The schedule for ``gpipe``, ``1f1b``, ``interleaved:2`` or ``zero_bubble``.
+    """Returns the schedule for ``gpipe``, ``1f1b``, ``interleaved:2`` or ``zero_bubble``.
 
     Raises:
       ValueError: the name is none of these.
@@ -143,9 +147,10 @@ def parse_schedule(name: str) -> Schedule:
 
 
 def get_pipeline_codecs(name: PipelineCodec) -> dict[str, Any]:
-    """The arguments ``codec`` and ``ends_codec`` of ``pipeline`` for a codec's name.
+    """Returns the arguments ``codec`` and ``ends_codec`` of ``pipeline`` for a codec's name.
 
-    The tables' gradients get at least 8 bits, because they go straight into the optimizer.
+    The gradients of the embedding and the head (``ends_codec``) get at least 8 bits, because they
+    go straight into the optimizer.
 
     Raises:
       ValueError: there is no such name.
@@ -192,7 +197,7 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
 
 
 def find_size_conflict(layout: Layout, topology: Topology, batch: int) -> str | None:
-    """The reason why a layout does not divide the chips or the batch, or None."""
+    """Returns the reason why a layout does not divide the chips or the batch, or None."""
     if layout.num_chips != topology.num_chips:
         return f"{layout} is {layout.num_chips} chips, {topology} has {topology.num_chips}"
     slices = topology.num_slices if topology.is_tpu else 1
@@ -202,22 +207,22 @@ def find_size_conflict(layout: Layout, topology: Topology, batch: int) -> str | 
             f"data={layout.data}{either} is not a multiple of {slices} slices, and no other axis "
             "may span slices"
         )
-    parts, names = layout.samples, "data × fsdp"
+    shards, names = layout.samples, "data × fsdp"
     if layout.expert > 1:
         names += " × expert"
-    if batch % parts:
-        return f"{names} = {parts} does not divide the batch, {batch}"
+    if batch % shards:
+        return f"{names} = {shards} does not divide the batch, {batch}"
     if layout.micro_batches < 1 or (layout.stage == 1 and layout.micro_batches > 1):
         return (
             f"micro_batches={layout.micro_batches}: expected 1 without a pipeline (stage=1), and "
             "at least the number of stages with one"
         )
-    here = batch // parts
-    if here % layout.micro_batches:
-        near = max(m for m in range(1, layout.micro_batches) if here % m == 0)
+    local = batch // shards
+    if local % layout.micro_batches:
+        nearest = max(m for m in range(1, layout.micro_batches) if local % m == 0)
         return (
-            f"micro_batches={layout.micro_batches} does not divide the {here} samples of each part "
-            f"({batch} over {names} = {parts}); the next smaller values that do: {near}"
+            f"micro_batches={layout.micro_batches} does not divide the {local} samples per shard "
+            f"({batch} over {names} = {shards}); the next smaller values that do: {nearest}"
         )
     return None
 
@@ -225,7 +230,10 @@ def find_size_conflict(layout: Layout, topology: Topology, batch: int) -> str | 
 def enumerate_factorizations(
     num_chips: int, axes: list[str], max_sizes: dict[str, int]
 ) -> Iterator[dict[str, int]]:
-    """Axis sizes whose product is the number of chips; the last axis takes the remaining factor."""
+    """Yields all axis sizes whose product is ``num_chips``.
+
+    ``max_sizes`` limits every axis except the last, which takes the remaining factor.
+    """
     if len(axes) == 1:
         yield {axes[0]: num_chips}
         return

@@ -1,4 +1,4 @@
-"""The bytes of a program on one chip: predicted by what they hold, or measured."""
+"""Records of a program's memory use on one chip: by category, or as measured by the compiler."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 @dataclass(frozen=True)
 class Memory:
-    """Bytes on one chip.
+    """The memory of a training step on one chip, in bytes by category.
 
     Attributes:
       parameters: Parameters in f32.
       gradients: Gradients in f32.
-      optimiser: Moments, and the state of the exchange.
+      optimiser: The optimizer's moments, and the state of the distributed algorithm.
       activations: Results of the forward pass that are stored for the backward pass, of all layers.
       temporaries: All other arrays.
     """
@@ -30,12 +30,12 @@ class Memory:
 
 
 class MeasuredMemory(NamedTuple):
-    """The bytes of a compiled program on a device.
+    """The memory of a compiled program on one device.
 
     Attributes:
-      size: The bytes. After a refusal they are a lower bound, or infinite if none is known.
-      refusal: The compiler's message, if it has refused the program for its size.
-      fixed: The bytes of its arguments and results, if they are known.
+      size: The peak bytes. After a compiler error this is a lower bound, or infinite if unknown.
+      compiler_error: The compiler's message, if it rejected the program as too large.
+      fixed: The bytes of the program's arguments and results, or 0 if unknown.
     """
 
     size: float

@@ -1,4 +1,8 @@
-"""What the planner needs of a run; ``decoder.case`` and ``traced.case`` implement it."""
+"""The interface through which the planner predicts and compiles a training run.
+
+``make_plan`` asks a ``PlannedRun`` for candidate mesh layouts and their costs. ``Case`` implements
+it for jdml's built-in decoder, and ``LossCase`` for any loss function.
+"""
 
 import abc
 from collections.abc import Iterator, Sequence
@@ -15,7 +19,7 @@ from jdml.runtime.wording import format_bytes
 
 
 class RunSummary(NamedTuple):
-    """What reports say of a run; ``batch_shape`` has the samples, and their tokens if known."""
+    """A run's description for reports. ``batch_shape`` is ``(batch,)`` or ``(batch, tokens)``."""
 
     num_params: int
     batch_shape: tuple[int, ...]
@@ -33,7 +37,7 @@ class PlannedRun(abc.ABC):
     algorithm: Algorithm
     is_picklable: ClassVar[bool] = True
     has_commands: ClassVar[bool] = False
-    """Whether jdml's commands train this model, so that their options are remedies."""
+    """Whether jdml's command-line tools train this model, so errors may suggest their options."""
 
     @property
     @abc.abstractmethod
@@ -41,34 +45,37 @@ class PlannedRun(abc.ABC):
 
     @abc.abstractmethod
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
-        """The meshes to rank: ``only``, or else all possible ones."""
+        """Returns the meshes to rank: ``only``, or else all possible ones."""
 
     @abc.abstractmethod
     def refusal(self, layout: Layout) -> str | None:
-        """The reason why a layout is not possible, or None."""
+        """Returns the reason why a layout is not possible, or None."""
 
     @abc.abstractmethod
     def estimate(self, layout: Layout) -> Prediction:
-        """:meth:`predict` for a possible layout."""
+        """Implements :meth:`predict` for a layout that is known to be valid."""
 
     @abc.abstractmethod
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "PlannedRun"]]:
-        """Changes that may save memory on this mesh, each with its description."""
+        """Yields ``(description, modified run)`` for changes that may save memory on this mesh."""
 
     @abc.abstractmethod
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
-        """``(lowered step, abstract state)``; allocates no arrays."""
+        """Returns ``(lowered step, abstract state)``; allocates no arrays."""
 
     def largest_arrays(self, layout: Layout) -> str:
-        """A sentence that names the arrays that need most memory; empty if they are not known."""
+        """Returns a sentence that lists the largest arrays, or ``""`` if they are unknown."""
         return ""
 
     def unknown_operation(self) -> str:
-        """The name and line of an operation whose memory the formulas do not know, or ``""``."""
+        """Returns the name and location of an operation with unpredictable memory, or ``""``."""
         return ""
 
     def stored_activations(self, layout: Layout, text: str, state: Any) -> int:
-        """Bytes that a program keeps for the backward pass; 0 counts them as temporary."""
+        """Returns the bytes that the program with this HLO ``text`` saves for the backward pass.
+
+        With the default of 0, they are reported as temporaries.
+        """
         return 0
 
     def predict(self, layout: Layout) -> Prediction:
@@ -90,7 +97,8 @@ class PlannedRun(abc.ABC):
         """
         compiled = compile_step(self, layout, make_topology_mesh(self.topology, layout))
         missing = compiled.memory.total - self.topology.chip.memory
-        if missing > 0 and not self.topology.is_tpu:  # only TPU's compiler refuses such a program
+        # Only the TPU compiler rejects an oversized program itself.
+        if missing > 0 and not self.topology.is_tpu:
             raise DoesNotFit(
                 f"The program needs {format_bytes(compiled.memory.total)}, {missing:,} bytes more "
                 "than it may use of the device's memory.",

@@ -13,7 +13,7 @@ from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.runtime.wording import format_bytes
 
 _MAX_DOUBLINGS = 6
-"""How often the number of chips is doubled in the search for a number on which a run fits."""
+"""The maximum number of times that the chips are doubled to find a cluster on which a run fits."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,8 +25,8 @@ class Plan:
       ranked: Meshes that fit, by predicted time, followed by those that do not; for pipelines with
         the best number of micro-batches.
       compiled: For the best few, the program, or the reason why there is none.
-      note: If nothing was compiled: the reason, if compiling was requested, and an operation whose
-        memory the formulas do not know. Else empty.
+      note: Caveats if nothing was compiled, or ``""``. It explains why a requested compilation was
+        impossible, and names an operation whose memory the formulas cannot predict.
     """
 
     case: PlannedRun
@@ -41,9 +41,9 @@ class Plan:
         Raises:
           ValueError: none of the compiled meshes has a program that fits.
         """
-        for one in self.ranked:
-            if not self.compiled or isinstance(self.compiled.get(one.layout), Compiled):
-                return one.layout
+        for prediction in self.ranked:
+            if not self.compiled or isinstance(self.compiled.get(prediction.layout), Compiled):
+                return prediction.layout
         reasons = " ".join(f"{layout}: {error}" for layout, error in self.compiled.items())
         raise ValueError(
             f"no compiled mesh fits. {reasons} What would help: a larger num_compiled; "
@@ -69,32 +69,32 @@ def make_plan(
       ValueError: no mesh is possible, or the model does not fit on any. The message contains the
         number of missing bytes and suggests changes.
     """
-    found = search_mesh([PredictedMeshes(case.layouts(only), case.predict)], MeshPreference())
-    if found.best is None:
-        raise ValueError(_explain_no_fit(case, found.smallest))
-    ranked = found.ranked if only else _keep_best_per_mesh(found.ranked)
+    search = search_mesh([PredictedMeshes(case.layouts(only), case.predict)], MeshPreference())
+    if search.best is None:
+        raise ValueError(_explain_no_fit(case, search.smallest))
+    ranked = search.ranked if only else _keep_best_per_mesh(search.ranked)
     reason = explain_missing_compiler(case.topology) if num_compiled else None
     note = f"By formulas only: {reason}." if reason else ""
     compiled: dict[Layout, CompileResult] = {}
-    for one in ranked[: 0 if note else num_compiled]:
-        if one.fits:
-            compiled[one.layout] = try_compiling(case, one.layout)
-            on_compiled(one.layout, compiled[one.layout])
+    for prediction in ranked[: 0 if note else num_compiled]:
+        if prediction.fits:
+            compiled[prediction.layout] = try_compiling(case, prediction.layout)
+            on_compiled(prediction.layout, compiled[prediction.layout])
     if not compiled and (unknown := case.unknown_operation()):
         note += f" A mesh may not fit, because only the compiler knows the memory of the {unknown}."
     return Plan(case, tuple(ranked), compiled, note.strip())
 
 
 def _keep_best_per_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
-    """The best of those layouts that differ only in their number of micro-batches."""
+    """Keeps only the best of the layouts that differ just in their number of micro-batches."""
     best: dict[Layout, Prediction] = {}
-    for one in ranked:
-        best.setdefault(dataclasses.replace(one.layout, micro_batches=1), one)
+    for prediction in ranked:
+        best.setdefault(dataclasses.replace(prediction.layout, micro_batches=1), prediction)
     return list(best.values())
 
 
 def _explain_no_fit(case: PlannedRun, best: Prediction) -> str:
-    """An error message with the missing bytes of the mesh that needs least, and suggestions."""
+    """Builds the error message if no mesh fits; ``best`` is the mesh with the least memory."""
     excess = best.memory.total - best.capacity
     missing = f"{excess:,} bytes" if case.has_commands else format_bytes(excess)
     return (
@@ -107,47 +107,49 @@ def _explain_no_fit(case: PlannedRun, best: Prediction) -> str:
 
 
 def suggest_remedies(case: PlannedRun, current: Prediction, needed: float | None = None) -> str:
-    """A list of the changes that save memory; those that make the run fit come first.
+    """Returns text that lists ways to save memory, starting with those that make the run fit.
 
     ``needed`` is the bytes on a chip, if the compiler has measured them.
     """
     memory, layout = current.memory, current.layout
     sufficient: list[str] = []
-    found: list[str] = []
-    state = memory.parameters + memory.gradients + memory.optimiser
-    if state > current.capacity and case.has_commands:
-        found.append("adapters in place of all weights (jdml finetune --dry-run counts them)")
+    partial: list[str] = []
+    state_bytes = memory.parameters + memory.gradients + memory.optimiser
+    if state_bytes > current.capacity and case.has_commands:
+        partial.append("adapters in place of all weights (jdml finetune --dry-run counts them)")
     for change, run in case.smaller_runs(layout):
         if run.refusal(layout) is None:
-            then = run.predict(layout)
-            if (saved := memory.total - then.memory.total) > 0:
-                enough = ", which is enough" if then.fits and not current.fits else ""
-                if enough and not case.has_commands:  # the costs of any loss are rougher
+            changed = run.predict(layout)
+            if (saved := memory.total - changed.memory.total) > 0:
+                enough = ", which is enough" if changed.fits and not current.fits else ""
+                # Estimates for an arbitrary loss are less accurate than for the built-in decoder.
+                if enough and not case.has_commands:
                     enough += " by the estimate"
                 corrected = saved * max((needed or 0) / memory.total, 1)
-                line = f"{change} (saves {format_bytes(corrected)}{enough})"
-                (sufficient if enough else found).append(line)
+                remedy = f"{change} (saves {format_bytes(corrected)}{enough})"
+                (sufficient if enough else partial).append(remedy)
     larger = None if current.fits else _find_larger_topology(case)
-    (sufficient if larger else found).append(
+    (sufficient if larger else partial).append(
         f"more chips ({f'it fits on {larger}; ' if larger else ''}parameters, gradients and "
-        f"optimizer take {format_bytes(state)} here, and are sharded over {_describe_model_axes(layout)})"
+        f"optimizer take {format_bytes(state_bytes)} here, and are sharded over "
+        f"{_describe_model_axes(layout)})"
     )
     if case.topology.is_gpu and not case.topology.devices:
         option = "--memory-share (jdml train and finetune take 0.9 of a GPU)"
-        found.append(f"a larger {option if case.has_commands else 'memory_share'}")
+        partial.append(f"a larger {option if case.has_commands else 'memory_share'}")
     if not (sufficient or current.fits):
         size = format_bytes(needed) if needed else f"about {format_bytes(memory.total)}"
         sufficient.append(f"chips with room for {size} (no other change is enough by itself)")
-    return "; ".join([*sufficient, *found])
+    return "; ".join([*sufficient, *partial])
 
 
 def _find_larger_topology(case: PlannedRun) -> str | None:
-    """The first doubling of the chips on which a mesh without a pipeline fits, with that mesh."""
+    """Doubles the chips until a mesh without a pipeline fits, and describes it; None on failure."""
     for _ in range(_MAX_DOUBLINGS):
         case = dataclasses.replace(case, topology=case.topology.doubled())  # type: ignore[type-var]
         try:
             layouts = case.layouts()
-        except ValueError:  # the batch is too small for so many
+        except ValueError:  # The batch is too small for this number of chips.
             return None
         for layout in layouts:
             if layout.stage == 1 and not case.refusal(layout) and case.predict(layout).fits:
@@ -156,6 +158,6 @@ def _find_larger_topology(case: PlannedRun) -> str | None:
 
 
 def _describe_model_axes(layout: Layout) -> str:
-    """The axes that shard the model, with their product."""
+    """Formats the axes that shard the model, as in ``fsdp × model = 16``."""
     names = [name for name in ("stage", "fsdp", "expert", "model") if name in layout.sizes]
     return f"{' × '.join(names)} = {math.prod(layout.sizes[name] for name in names)}"

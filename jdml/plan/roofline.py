@@ -1,13 +1,15 @@
 """Predicts a lower bound for the time of a step, with each resource at its peak.
 
-    step = max(products, memory, hidden exchanges) + exchanges that are waited for + bubble + slow
+    step = max(matmuls, memory, overlapped exchanges) + exposed exchanges + bubble + slow network
 
-Matrix products, memory traffic, the gathering of weights and the exchange of keys in a ring
+Matmuls, memory traffic, the gathering of weights and the exchange of keys in a ring
 overlap, so only the slowest of them counts. Other exchanges do not overlap and are added: sums over
-``model``, whose results the next product needs; rows sent to experts and back; activations sent
+``model``, whose results the next matmul needs; tokens sent to experts and back; activations sent
 between stages; and the workers' exchange after the backward pass. The bubble is the time that a
 stage waits for others, derived from the ticks of the schedule and the stage's share of the time
-above. Real runs take longer, because no program reaches all peaks. The bounds serve to rank meshes
+above. The slow network connects TPU slices or GPU nodes.
+
+Real runs take longer, because no program reaches all peaks. The bounds serve to rank meshes
 and to find the bottleneck; they are not forecasts of the time.
 
 Reference: Williams, Waterman and Patterson, "Roofline", 2009; Austin et al., "How to Scale Your
@@ -29,12 +31,12 @@ class Prediction:
 
     Attributes:
       layout: The mesh.
-      flops: Operations of matmuls.
+      flops: The matmul FLOPs.
       memory_bytes: Bytes moved between the chip and its memory.
       exchanges: The collectives.
       memory: Memory use.
       capacity: Memory that a program may use.
-      compute_seconds, memory_seconds: Time of each alone, at its peak.
+      compute_seconds, memory_seconds: Time of the matmuls and of the memory traffic, at peak speed.
       hidden_seconds: Time of exchanges that overlap with matmuls.
       exposed_seconds: Time of exchanges that do not overlap, inside a slice or node.
       bubble_seconds: Time that a stage waits for others.
@@ -63,7 +65,7 @@ class Prediction:
 
     @property
     def beside_seconds(self) -> float:
-        """The longest of the overlapping parts."""
+        """The time of the overlapped work: matmuls, memory traffic and hidden exchanges."""
         return max(self.compute_seconds, self.memory_seconds, self.hidden_seconds)
 
     @property
@@ -72,7 +74,7 @@ class Prediction:
 
     @property
     def bound(self) -> str:
-        """The part that takes longest."""
+        """The name of the bottleneck, which is the component that takes longest."""
         times = {
             "products": self.compute_seconds,
             "memory": self.memory_seconds,
@@ -92,9 +94,9 @@ def roofline(
     exchanges: tuple[Transfer, ...],
     memory: Memory,
 ) -> Prediction:
-    """The prediction for a step without a pipeline, from what one chip does in it."""
+    """Converts one chip's FLOPs, memory traffic and collectives to times, without a bubble."""
     chip = topology.chip
-    timed = [(one, *_estimate_transfer_seconds(one, topology, layout)) for one in exchanges]
+    timed = [(x, *_estimate_transfer_seconds(x, topology, layout)) for x in exchanges]
     return Prediction(
         layout=layout,
         flops=flops,
@@ -104,8 +106,8 @@ def roofline(
         capacity=chip.memory,
         compute_seconds=flops / chip.flops,
         memory_seconds=memory_bytes / chip.memory_bandwidth,
-        hidden_seconds=sum(fast for one, fast, _ in timed if one.hidden),
-        exposed_seconds=sum(fast for one, fast, _ in timed if not one.hidden),
+        hidden_seconds=sum(fast for x, fast, _ in timed if x.hidden),
+        exposed_seconds=sum(fast for x, fast, _ in timed if not x.hidden),
         bubble_seconds=0.0,
         slow_seconds=sum(slow for _, _, slow in timed),
     )
@@ -114,7 +116,7 @@ def roofline(
 def _estimate_transfer_seconds(
     transfer: Transfer, topology: Topology, layout: Layout
 ) -> tuple[float, float]:
-    """Time of an exchange inside slices or nodes, and then between them.
+    """Returns a transfer's time as ``(within slices or nodes, between them)``.
 
     An exchange with a neighbor uses one link. In an all-to-all on a torus, data crosses n / 4
     links on average along a dim of size n.
@@ -123,10 +125,10 @@ def _estimate_transfer_seconds(
     spans = [layout.spans(topology)[axis] for axis in axes]
     inside, across = (math.prod(numbers) for numbers in zip(*spans, strict=True))
     size = inside * across
-    share = 1.0 if transfer.pattern == "neighbour" else (across - 1) / (size - 1)
+    slow_fraction = 1.0 if transfer.pattern == "neighbour" else (across - 1) / (size - 1)
     sent = transfer.sent_bytes / transfer.busy
-    slow = sent * share if across > 1 else 0.0
-    fast = sent if transfer.pattern == "neighbour" else sent - slow
+    slow_bytes = sent * slow_fraction if across > 1 else 0.0
+    fast_bytes = sent if transfer.pattern == "neighbour" else sent - slow_bytes
     links = topology.links(layout.sizes)
     # A sum over several axes uses the links of all.
     speed = sum(links[axis] for axis in axes) if topology.is_tpu else chip.link_bandwidth
@@ -135,8 +137,11 @@ def _estimate_transfer_seconds(
         speed, hops = chip.link_bandwidth, 1
     elif transfer.pattern == "all-to-all" and topology.is_tpu:
         speed /= max(min(inside, max(topology.shape)) / 4, 1)
-    fast_seconds = fast / speed + transfer.times * hops * HOP_SECONDS if inside > 1 else 0.0
+    fast_seconds = fast_bytes / speed + transfer.times * hops * HOP_SECONDS if inside > 1 else 0.0
     if across == 1:
         return fast_seconds, 0.0
     slow_hops = 1 if transfer.pattern == "neighbour" else 2 * (across - 1)
-    return fast_seconds, slow / chip.slow_bandwidth + transfer.times * slow_hops * DCN_HOP_SECONDS
+    return (
+        fast_seconds,
+        slow_bytes / chip.slow_bandwidth + transfer.times * slow_hops * DCN_HOP_SECONDS,
+    )

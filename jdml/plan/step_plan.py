@@ -1,4 +1,8 @@
-"""All that is decided about a training step, as frozen data. ``jdml.trainer.compilation`` follows it."""
+"""An immutable record of all decisions about how a training step is executed.
+
+``jdml.trainer.planning`` fills in a ``StepPlan`` from the user's options and from automatic
+searches, and ``jdml.trainer.compilation`` builds the step from it.
+"""
 
 import dataclasses
 from typing import Generic, Literal, NamedTuple, TypeVar
@@ -17,13 +21,14 @@ DecisionSource = Literal["user", "jdml"]
 
 @dataclasses.dataclass(frozen=True)
 class Decision(Generic[T_co]):
-    """One entry of a plan.
+    """One setting of a plan, with its origin and explanation.
 
     Attributes:
-      value: What the step is built with.
-      chosen_by: What jdml has chosen must neither change a result nor cause a refusal.
-      reason: Why, as a clause that follows the value in a printed line.
-      effects: Sentences on what the value does to this program.
+      value: The value with which the step is built.
+      chosen_by: Whether the user or jdml chose the value. An automatic choice must neither change
+        the results nor cause an error.
+      reason: The explanation, as a clause that follows the value in a log message.
+      effects: Sentences that describe the value's effect on this program.
     """
 
     value: T_co
@@ -33,23 +38,28 @@ class Decision(Generic[T_co]):
 
 
 def get_decision_source(is_given: object) -> DecisionSource:
-    """Who decides on an option that is given, or left open."""
+    """Returns ``"user"`` if the user set an option, and ``"jdml"`` if it was left automatic."""
     return "user" if is_given else "jdml"
 
 
 class RematLevel(NamedTuple):
-    """The arguments of ``remat_blocks``: the share of whole layers, and the others' policy."""
+    """An amount of rematerialization, given as the arguments of ``remat_blocks``.
+
+    Attributes:
+      fraction: The fraction of layers that are fully recomputed in the backward pass.
+      others: The policy of the remaining layers. ``"dots"`` saves only their matmul results.
+    """
 
     fraction: float = 0.0
     others: Literal["none", "dots"] = "none"
 
     def describe(self, num_blocks: int) -> str:
-        """What the backward pass recomputes of so many layers."""
-        whole = f"{round(self.fraction * num_blocks)} of {num_blocks} layers are recomputed"
+        """Describes this level in words, for a model with ``num_blocks`` layers."""
+        summary = f"{round(self.fraction * num_blocks)} of {num_blocks} layers are recomputed"
         if self.others == "none":
-            return whole if self.fraction else "no layer is recomputed"
+            return summary if self.fraction else "no layer is recomputed"
         if self.fraction:
-            return f"{whole}, the others except for their matmuls"
+            return f"{summary}, the others except for their matmuls"
         return "every layer is recomputed except for its matmuls"
 
 
@@ -61,8 +71,9 @@ class MemoryPolicy(NamedTuple):
 
     Attributes:
       accumulate: The number of micro-batches.
-      remat: What the backward pass recomputes.
-      pieces: The argument of ``in_pieces``, or 1 without pieces.
+      remat: The amount of rematerialization.
+      pieces: The number of chunks in which ``in_pieces`` computes large intermediate arrays; 1
+        disables chunking.
     """
 
     accumulate: int = 1
@@ -71,15 +82,16 @@ class MemoryPolicy(NamedTuple):
 
 
 class StepMemory(NamedTuple):
-    """What is known of a step's memory, in bytes on one device.
+    """The result of checking a step's memory, in bytes on one device.
 
     Attributes:
-      size: What the step needs.
-      basis: ``"compiler"`` if it was measured, ``"estimate"`` if it lies so far below the budget
-        that it was not, and ``"too large"`` if no policy fits.
-      least_budget: With fewer usable bytes, the policy has to be chosen again.
-      num_blocks: The layers of the loss that can be recomputed.
-      unknown: An operation whose memory only the compiler knows, with its line; or ``""``.
+      size: The memory that the step needs.
+      basis: ``"compiler"`` if ``size`` was measured, ``"estimate"`` if the estimate was far enough
+        below the budget to skip measuring, and ``"too large"`` if no policy fits.
+      least_budget: The smallest budget for which this result holds. With less usable memory, the
+        policy must be chosen again.
+      num_blocks: The number of layers that can be recomputed.
+      unknown: The name and location of an operation whose memory cannot be estimated, or ``""``.
     """
 
     size: float
@@ -90,12 +102,12 @@ class StepMemory(NamedTuple):
 
 
 class FusedAttention(NamedTuple):
-    """Which attention is fused.
+    """The settings for replacing the model's attention with fused kernels.
 
     Attributes:
-      min_length: The argument of ``fuse_attention``; None if nothing may be fused.
-      report: What that does to the loss.
-      has_strips: Whether calls of cuDNN with a bias run in strips, which the mesh can split.
+      min_length: The argument of ``fuse_attention``; None disables fusion.
+      report: The effect of the fusion on the loss.
+      has_query_blocks: Whether cuDNN calls with a bias run in query blocks, which can be sharded.
     """
 
     min_length: int | None
@@ -105,20 +117,22 @@ class FusedAttention(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class StepPlan:
-    """How a task is computed. Printed lines, ``explain`` and checkpoints are rendered from it.
+    """The execution plan of a step, from which logs, ``explain`` and checkpoint records derive.
 
-    The first six decisions fix where the training state lies, and hold for a whole run. The last
-    three, and a pipeline's micro-batches, hold only for the shapes for which they were proved.
+    The first six decisions determine the placement of the training state, and hold for the entire
+    run. The last three, and a pipeline's micro-batches, are valid only for the shapes for which
+    they were verified.
 
     Attributes:
       mesh: The mesh.
       specs: The spec of each parameter.
-      sequence: Whether jdml splits the positions over the axis ``seq``.
+      sequence: Whether jdml shards the sequence dim over the axis ``seq``.
       stages: The pipeline in which the loss runs, if the mesh has stages.
-      attention: Which attention is fused.
-      fsdp_exchange: How FSDP sends weights and gradients; None leaves it to the compiler.
+      attention: The settings for fused attention.
+      fsdp_exchange: The quantization of FSDP's weight and gradient collectives; None leaves these
+        collectives to the compiler.
       accumulate, remat, pieces: See :class:`MemoryPolicy`.
-      memory: What the step needs with these; None as long as that has not been checked.
+      memory: The step's memory with these settings, or None until it has been checked.
     """
 
     mesh: Decision[Mesh]
@@ -134,16 +148,16 @@ class StepPlan:
 
     @property
     def policy(self) -> MemoryPolicy:
-        """How the step saves memory."""
+        """The plan's memory-saving settings."""
         return MemoryPolicy(self.accumulate.value, self.remat.value, self.pieces.value)
 
     @property
     def has_chosen_micro_batches(self) -> bool:
-        """Whether jdml has chosen to accumulate; that must give the whole batch's result."""
+        """Whether jdml chose gradient accumulation, which must then match the unsplit batch."""
         return self.accumulate.chosen_by == "jdml" and self.accumulate.value > 1
 
     def with_policy(self, policy: MemoryPolicy) -> "StepPlan":
-        """The plan with these values, whose reasons and memory are not yet known."""
+        """Returns the plan with a new policy, clearing its reasons and the memory check."""
         return dataclasses.replace(
             self,
             accumulate=Decision(policy.accumulate, self.accumulate.chosen_by),

@@ -88,12 +88,12 @@ def test_a_refusal_names_what_stands_in_the_way(config, layout, batch, words):
         (
             Layout(4, stage=2, micro_batches=3),
             {"num_layers": 4},
-            "does not divide the 2 samples of each part",
+            "does not divide the 2 samples per shard",
         ),
         (
             Layout(4, stage=2, micro_batches=2, schedule="interleaved:2"),
             {"num_layers": 3},
-            "2 chunks each has more parts than num_layers=3",
+            "2 chunks each has more segments than num_layers=3",
         ),
         (Layout(1, expert=8), {"num_experts": 4}, "sizes that do: 1, 2, 4"),
         (Layout(1, seq=8), {}, "2 × 8 chunks"),

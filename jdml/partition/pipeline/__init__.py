@@ -1,17 +1,19 @@
-"""Pipeline parallelism: the layers of a network divided over the stages of a mesh axis."""
+"""Pipeline parallelism: the layers of a network are split across the stages of a mesh axis."""
 
 # The modules:
 # - pipeline: the public interface.
 # - schedule: the order of each stage's forward and backward passes.
 # - timetable: converts a schedule to time steps (ticks), buffer slots, and who sends when.
-# - operations, parts: the compiled program.
-# - messages: how a codec encodes what the stages send.
-# - layer: splits a layer's backward pass into the gradients of its input and of its parameters.
-# - division: assigns layers to stages.
+# - operations: the compiled program.
+# - model_functions: the user's three functions, a stage's inputs, and random keys.
+# - activation_codec: compresses the messages between stages.
+# - layer_passes: splits a layer's backward pass into input and parameter gradients.
+# - layer_assignment: assigns layers to stages.
 # - blocks, stage: layers of different kinds, and a stage's loop over its layers and buffers.
-# - ends: the parameters outside the stack of layers, and the sum of their gradients.
-# - within: the other mesh axes inside a stage.
-# - staged, stacks: what a step knows of a pipeline, and weights that a loss stacks itself.
+# - end_params: the parameters outside the stack of layers, and the sum of their gradients.
+# - intra_stage_sharding: sharding over the other mesh axes inside a stage.
+# - staged_loss: the interface between a pipeline and the training step.
+# - stacked_weights: stacks the weights of a model that has separate arrays for each layer.
 # - timeline: estimates and plots the timeline of a schedule.
 
 from jdml._deprecation.names import serve_deprecated

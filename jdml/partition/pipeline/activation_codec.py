@@ -1,10 +1,10 @@
-"""Encodes what one stage sends to another, token by token.
+"""Compresses the activations and gradients that pipeline stages send to each other.
 
-A token is a vector along an array's last dim. Each is encoded by itself, so that a token with large
-values does not coarsen the others, and so that the result does not depend on how batch and sequence
-are divided. Other dims are never merged: XLA's partitioner keeps their sharding.
+A token is a vector along an array's last dim. Each is encoded separately, so that a token with
+large values does not coarsen the others, and so that the result does not depend on how batch and
+sequence are sharded. Other dims are never merged, so that XLA's partitioner keeps their sharding.
 
-There is no error feedback, because the next micro-batch has other samples.
+There is no error feedback, because the next micro-batch has different examples.
 
 Reference: Ryabinin et al., "SWARM Parallelism", ICML 2023 (8-bit activations between stages).
 """
@@ -23,11 +23,11 @@ from jdml.communicate.codecs.block_codes import BlockCodes
 from jdml.communicate.codecs.packing import pack, unpack
 
 MIN_CODEC_BITS = 4
-"""Codecs with fewer bits for an element rely on error feedback, or on a mean over many workers."""
+"""Codecs with fewer bits per element rely on error feedback, or on a mean over many workers."""
 
 
 def check_codec(name: str, codec: Any, num_stages: int) -> None:
-    """Raises ``ValueError`` unless the argument ``name`` is None or a codec for tokens."""
+    """Raises ``ValueError`` unless ``codec`` is None or usable in a pipeline."""
     if codec is None:
         return
     if num_stages == 1:
@@ -41,25 +41,28 @@ def check_codec(name: str, codec: Any, num_stages: int) -> None:
     else:
         return
     raise ValueError(
-        f"pipeline: {name}={codec!r} {reason}. Use a dense codec of at least {MIN_CODEC_BITS} bits: "
-        "int8(), int4(), fp8() or bf16()."
+        f"pipeline: {name}={codec!r} {reason}. Use a dense codec of at least {MIN_CODEC_BITS} "
+        "bits: int8(), int4(), fp8() or bf16()."
     )
 
 
 def mark_activations(x: PyTree) -> list[bool]:
-    """For each leaf, whether a codec applies: to the float leaves with most dims, at least two."""
+    """Returns a flag per leaf: True for the float leaves of the highest rank, if that is >= 2.
+
+    Only these leaves count as activations and are compressed.
+    """
     ranks = [a.ndim * jnp.issubdtype(a.dtype, jnp.floating) for a in jax.tree.leaves(x)]
     return [rank == max(*ranks, 2) for rank in ranks]
 
 
 def token_width(x: PyTree) -> int:
-    """The last dim of x's first activation.
+    """Returns the size of the last dim of the first activation in ``x``.
 
     Raises:
-      ValueError: x has none.
+      ValueError: ``x`` has no activation.
     """
-    for a, applies in zip(jax.tree.leaves(x), mark_activations(x), strict=True):
-        if applies:
+    for a, is_activation in zip(jax.tree.leaves(x), mark_activations(x), strict=True):
+        if is_activation:
             return int(a.shape[-1])
     raise ValueError(
         "pipeline: a codec needs a float array [batch, ..., width] between the layers, but `first` "
@@ -68,9 +71,10 @@ def token_width(x: PyTree) -> int:
 
 
 def fit_codec_to_width(codec: Codec, width: int) -> Codec:
-    """The codec with the blocks that result from halving a token until the parts are short enough.
+    """Shrinks a block codec's block size so that the blocks tile a token of ``width`` elements.
 
-    So a token needs hardly any padding, and its blocks can be sharded like the token itself.
+    The number of blocks is doubled until they cover the token. A token then needs almost no
+    padding, and its blocks can be sharded like the token itself. Other codecs are unchanged.
     """
     if not isinstance(codec, BlockCodes) or not dataclasses.is_dataclass(codec):
         return codec
@@ -81,21 +85,21 @@ def fit_codec_to_width(codec: Codec, width: int) -> Codec:
 
 
 def token_bytes(codec: Codec, width: int) -> int:
-    """Bytes of an encoded token of ``width`` elements."""
+    """Returns the encoded size of a token of ``width`` elements."""
     codec = fit_codec_to_width(codec, width)
     return codec.payload_bytes(codec.padded_length(width))
 
 
 def encode_tokens(codec: Codec, tokens: jax.Array, key: jax.Array | None) -> Payload:
-    """The payload of floats ``[tokens, width]``."""
+    """Encodes each row of the floats ``[tokens, width]``."""
     width = tokens.shape[1]
     codec = fit_codec_to_width(codec, width)
-    padded = jax.vmap(lambda token: fill_up(token, codec.padded_length(width), codec.fill))
-    return codec.encode_rows(padded(tokens.astype(jnp.float32)), key)
+    pad = jax.vmap(lambda token: fill_up(token, codec.padded_length(width), codec.fill))
+    return codec.encode_rows(pad(tokens.astype(jnp.float32)), key)
 
 
 def decode_tokens(codec: Codec, payload: Payload, width: int) -> jax.Array:
-    """The inverse of :func:`encode_tokens`, in f32."""
+    """Decodes the result of :func:`encode_tokens` to f32."""
     codec = fit_codec_to_width(codec, width)
     return codec.decode_rows(payload, codec.padded_length(width))[:, :width]
 
@@ -107,31 +111,32 @@ def encode(codec: Codec, x: jax.Array, key: jax.Array) -> jax.Array:
 
 
 def decode(codec: Codec, message: jax.Array, like: Any) -> jax.Array:
-    """The inverse of :func:`encode`, to the shape and dtype of ``like``."""
+    """Decodes the result of :func:`encode` to the shape and dtype of ``like``."""
     token = jax.ShapeDtypeStruct((1, like.shape[-1]), like.dtype)
     payload = jax.eval_shape(lambda token: encode_tokens(codec, token, jax.random.key(0)), token)
 
-    def tokens(message: jax.Array) -> jax.Array:
+    def decode_message(message: jax.Array) -> jax.Array:
         return decode_tokens(codec, unpack(message, payload), like.shape[-1]).astype(like.dtype)
 
-    return _vmap_leading_dims(tokens, like.ndim)(message)
+    return _vmap_leading_dims(decode_message, like.ndim)(message)
 
 
 def encode_activations(codec: Codec | None, x: PyTree, key: jax.Array) -> list[jax.Array]:
-    """The leaves of x, with the activations encoded."""
+    """Returns the leaves of x, with the activations encoded."""
     leaves = zip(jax.tree.leaves(x), mark_activations(x), strict=True)
     return [
-        encode(codec, a, jax.random.fold_in(key, i)) if codec and applies else a
-        for i, (a, applies) in enumerate(leaves)
+        encode(codec, a, jax.random.fold_in(key, i)) if codec and is_activation else a
+        for i, (a, is_activation) in enumerate(leaves)
     ]
 
 
 def decode_activations(codec: Codec | None, message: list[jax.Array], like: PyTree) -> PyTree:
-    """The inverse of :func:`encode_activations`."""
+    """Decodes the result of :func:`encode_activations` to a pytree that matches ``like``."""
     shapes, treedef = jax.tree.flatten(like)
     leaves = zip(message, shapes, mark_activations(like), strict=True)
     return jax.tree.unflatten(
-        treedef, [decode(codec, a, x) if codec and applies else a for a, x, applies in leaves]
+        treedef,
+        [decode(codec, a, x) if codec and is_activation else a for a, x, is_activation in leaves],
     )
 
 

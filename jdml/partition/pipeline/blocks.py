@@ -1,13 +1,14 @@
-"""Models whose layers differ: the kinds of layers, their parameters, and their order in each part.
+"""Support for pipelines whose layers are of several kinds, such as local and global attention.
 
-Each kind has its own entry of the stack, with the parameters of its layers in the model's order. So
-each kind has its own ``LayerAssignment``, with the same borders between the parts.
+The model is split into *segments* of consecutive layers, and each stage holds ``chunks`` segments.
+The *stack* holds the layers' parameters. It has one entry per kind, stacked along dim 0 in model
+order. Each kind therefore has a separate ``LayerAssignment``, with the same segment boundaries.
 
-All stages run one program, although their parts may begin anywhere in the model's pattern. The
-program therefore runs a part in *rounds*. A round has one loop for each kind, and a table says how
-many layers each loop runs. For the kinds A and B::
+All stages run the same program, although their segments may start anywhere in the model's pattern
+of kinds. The program therefore runs a segment in *rounds*. A round has one loop per kind, and a
+table gives the trip count of each loop. For two segments with the kinds A and B::
 
-    part      A A A B A A        A B A A A B
+    segment   A A A B A A        A B A A A B
     rounds    (3, 1), (2, 0)     (1, 1), (3, 1)
 """
 
@@ -26,16 +27,16 @@ from jdml.sharding.paths import leaves_with_paths
 
 
 class LayerKind(NamedTuple):
-    """One kind of layer; a sequence of these is the ``block`` of a model whose layers differ.
+    """One kind of layer. If a model's layers differ, pass a sequence of these as ``block``.
 
     Each kind is compiled once.
 
     Attributes:
       apply: ``(layer, x, batch, key, number) -> x``. ``number``, an int32 scalar, counts all layers
         of the model from 0.
-      layers: The numbers of the layers of this kind.
-      entry: The entry of the stack, a dict, that has the parameters of these layers, stacked along
-        dim 0 in the model's order. None is the whole stack, if there is only one kind.
+      layers: The indices of the layers of this kind.
+      entry: The key in the stack (a dict) under which these layers' parameters are stored, stacked
+        along dim 0 in model order. If there is only one kind, None selects the entire stack.
     """
 
     apply: Callable[..., PyTree]
@@ -44,89 +45,95 @@ class LayerKind(NamedTuple):
 
 
 Blocks = Callable[..., PyTree] | Sequence[tuple[Any, ...]]
-"""``(layer, x, batch, key) -> x`` for all layers, or each ``LayerKind``, or its fields."""
+"""One function ``(layer, x, batch, key) -> x``, or a ``LayerKind`` (or plain tuple) per kind."""
 
 
 class LayerKindTable:
-    """The kinds of a model's layers, in a division into parts; a kind is an index of ``blocks``.
+    """The kinds of a model's layers, and their distribution over the segments.
 
     Attributes:
-      blocks: The kinds, in the order of their first layers.
-      of_layers: The kind of each layer.
-      divisions: For each kind, the number of its layers in each part, which may be 0.
+      division: The number of layers of any kind in each segment.
+      blocks: The kinds, ordered by their first layer. A kind is identified by its index here.
+      of_layers: The kind index of each layer.
+      divisions: For each kind, the number of its layers in each segment, which may be 0.
 
     Raises:
-      ValueError: a layer has no block or several, or a block has no layer or no entry of its own.
+      ValueError: a layer does not belong to exactly one kind, or a kind has no layers or no
+        separate entry in the stack.
     """
 
     def __init__(self, block: Blocks, division: LayerAssignment) -> None:
-        every = range(division.num_layers)
+        all_layers = range(division.num_layers)
         if callable(block):
             apply = block
-            block = [LayerKind(lambda layer, x, batch, key, _: apply(layer, x, batch, key), every)]
-        blocks = [LayerKind(*one) for one in block]
-        named = [list(one.layers) for one in blocks]
-        if not all(named) or sorted(itertools.chain(*named)) != list(every):
+            block = [
+                LayerKind(lambda layer, x, batch, key, _: apply(layer, x, batch, key), all_layers)
+            ]
+        blocks = [LayerKind(*layer_kind) for layer_kind in block]
+        layer_lists = [list(layer_kind.layers) for layer_kind in blocks]
+        if not all(layer_lists) or sorted(itertools.chain(*layer_lists)) != list(all_layers):
             raise ValueError(
-                f"pipeline: the blocks have the layers {named}; expected each of the layers 0 to "
-                f"{every[-1]} in one block, and at least one layer in each block."
+                f"pipeline: the blocks have the layers {layer_lists}; expected each of the layers "
+                f"0 to {all_layers[-1]} in one block, and at least one layer in each block."
             )
-        entries = [one.entry for one in blocks]
+        entries = [layer_kind.entry for layer_kind in blocks]
         if len(entries) > 1 and len(set(entries) - {None}) < len(entries):
             raise ValueError(
                 f"pipeline: the blocks have the entries {entries}; expected another entry of the "
                 "stack for each."
             )
         self.division = division
-        self.blocks = sorted(blocks, key=lambda one: min(one.layers))
-        kind_of = {n: kind for kind, one in enumerate(self.blocks) for n in one.layers}
-        self.of_layers = [kind_of[n] for n in every]
-        self.divisions = [division.among(one.layers) for one in self.blocks]
+        self.blocks = sorted(blocks, key=lambda layer_kind: min(layer_kind.layers))
+        kind_by_layer = {
+            n: kind for kind, layer_kind in enumerate(self.blocks) for n in layer_kind.layers
+        }
+        self.of_layers = [kind_by_layer[n] for n in all_layers]
+        self.divisions = [division.among(layer_kind.layers) for layer_kind in self.blocks]
 
     def split(self, stack: PyTree) -> list[PyTree]:
-        """The parameters of each kind.
+        """Splits the stack into a list with the parameters of each kind.
 
         Raises:
-          ValueError: the stack has other entries than the blocks name.
+          ValueError: the stack's keys differ from the kinds' entries.
         """
-        entries = [one.entry for one in self.blocks]
+        entries = [block.entry for block in self.blocks]
         if entries == [None]:
             return [stack]
-        found = list(stack) if isinstance(stack, dict) else type(stack).__name__
-        if set(found) != set(entries):
+        actual = list(stack) if isinstance(stack, dict) else type(stack).__name__
+        if set(actual) != set(entries):
             raise ValueError(
                 f"pipeline: expected the stack to be a dict with the blocks' entries {entries}; "
-                f"got {found}."
+                f"got {actual}."
             )
         return [stack[entry] for entry in entries]
 
     def join(self, of_kinds: Sequence[PyTree]) -> PyTree:
-        """The inverse of :meth:`split`."""
-        stack = {one.entry: x for one, x in zip(self.blocks, of_kinds, strict=True)}
+        """Builds the stack from the parameters of each kind; the inverse of :meth:`split`."""
+        stack = {block.entry: x for block, x in zip(self.blocks, of_kinds, strict=True)}
         # A single kind without an entry is the whole stack.
         return stack.get(None, stack)
 
     def of_leaves(self, stack: PyTree) -> PyTree:
-        """A tree like the stack, with the ``LayerAssignment`` of each leaf."""
-        of_kinds = zip(self.split(stack), self.divisions, strict=True)
-        return self.join([jax.tree.map(lambda _, d=d: d, own) for own, d in of_kinds])
+        """Returns a tree like the stack, with the ``LayerAssignment`` of each leaf."""
+        by_kind = zip(self.split(stack), self.divisions, strict=True)
+        return self.join([jax.tree.map(lambda _, d=d: d, params) for params, d in by_kind])
 
     def paired(self, stack: PyTree) -> list[tuple[str, Any, LayerAssignment]]:
-        """Path, array and division of each leaf of the stack."""
+        """Returns ``(path, array, layer assignment)`` for each leaf of the stack."""
         leaves = zip(leaves_with_paths(stack), jax.tree.leaves(self.of_leaves(stack)), strict=True)
         return [(path, x, division) for (path, x), division in leaves]
 
     def arrange(self, stack: PyTree) -> PyTree:
-        """``[layers, ...]`` → ``[chunks, stages, layers of a part, ...]``."""
+        """Converts leaves ``[layers, ...]`` to ``[chunks, stages, layers per segment, ...]``."""
         self.check(stack)
         return jax.tree.map(LayerAssignment.arrange, self.of_leaves(stack), stack)
 
     def restore(self, stack: PyTree) -> PyTree:
-        """The inverse of :meth:`arrange`."""
+        """Converts the leaves back to ``[layers, ...]``; the inverse of :meth:`arrange`."""
         return jax.tree.map(LayerAssignment.restore, self.of_leaves(stack), stack)
 
     def check(self, stack: PyTree) -> None:
-        """Raises ``ValueError`` unless dim 0 of every leaf has the layers of its kind."""
+        """Raises ``ValueError`` unless dim 0 of every leaf matches its kind's number of layers."""
         if not jax.tree.leaves(stack):
             raise ValueError("pipeline: the stack of layers is empty.")
         for path, x, division in self.paired(stack):
@@ -148,23 +155,23 @@ class LayerKindTable:
                 )
 
     def rounds(self) -> NDArray[np.int32]:
-        """``[chunks, stages, rounds, kinds]``: the number of layers that each loop runs."""
+        """Returns the trip count of each loop, ``[chunks, stages, rounds, kinds]``."""
         table = np.zeros((len(self.division.layers), self.division.size, len(self.blocks)), "int32")
-        parts = np.split(self.of_layers, self.division.offsets.flatten()[1:])
-        for of_part, part in zip(table, parts, strict=True):
+        segments = np.split(self.of_layers, self.division.offsets.flatten()[1:])
+        for counts, segment in zip(table, segments, strict=True):
             # A round ends where the next layer has an earlier kind.
-            rounds = np.cumsum(np.diff(part, prepend=0) < 0)
-            for number, kind in zip(rounds, part, strict=True):
-                of_part[number, kind] += 1
-        # There was room for one round for each layer; those that no part uses are dropped.
+            rounds = np.cumsum(np.diff(segment, prepend=0) < 0)
+            for round_index, kind in zip(rounds, segment, strict=True):
+                counts[round_index, kind] += 1
+        # The table was allocated with one round per layer. Drop the rounds that no segment uses.
         table = table[:, table.any(axis=(0, 2))]
         return table.reshape(self.division.chunks, self.division.num_stages, *table.shape[1:])
 
     def runs(self, stack: PyTree) -> Iterator[tuple[LayerKind, range, PyTree]]:
-        """For consecutive layers of one kind: their block, numbers and slices of the stack."""
-        start, of_kinds = 0, self.split(stack)
+        """Yields ``(kind, layer indices, parameters)`` for each run of layers of the same kind."""
+        start, by_kind = 0, self.split(stack)
         for kind, run in itertools.groupby(self.of_layers):
-            size, before = len(list(run)), self.of_layers[:start].count(kind)
-            own = jax.tree.map(operator.itemgetter(slice(before, before + size)), of_kinds[kind])
-            yield self.blocks[kind], range(start, start + size), own
+            size, offset = len(list(run)), self.of_layers[:start].count(kind)
+            params = jax.tree.map(operator.itemgetter(slice(offset, offset + size)), by_kind[kind])
+            yield self.blocks[kind], range(start, start + size), params
             start += size

@@ -1,10 +1,18 @@
-"""Divides the work within a stage over the other mesh axes, by exchanges that a stage can make.
+"""Shards the work inside a pipeline stage over the other mesh axes without causing a deadlock.
 
-The stages run different operations at the same time. All-reduce, all-gather, reduce-scatter and
+Stages run different branches at the same time. All-reduce, all-gather, reduce-scatter and
 all-to-all involve only the devices of one stage, which all take the same branch. A collective
-permutation waits for every device of the mesh, so it would never end. XLA uses one to cut an array
-along a sharded dim, as for a fused projection of queries, keys and values. Such a dim is therefore
-gathered first, and the compiled program is searched for permutations that remain.
+permutation, however, waits for every device of the mesh, so it would hang. XLA emits one to slice
+an array along a sharded dim, as after a fused QKV projection. This pass inserts sharding
+constraints that gather such a dim first::
+
+    before:  q = qkv[:, :n]                            # dim 1 of qkv is sharded
+    after:   spec = P(P.UNCONSTRAINED, None)
+             q = constrain(constrain(qkv, spec)[:, :n], spec)
+
+It also keeps matmuls and lookups sharded along the batch. Constraints change only shardings, not
+the function that is computed. A model with active sharding annotations gets no constraints. If a
+permutation remains in a stage, ``check_compiled`` raises an error before the program runs.
 """
 
 import collections
@@ -40,18 +48,18 @@ _INDEXING = (OpKind.GATHER, OpKind.SCATTER)
 _SLICING = (OpKind.REARRANGE, OpKind.ALONG_DIM, OpKind.WINDOW)
 
 STAGE_BRANCH_NAME = "stage"
-"""The name of the branches that hold the stages' operations."""
+"""The label of the ``switch`` that selects a stage's operation, as seen in compiled programs."""
 
 
 class IntraStageLayout(NamedTuple):
-    """The layout of a step, for its pipeline.
+    """The training step's shardings, which a pipeline applies inside each stage.
 
     Attributes:
       specs: The spec of each parameter.
-      batch_axes: The axes that split the samples.
-      has_rules: Whether the model's own calls of ``constrain`` have an effect.
-      constrains: False leaves the activations to the compiler.
-      term_axes: The batch axes along which the step sums the gradients after the pipeline.
+      batch_axes: The axes that shard the batch.
+      has_rules: Whether sharding rules are active, so the model's ``constrain`` calls take effect.
+      constrains: Whether to constrain the activations. False leaves them to the compiler.
+      unreduced_axes: The batch axes over which the step sums the gradients after the pipeline.
     """
 
     specs: PyTree
@@ -68,9 +76,10 @@ def call_constrained(
     within: IntraStageLayout,
     mesh: Mesh,
 ) -> PyTree:
-    """``function(weights, batches)`` on a stage, for batches ``[micro_batches, samples, ...]``.
+    """Calls ``function(weights, batches)`` on one stage, with sharding constraints inserted.
 
-    The function has its own backward pass, and ``within.specs`` are those of ``weights``.
+    ``function`` already contains its backward pass. ``batches`` has leaves ``[micro_batches,
+    examples, ...]``, and ``within.specs`` are the specs of ``weights``.
     """
     if not automatic_axes():
         return function(weights, batches)
@@ -79,23 +88,24 @@ def call_constrained(
     graph.has_gradients = True
     specs = [remove_spec_axes(spec, manual_axes()) for spec in jax.tree.leaves(within.specs)]
     batch_axes = [axis for axis in within.batch_axes if axis in automatic_axes()]
-    is_left_alone = within.has_rules and is_annotated(graph)
-    if within.constrains and not is_left_alone:
+    is_user_annotated = within.has_rules and is_annotated(graph)
+    if within.constrains and not is_user_annotated:
         placement = ArrayPlacement(graph, specs, mesh.shape, batch_axes)
         jaxpr = _StageConstraints(placement, mesh).insert_into(jaxpr)
     if within.unreduced_axes:
         jaxpr = expose_partial_gradients(
             jaxpr, graph, StepLayout(specs, mesh, batch_axes), within.unreduced_axes
         )
-    if not is_left_alone:
+    if not is_user_annotated:
         jaxpr = apply_workarounds(jaxpr, graph, specs, mesh, batch_axes)
     return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
 
 
 class _StageConstraints:
-    """Keeps the batch axes on the samples, and the dims that an operation cuts whole.
+    """The pass that keeps the batch axes on the batch dim, and replicates dims that are sliced.
 
-    Unlike ``sharding.auto``, it never moves a batch axis to another dim, for which XLA may permute.
+    Unlike ``sharding.auto``, it never moves a batch axis to another dim, because XLA may implement
+    that move with a permutation.
     """
 
     def __init__(self, placement: ArrayPlacement, mesh: Mesh) -> None:
@@ -112,13 +122,13 @@ class _StageConstraints:
                 nodes[id(node.equations[-1])].append(node)
 
         def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-            waiting = nodes.get(id(equation))
-            return self._constrain_node(waiting.popleft()) if waiting else [equation]
+            pending = nodes.get(id(equation))
+            return self._constrain_node(pending.popleft()) if pending else [equation]
 
         return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_op_kind(x) is OpKind.SHARD_MAP)
 
     def _constrain_node(self, node: GraphNode) -> list[JaxprEqn]:
-        """The node's equation between the constraints of its operands and of its results."""
+        """Returns the node's equation, surrounded by constraints on its operands and results."""
         equation, specs = node.equations[-1], self._choose_specs(node)
         if (
             node.kind is OpKind.KERNEL
@@ -146,6 +156,7 @@ class _StageConstraints:
         return [*before, equation.replace(invars=inputs, outvars=outputs), *after]
 
     def _choose_specs(self, node: GraphNode) -> dict[GraphArray, P | None]:
+        """Returns specs for the node's arrays. Arrays without a spec are not constrained."""
         if node.kind in _SLICING:
             return self._choose_slicing_specs(node)
         arrays = (*node.operands, *node.results)
@@ -154,7 +165,8 @@ class _StageConstraints:
         if node.kind in _INDEXING and len(automatic_axes()) > 1:
             return {x: self._batch_only_spec(x) for x in arrays}
         specs = {x: self._default_spec(x) for x in arrays if has_batch(x)}
-        # On three axes XLA may scatter a weight's gradient by a permutation, so it is summed whole.
+        # With three automatic axes, XLA may scatter a weight gradient with a permutation. The
+        # gradient is therefore all-reduced instead.
         if node.kind is OpKind.MATMUL and specs and len(automatic_axes()) > 2:
             specs.setdefault(node.results[0], self._placement.make_spec(node.results[0], {}))
         return specs
@@ -163,46 +175,48 @@ class _StageConstraints:
         return self._placement.make_spec(array, self._placement.get_default_layout(array))
 
     def _batch_only_spec(self, array: GraphArray) -> P:
-        """The spec that splits nothing but the samples."""
-        classes, resting = self._placement.dim_groups, self._default_spec(array)
-        entries = zip(classes.get_groups(array), resting or [None] * len(array.dims), strict=True)
-        return P(*(entry if c in classes.batch else None for c, entry in entries))
+        """Returns the spec that shards only the array's batch dim."""
+        groups, default = self._placement.dim_groups, self._default_spec(array)
+        entries = zip(groups.get_groups(array), default or [None] * len(array.dims), strict=True)
+        return P(*(entry if group in groups.batch else None for group, entry in entries))
 
     def _choose_slicing_specs(self, node: GraphNode) -> dict[GraphArray, P | None]:
-        """If the operation loses a split dim, the specs that keep all its changed dims whole."""
+        """Returns specs that replicate all dims that the node changes, if one is sharded."""
         if node.name in ("broadcast_in_dim", "transpose", "squeeze"):
             return {}
         arrays = [x for x in (*node.operands, *node.results) if x.dims]
         for array in arrays:
             for position in range(len(array.dims)):
-                parts = self._count_shards(array, position)
-                if parts > 1 and position in self._find_changed_dims(node, array, parts):
+                num_shards = self._count_shards(array, position)
+                if num_shards > 1 and position in self._find_changed_dims(node, array, num_shards):
                     return {
-                        x: _replicate_dims(x, self._find_changed_dims(node, x, parts))
+                        x: _replicate_dims(x, self._find_changed_dims(node, x, num_shards))
                         for x in arrays
                     }
         return {}
 
     def _count_shards(self, array: GraphArray, position: int) -> int:
-        """The number of shards into which a dim is split while the array rests."""
+        """Returns the number of shards of dim ``position`` in the array's default layout."""
         placement = self._placement
-        c = placement.dim_groups.get_groups(array)[position]
-        axes = [axis for axis, split in placement.get_default_layout(array).items() if split == c]
-        return placement.count_shards((*axes, *placement.get_model_axes(c)))
+        group = placement.dim_groups.get_groups(array)[position]
+        axes = [
+            axis for axis, split in placement.get_default_layout(array).items() if split == group
+        ]
+        return placement.count_shards((*axes, *placement.get_model_axes(group)))
 
     def _find_changed_dims(self, node: GraphNode, array: GraphArray, num_shards: int) -> set[int]:
-        """The dims of one of the node's arrays that cannot stay split into so many parts."""
+        """Returns the dims of ``array`` that cannot keep ``num_shards`` shards across the node."""
         if node.kind is not OpKind.REARRANGE or node.name == "rev":
             return set(get_mixed_dims(node))
-        classes = self._dim_groups(num_shards)
+        groups = self._dim_groups(num_shards)
         others = [x for x in (*node.operands, *node.results) if x.dims]
 
-        def is_kept(position: int, other: GraphArray) -> bool:
+        def is_preserved(position: int, other: GraphArray) -> bool:
             if node.name == "reshape" or len(other.dims) != len(array.dims):
-                return classes.get_groups(array)[position] in classes.get_groups(other)
+                return groups.get_groups(array)[position] in groups.get_groups(other)
             return other.shape[position] == array.shape[position]
 
-        return {i for i in range(len(array.dims)) if not all(is_kept(i, x) for x in others)}
+        return {i for i in range(len(array.dims)) if not all(is_preserved(i, x) for x in others)}
 
 
 def _replicate_dims(array: GraphArray, positions: set[int]) -> P:
@@ -214,14 +228,14 @@ def check_compiled(compile: Callable[[], jax.stages.Compiled], mesh: Mesh, axis:
     if mesh.shape[axis] in (1, mesh.size):  # there are no other stages, or no other axes
         return
     compiled = compile()
-    for exchange in collectives(compiled, mesh):
-        needs_all = exchange.kind == "collective-permute" or axis in (exchange.axes or ())
-        if needs_all and STAGE_BRANCH_NAME in dict(exchange.branches):
-            ((where, _),) = find_source_locations(get_text(compiled), [exchange.name])
-            axes = " × ".join(exchange.axes or ())
+    for collective in collectives(compiled, mesh):
+        spans_stages = collective.kind == "collective-permute" or axis in (collective.axes or ())
+        if spans_stages and STAGE_BRANCH_NAME in dict(collective.branches):
+            ((where, _),) = find_source_locations(get_text(compiled), [collective.name])
+            axes = " × ".join(collective.axes or ())
             raise ValueError(
-                f"pipeline: the compiler has put a {exchange.kind} over {axes} at {where} into a "
+                f"pipeline: the compiler has put a {collective.kind} over {axes} at {where} into a "
                 "stage. It would wait for the other stages, which run other operations, so the "
-                "step would hang. Keep the arrays of that line whole along these axes (specs, "
-                f"jax.lax.with_sharding_constraint), or use a mesh without {axis!r}."
+                "step would hang. Keep the arrays of that line replicated along these axes "
+                f"(specs, jax.lax.with_sharding_constraint), or use a mesh without {axis!r}."
             )

@@ -1,17 +1,21 @@
-"""Separate functions for a layer's forward and backward pass, and the residuals between them.
+"""Splits a layer into separate forward and backward functions that a pipeline can schedule.
 
-``jax.vjp`` returns a pullback whose leaves are the residuals, the values that the backward pass
-needs:
+A pipeline runs a layer's backward pass long after its forward pass (F), so it stores the residuals
+of ``jax.vjp`` in explicit buffers. Only residuals that depend on the layer's input are stored.
+Residuals that depend only on the parameters, the batch and the key (a kernel cast to bfloat16, a
+dropout mask, a causal mask) are recomputed.
 
-- Residuals that depend on the layer's input are stored.
-- Residuals that depend only on the parameters, the batch and the key (a kernel cast to bfloat16, a
-  dropout mask, a causal mask) are not stored: the backward pass computes them again.
+Zero-bubble schedules further split the backward pass into B, which computes the input gradient, and
+W, which has the equations that only the parameter gradient needs. For ``y = exp(x @ w)``::
 
-The backward pass can be split in two. ``B`` has the equations that the gradient of the layer's
-input needs. ``W`` has those that only the gradient of the parameters needs. Values that B computes
-and W reads are stored in between, and only values that depend on parameters, batch and key alone
-are computed twice. An equation that contributes to both gradients, such as a ``jax.lax.scan`` over
-parameters, belongs to B as a whole. Calls and ``jax.checkpoint`` are inlined first.
+    F:  y = exp(x @ w)                 stores y for B (kept), and x for W (kept_for_w)
+    B:  dz = dy * y; dx = dz @ w.T     stores dz for W (crossing)
+    W:  dw = x.T @ dz
+
+The results equal those of ``jax.vjp``, and only values that depend on parameters, batch and key
+alone are computed twice. Calls and ``jax.checkpoint`` are inlined first. Any other equation that
+contributes to both gradients, such as a ``jax.lax.scan`` over parameters, cannot be split and runs
+entirely in B.
 
 Reference: Qi et al., "Zero bubble pipeline parallelism", 2023, where the backward pass of each
 layer is split by hand.
@@ -36,7 +40,7 @@ Leaves = list[Any]
 
 
 class LayerPasses(NamedTuple):
-    """The functions of a layer; residuals are lists of arrays.
+    """The forward and backward functions of one layer. Residuals are flat lists of arrays.
 
     Attributes:
       forward: ``(params, x, extras) -> (y, kept, kept_for_w)``.
@@ -75,8 +79,8 @@ def make_layer_passes(
     pullback: list[Any] = []
 
     def with_pullback(params: PyTree, x: PyTree, extras: PyTree) -> tuple[PyTree, Leaves]:
-        y, pull = jax.vjp(lambda params, x: apply(params, x, extras), params, x)
-        leaves, treedef = jax.tree.flatten(pull)
+        y, vjp_fn = jax.vjp(lambda params, x: apply(params, x, extras), params, x)
+        leaves, treedef = jax.tree.flatten(vjp_fn)
         pullback[:] = [treedef]
         return y, leaves
 
@@ -87,43 +91,44 @@ def make_layer_passes(
     num_p, num_x = len(p_leaves), len(x_leaves)
     graph = InlinedJaxpr(traced, lambda _: False)
     x_vars = graph.inputs[num_p : num_p + num_x]
-    given_vars = graph.inputs[:num_p] + graph.inputs[num_p + num_x :]
+    # "Static" inputs (parameters and extras) are passed to every pass, so they are never stored.
+    static_vars = graph.inputs[:num_p] + graph.inputs[num_p + num_x :]
     y_vars, residuals = graph.outputs[:num_x], graph.outputs[num_x:]
-    of_input = find_dependents(graph.equations, x_vars)
-    stored = list(dict.fromkeys(v for v in residuals if v in of_input))
-    remade = find_needed_equations(graph.equations, [v for v in residuals if v not in of_input])
+    depends_on_x = find_dependents(graph.equations, x_vars)
+    stored = list(dict.fromkeys(v for v in residuals if v in depends_on_x))
+    remat_eqns = find_needed_equations(
+        graph.equations, [v for v in residuals if v not in depends_on_x]
+    )
 
-    def backward_flat(given: Leaves, kept: Leaves, dy: Leaves) -> tuple[Leaves, Leaves]:
-        env = _eval_equations(graph, remade, given_vars, given) | dict(
-            zip(stored, kept, strict=True)
-        )
-        pull = jax.tree.unflatten(treedef, read_values(env, residuals))
-        dparams, dx = pull(jax.tree.unflatten(x_tree, as_cotangents(dy)))
+    def backward_flat(static: Leaves, kept: Leaves, dy: Leaves) -> tuple[Leaves, Leaves]:
+        recomputed = _eval_equations(graph, remat_eqns, static_vars, static)
+        env = recomputed | dict(zip(stored, kept, strict=True))
+        vjp_fn = jax.tree.unflatten(treedef, read_values(env, residuals))
+        dparams, dx = vjp_fn(jax.tree.unflatten(x_tree, as_cotangents(dy)))
         return as_arrays(jax.tree.leaves(dx), dy), jax.tree.leaves(dparams)
 
     shapes = [_to_shape_dtype(v) for v in stored]
-    given_leaves = p_leaves + jax.tree.leaves(extras)
-    back = InlinedJaxpr(
-        jax.make_jaxpr(backward_flat)(given_leaves, shapes, x_leaves), _should_inline
-    )
-    num_given = len(given_leaves)
-    back_given = back.inputs[:num_given]
-    back_stored = back.inputs[num_given : num_given + len(stored)]
-    back_dy = back.inputs[num_given + len(stored) :]
+    static_leaves = p_leaves + jax.tree.leaves(extras)
+    backward_jaxpr = jax.make_jaxpr(backward_flat)(static_leaves, shapes, x_leaves)
+    back = InlinedJaxpr(backward_jaxpr, _should_inline)
+    num_static = len(static_leaves)
+    back_static = back.inputs[:num_static]
+    back_stored = back.inputs[num_static : num_static + len(stored)]
+    back_dy = back.inputs[num_static + len(stored) :]
     dx_vars, dp_vars = back.outputs[:num_x], back.outputs[num_x:]
     b_eqns = find_needed_equations(back.equations, dx_vars)
-    # B stores for W what depends on more than parameters, batch and key; W recomputes the rest.
-    not_given = find_dependents(back.equations, back_stored + back_dy)
-    made_by_b = {v for equation in b_eqns for v in equation.outvars} & not_given
+    # W recomputes the values that depend only on static inputs. B stores the other values for W.
+    dynamic_vars = find_dependents(back.equations, back_stored + back_dy)
+    made_by_b = {v for equation in b_eqns for v in equation.outvars} & dynamic_vars
     w_eqns = find_needed_equations(back.equations, dp_vars, made_by_b)
     used_by_w = collect_inputs(w_eqns, dp_vars)
-    handed = made_by_b.union(back_dy) if split else set()
-    crossing = [v for v in used_by_w if v in handed]
+    available_from_b = made_by_b.union(back_dy) if split else set()
+    crossing = [v for v in used_by_w if v in available_from_b]
     for_w = [s for s, v in zip(stored, back_stored, strict=True) if split and v in used_by_w]
     for_b = [s for s in stored if s not in set(for_w)]
-    inside = dict(zip(stored, back_stored, strict=True))
+    to_backward_var = dict(zip(stored, back_stored, strict=True))
 
-    def given_of(params: PyTree, extras: PyTree) -> Leaves:
+    def flatten_static(params: PyTree, extras: PyTree) -> Leaves:
         return jax.tree.leaves(params) + jax.tree.leaves(extras)
 
     def forward(params: PyTree, x: PyTree, extras: PyTree) -> tuple[PyTree, Leaves, Leaves]:
@@ -134,23 +139,25 @@ def make_layer_passes(
         return y, [env[v] for v in for_b], [env[v] for v in for_w]
 
     def backward(params: PyTree, extras: PyTree, kept: Leaves, dy: PyTree) -> tuple[PyTree, PyTree]:
-        flat_dx, flat_dp = backward_flat(given_of(params, extras), kept, jax.tree.leaves(dy))
+        flat_dx, flat_dp = backward_flat(flatten_static(params, extras), kept, jax.tree.leaves(dy))
         return jax.tree.unflatten(x_tree, flat_dx), jax.tree.unflatten(p_tree, flat_dp)
 
     def backward_input(
         params: PyTree, extras: PyTree, kept: Leaves, kept_for_w: Leaves, dy: PyTree
     ) -> tuple[PyTree, Leaves]:
-        names = back_given + [inside[v] for v in for_b + for_w] + back_dy
-        values = given_of(params, extras) + kept + kept_for_w + jax.tree.leaves(dy)
-        env = _eval_equations(back, b_eqns, names, values)
+        variables = back_static + [to_backward_var[v] for v in for_b + for_w] + back_dy
+        values = flatten_static(params, extras) + kept + kept_for_w + jax.tree.leaves(dy)
+        env = _eval_equations(back, b_eqns, variables, values)
         dx = jax.tree.unflatten(x_tree, read_values(env, dx_vars))
         return dx, [env[v] for v in crossing]
 
     def backward_params(
-        params: PyTree, extras: PyTree, kept_for_w: Leaves, crossed: Leaves
+        params: PyTree, extras: PyTree, kept_for_w: Leaves, from_b: Leaves
     ) -> PyTree:
-        names = back_given + [inside[v] for v in for_w] + crossing
-        env = _eval_equations(back, w_eqns, names, given_of(params, extras) + kept_for_w + crossed)
+        variables = back_static + [to_backward_var[v] for v in for_w] + crossing
+        env = _eval_equations(
+            back, w_eqns, variables, flatten_static(params, extras) + kept_for_w + from_b
+        )
         return jax.tree.unflatten(p_tree, read_values(env, dp_vars))
 
     stored_shapes = ([_to_shape_dtype(v) for v in group] for group in (for_b, for_w, crossing))
@@ -158,12 +165,12 @@ def make_layer_passes(
 
 
 def as_cotangents(dx: PyTree) -> PyTree:
-    """The gradient of x for a pullback, which takes ``float0`` for integers and booleans."""
+    """Replaces integer and boolean leaves by the ``float0`` zeros that a pullback expects."""
     return jax.tree.map(lambda d: d if is_float(d) else np.zeros(d.shape, jax.dtypes.float0), dx)
 
 
 def as_arrays(dx: PyTree, x: PyTree) -> PyTree:
-    """The inverse of :func:`as_cotangents`: a gradient with the dtypes of x, to fit its buffers."""
+    """Replaces ``float0`` cotangents by zeros with the dtypes of ``x``, so they fit its buffers."""
     return jax.tree.map(lambda d, a: d if is_float(a) else jnp.zeros(a.shape, a.dtype), dx, x)
 
 

@@ -1,4 +1,12 @@
-"""The model of a pipeline: its three functions, each stage's share of the data, and random keys."""
+"""The model as a pipeline sees it: three user functions, each stage's inputs, and random keys.
+
+``first`` (such as the embedding) runs before the layers, ``block`` is one layer, and ``last``
+computes the loss. ``others`` are the parameters of ``first`` and ``last``. A *chunk* is a run of
+consecutive layers on one stage.
+
+This module also validates these functions, averages their results over micro-batches, and has a
+sequential reference implementation.
+"""
 
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -32,10 +40,11 @@ class StageInputs(NamedTuple):
     """The inputs of one stage.
 
     Attributes:
-      rounds: int32 ``[chunks, rounds, kinds]``, this stage's part of ``Kinds.rounds``.
+      rounds: int32 ``[chunks, rounds, kinds]``, the trip counts of this stage's loops over its
+        layers (see ``LayerKindTable.rounds``).
       offsets: int32 ``[chunks]``, the number of the model's layers before each chunk.
-      layers: Parameters of the stage's layers, leaves ``[chunks, layers of a part, ...]``.
-      others: Parameters of ``first`` and ``last``, not divided.
+      layers: Parameters of the stage's layers, leaves ``[chunks, layers per chunk, ...]``.
+      others: Parameters of ``first`` and ``last``, replicated over the stages.
       batches: Leaves ``[micro_batches, ...]``.
       key: Typed key, or None.
     """
@@ -49,27 +58,30 @@ class StageInputs(NamedTuple):
 
 
 class PipelineKeys(NamedTuple):
-    """Random keys by micro-batch and layer; they do not depend on the division into stages."""
+    """Random keys per micro-batch and layer, independent of how layers are assigned to stages.
+
+    The model's functions get None if ``key`` is None.
+    """
 
     key: Any
     num_layers: int
 
     def layer(self, micro_batch: Any, layer: Any) -> Any:
-        """The key of a layer, or None."""
+        """Returns the key of a layer, or None."""
         if self.key is None:
             return None
         return jax.random.fold_in(jax.random.fold_in(self.key, micro_batch), layer)
 
     def first(self, micro_batch: Any) -> Any:
-        """The key of the initial part, or None."""
+        """Returns the key for ``first``, or None."""
         return self.layer(micro_batch, self.num_layers)
 
     def last(self, micro_batch: Any) -> Any:
-        """The key of the final part, or None."""
+        """Returns the key for ``last``, or None."""
         return self.layer(micro_batch, self.num_layers + 1)
 
     def rounding(self, tick: Any, stage: Any) -> jax.Array:
-        """The key of a codec that rounds at random; without a key, the same in every call."""
+        """Returns the key for a codec's stochastic rounding, from seed 0 if ``key`` is None."""
         keys = self._replace(key=jax.random.key(0)) if self.key is None else self
         return keys.layer(tick, self.num_layers + 2 + stage)
 
@@ -77,7 +89,11 @@ class PipelineKeys(NamedTuple):
 def weight_micro_batch(
     loss: jax.Array, metrics: PyTree, num_micro_batches: int
 ) -> tuple[jax.Array, PyTree]:
-    """What a micro-batch adds to the sums of loss and metrics: weighed by its count, if any."""
+    """Scales a micro-batch's mean loss and metrics so that they can be summed over micro-batches.
+
+    If the metrics carry a count (``with_count``), such as the number of unmasked tokens, the weight
+    is that count. Otherwise it is ``1 / num_micro_batches``.
+    """
     metrics, count = split_count(metrics)
     if count is None:
         return jax.tree.map(lambda a: a / num_micro_batches, (loss, metrics))
@@ -89,7 +105,7 @@ def weight_micro_batch(
 def normalize_sums(
     loss: jax.Array, metrics: PyTree, gradients: PyTree = ()
 ) -> tuple[Any, Any, Any]:
-    """Turns the sums of :func:`terms_of`, and their gradients, into means over the batch."""
+    """Converts sums of :func:`weight_micro_batch`, and their gradients, to means over the batch."""
     metrics, count = split_count(metrics)
     if count is None:
         return loss, metrics, gradients
@@ -105,29 +121,35 @@ def run_sequentially(
     batches: PyTree,
     keys: PipelineKeys,
 ) -> tuple[jax.Array, PyTree]:
-    """Loss and metrics without a pipeline, for ``[layers, ...]`` and ``[micro_batches, ...]``."""
+    """Computes the loss and metrics without a pipeline, one micro-batch at a time.
+
+    The leaves of ``layers`` are ``[layers, ...]``, and those of ``batches`` are ``[micro_batches,
+    ...]``.
+    """
     first, _, last = parts
     num_micro_batches = len(jax.tree.leaves(batches)[0])
 
-    def terms(x: PyTree, batch: PyTree, m: Any) -> Any:
+    def weighted_loss(x: PyTree, batch: PyTree, m: Any) -> Any:
         return weight_micro_batch(*last(others, x, batch, keys.last(m)), num_micro_batches)
 
-    def one(total: Any, xs: Any) -> tuple[Any, None]:
+    def add_micro_batch(total: Any, xs: Any) -> tuple[Any, None]:
         batch, m = xs
 
-        def layer(apply: Callable[..., PyTree], x: PyTree, ys: Any) -> tuple[PyTree, None]:
+        def run_layer(apply: Callable[..., PyTree], x: PyTree, ys: Any) -> tuple[PyTree, None]:
             p, number = ys
             return apply(p, x, batch, keys.layer(m, number), number), None
 
         x = first(others, batch, keys.first(m))
-        for block, numbers, run in kinds.runs(layers):
-            x, _ = jax.lax.scan(partial(layer, block.apply), x, (run, jnp.asarray(numbers)))
-        return jax.tree.map(jnp.add, total, terms(x, batch, m)), None
+        for block, numbers, params in kinds.runs(layers):
+            x, _ = jax.lax.scan(partial(run_layer, block.apply), x, (params, jnp.asarray(numbers)))
+        return jax.tree.map(jnp.add, total, weighted_loss(x, batch, m)), None
 
-    micro = jax.tree.map(lambda a: a[0], batches)
-    shapes = jax.eval_shape(lambda b: terms(first(others, b, keys.first(0)), b, 0), micro)
+    first_batch = jax.tree.map(lambda a: a[0], batches)
+    shapes = jax.eval_shape(
+        lambda b: weighted_loss(first(others, b, keys.first(0)), b, 0), first_batch
+    )
     zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
-    total, _ = jax.lax.scan(one, zeros, (batches, jnp.arange(num_micro_batches)))
+    total, _ = jax.lax.scan(add_micro_batch, zeros, (batches, jnp.arange(num_micro_batches)))
     return normalize_sums(*total)[:2]
 
 
@@ -137,7 +159,7 @@ def check_block(x: PyTree, y: PyTree) -> None:
     if shown[0] != shown[1]:
         raise ValueError(
             f"pipeline: `block` returned {shown[1]} for x {shown[0]}; expected the same structure, "
-            "shapes and dtypes as the output of the initial part. Cast or project in `first`."
+            "shapes and dtypes as the output of `first`. Cast or project in `first`."
         )
 
 
@@ -160,13 +182,13 @@ def check_no_ppermute(jaxpr: AnyJaxpr) -> None:
 
 
 def find_used_inputs(jaxpr: AnyJaxpr, indices: Iterable[int]) -> list[int]:
-    """Those of these inputs that a traced function reads."""
+    """Returns the subset of input ``indices`` that the jaxpr reads."""
     read = set(collect_inputs(jaxpr.eqns, jaxpr.outvars))
     return [i for i in indices if jaxpr.invars[i] in read]
 
 
 def replace_at_indices(leaves: list[Any], indices: list[int], values: list[Any]) -> list[Any]:
-    """A copy of ``leaves`` with ``values`` at ``indices``."""
+    """Returns a copy of ``leaves`` with ``values`` at ``indices``."""
     new = list(leaves)
     for i, value in zip(indices, values, strict=True):
         new[i] = value

@@ -1,13 +1,17 @@
-"""The compiled pipeline: a scan over the ticks of the timetable.
+"""The program that each pipeline stage runs: a scan over the time steps (*ticks*) of a schedule.
 
-In each tick a stage runs one operation: F, B, W or idle. All code here runs inside a ``shard_map``
-that is manual over the stage axis; other axes stay automatic. All devices run the same program, in
-which ``jax.lax.switch`` selects the operation of each stage. The branches do not communicate over
-the stage axis. After the branch, a stage sends activations to the next stage or a gradient to the
-previous one (``Route``). Collectives that XLA's partitioner inserts into a branch for other axes
-involve only devices of one stage, and all of these take the same branch.
+In each tick a stage is idle, or runs one operation on one micro-batch and one *segment* (a run of
+consecutive layers): the forward pass (F), the backward pass (B), or a delayed weight gradient (W).
+The ``Timetable`` lists these operations, and the buffer slots that carry values between ticks.
 
-The backward pass is not the transpose of this scan: its operations are entries of the timetable.
+All code here runs inside a ``shard_map`` that is manual over the stage axis; other axes stay
+automatic. All devices run the same program, in which ``jax.lax.switch`` selects each stage's
+operation. The branches do not communicate over the stage axis. After the branch, a stage sends
+activations to the next stage or a gradient to the previous one (``SendRoute``). Collectives that
+XLA inserts into a branch for other axes involve only the devices of one stage, which all take the
+same branch.
+
+JAX never differentiates this scan: the backward operations are explicit entries of the timetable.
 """
 
 import copy
@@ -67,11 +71,15 @@ Buffers = list[list[jax.Array]]
 
 
 class StageState(NamedTuple):
-    """The arrays that operations update.
+    """A stage's buffers and accumulators. Buffers are ``[slots, layers per segment, ...]``.
 
-    ``kept``, ``kept_for_w`` and ``crossing`` are buffers ``[slots, layers of a part, ...]``; see
-    ``Timetable``. With ``remat``, ``kept`` has the inputs of parts instead. Frozen leaves have
-    None for a gradient.
+    Attributes:
+      kept: Residuals that F stores for B. With ``remat``, the segments' inputs instead.
+      kept_for_w: Residuals that F stores for W.
+      crossing: Intermediate values that B stores for W.
+      layer_gradients: The accumulated gradients for each kind of layer; None for frozen leaves.
+      other_gradients: The accumulated gradients of the leaves outside the layers; None if frozen.
+      loss, metrics: Sums over the micro-batches so far.
     """
 
     kept: PyTree
@@ -104,17 +112,18 @@ class TimetableRow:
 
 
 class StageOperations:
-    """The operations of a stage.
+    """The F, B and W operations of one stage, and the loop that runs them.
 
     Args:
-      parts: The model.
-      kinds: Its layers.
+      parts: The model's functions: ``first`` (before the layers), ``block``, and ``last`` (the
+        loss).
+      kinds: The kinds of layers, and their assignment to stages.
       local: This stage's parameters and data.
       timetable: The schedule in ticks.
       trained: Trees like ``local.layers`` and ``local.others``, True for the leaves that get a
         gradient. None for an evaluation, whose ``timetable`` has only ``F`` operations.
-      remat: Whether to keep only the input of each part, and to repeat its forward pass before its
-        backward pass.
+      remat: Whether to keep only the input of each segment, and to repeat its forward pass before
+        its backward pass.
     """
 
     def __init__(
@@ -158,18 +167,18 @@ class StageOperations:
                 self.layers.append(
                     make_layer_passes(apply, params, self.x_shapes, extras, self.splits_backward)
                 )
-        # Gradients are computed only for trained leaves that a part uses: the final part, for
-        # example, does not read an embedding table that is not tied to the head.
+        # `first` and `last` are differentiated only with respect to the trained leaves that they
+        # use. For example, `last` does not read an embedding table that is not tied to the head.
         self.trained_others = [i for i, flag in enumerate(jax.tree.leaves(trained_others)) if flag]
         self.used_by_first = find_used_inputs(first, self.trained_others)
         self.used_by_last = find_used_inputs(last, self.trained_others)
         num_leaves = len(jax.tree.leaves(others))
-        read = find_indexed_inputs(first, num_leaves) | find_indexed_inputs(last, num_leaves)
-        self.replicated_tables = read if len(automatic_axes()) > 1 else frozenset()
+        indexed = find_indexed_inputs(first, num_leaves) | find_indexed_inputs(last, num_leaves)
+        self.replicated_tables = indexed if len(automatic_axes()) > 1 else frozenset()
         self.local = local._replace(others=replicate_tables(others, self.replicated_tables))
 
     def with_inputs(self, local: StageInputs) -> "StageOperations":
-        """The same operations on other arrays of the same shapes, without tracing the model."""
+        """Returns a copy for new inputs of the same shapes, without tracing the model again."""
         new = copy.copy(self)
         new.local = local
         new.stage = StageLayers(self.stage.kinds, local, self.trained_layers)
@@ -182,39 +191,43 @@ class StageOperations:
         """Runs all micro-batches through the pipeline, on this stage.
 
         Args:
-          table: This stage's part of the timetable, ``[ticks, columns]``.
+          table: This stage's slice of the timetable, ``[ticks, columns]``.
           axis: The stage axis.
           codec: The format of activations and their gradients between stages, or None.
 
         Returns:
           ``(loss, metrics, layer gradients, other gradients)``. All but the layer gradients must
-          still be summed over the stages. Gradients are f32, and None for other leaves.
+          still be summed over the stages. Gradients are f32, and None for frozen leaves.
         """
         routes, ticks = make_routes(self.timetable), self.timetable.ticks
-        counted = find_busiest_stage(routes, jax.lax.axis_size(axis))
+        busiest_stage = find_busiest_stage(routes, jax.lax.axis_size(axis))
 
-        def sent(message: list[jax.Array], pairs: list[tuple[int, int]]) -> list[jax.Array]:
+        def permute_message(
+            message: list[jax.Array], pairs: list[tuple[int, int]]
+        ) -> list[jax.Array]:
             return [permute(a, axis, pairs) for a in message]
 
         def send(
             route: SendRoute, index: jax.Array, message: Any, otherwise: Any
         ) -> list[jax.Array]:
             # The index is equal on all stages: each of them must take part in the collective.
-            sends = [partial(sent, message, sorted(pairs)) for pairs in route.permutations[1:]]
-            with counted_branches("sends", route.count_sends(counted), ticks):
+            sends = [
+                partial(permute_message, message, sorted(pairs)) for pairs in route.permutations[1:]
+            ]
+            with counted_branches("sends", route.count_sends(busiest_stage), ticks):
                 return jax.lax.switch(index, [lambda: otherwise, *sends])
 
         def tick(carry: tuple[PyTree, PyTree, StageState], xs: Any) -> tuple[Any, None]:
-            (inputs, gradients, state), (number, numbers, taken) = carry, xs
-            row = TimetableRow(numbers)
+            (inputs, gradients, state), (tick_index, row_values, route_indices) = carry, xs
+            row = TimetableRow(row_values)
             state, result = self.run_tick(inputs, gradients, state, row)
             if self.has_backward:
                 gradients = write_slot(gradients, row.output_stays, result)
             if routes:
-                key = self.keys.rounding(number, jax.lax.axis_index(axis))
+                key = self.keys.rounding(tick_index, jax.lax.axis_index(axis))
                 message = received = encode_activations(codec, result, key)
                 arrived = []
-                for route, index in zip(routes, taken, strict=True):
+                for route, index in zip(routes, route_indices, strict=True):
                     received = send(route, index, message, received)
                     arrived.append(decode_activations(codec, received, result))
                 inputs = write_slot(inputs, row.input_arrives, arrived[0])
@@ -223,15 +236,14 @@ class StageOperations:
             return (inputs, gradients, state), None
 
         xs = (jnp.arange(ticks), table, [jnp.asarray(route.index_by_tick) for route in routes])
-        (_, _, end), _ = jax.lax.scan(tick, self.init_carry(), xs)
-        others = jax.tree.unflatten(jax.tree.structure(self.local.others), end.other_gradients)
-        return end.loss, end.metrics, self.stage.kinds.join(end.layer_gradients), others
+        (_, _, final), _ = jax.lax.scan(tick, self.init_carry(), xs)
+        others = jax.tree.unflatten(jax.tree.structure(self.local.others), final.other_gradients)
+        return final.loss, final.metrics, self.stage.kinds.join(final.layer_gradients), others
 
     def init_carry(self) -> tuple[PyTree, PyTree, StageState]:
-        """The buffers for the activations and gradients that arrive, and the state; all zero."""
-        inputs = make_zeros(
-            self.x_shapes, max(1, self.slots["input"])
-        )  # a single stage receives nothing
+        """Returns zero-initialized ``(activation buffer, gradient buffer, state)``."""
+        # A single stage receives nothing, but every tick still reads a slot.
+        inputs = make_zeros(self.x_shapes, max(1, self.slots["input"]))
         loss, metrics = jax.tree.map(
             lambda s: jnp.zeros(s.shape, get_accumulator_dtype(s.dtype)), self.loss_shapes
         )
@@ -251,7 +263,7 @@ class StageOperations:
         return inputs, make_zeros(self.x_shapes, self.slots["gradient"]), state
 
     def _make_buffers(self, name: str, slots: int) -> Buffers:
-        """Zeros for the values that a ``Layer`` has under this name."""
+        """Allocates buffers for the shapes in the ``LayerPasses`` field called ``name``."""
         return [
             make_zeros(getattr(layer, name), slots, self.stage.kinds.divisions[kind].size)
             for kind, layer in enumerate(self.layers)
@@ -260,7 +272,7 @@ class StageOperations:
     def run_tick(
         self, inputs: PyTree, gradients: PyTree, state: StageState, row: TimetableRow
     ) -> tuple[StageState, PyTree]:
-        """Runs one tick; returns the state, and the output of F or the input's gradient of B."""
+        """Runs one operation; returns the new state, and F's output or B's input gradient."""
         # Slots are read here and not in the branches. If one branch only read a buffer and another
         # one wrote to it, XLA would copy the whole buffer in every tick.
         read = SlotContents(
@@ -276,9 +288,8 @@ class StageOperations:
         if self.splits_backward:
             branches.append(self.run_weight_gradient)
         kinds = self.timetable.columns["branch"][:, 0]  # every stage runs each kind equally often
-        with counted_branches(
-            STAGE_BRANCH_NAME, np.bincount(kinds, minlength=len(branches)), len(kinds)
-        ):
+        branch_counts = np.bincount(kinds, minlength=len(branches))
+        with counted_branches(STAGE_BRANCH_NAME, branch_counts, len(kinds)):
             return jax.lax.switch(row.branch, [lambda f=f: f(read, state, row) for f in branches])
 
     def _read_slot(
@@ -302,6 +313,7 @@ class StageOperations:
     def run_forward(
         self, read: SlotContents, state: StageState, row: TimetableRow
     ) -> tuple[StageState, PyTree]:
+        """Runs F. In an evaluation, which has no B, the last segment also computes the loss."""
         m, batch, others = row.micro_batch, self.get_micro_batch(row.micro_batch), self.local.others
         x = jax.lax.cond(
             row.is_first == 1,
@@ -310,9 +322,9 @@ class StageOperations:
         )
         if not self.has_backward:
 
-            def apply(place: LayerIndex, x: PyTree) -> PyTree:
-                params, extras = self._get_layer_inputs(m, place)
-                return self.stage.apply(place.kind, params, x, extras)
+            def apply(layer: LayerIndex, x: PyTree) -> PyTree:
+                params, extras = self._get_layer_inputs(m, layer)
+                return self.stage.apply(layer.kind, params, x, extras)
 
             y = self.stage.loop(row.chunk, x, apply)
             loss, metrics = jax.lax.cond(
@@ -332,93 +344,99 @@ class StageOperations:
     def run_backward(
         self, read: SlotContents, state: StageState, row: TimetableRow
     ) -> tuple[StageState, PyTree]:
+        """Runs B, including the gradients of ``last`` and ``first`` at the ends of the model."""
         leaves, treedef = jax.tree.flatten(self.local.others)
         m, batch = row.micro_batch, self.get_micro_batch(row.micro_batch)
-        ends = (state.other_gradients, state.loss, state.metrics)
+        end_sums = (state.other_gradients, state.loss, state.metrics)
 
-        def final() -> tuple[Any, PyTree]:
-            def loss_of(used: list[jax.Array], y: PyTree) -> Any:
-                whole = jax.tree.unflatten(
+        def backprop_last() -> tuple[Any, PyTree]:
+            def compute_loss(used: list[jax.Array], y: PyTree) -> Any:
+                params = jax.tree.unflatten(
                     treedef, replace_at_indices(leaves, self.used_by_last, used)
                 )
-                return self._loss(whole, y, batch, m)
+                return self._loss(params, y, batch, m)
 
             used = [leaves[i] for i in self.used_by_last]
-            differentiated = jax.value_and_grad(loss_of, (0, 1), has_aux=True, allow_int=True)
+            differentiated = jax.value_and_grad(compute_loss, (0, 1), has_aux=True, allow_int=True)
+            # On the last segment, the gradient slot holds the output of F.
             (loss, metrics), (d_used, dy) = differentiated(used, read.gradient)
             new = self._add_loss(state, loss, metrics)
             gradients = _add_at_indices(state.other_gradients, self.used_by_last, d_used)
             return (gradients, new.loss, new.metrics), as_arrays(dy, self.x_shapes)
 
-        ends, dy = jax.lax.cond(row.is_last == 1, final, lambda: (ends, read.gradient))
+        end_sums, dy = jax.lax.cond(
+            row.is_last == 1, backprop_last, lambda: (end_sums, read.gradient)
+        )
         if self.splits_backward:
             dx, crossing = self._backward_input(read, state.crossing, row, dy)
             state = state._replace(crossing=crossing)
         else:
             kept = self._recompute_residuals(read, row) if self.remat else read.kept
 
-            def layer_back(place: LayerIndex, carry: Any) -> Any:
+            def backprop_layer(layer: LayerIndex, carry: Any) -> Any:
                 dy, gradients = carry
-                own = read_slot(kept[place.kind], place.index)
-                dx, dp = self.layers[place.kind].backward(
-                    *self._get_layer_inputs(m, place), own, dy
+                residuals = read_slot(kept[layer.kind], layer.index)
+                dx, dp = self.layers[layer.kind].backward(
+                    *self._get_layer_inputs(m, layer), residuals, dy
                 )
-                return dx, self.stage.add_gradients(gradients, place, dp)
+                return dx, self.stage.add_gradients(gradients, layer, dp)
 
             carry = (dy, state.layer_gradients)
-            dx, gradients = self.stage.loop(row.chunk, carry, layer_back, backwards=True)
+            dx, gradients = self.stage.loop(row.chunk, carry, backprop_layer, backwards=True)
             state = state._replace(layer_gradients=gradients)
 
-        def initial() -> PyTree:
-            def x_of(used: list[jax.Array]) -> PyTree:
-                whole = jax.tree.unflatten(
+        def backprop_first() -> PyTree:
+            def run_first(used: list[jax.Array]) -> PyTree:
+                params = jax.tree.unflatten(
                     treedef, replace_at_indices(leaves, self.used_by_first, used)
                 )
-                return self.parts.first(whole, batch, self.keys.first(m))
+                return self.parts.first(params, batch, self.keys.first(m))
 
-            _, pull = jax.vjp(x_of, [leaves[i] for i in self.used_by_first])
-            return _add_at_indices(ends[0], self.used_by_first, pull(as_cotangents(dx))[0])
+            _, vjp_fn = jax.vjp(run_first, [leaves[i] for i in self.used_by_first])
+            return _add_at_indices(end_sums[0], self.used_by_first, vjp_fn(as_cotangents(dx))[0])
 
-        gradients = ends[0]
+        gradients = end_sums[0]
         if self.used_by_first:
-            gradients = jax.lax.cond(row.is_first == 1, initial, lambda: ends[0])
-        state = state._replace(other_gradients=gradients, loss=ends[1], metrics=ends[2])
+            gradients = jax.lax.cond(row.is_first == 1, backprop_first, lambda: end_sums[0])
+        state = state._replace(other_gradients=gradients, loss=end_sums[1], metrics=end_sums[2])
         return state, dx
 
     def run_weight_gradient(
         self, read: SlotContents, state: StageState, row: TimetableRow
     ) -> tuple[StageState, PyTree]:
-        def layer_w(place: LayerIndex, gradients: PyTree) -> PyTree:
-            stored = read_slot(
-                (read.kept_for_w[place.kind], read.crossing[place.kind]), place.index
-            )
-            given = self._get_layer_inputs(row.micro_batch, place)
-            dp = self.layers[place.kind].backward_params(*given, *stored)
-            return self.stage.add_gradients(gradients, place, dp)
+        """Runs W, which accumulates the parameter gradients that B has deferred."""
 
-        gradients = self.stage.loop(row.chunk, state.layer_gradients, layer_w)
+        def add_layer_gradient(layer: LayerIndex, gradients: PyTree) -> PyTree:
+            stored = read_slot(
+                (read.kept_for_w[layer.kind], read.crossing[layer.kind]), layer.index
+            )
+            inputs = self._get_layer_inputs(row.micro_batch, layer)
+            dp = self.layers[layer.kind].backward_params(*inputs, *stored)
+            return self.stage.add_gradients(gradients, layer, dp)
+
+        gradients = self.stage.loop(row.chunk, state.layer_gradients, add_layer_gradient)
         return state._replace(layer_gradients=gradients), make_zeros(self.x_shapes)
 
     def _forward_layers(
         self, row: TimetableRow, x: PyTree, kept: Any, slot: Any, slot_for_w: Any
     ) -> tuple[PyTree, Any]:
-        """Runs a part's forward pass, and stores its residuals in these slots of the buffers."""
+        """Runs a segment's layers, and stores their residuals in ``kept`` unless that is None."""
 
-        def one(place: LayerIndex, carry: Any) -> Any:
+        def run_layer(layer: LayerIndex, carry: Any) -> Any:
             x, buffers = carry
-            params, extras = self._get_layer_inputs(row.micro_batch, place)
-            y, for_b, for_w = self.layers[place.kind].forward(params, x, extras)
+            params, extras = self._get_layer_inputs(row.micro_batch, layer)
+            y, for_b, for_w = self.layers[layer.kind].forward(params, x, extras)
             if buffers is not None:
                 buffers = (
-                    _store_layer_values(buffers[0], slot, place, for_b),
-                    _store_layer_values(buffers[1], slot_for_w, place, for_w),
+                    _store_layer_values(buffers[0], slot, layer, for_b),
+                    _store_layer_values(buffers[1], slot_for_w, layer, for_w),
                 )
             return y, buffers
 
-        return self.stage.loop(row.chunk, (x, kept), one)
+        return self.stage.loop(row.chunk, (x, kept), run_layer)
 
     def _recompute_residuals(self, read: SlotContents, row: TimetableRow) -> Buffers:
-        """Recomputes the residuals of a part's forward pass from the part's input."""
+        """Recomputes the residuals of a segment's forward pass from its stored input."""
         empty = (self._make_buffers("kept", 1), self._make_buffers("kept_for_w", 1))
         _, (kept, _) = self._forward_layers(row, read.kept, empty, 0, 0)
         return read_slot(kept, 0)
@@ -426,47 +444,46 @@ class StageOperations:
     def _backward_input(
         self, read: SlotContents, crossing: Buffers, row: TimetableRow, dy: PyTree
     ) -> tuple[PyTree, Buffers]:
-        def one(place: LayerIndex, carry: Any) -> Any:
-            dy, crossing = carry
-            stored = read_slot((read.kept[place.kind], read.kept_for_w[place.kind]), place.index)
-            given = self._get_layer_inputs(row.micro_batch, place)
-            dx, crossed = self.layers[place.kind].backward_input(*given, *stored, dy)
-            return dx, _store_layer_values(crossing, row.crossing, place, crossed)
+        """Returns a segment's input gradient, and the buffers with the values that W needs."""
 
-        return self.stage.loop(row.chunk, (dy, crossing), one, backwards=True)
+        def backprop_layer(layer: LayerIndex, carry: Any) -> Any:
+            dy, crossing = carry
+            stored = read_slot((read.kept[layer.kind], read.kept_for_w[layer.kind]), layer.index)
+            inputs = self._get_layer_inputs(row.micro_batch, layer)
+            dx, for_w = self.layers[layer.kind].backward_input(*inputs, *stored, dy)
+            return dx, _store_layer_values(crossing, row.crossing, layer, for_w)
+
+        return self.stage.loop(row.chunk, (dy, crossing), backprop_layer, backwards=True)
 
     def _get_layer_inputs(self, m: Any, layer_index: LayerIndex) -> tuple[PyTree, tuple[Any, ...]]:
-        """A layer's trained parameters, and the ``extras`` of ``Stage.apply``."""
-        (trained, frozen), number = (
-            self.stage.get_params(layer_index),
-            self.stage.get_layer_number(layer_index),
-        )
+        """Returns a layer's trained parameters, and the ``extras`` of ``StageLayers.apply``."""
+        trained, frozen = self.stage.get_params(layer_index)
+        number = self.stage.get_layer_number(layer_index)
         return trained, (frozen, self.get_micro_batch(m), self.keys.layer(m, number), number)
 
     def _loss(self, others: PyTree, y: PyTree, batch: PyTree, m: Any) -> Any:
-        """What a micro-batch adds to the sums of loss and metrics."""
+        """Returns the contribution of micro-batch ``m`` to the sums of the loss and metrics."""
         loss, metrics = self.parts.last(others, y, batch, self.keys.last(m))
         return weight_micro_batch(loss, metrics, self.num_micro_batches)
 
     def _add_loss(
         self, state: StageState, loss: jax.Array, metrics: dict[str, jax.Array]
     ) -> StageState:
-        sums, terms = (state.loss, state.metrics), (loss, metrics)
-        loss, metrics = jax.tree.map(lambda total, a: total + a.astype(total.dtype), sums, terms)
+        sums, values = (state.loss, state.metrics), (loss, metrics)
+        loss, metrics = jax.tree.map(lambda total, a: total + a.astype(total.dtype), sums, values)
         return state._replace(loss=loss, metrics=metrics)
 
 
 def _store_layer_values(
     buffers: Buffers, slot: Any, layer_index: LayerIndex, values: list[jax.Array]
 ) -> Buffers:
-    """The buffers with the values of one layer in a slot."""
-    own = zip(buffers[layer_index.kind], values, strict=True)
-    return replace_at_indices(
-        buffers, [layer_index.kind], [[put_at(a, b, slot, layer_index.index) for a, b in own]]
-    )
+    """Returns the buffers with one layer's values written to a slot."""
+    pairs = zip(buffers[layer_index.kind], values, strict=True)
+    updated = [put_at(a, b, slot, layer_index.index) for a, b in pairs]
+    return replace_at_indices(buffers, [layer_index.kind], [updated])
 
 
 def _add_at_indices(sums: list[Any], indices: list[int], values: list[jax.Array]) -> list[Any]:
-    """A copy of ``sums`` with ``terms[k]`` added to ``sums[indices[k]]``."""
+    """Returns a copy of ``sums`` with ``values[k]`` added to ``sums[indices[k]]``."""
     new = [sums[i] + d.astype(sums[i].dtype) for i, d in zip(indices, values, strict=True)]
     return replace_at_indices(sums, indices, new)

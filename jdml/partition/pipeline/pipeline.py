@@ -1,4 +1,4 @@
-"""Pipeline parallelism as a loss function: the model's layers are divided over stages.
+"""Pipeline parallelism as a loss function: the model's layers are split across stages.
 
     pipe = pipeline(first, block, last, mesh, num_layers=8, schedule=one_f_one_b(), micro_batches=8)
     init_state, step = make_step(pipe, tx, mesh, specs=pipe.specs(specs))
@@ -6,6 +6,9 @@
 
 ``pipe(params, batch, key)`` is a loss function like any other. ``jax.value_and_grad`` of it runs
 the schedule with forward and backward passes; a plain call runs only the forward passes.
+
+F and B denote a stage's forward and backward operations, and a *tick* is one time step of the
+schedule. The *ends* (``others``) are the parameters outside the layers, such as embedding and head.
 """
 
 import dataclasses
@@ -21,7 +24,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
-from jdml.partition.pipeline import end_params as of_ends
+from jdml.partition.pipeline import end_params
 from jdml.partition.pipeline.activation_codec import check_codec, token_width
 from jdml.partition.pipeline.blocks import Blocks, LayerKindTable
 from jdml.partition.pipeline.intra_stage_sharding import call_constrained
@@ -60,26 +63,26 @@ def pipeline(
     codec: Codec | None = None,
     ends_codec: Codec | None = None,
 ) -> "Pipeline":
-    """Divides a model of ``num_layers`` layers over the stages of a mesh axis.
+    """Splits a model of ``num_layers`` layers across the stages of a mesh axis.
 
     The result is a loss function, the mean over micro-batches b:
     ``loss = mean_b last(others, block(l_n, … block(l_1, first(others, b), b) …, b), b)``.
-    If ``last`` says how much it counted (``jdml.train.with_count``), the mean is weighted by these
-    counts, and the metrics carry their sum.
+    If ``last`` reports a count, such as of tokens (``jdml.train.with_count``), the mean is weighted
+    by these counts, and the metrics carry their sum.
 
     Parameters are a dict. Its entry ``stack`` has the parameters of the layers, stacked along dim 0
     and laid out by :meth:`Pipeline.arrange`. ``first`` and ``last`` get all other entries, and may
     both use the same one (a tied embedding table). Every stage holds a copy of these entries,
     unless :meth:`Pipeline.divide_ends` gives each stage a slice. Within a step, tables that
     ``first`` or ``last`` read by index are replicated on every device if the mesh leaves two or
-    more axes automatic (:mod:`jdml.partition.pipeline.end_params`). ``first`` must not constrain such a
-    table to be sharded again, because XLA's partitioner would abort the process.
+    more axes automatic (:mod:`jdml.partition.pipeline.end_params`). ``first`` must not constrain
+    such a table to be sharded again, because XLA's partitioner would abort the process.
 
     Layers may use all-reduces, all-gathers and all-to-alls over other axes, but no collective
     permutation (:mod:`jdml.partition.pipeline.intra_stage_sharding`).
 
     ``x`` may be any pytree of arrays, and can also carry integers or an auxiliary loss. Random keys
-    differ by micro-batch and layer and do not depend on the division into stages: without codecs,
+    differ by micro-batch and layer and do not depend on the assignment to stages: without codecs,
     the results equal those of :meth:`Pipeline.reference` on one device, up to rounding.
 
     Memory: between F and B, a stage stores the residuals of ``jax.vjp`` for each layer, for as many
@@ -89,8 +92,8 @@ def pipeline(
     differentiated, such as those of ``make_step(frozen=...)``, may have any dtype, and take no
     memory, computation or traffic for a gradient.
 
-    Bytes sent per device and step: each part sends its output forward once and the gradient of its
-    input back once, ``2 chunks M`` × the bytes of a micro-batch's x. The gradients of the other
+    Bytes sent per device and step: each segment sends its output forward once and the gradient of
+    its input back once, ``2 chunks M`` × the bytes of a micro-batch's x. The gradients of the other
     entries take one all-reduce: ``2 (S-1)/S n`` for n bytes and S stages; or ``⌈log₂ S⌉ n`` for n
     bytes in the format of ``ends_codec``. With more than two stages, or with interleaved chunks,
     an idle stage sends zeros while others send.
@@ -126,24 +129,25 @@ def pipeline(
       axis: The stage axis.
       schedule: :func:`gpipe`, :func:`one_f_one_b` (the default), :func:`interleaved`,
         :func:`zero_bubble`.
-      layers: Number of layers in each part, in the model's order; None divides as equally as
-        possible. With interleaved chunks, part p is on stage ``p % stages``.
+      layers: Number of layers in each segment (a run of consecutive layers on one stage), in model
+        order. None splits as evenly as possible. Segment p is on stage ``p % stages``.
       stack: The name of the entry with the stacked layers.
-      remat: Whether to store only the input of each part, and to repeat its forward pass before its
-        backward pass. This takes a third more computation, but stores the residuals of one
+      remat: Whether to store only the input of each segment, and to repeat its forward pass before
+        its backward pass. This takes a third more computation, but stores the residuals of one
         micro-batch instead of many.
       codec: The format of activations and their gradients between stages, such as ``int8()``, also
         in an evaluation. Activations are the float leaves of x with most dims, at least two; other
-        leaves are sent exactly. Blocks lie inside one token, a vector along the last dim, and are
-        shortened so that they divide it evenly.
+        leaves are sent exactly. Quantization blocks stay within one token, a vector along the last
+        dim, and are shortened so that they divide it evenly.
       ends_codec: The format in which the stages sum the gradients of tables: the matrices outside
         the stack that have a dim of the activations' width, such as embedding and head.
 
     Raises:
-      ValueError: the mesh has no such axis; there are fewer layers than parts; there are fewer
-        micro-batches than stages, or a number that the schedule does not support; the layers do not
-        name each layer once; ``remat`` is used with a schedule that splits the backward pass; a
-        codec is sparse, has a state or fewer than 4 bits, or there is only one stage.
+      ValueError: the mesh has no such axis; there are fewer layers than segments; there are fewer
+        micro-batches than stages, or a number that the schedule does not support; the layer kinds
+        do not cover each layer exactly once; ``remat`` is used with a schedule that splits the
+        backward pass; a codec is sparse, has a state or fewer than 4 bits, or there is only one
+        stage.
     """
     schedule = one_f_one_b() if schedule is None else schedule
     if axis not in mesh.axis_names:
@@ -162,7 +166,7 @@ def pipeline(
     check_codec("codec", codec, num_stages)
     check_codec("ends_codec", ends_codec, num_stages)
     division = assign_layers(num_layers, num_stages, schedule.chunks, layers)
-    given = (
+    fields = (
         ModelFunctions(first, block, last),
         mesh,
         axis,
@@ -172,7 +176,7 @@ def pipeline(
         stack,
         remat,
     )
-    return Pipeline(*given, codec=codec, ends_codec=ends_codec)
+    return Pipeline(*fields, codec=codec, ends_codec=ends_codec)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -181,10 +185,10 @@ class Pipeline(StagedLoss):
 
     Attributes:
       division: The assignment of layers to stages.
-      kinds: The kinds of layers, and the division of each kind.
+      kinds: The kinds of layers, and the assignment of each kind to stages.
       schedule: The schedule.
       timetable: The operation of each stage in each tick of a training step.
-      ends: Specs, by path, of the leaves outside the stack that are divided over the stages; empty
+      ends: Specs, by path, of the leaves outside the stack that are sharded over the stages; empty
         unless :meth:`divide_ends` created this pipeline.
     """
 
@@ -196,7 +200,7 @@ class Pipeline(StagedLoss):
     division: LayerAssignment
     stack: str
     remat: bool
-    ends: of_ends.EndParamSpecs = dataclasses.field(default_factory=dict)
+    ends: end_params.EndParamSpecs = dataclasses.field(default_factory=dict)
     _: dataclasses.KW_ONLY
     codec: Codec | None = None
     ends_codec: Codec | None = None
@@ -223,7 +227,7 @@ class Pipeline(StagedLoss):
             size is not a multiple of the number of micro-batches.
         """
         self.kinds.check_arranged(self._get_stack(params), self.stack)
-        of_ends.check_shapes(
+        end_params.check_shapes(
             self._get_end_params(params), self.ends, self.axis, self.division.num_stages
         )
         self._check_batch(batch)
@@ -232,7 +236,7 @@ class Pipeline(StagedLoss):
         return loss(params, batch, key)
 
     def arrange(self, params: PyTree) -> PyTree:
-        """Lays out the stack as ``[chunks, stages, layers of a part, ...]``.
+        """Lays out the stack as ``[chunks, stages, layers per segment, ...]``.
 
         Raises:
           ValueError: there is no entry ``stack``, or it has another number of layers.
@@ -243,17 +247,17 @@ class Pipeline(StagedLoss):
     def divide_ends(self, params: PyTree, specs: PyTree) -> "Pipeline":
         """Returns this pipeline with the parameters outside the stack sharded over the stages.
 
-        Of each such leaf, the largest dim is divided that no axis divides yet and whose size is a
-        multiple of the number of stages. A leaf without such a dim is not divided. :meth:`specs` of
+        Each such leaf is sharded along its largest unsharded dim whose size is a
+        multiple of the number of stages. A leaf without such a dim is unchanged. :meth:`specs` of
         the new pipeline returns the new specs, and the gradients have the same sharding. Between
         steps, these parameters, their gradients and their optimizer state take ``1/S`` of the
-        memory. Within a step, each stage still holds the whole parameters and the f32 sums of their
+        memory. Within a step, each stage still holds the full parameters and the f32 sums of their
         gradients.
 
         Bytes sent per device and step, for n bytes of these parameters: an all-gather in their own
         dtype, and a reduce-scatter of the gradients in f32 that replaces their all-reduce, each
         ``(S-1)/S n``. For f32 parameters the sum equals that of the all-reduce. If another axis
-        also divides a leaf, n is the size of a device's shard, provided that the mesh lists the
+        also shards a leaf, n is the size of a device's shard, provided that the mesh lists the
         stage axis before the other one; otherwise the leaf is gathered over the other axis first.
 
         Args:
@@ -270,13 +274,13 @@ class Pipeline(StagedLoss):
                 "parameters in every step. Leave out one of them."
             )
         self._get_stack(params)
-        ends = of_ends.make_end_specs(
+        ends = end_params.make_end_specs(
             self._get_end_params(params), self._get_end_params(specs), self.mesh, self.axis
         )
         return dataclasses.replace(self, ends=ends)
 
     def restore(self, params: PyTree) -> PyTree:
-        """The inverse of :meth:`arrange`: lays out the stack as ``[layers, ...]``."""
+        """Lays out the stack as ``[layers, ...]`` again; the inverse of :meth:`arrange`."""
         return {**params, self.stack: self.kinds.restore(params[self.stack])}
 
     def specs(self, specs: PyTree) -> PyTree:
@@ -286,11 +290,11 @@ class Pipeline(StagedLoss):
           specs: A ``PartitionSpec`` for each leaf; those of the stack include the dim of layers.
 
         Raises:
-          ValueError: a spec divides the dim of layers, or the specs are not those that
+          ValueError: a spec shards the layer dim, or the specs are not those that
             :meth:`divide_ends` was given.
         """
 
-        def arranged(spec: P) -> P:
+        def arrange_spec(spec: P) -> P:
             if spec and spec[0] is not None:
                 raise ValueError(
                     f"pipeline: a leaf of the stack has spec {spec}, which divides its layers over "
@@ -300,10 +304,10 @@ class Pipeline(StagedLoss):
             return P(None, self.axis, *(spec or (None,)))
 
         is_spec = lambda x: isinstance(x, P)  # noqa: E731
-        stack = jax.tree.map(arranged, specs[self.stack], is_leaf=is_spec)
+        stack = jax.tree.map(arrange_spec, specs[self.stack], is_leaf=is_spec)
         others = self._get_end_params(specs)
-        of_ends.check_specs(others, self.ends, self.axis)
-        others = of_ends.map_with_path(self.ends.get, others, is_leaf=is_spec)
+        end_params.check_specs(others, self.ends, self.axis)
+        others = end_params.map_with_path(self.ends.get, others, is_leaf=is_spec)
         return {**others, self.stack: stack}
 
     def reference(
@@ -329,14 +333,15 @@ class Pipeline(StagedLoss):
     def without_stages(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, Metrics]:
-        """:meth:`reference`, for parameters in the layout of :meth:`arrange`."""
+        """Calls :meth:`reference` on parameters in the layout of :meth:`arrange`."""
         return self.reference(self.restore(params), batch, key)
 
     def _evaluate(self, params: PyTree, batch: PyTree, key: Any) -> tuple[jax.Array, Metrics]:
         return self._run(params, batch, key, None)[:2]
 
     def _value_and_gradients(self, params: PyTree, batch: PyTree, key: Any) -> Any:
-        # JAX marks the arguments by which it differentiates; all others are frozen.
+        """Implements the forward rule of the custom VJP; its residuals are the gradients."""
+        # JAX marks the differentiated arguments as perturbed. All other arguments are frozen.
         trained = jax.tree.map(
             lambda p: p.perturbed and jnp.issubdtype(p.value.dtype, jnp.inexact), params
         )
@@ -347,7 +352,11 @@ class Pipeline(StagedLoss):
     def _run(
         self, params: PyTree, batch: PyTree, key: Any, trained: PyTree
     ) -> tuple[jax.Array, Metrics, PyTree]:
-        """Loss, metrics and gradients, which are None where ``trained`` is False or None."""
+        """Runs the schedule in a ``shard_map``, and returns ``(loss, metrics, gradients)``.
+
+        ``trained`` has a flag for each parameter leaf, or is None for a forward-only run. Leaves
+        that are not trained get None as their gradient.
+        """
         backward = trained is not None
         timetable = self.timetable if backward else self._forward_only
         axis, division = self.axis, self.division
@@ -356,73 +365,83 @@ class Pipeline(StagedLoss):
         def on_stage(table: jax.Array, local: StageInputs) -> Any:
             local = local._replace(
                 layers=jax.tree.map(lambda a: a[:, 0], local.layers),
-                others=of_ends.all_gather_params(local.others, self.ends, self.mesh, axis),
+                others=end_params.all_gather_params(local.others, self.ends, self.mesh, axis),
                 rounds=local.rounds[:, 0],
                 offsets=local.offsets[:, 0],
             )
             keys = PipelineKeys(local.key, division.num_layers)
-            if self.codec or self.ends_codec:  # refused before the other parts are traced
+            # Reject an unusable codec before the rest of the model is traced.
+            if self.codec or self.ends_codec:
                 batch = read_slot(local.batches, 0)
                 x = jax.eval_shape(self.parts.first, local.others, batch, keys.first(0))
                 width = token_width(x)
             flags = (trained[self.stack], self._get_end_params(trained)) if backward else None
-            loss, metrics, layers, rest = self._run_stage(local, timetable, table[:, 0], flags)
+            loss, metrics, layer_grads, end_grads = self._run_stage(
+                local, timetable, table[:, 0], flags
+            )
             if backward and self.ends_codec:
-                of_ends.check_tables(self.ends_codec, local.others, width)
+                end_params.check_tables(self.ends_codec, local.others, width)
                 totals = jax.lax.psum((loss, metrics), axis)
-                rounding = keys.rounding(timetable.ticks, 0)
-                rest = of_ends.sum_compressed(self.ends_codec, rest, width, axis, rounding)
-            else:
-                totals, rest = of_ends.sum_over_stages(
-                    (loss, metrics), rest, self.ends, self.mesh, axis
+                rounding_key = keys.rounding(timetable.ticks, 0)
+                end_grads = end_params.sum_compressed(
+                    self.ends_codec, end_grads, width, axis, rounding_key
                 )
-            return totals, rest, jax.tree.map(lambda a: a[:, None], layers)
+            else:
+                totals, end_grads = end_params.sum_over_stages(
+                    (loss, metrics), end_grads, self.ends, self.mesh, axis
+                )
+            return totals, end_grads, jax.tree.map(lambda a: a[:, None], layer_grads)
 
         table = jnp.asarray(timetable.table())
         rounds, offsets = jnp.asarray(self.kinds.rounds()), jnp.asarray(division.offsets)
-        by_stage, whole = P(None, axis), P()
-        slices = of_ends.make_manual_specs(others, self.ends, axis)
+        by_stage, replicated = P(None, axis), P()
+        end_specs = end_params.make_manual_specs(others, self.ends, axis)
         # check_vma=False: with the check, the user's model would have to declare which values vary
         # over the stages. It is safe, because JAX does not differentiate through this region.
-        (loss, metrics), rest, layers = jax.shard_map(
+        (loss, metrics), end_grads, layer_grads = jax.shard_map(
             on_stage,
-            mesh=None if manual_axes() else self.mesh,  # a surrounding region provides the mesh
-            in_specs=(by_stage, StageInputs(by_stage, by_stage, by_stage, slices, whole, whole)),
-            out_specs=(whole, slices, by_stage),
+            mesh=None if manual_axes() else self.mesh,  # a surrounding shard_map provides the mesh
+            in_specs=(
+                by_stage,
+                StageInputs(by_stage, by_stage, by_stage, end_specs, replicated, replicated),
+            ),
+            out_specs=(replicated, end_specs, by_stage),
             axis_names={axis},
             check_vma=False,
         )(
             table,
             StageInputs(rounds, offsets, params[self.stack], others, self._split_batch(batch), key),
         )
-        loss, metrics, (rest, layers) = normalize_sums(loss, metrics, (rest, layers))
+        loss, metrics, (end_grads, layer_grads) = normalize_sums(
+            loss, metrics, (end_grads, layer_grads)
+        )
         gradients = jax.tree.map(
             lambda p, g: None if g is None else g.astype(p.dtype),
             dict(params),
-            {**rest, self.stack: layers},
+            {**end_grads, self.stack: layer_grads},
         )
         return loss, metrics, gradients
 
     def _run_stage(
         self, local: StageInputs, timetable: Timetable, table: jax.Array, flags: Any
     ) -> Any:
-        """The results of ``Operations.run`` on one stage, constrained if the layout is known."""
+        """Calls ``StageOperations.run``, with sharding constraints if ``within`` is set."""
         operations = StageOperations(self.parts, self.kinds, local, timetable, flags, self.remat)
         if self.within is None:
             return operations.run(table, self.axis, self.codec)
 
         def run(weights: PyTree, batches: PyTree) -> Any:
-            given = local._replace(layers=weights[0], others=weights[1], batches=batches)
-            return operations.with_inputs(given).run(table, self.axis, self.codec)
+            inputs = local._replace(layers=weights[0], others=weights[1], batches=batches)
+            return operations.with_inputs(inputs).run(table, self.axis, self.codec)
 
-        # A stage's layers lack the dim of the stages, and some tables have been replicated.
+        # Inside the shard_map the layers have no stage dim, and some tables are replicated.
         specs = self.within.specs
-        of_layers = jax.tree.map(lambda spec: P(None, *spec[2:]), specs[self.stack])
-        of_others = [
-            P() if number in operations.replicated_tables else spec
-            for number, spec in enumerate(jax.tree.leaves(self._get_end_params(specs)))
+        layer_specs = jax.tree.map(lambda spec: P(None, *spec[2:]), specs[self.stack])
+        end_specs = [
+            P() if index in operations.replicated_tables else spec
+            for index, spec in enumerate(jax.tree.leaves(self._get_end_params(specs)))
         ]
-        within = self.within._replace(specs=(of_layers, of_others))
+        within = self.within._replace(specs=(layer_specs, end_specs))
         weights = (local.layers, operations.local.others)
         return call_constrained(run, weights, local.batches, within, self.mesh)
 
@@ -436,23 +455,23 @@ class Pipeline(StagedLoss):
         return params[self.stack]
 
     def _check_batch(self, batch: PyTree) -> None:
-        leaves, number = leaves_with_paths(batch), self.micro_batches
+        leaves, count = leaves_with_paths(batch), self.micro_batches
         if not leaves:
             raise ValueError("pipeline: the batch has no leaves.")
         for path, x in leaves:
             size = np.shape(x)[0] if np.ndim(x) else 0
-            if not size or size % number:
-                up = -(-max(size, 1) // number) * number
+            if not size or size % count:
+                rounded_up = -(-max(size, 1) // count) * count
                 raise ValueError(
                     f"pipeline: batch leaf {path!r} has shape {np.shape(x)}, whose dim 0 is not a "
-                    f"multiple of {number} micro-batches. Use {up} samples."
+                    f"multiple of {count} micro-batches. Use {rounded_up} samples."
                 )
 
     def _get_end_params(self, params: PyTree) -> PyTree:
         return {name: x for name, x in params.items() if name != self.stack}
 
     def _split_batch(self, batch: PyTree) -> PyTree:
-        """``[batch, ...]`` → ``[micro_batches, batch / micro_batches, ...]``."""
+        """Splits leaves ``[batch, ...]`` into ``[micro_batches, batch / micro_batches, ...]``."""
 
         def split(x: Any) -> jax.Array:
             # Taking every M-th sample moves no data between devices if the batch is sharded.
@@ -463,7 +482,8 @@ class Pipeline(StagedLoss):
 
 
 def _scale_gradients(gradients: PyTree, cotangents: Any) -> tuple[PyTree, None, None]:
-    by_loss, _ = cotangents
-    if isinstance(by_loss, SymbolicZero):  # only the metrics are differentiated
+    """Implements the backward rule: scales the precomputed gradients by the loss's cotangent."""
+    d_loss, _ = cotangents
+    if isinstance(d_loss, SymbolicZero):  # only the metrics are differentiated
         return None, None, None
-    return jax.tree.map(lambda g: g * by_loss.astype(g.dtype), gradients), None, None
+    return jax.tree.map(lambda g: g * d_loss.astype(g.dtype), gradients), None, None

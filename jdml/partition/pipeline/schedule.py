@@ -1,8 +1,8 @@
 """The order of each stage's operations: GPipe, 1F1B, interleaved 1F1B and zero-bubble (ZB-H1).
 
-A model of L layers is cut into ``num_stages × chunks`` parts in order; stage s holds parts
-``s, num_stages + s, 2 num_stages + s, …``, its chunks. For every micro-batch and chunk a stage runs
-these operations:
+A model of L layers is split into ``num_stages × chunks`` consecutive *segments*. Stage s holds
+segments ``s, num_stages + s, 2 num_stages + s, …``, its chunks. For every micro-batch and chunk a
+stage runs these operations:
 
 - ``F``: the forward pass of the chunk.
 - ``B``: the backward pass of the chunk. If the schedule splits the backward pass, B computes only
@@ -10,10 +10,12 @@ these operations:
 - ``W``: the gradient of the chunk's parameters, if the schedule splits the backward pass. No other
   operation depends on it.
 
-An ``F`` depends on the ``F`` of the previous part, a ``B`` on its own ``F`` and the ``B`` of the
-next part, and a ``W`` on its own ``B``. A schedule fixes only the *order* of each stage's
-operations. :func:`place` computes their start and end times for given durations; with durations of
-1, these times are the ticks of the compiled program.
+An ``F`` depends on the ``F`` of the previous segment, a ``B`` on its own ``F`` and the ``B`` of the
+next segment, and a ``W`` on its own ``B``. A schedule fixes only the *order* of each stage's
+operations. :func:`assign_times` computes their start and end times for given durations; with
+durations of 1, these times are the time steps (ticks) of the compiled program.
+
+In the formulas below, S is the number of stages and M the number of micro-batches.
 """
 
 import itertools
@@ -52,7 +54,7 @@ class Schedule(ABC):
     """Base class of the schedules; equal schedules share compiled programs.
 
     Attributes:
-      chunks: Number of parts of the model on each stage.
+      chunks: Number of segments of the model on each stage.
       splits_backward: Whether the gradients of the parameters are separate operations (``W``).
     """
 
@@ -66,12 +68,12 @@ class Schedule(ABC):
 
     @abstractmethod
     def orders(self, num_stages: int, micro_batches: int) -> StageOrders:
-        """Each stage's operations in order."""
+        """Returns each stage's operations in order."""
 
     def bubble(
         self, num_stages: int, micro_batches: int, t_f: float, t_b: float, t_w: float
     ) -> float:
-        """Bubble fraction in closed form: the share of a stage's time in which it is idle.
+        """Returns the fraction of time that a stage is idle, in closed form.
 
         Transfers take no time here. A schedule that splits the backward pass has its own formula.
 
@@ -86,7 +88,7 @@ class Schedule(ABC):
 
     @abstractmethod
     def peak_activations(self, num_stages: int, micro_batches: int) -> list[int]:
-        """Peak number of chunk activations stored on each stage, in closed form."""
+        """Returns the peak number of chunk activations stored on each stage, in closed form."""
 
     def check(self, num_stages: int, micro_batches: int) -> None:
         """Raises ``ValueError`` if the schedule does not support these numbers."""
@@ -102,7 +104,10 @@ class Schedule(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class RepeatedSchedule(Schedule):
-    """Runs a schedule several times, each on its share of the micro-batches, in the same memory."""
+    """A schedule that runs ``inner`` on ``rounds`` equal groups of micro-batches in turn.
+
+    Its peak memory is that of a single round.
+    """
 
     inner: Schedule
     rounds: int
@@ -124,11 +129,11 @@ class RepeatedSchedule(Schedule):
 
 
 class _AlternatingSchedule(Schedule):
-    """Some forward passes, then forward and backward passes alternately, then the rest."""
+    """A schedule with warm-up forward passes, then alternating F and B, then the remaining B."""
 
     @abstractmethod
     def _num_warmup_passes(self, num_stages: int, micro_batches: int, stage: int) -> int:
-        """The number of forward passes with which a stage begins, if there are so many."""
+        """Returns a stage's number of warm-up forward passes, which may exceed their total."""
 
     def orders(self, num_stages: int, micro_batches: int) -> StageOrders:
         self.check(num_stages, micro_batches)
@@ -142,15 +147,17 @@ class _AlternatingSchedule(Schedule):
         backward = [Op("B", op.micro_batch, self.chunks - 1 - op.chunk) for op in forward]
         orders = []
         for stage in range(num_stages):
-            ahead = self._num_warmup_passes(num_stages, micro_batches, stage)
-            pairs = itertools.zip_longest(forward[ahead:], backward)
-            orders.append(forward[:ahead] + [op for pair in pairs for op in pair if op is not None])
+            warmup = self._num_warmup_passes(num_stages, micro_batches, stage)
+            pairs = itertools.zip_longest(forward[warmup:], backward)
+            orders.append(
+                forward[:warmup] + [op for pair in pairs for op in pair if op is not None]
+            )
         return orders
 
     def peak_activations(self, num_stages: int, micro_batches: int) -> list[int]:
-        most = micro_batches * self.chunks
+        total = micro_batches * self.chunks
         return [
-            min(self._num_warmup_passes(num_stages, micro_batches, s) + 1, most)
+            min(self._num_warmup_passes(num_stages, micro_batches, s) + 1, total)
             for s in range(num_stages)
         ]
 
@@ -165,7 +172,7 @@ class GPipe(_AlternatingSchedule):
 
 
 class ShortGPipe(GPipe):
-    """GPipe for a batch that has fewer micro-batches than there are stages, as an epoch's last."""
+    """GPipe that allows fewer micro-batches than stages, as for the last batch of an epoch."""
 
     def check(self, num_stages: int, micro_batches: int) -> None:
         super().check(num_stages, max(micro_batches, num_stages))
@@ -210,10 +217,10 @@ class ZeroBubble(Schedule):
         self.check(num_stages, micro_batches)
         orders: StageOrders = []
         for stage in range(num_stages):
-            ahead = num_stages - 1 - stage
-            order = [Op("F", m) for m in range(ahead)]
+            warmup = num_stages - 1 - stage
+            order = [Op("F", m) for m in range(warmup)]
             for m in range(micro_batches):
-                order += [Op("F", m + ahead)] if m + ahead < micro_batches else []
+                order += [Op("F", m + warmup)] if m + warmup < micro_batches else []
                 order += [Op("B", m)]
                 # Stage s delays its W by s micro-batches. All stages then store as many activations
                 # as stage 0.
@@ -256,7 +263,7 @@ def one_f_one_b() -> Schedule:
 
 
 def interleaved(chunks: int = 2) -> Schedule:
-    """Interleaved 1F1B: each stage holds ``chunks`` parts of the model, S parts apart.
+    """Interleaved 1F1B: each stage holds ``chunks`` segments of the model, S segments apart.
 
     A micro-batch passes through all stages ``chunks`` times. Idle time falls by a factor of
     ``chunks``, to ``(S-1) / (M chunks + S-1)`` of the total. In exchange, activations are sent
@@ -264,7 +271,7 @@ def interleaved(chunks: int = 2) -> Schedule:
     of ``1/chunks`` of its layers.
 
     Args:
-      chunks: Number of parts of the model on each stage, at least 2.
+      chunks: Number of segments of the model on each stage, at least 2.
 
     Raises:
       ValueError: fewer than 2 chunks.
@@ -301,7 +308,7 @@ def assign_times(
 
     Args:
       orders: Each stage's operations, in order.
-      duration: ``(stage, op) -> time``, over 0.
+      duration: ``(stage, op) -> time``, which must be positive.
       transfer: Time from the end of an operation until its result has reached the next stage.
 
     Returns:
@@ -312,24 +319,24 @@ def assign_times(
     """
     chunks = 1 + max(op.chunk for order in orders for op in order)
     last = len(orders) * chunks - 1
-    done: dict[tuple[OpKind, int, int], float] = {}
+    end_times: dict[tuple[OpKind, int, int], float] = {}
     placed: list[list[TimedOp]] = [[] for _ in orders]
 
     def place_next(stage: int) -> bool:
         """Places the stage's next operation, if it has one whose inputs are all placed."""
-        row = placed[stage]
-        if len(row) == len(orders[stage]):
+        stage_ops = placed[stage]
+        if len(stage_ops) == len(orders[stage]):
             return False
-        op = orders[stage][len(row)]
-        part, start = op.chunk * len(orders) + stage, row[-1].end if row else 0.0
-        for kind, needed in get_dependencies(op.kind, part, last):
-            if (at := done.get((kind, op.micro_batch, needed))) is None:
+        op = orders[stage][len(stage_ops)]
+        segment, start = op.chunk * len(orders) + stage, stage_ops[-1].end if stage_ops else 0.0
+        for kind, needed in get_dependencies(op.kind, segment, last):
+            if (ready := end_times.get((kind, op.micro_batch, needed))) is None:
                 return False
-            start = max(start, at if needed == part else at + transfer)
-        if (op.kind, op.micro_batch, part) in done:
+            start = max(start, ready if needed == segment else ready + transfer)
+        if (op.kind, op.micro_batch, segment) in end_times:
             raise ValueError(f"stage {stage}: {op} occurs twice.")
-        row.append(TimedOp(op, start, start + duration(stage, op)))
-        done[op.kind, op.micro_batch, part] = row[-1].end
+        stage_ops.append(TimedOp(op, start, start + duration(stage, op)))
+        end_times[op.kind, op.micro_batch, segment] = stage_ops[-1].end
         return True
 
     while sum(map(place_next, range(len(orders)))):
@@ -344,22 +351,25 @@ def assign_times(
     return placed
 
 
-def get_dependencies(kind: OpKind, part: int, last: int) -> Sequence[tuple[OpKind, int]]:
-    """``(kind, part)`` of the operations on the same micro-batch that this operation depends on."""
+def get_dependencies(kind: OpKind, segment: int, last: int) -> Sequence[tuple[OpKind, int]]:
+    """Returns ``(kind, segment)`` of each operation that must finish first on this micro-batch.
+
+    ``segment`` is the index of the operation's segment, and ``last`` is the highest such index.
+    """
     if kind == "F":
-        return [("F", part - 1)] if part else []
+        return [("F", segment - 1)] if segment else []
     if kind == "B":
-        after: list[tuple[OpKind, int]] = [("B", part + 1)] if part < last else []
-        return [("F", part), *after]
-    return [("B", part)]
+        after: list[tuple[OpKind, int]] = [("B", segment + 1)] if segment < last else []
+        return [("F", segment), *after]
+    return [("B", segment)]
 
 
 def count_peak_in_flight(order: Sequence[Op], until: OpKind) -> int:
-    """Peak number of forward passes whose ``until`` operation ("B" or "W") has not finished."""
-    held = peak = 0
+    """Returns the peak number of forward passes whose ``until`` operation has not finished."""
+    in_flight = peak = 0
     for op in order:
         # Activations count until the operation that frees them has ended.
-        held += op.kind == "F"
-        peak = max(peak, held)
-        held -= op.kind == until
+        in_flight += op.kind == "F"
+        peak = max(peak, in_flight)
+        in_flight -= op.kind == until
     return peak

@@ -1,12 +1,12 @@
-"""Moves the weights of separate layers onto their stages, and back.
+"""Converts between per-layer weight arrays and the stacked form that a pipeline needs.
 
-A model with a Python loop has one array for each weight of each layer. A mesh axis cannot put such
-an array on a single stage, so it is *spread*: the stage axis shards one of its dims, as FSDP would.
-A *stack* holds the same weight of all layers as ``[chunks, stages, layers of a part, ...]``, with
-each layer on its stage. One all-to-all converts between the two forms.
+A model with a Python loop has a separate array for each weight of each layer. A sharding cannot
+place such an array on a single stage, so the stage axis shards one of its dims, as FSDP would. A
+*stack* instead holds the same weight of all layers as ``[chunks, stages, layers per chunk, ...]``,
+with each layer on the stage that runs it. One all-to-all converts between the two forms.
 
-Both conversions are primitives, so that a step can find them in its trace, and keep its state
-stacked instead of converting it every time (``jdml.train.step.layers.stacked``).
+Both conversions are JAX primitives, so that the training step can find them in its jaxpr, and keep
+its state stacked instead of converting it in every step (``jdml.train.step.layers.stacked``).
 """
 
 import dataclasses
@@ -27,11 +27,11 @@ from jdml.sharding.constrain import manual_axes, remove_spec_axes
 
 @dataclasses.dataclass(frozen=True)
 class StackedWeight:
-    """One array of each of some layers.
+    """The layout of one weight, such as the query kernel, stacked across several layers.
 
     Attributes:
-      division: How many of these layers each part has.
-      spread: The spec of one layer's array outside the stack.
+      division: The assignment of these layers to stages and chunks.
+      unstacked_spec: The spec of one layer's array outside the stack.
       mesh: The mesh.
       axis: The stage axis.
       paths: The paths of the arrays, if they are parameters.
@@ -56,7 +56,7 @@ class StackedWeight:
         return self.division.chunks, self.division.num_stages, self.division.size
 
     def arrange(self, layers: jax.Array) -> jax.Array:
-        """The stack, from a spread array ``[layers, ...]``."""
+        """Builds the stack from an array ``[layers, ...]`` whose layers have ``unstacked_spec``."""
         # Layers are padded while every device has a slice of each, so that one all-to-all follows.
         padded = self.constrain(
             self.division.arrange(layers), P(None, None, None, *self.unstacked_spec)
@@ -64,16 +64,16 @@ class StackedWeight:
         return self.constrain(padded, self.spec)
 
     def join(self, *arrays: jax.Array) -> jax.Array:
-        """The stack of these spread arrays."""
+        """Builds the stack from the separate arrays of the layers."""
         return self.arrange(jnp.stack(arrays))
 
     def split(self, stacked: jax.Array) -> list[jax.Array]:
-        """The inverse of :meth:`join`."""
-        spread = self.constrain(
+        """Splits the stack into one array per layer; the inverse of :meth:`join`."""
+        resharded = self.constrain(
             self.constrain(stacked, self.spec), P(None, None, None, *self.unstacked_spec)
         )
-        rows = spread.reshape(-1, *spread.shape[3:])
-        return [rows[place] for place in self.division.places.tolist()]
+        layers = resharded.reshape(-1, *resharded.shape[3:])
+        return [layers[index] for index in self.division.places.tolist()]
 
     def constrain(self, x: jax.Array, spec: P) -> jax.Array:
         # In a step the workers' axis may be manual, and then only a spec without a mesh works.
@@ -83,7 +83,7 @@ class StackedWeight:
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
 def stack_weights(stack: StackedWeight, arrays: Sequence[jax.Array]) -> jax.Array:
-    """``stack.join(*arrays)`` as one equation, whose gradient is one equation too."""
+    """Computes ``stack.join(*arrays)`` as a single equation, whose VJP is a single equation too."""
     return stack_p.bind(*arrays, stack=stack)
 
 
@@ -108,7 +108,7 @@ def _unstack_abstract_eval(aval: Any, *, stack: StackedWeight) -> list[Any]:
 def _unstack_batching_rule(
     axis: Any, operands: Sequence[Any], dims: Sequence[int | None], *, stack: StackedWeight
 ) -> tuple[list[jax.Array], list[int]]:
-    """For the terms of a gradient, which stay on their workers."""
+    """Unstacks under ``vmap``, for unreduced partial gradients that stay on their workers."""
     split = jax.vmap(stack.split, dims, axis_size=axis.size, spmd_axis_name=axis.spmd_name)
     return split(*operands), [0] * stack.division.num_layers
 

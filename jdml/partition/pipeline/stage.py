@@ -1,4 +1,9 @@
-"""The layers of one stage: the loop over them, their parameters and gradients, and buffers."""
+"""The loop over one pipeline stage's layers, and helpers for indexing its buffers.
+
+A stage holds one or more *chunks* of consecutive layers. Layers may be of several *kinds*, each
+with a different function and separately stacked parameters. ``StageOperations`` builds its forward
+and backward passes on this module.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -14,7 +19,14 @@ from jdml.sharding.programs.collectives import counted_loop
 
 
 class LayerIndex(NamedTuple):
-    """A layer on a stage, and its position in the chunk: among those of its kind, and among all."""
+    """The location of a layer on its stage. All fields except ``kind`` may be traced.
+
+    Attributes:
+      chunk: The index of the chunk.
+      kind: The index of the layer's kind.
+      index: The layer's index among the chunk's layers of this kind.
+      position: The layer's index among all layers of the chunk.
+    """
 
     chunk: Any
     kind: int
@@ -31,7 +43,8 @@ class StageLayers:
     Args:
       kinds: The model's layers.
       local: The stage's inputs.
-      trained: A tree like ``local.layers``, True for leaves that get a gradient; None for none.
+      trained: A tree like ``local.layers``, True for leaves that get a gradient. None freezes all
+        leaves.
     """
 
     def __init__(self, kinds: LayerKindTable, local: StageInputs, trained: PyTree) -> None:
@@ -42,11 +55,11 @@ class StageLayers:
         self.frozen = kinds.split(jax.tree.map(lambda f, a: None if f else a, flags, layers))
 
     def get_layer_number(self, layer_index: LayerIndex) -> jax.Array:
-        """The number of the model's layers before this one."""
+        """Returns the layer's index in the full model."""
         return self.local.offsets[layer_index.chunk] + layer_index.position
 
     def get_params(self, layer_index: LayerIndex) -> tuple[PyTree, PyTree]:
-        """The trained and the frozen parameters of a layer; each has None for the others."""
+        """Returns a layer's ``(trained, frozen)`` parameters; each leaf is None in one of them."""
         both = (self.trained[layer_index.kind], self.frozen[layer_index.kind])
         return jax.tree.map(lambda a: get_at(a, layer_index.chunk, layer_index.index), both)
 
@@ -59,7 +72,7 @@ class StageLayers:
         return self.kinds.blocks[kind].apply(layer, x, *rest)
 
     def zero_gradients(self) -> list[PyTree]:
-        """For each kind, the sums of its gradients before the first micro-batch."""
+        """Returns zero-initialized gradient accumulators for each kind."""
         return jax.tree.map(
             lambda a: jnp.zeros(a.shape, get_accumulator_dtype(a.dtype)), self.trained
         )
@@ -67,7 +80,7 @@ class StageLayers:
     def add_gradients(
         self, sums: list[PyTree], layer_index: LayerIndex, gradients: PyTree
     ) -> list[PyTree]:
-        """The sums with the gradients of a layer added."""
+        """Adds one layer's gradients to the accumulators ``sums``."""
 
         def add(total: jax.Array, d: jax.Array) -> jax.Array:
             at = (layer_index.chunk, layer_index.index)
@@ -80,42 +93,47 @@ class StageLayers:
     def loop(
         self, chunk: Any, state: Any, f: Callable[[LayerIndex, Any], Any], backwards: bool = False
     ) -> Any:
-        """``state = f(place, state)`` for the layers of a chunk, in rounds (see ``blocks``)."""
+        """Runs ``state = f(layer_index, state)`` for each layer of a chunk.
+
+        The layers run in *rounds*, each of which has one inner loop per kind. For example, the
+        layers ``A A A B A A`` take two rounds with the trip counts (3, 1) and (2, 0).
+        """
         table = self.kinds.rounds()
         num_rounds, num_kinds = table.shape[2:]
-        # A GPU makes the host wait in each turn of a loop whose length is not a constant.
-        own: list[Any] = [
+        # Use static trip counts where possible. On a GPU, a loop with a dynamic trip count makes
+        # the host wait in every iteration.
+        trip_counts: list[Any] = [
             int(counts.max()) if counts.min() == counts.max() else self.local.rounds[chunk, :, kind]
             for kind, counts in enumerate(table.transpose(3, 0, 1, 2))
         ]
 
-        def in_rounds_before(kind: int, number: Any) -> Any:
-            if isinstance(own[kind], int):
-                return own[kind] * number
-            return jnp.sum(jnp.where(jnp.arange(num_rounds) < number, own[kind], 0))
+        def count_layers_before(kind: int, round_index: Any) -> Any:
+            if isinstance(trip_counts[kind], int):
+                return trip_counts[kind] * round_index
+            return jnp.sum(jnp.where(jnp.arange(num_rounds) < round_index, trip_counts[kind], 0))
 
-        def run(number: Any, kind: int, state: Any) -> Any:
-            # In its round, a loop follows those of the earlier kinds.
-            before = [in_rounds_before(k, number + (k < kind)) for k in range(num_kinds)]
+        def run_kind(round_index: Any, kind: int, state: Any) -> Any:
+            # The loops of earlier kinds have already run in the current round.
+            before = [count_layers_before(k, round_index + (k < kind)) for k in range(num_kinds)]
 
-            def layer(step: Any, state: Any) -> Any:
+            def run_layer(step: Any, state: Any) -> Any:
                 return f(LayerIndex(chunk, kind, before[kind] + step, sum(before) + step), state)
 
-            if isinstance(own[kind], int):
-                return _loop(own[kind], layer, state, backwards)
-            # For the count of collectives: the lengths on the stage that runs most layers of this
-            # kind.
-            of_stages = table[..., kind].swapaxes(0, 1)
-            longest = max(of_stages, key=lambda counts: counts.sum())
+            if isinstance(trip_counts[kind], int):
+                return _loop(trip_counts[kind], run_layer, state, backwards)
+            # Traffic reports need static trip counts, so record the counts of the stage that runs
+            # the most layers of this kind.
+            counts_by_stage = table[..., kind].swapaxes(0, 1)
+            longest = max(counts_by_stage, key=lambda counts: counts.sum())
             with counted_loop(longest.ravel().tolist()):
-                return _loop(own[kind][number], layer, state, backwards)
+                return _loop(trip_counts[kind][round_index], run_layer, state, backwards)
 
-        def one_round(number: Any, state: Any) -> Any:
+        def run_round(round_index: Any, state: Any) -> Any:
             for kind in range(num_kinds)[:: -1 if backwards else 1]:
-                state = run(number, kind, state)
+                state = run_kind(round_index, kind, state)
             return state
 
-        return _loop(num_rounds, one_round, state, backwards)
+        return _loop(num_rounds, run_round, state, backwards)
 
 
 def _loop(count: Any, f: Callable[[Any, Any], Any], state: Any, backwards: bool) -> Any:
@@ -126,21 +144,21 @@ def _loop(count: Any, f: Callable[[Any, Any], Any], state: Any, backwards: bool)
 
 
 def get_at(array: jax.Array, *at: Any) -> jax.Array:
-    """``array[at]``."""
+    """Returns ``array[at]`` with a dynamic slice."""
     rest = array.shape[len(at) :]
     start = _make_start_indices(at, len(rest))
     return jax.lax.dynamic_slice(array, start, (1,) * len(at) + rest).reshape(rest)
 
 
 def put_at(array: jax.Array, value: jax.Array, *at: Any) -> jax.Array:
-    """A copy of ``array`` with ``value`` at ``array[at]``."""
+    """Returns a copy of ``array`` with ``value`` at ``array[at]``."""
     # ``array.at[...].set`` would be a scatter, which XLA's partitioner handles worse.
     start = _make_start_indices(at, value.ndim)
     return jax.lax.dynamic_update_slice(array, value.reshape((1,) * len(at) + value.shape), start)
 
 
 def _make_start_indices(at: tuple[Any, ...], num_zeros: int) -> list[Any]:
-    """Indices of one dtype; with ``jax_enable_x64`` Python's integers would have 64 bits."""
+    """Returns int32 start indices; with ``jax_enable_x64``, Python ints would become int64."""
     indices = (*at, *(0,) * num_zeros)
     return [np.int32(x) if isinstance(x, int) else x.astype(np.int32) for x in indices]
 
@@ -161,10 +179,10 @@ def write_slot(buffers: PyTree, slot: jax.Array, values: PyTree) -> PyTree:
 
 
 def make_zeros(shapes: PyTree, *leading_dims: int) -> PyTree:
-    """Zeros ``[*lead, ...]`` for each of the shapes."""
+    """Returns zeros ``[*leading_dims, *shape]`` for each leaf of ``shapes``."""
     return jax.tree.map(lambda s: jnp.zeros((*leading_dims, *s.shape), s.dtype), shapes)
 
 
 def get_accumulator_dtype(dtype: Any) -> Any:
-    """The dtype in which values are summed: at least f32."""
+    """Returns the dtype in which values are summed: at least f32."""
     return jnp.promote_types(dtype, jnp.float32)

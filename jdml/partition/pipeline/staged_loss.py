@@ -1,4 +1,8 @@
-"""What a training step needs to know of a loss that runs as a pipeline."""
+"""The interface between the training step and a loss function that runs as a pipeline.
+
+``make_step`` uses it to pass its shardings to the loss, and to get an equivalent function without
+stages for analysis. ``Pipeline`` and ``jdml.rewrite.LayerPipeline`` implement it.
+"""
 
 import abc
 import copy
@@ -12,15 +16,17 @@ from jdml.partition.pipeline.stacked_weights import StackedWeight
 
 
 class StagedLoss(abc.ABC):
-    """A loss that runs its stages in a ``shard_map`` of its own.
+    """A loss function that runs its pipeline stages inside a ``shard_map``.
 
     Attributes:
-      mapping: How ``make_step`` maps the loss over workers. It must use ``shard_map``, because a
-        region over the stages does not work under ``vmap`` over another mesh axis.
+      mapping: The transformation with which ``make_step`` maps the loss over workers. It must be
+        ``shard_map``, because a ``shard_map`` over the stages does not work under ``vmap`` over
+        another mesh axis.
       axis: The stage axis.
-      micro_batches: The number of parts into which the loss cuts its batch.
-      within: How the other mesh axes divide a stage; None leaves that to the compiler.
-      whole_batch: Whether it has the whole batch's results, or else has warned of what differs.
+      micro_batches: The number of micro-batches into which the loss splits its batch.
+      within: The sharding of a stage over the other mesh axes. None leaves it to the compiler.
+      whole_batch: Whether the loss either reproduces the results of the unsplit batch, or has
+        already warned about the differences.
     """
 
     mapping: ClassVar[Literal["shard_map"]] = "shard_map"
@@ -32,16 +38,19 @@ class StagedLoss(abc.ABC):
 
     @abc.abstractmethod
     def __call__(self, *args: Any, **kwargs: Any) -> tuple[jax.Array, Any]:
-        """The loss, with the arguments and results that ``make_step`` expects."""
+        """Computes the loss, with the arguments and results that ``make_step`` expects."""
 
     def placed(self, within: IntraStageLayout) -> Self:
-        """The same loss, which constrains its activations for this layout."""
+        """Returns a copy of this loss that constrains its activations to the given layout."""
         placed = copy.copy(self)
         placed.within = within
         return placed
 
     def in_rounds(self, rounds: int) -> Self | None:
-        """The loss of a batch that is ``rounds`` times as large, if it has that batch's results."""
+        """Returns a loss that repeats the schedule to process a ``rounds`` times larger batch.
+
+        Returns None if the loss cannot reproduce the results of that larger batch.
+        """
         return None
 
     @property
@@ -53,11 +62,11 @@ class StagedLoss(abc.ABC):
     def without_stages(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, Any]:
-        """``(loss, metrics)`` by a plain function, whose trace shows the model."""
+        """Computes ``(loss, metrics)`` without a pipeline, so that the model can be analyzed."""
 
     def plain_results(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, tuple[Any, PyTree]]:
-        """:meth:`without_stages` as ``(loss, (metrics, new model state))``."""
+        """Returns the results of :meth:`without_stages` as ``(loss, (metrics, model state))``."""
         loss, metrics = self.without_stages(params, model_state, batch, key)
         return loss, (metrics, model_state)

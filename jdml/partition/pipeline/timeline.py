@@ -1,4 +1,8 @@
-"""Simulates a schedule without running a model, and shows its timeline as text or as a plot."""
+"""Simulates a pipeline schedule without running a model, and shows it as text or as a plot.
+
+The operations are forward passes (F), backward passes (B), and delayed parameter gradients (W).
+Each stage holds ``chunks`` *segments* of consecutive layers.
+"""
 
 import itertools
 from collections.abc import Callable, Sequence
@@ -67,11 +71,11 @@ class Timeline:
 
     @property
     def bubble(self) -> float:
-        """The share of time in which stages are idle, 0 to 1."""
+        """The fraction of time in which stages are idle, 0 to 1."""
         return 1 - sum(self.busy) / (len(self.stages) * self.span)
 
     def __str__(self) -> str:
-        """One line of text for each stage; ``F3`` is the forward pass of micro-batch 3."""
+        """Returns one line per stage; ``F3`` is the forward pass of micro-batch 3."""
         return "\n".join(line.plain.rstrip() for line in self._render_lines())
 
     def __rich__(self) -> Group:
@@ -85,15 +89,15 @@ class Timeline:
         return Group(title, *self._render_lines(), table)
 
     def _render_lines(self) -> list[Text]:
-        """One line for each stage, with widths in proportion to durations.
+        """Renders one line per stage, with widths in proportion to durations.
 
-        Operations carry the number of their micro-batch if that fits into ``_COLUMNS``.
+        Operations carry the number of their micro-batch if that fits into ``_TEXT_WIDTH``.
         """
         shortest = min(p.end - p.start for row in self.stages for p in row)
         longest = max(len(_label(p.op)) for row in self.stages for p in row)
         scale = longest / shortest
-        labelled = self.span * scale <= _TEXT_WIDTH
-        if not labelled:
+        labeled = self.span * scale <= _TEXT_WIDTH
+        if not labeled:
             scale = min(1 / shortest, _TEXT_WIDTH / self.span)
         lines = []
         for row in self.stages:
@@ -101,7 +105,7 @@ class Timeline:
             for p in row:
                 start, end = round(p.start * scale), round(p.end * scale)
                 line.append("·" * (start - len(line)))
-                text = _label(p.op).ljust(end - start) if labelled else p.op.kind * (end - start)
+                text = _label(p.op).ljust(end - start) if labeled else p.op.kind * (end - start)
                 line.append(text, style=_STYLES[p.op.kind])
             lines.append(line)
         return lines
@@ -130,8 +134,8 @@ def simulate(
       t_w: Time to compute the gradient of the stage's parameters; an unsplit backward pass takes
         ``t_b + t_w``.
       transfer: Time to send the result of an operation to the next stage.
-      layers: Number of layers of each part, in the model's order; the time of a part is
-        proportional to it. With None all parts take the same time.
+      layers: Number of layers of each segment, in model order; the time of a segment is
+        proportional to it. With None all segments take the same time.
       lockstep: Whether stages synchronize after every tick, as they do in the compiled program. A
         tick then takes as long as its longest operation, plus a transfer. Without it, each stage
         starts an operation as soon as its inputs are available.
@@ -145,11 +149,11 @@ def simulate(
             f"simulate: t_f={t_f}, t_b={t_b}, t_w={t_w}, transfer={transfer}; expected times > 0 "
             "and a transfer >= 0."
         )
-    parts = num_stages * schedule.chunks
-    if layers is not None and len(layers) != parts:
+    segments = num_stages * schedule.chunks
+    if layers is not None and len(layers) != segments:
         raise ValueError(
-            f"simulate: layers={tuple(layers)}; expected the number of layers of each of {parts} "
-            f"parts ({num_stages} stages × {schedule.chunks} chunks)."
+            f"simulate: layers={tuple(layers)}; expected the number of layers of each of "
+            f"{segments} segments ({num_stages} stages × {schedule.chunks} chunks)."
         )
     orders = schedule.orders(num_stages, micro_batches)
     times: dict[OpKind, float] = {
@@ -159,10 +163,10 @@ def simulate(
     }
 
     def duration(stage: int, op: Op) -> float:
-        share = 1.0
+        relative_size = 1.0
         if layers is not None:
-            share = layers[op.chunk * num_stages + stage] * parts / sum(layers)
-        return times[op.kind] * share / schedule.chunks
+            relative_size = layers[op.chunk * num_stages + stage] * segments / sum(layers)
+        return times[op.kind] * relative_size / schedule.chunks
 
     if lockstep:
         stages = _assign_lockstep_times(
@@ -182,6 +186,7 @@ def simulate(
 def _assign_lockstep_times(
     ticks: list[list[TimedOp]], duration: Callable[[int, Op], float], transfer: float
 ) -> list[list[TimedOp]]:
+    """Converts unit-length ticks to times; each tick waits for its slowest stage and a transfer."""
     num_ticks = int(max(row[-1].end for row in ticks))
     longest = [0.0] * num_ticks
     for stage, row in enumerate(ticks):

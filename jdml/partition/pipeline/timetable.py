@@ -1,13 +1,14 @@
-"""Converts a schedule to a table for the compiled program, with one row per tick and stage.
+"""Converts a pipeline schedule to the lookup table that drives the compiled program.
 
-In each tick every stage runs at most one operation, and then sends its result to the next or the
-previous stage. Values that are needed in later ticks are stored in numbered slots of a few buffers.
-Each buffer has as many slots as the schedule needs at the same time.
+Time advances in *ticks*. In each tick every stage runs at most one operation on one *segment* of
+consecutive layers: a forward pass (F), a backward pass (B), or a delayed weight gradient (W).
+Values that later ticks need are stored in numbered slots of a few buffers. Each buffer has as many
+slots as are live at the same time.
 
-A stage runs one operation in a tick, so it has at most one message: activations for the next stage,
-or a gradient for the previous one. Most ticks need a single permutation, in which neighbors swap
-their messages, so that a link carries both directions at once. Only if a stage receives from both
-sides, or no swap covers the tick, the activations go first and the gradients second.
+After its operation a stage has at most one message: activations for the next stage, or a gradient
+for the previous one. Most ticks need a single collective permutation, in which neighbors swap their
+messages, so that a link carries both directions at once. If a stage receives from both sides, or no
+swap covers the tick, the activations are sent first and the gradients second.
 
 The program has one branch for each permutation. There are at most four for any number of stages, so
 with more than two stages an idle stage may send zeros while others send their results.
@@ -26,19 +27,19 @@ COLUMNS = (
     "branch",
     "micro_batch",
     "chunk",
-    "is_first",  # 1 on the model's first part, where F runs the initial function first
-    "is_last",  # 1 on the model's last part, where B runs the final function and the loss first
+    "is_first",  # 1 on the model's first segment, where F starts with the function `first`
+    "is_last",  # 1 on the model's last segment, where B starts with `last`, which gives the loss
     "input",  # slot from which F reads its input
     "kept",  # slot for values that F stores for B
     "kept_for_w",  # slot for values that F stores for W
     "crossing",  # slot for values that B stores for W
-    "gradient",  # slot from which B reads the gradient of its output (last part: the output)
+    "gradient",  # slot from which B reads the gradient of its output (last segment: the output)
     "input_arrives",  # slot for activations received in this tick, or -1
     "gradient_arrives",  # slot for a gradient received in this tick, or -1
-    "output_stays",  # slot in the gradient buffer for the last part's own output, or -1
+    "output_stays",  # slot in the gradient buffer for the last segment's output, or -1
 )
 BufferItem = tuple[int, int]
-"""``(micro-batch, part)`` of a value in a buffer."""
+"""``(micro-batch, segment)`` of a value in a buffer."""
 StagePairs = frozenset[tuple[int, int]]
 """``(source, target)`` of each message."""
 
@@ -49,8 +50,7 @@ class Timetable(NamedTuple):
     Attributes:
       columns: For each name in ``COLUMNS``, int32 ``[ticks, stages]``.
       slots: Number of slots of each buffer: ``input``, ``kept``, ``kept_for_w``, ``crossing``,
-        ``gradient``. It is the same on all stages, because all run the same program: the number
-        that the stage with the highest need requires.
+        ``gradient``. All stages run the same program, so this is the maximum over the stages.
     """
 
     columns: dict[str, NDArray[np.int32]]
@@ -63,11 +63,11 @@ class Timetable(NamedTuple):
 
     @property
     def idle(self) -> float:
-        """The share of (tick, stage) pairs in which a stage is idle."""
+        """The fraction of (tick, stage) pairs in which a stage is idle."""
         return float(np.mean(self.columns["branch"] == 0))
 
     def table(self) -> NDArray[np.int32]:
-        """``[ticks, stages, len(COLUMNS)]``."""
+        """Returns all columns as one array ``[ticks, stages, len(COLUMNS)]``."""
         return np.stack([self.columns[name] for name in COLUMNS], axis=-1)
 
 
@@ -85,71 +85,75 @@ def make_timetable(orders: StageOrders) -> Timetable:
     columns = {name: np.zeros((ticks, num_stages), np.int32) for name in COLUMNS}
     for name in ("input_arrives", "gradient_arrives", "output_stays"):
         columns[name][:] = -1
-    at = {
+    op_ticks = {
         (p.op.kind, p.op.micro_batch, p.op.chunk * num_stages + stage): int(p.start)
         for stage, row in enumerate(placed)
         for p in row
     }
 
-    lives: dict[str, dict[BufferItem, tuple[int, int]]] = {
+    lifetimes: dict[str, dict[BufferItem, tuple[int, int]]] = {
         name: {} for name in ("input", "kept", "kept_for_w", "crossing", "gradient")
     }
-    for (kind, m, part), tick in at.items():
-        if kind == "F" and part > 0:
-            lives["input"][m, part] = (at["F", m, part - 1] + 1, tick)
+    for (kind, m, segment), tick in op_ticks.items():
+        if kind == "F" and segment > 0:
+            lifetimes["input"][m, segment] = (op_ticks["F", m, segment - 1] + 1, tick)
         if kind == "B":
-            lives["kept"][m, part] = (at["F", m, part], tick)
-            sent = at["F", m, part] if part == last else at["B", m, part + 1]
-            lives["gradient"][m, part] = (sent + 1, tick)
+            lifetimes["kept"][m, segment] = (op_ticks["F", m, segment], tick)
+            sent = op_ticks["F", m, segment] if segment == last else op_ticks["B", m, segment + 1]
+            lifetimes["gradient"][m, segment] = (sent + 1, tick)
         if kind == "W":
-            lives["kept_for_w"][m, part] = (at["F", m, part], tick)
-            lives["crossing"][m, part] = (at["B", m, part], tick)
-    slots = {name: _assign_slots(of_buffer, num_stages) for name, of_buffer in lives.items()}
+            lifetimes["kept_for_w"][m, segment] = (op_ticks["F", m, segment], tick)
+            lifetimes["crossing"][m, segment] = (op_ticks["B", m, segment], tick)
+    slots = {name: _assign_slots(spans, num_stages) for name, spans in lifetimes.items()}
 
-    for (kind, m, part), tick in at.items():
-        chunk, stage = divmod(part, num_stages)
+    for (kind, m, segment), tick in op_ticks.items():
+        chunk, stage = divmod(segment, num_stages)
         row = {"branch": BRANCHES.index(kind), "micro_batch": m, "chunk": chunk}
-        row |= {"is_first": part == 0, "is_last": part == last}
-        row |= {name: taken.get((m, part), 0) for name, taken in slots.items()}
-        for name, number in row.items():
-            columns[name][tick, stage] = number
-        if kind == "F" and part == last:
-            columns["output_stays"][tick, stage] = slots["gradient"].get((m, part), -1)
+        row |= {"is_first": segment == 0, "is_last": segment == last}
+        row |= {name: assigned.get((m, segment), 0) for name, assigned in slots.items()}
+        for name, value in row.items():
+            columns[name][tick, stage] = value
+        if kind == "F" and segment == last:
+            columns["output_stays"][tick, stage] = slots["gradient"].get((m, segment), -1)
         elif kind == "F":
-            columns["input_arrives"][tick, (stage + 1) % num_stages] = slots["input"][m, part + 1]
-        elif kind == "B" and part > 0:
-            before = (stage - 1) % num_stages
-            columns["gradient_arrives"][tick, before] = slots["gradient"][m, part - 1]
-    most = {name: 1 + max(taken.values(), default=-1) for name, taken in slots.items()}
-    return Timetable(columns, most)
+            columns["input_arrives"][tick, (stage + 1) % num_stages] = slots["input"][
+                m, segment + 1
+            ]
+        elif kind == "B" and segment > 0:
+            previous_stage = (stage - 1) % num_stages
+            columns["gradient_arrives"][tick, previous_stage] = slots["gradient"][m, segment - 1]
+    num_slots = {name: 1 + max(assigned.values(), default=-1) for name, assigned in slots.items()}
+    return Timetable(columns, num_slots)
 
 
 def _assign_slots(
     lifetimes: dict[BufferItem, tuple[int, int]], num_stages: int
 ) -> dict[BufferItem, int]:
-    """Assigns the fewest slots of each stage to items, given their first and last ticks."""
+    """Assigns each item a slot on its stage, reusing slots outside ``(first, last tick)``."""
     occupied: list[dict[int, int]] = [{} for _ in range(num_stages)]  # slot -> its last tick
     slots: dict[BufferItem, int] = {}
     for item, (start, end) in sorted(lifetimes.items(), key=lambda entry: entry[1]):
-        until = occupied[item[1] % num_stages]
-        slots[item] = next((slot for slot, tick in until.items() if tick < start), len(until))
-        until[slots[item]] = end
+        busy_until = occupied[item[1] % num_stages]
+        slots[item] = next(
+            (slot for slot, tick in busy_until.items() if tick < start), len(busy_until)
+        )
+        busy_until[slots[item]] = end
     return slots
 
 
 class SendRoute(NamedTuple):
-    """At most one permutation in each tick.
+    """One communication phase of the tick loop, which runs at most one permutation per tick.
 
     Attributes:
       permutations: The permutations of the program; the first is empty.
-      taken: int32 ``[ticks]``, the index of each tick's permutation.
+      index_by_tick: int32 ``[ticks]``, the index of each tick's permutation.
     """
 
     permutations: tuple[StagePairs, ...]
     index_by_tick: NDArray[np.int32]
 
     def count_sends(self, stage: int) -> list[int]:
-        """For each permutation, the number of ticks in which the stage sends with it."""
+        """Returns, for each permutation, the number of ticks in which ``stage`` sends with it."""
         return [
             int(np.sum(self.index_by_tick == index)) * (stage in dict(pairs))
             for index, pairs in enumerate(self.permutations)
@@ -157,11 +161,11 @@ class SendRoute(NamedTuple):
 
 
 def make_routes(timetable: Timetable) -> list[SendRoute]:
-    """The first permutation of each tick; and the second, of gradients, if any tick needs one."""
+    """Returns up to two communication phases; the second sends the remaining gradients."""
     columns = timetable.columns
     num_stages = columns["branch"].shape[1]
 
-    def arriving(slots: NDArray[np.int32], step: int) -> StagePairs:
+    def find_pairs(slots: NDArray[np.int32], step: int) -> StagePairs:
         return frozenset(((s - step) % num_stages, s) for s in range(num_stages) if slots[s] >= 0)
 
     ring = [(s, (s + 1) % num_stages) for s in range(num_stages)]
@@ -169,33 +173,35 @@ def make_routes(timetable: Timetable) -> list[SendRoute]:
         name: {pair for s, t in edges for pair in ((s, t), (t, s))}
         for name, edges in (("even swap", ring[:-1:2]), ("odd swap", ring[1::2]))
     }
-    firsts, seconds = [], []
+    first_phase, second_phase = [], []
     for tick in range(timetable.ticks):
-        forward = arriving(columns["input_arrives"][tick], 1)
-        back = arriving(columns["gradient_arrives"][tick], -1)
+        forward = find_pairs(columns["input_arrives"][tick], 1)
+        back = find_pairs(columns["gradient_arrives"][tick], -1)
         first, second = ("forward", forward), ("back", back)
         swap = next((name for name, pairs in swaps.items() if forward | back <= pairs), None)
         if not forward:
             first, second = second, first
         elif back and swap:
             first, second = (swap, forward | back), ("back", frozenset())
-        firsts.append(first)
-        seconds.append(second)
+        first_phase.append(first)
+        second_phase.append(second)
     return [
-        route for route in map(_merge_permutations, (firsts, seconds)) if route.index_by_tick.any()
+        route
+        for route in map(_merge_permutations, (first_phase, second_phase))
+        if route.index_by_tick.any()
     ]
 
 
 def find_busiest_stage(routes: list[SendRoute], num_stages: int) -> int:
-    """The stage that sends most messages."""
+    """Returns the stage that sends the most messages."""
     return max(range(num_stages), key=lambda s: sum(sum(route.count_sends(s)) for route in routes))
 
 
 def _merge_permutations(ticks: list[tuple[str, StagePairs]]) -> SendRoute:
-    """Joins the pairs of all ticks whose permutations have the same name."""
-    joined: dict[str, StagePairs] = {}
+    """Builds a route from each tick's ``(name, pairs)``, with one permutation per name."""
+    pairs_by_name: dict[str, StagePairs] = {}
     for name, pairs in ticks:
         if pairs:
-            joined[name] = joined.get(name, frozenset()) | pairs
-    taken = [1 + list(joined).index(name) if pairs else 0 for name, pairs in ticks]
-    return SendRoute((frozenset(), *joined.values()), np.array(taken, np.int32))
+            pairs_by_name[name] = pairs_by_name.get(name, frozenset()) | pairs
+    indices = [1 + list(pairs_by_name).index(name) if pairs else 0 for name, pairs in ticks]
+    return SendRoute((frozenset(), *pairs_by_name.values()), np.array(indices, np.int32))

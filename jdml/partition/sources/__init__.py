@@ -1,4 +1,4 @@
-"""Data sources: samples from arrays and files, or drawn from a distribution without end."""
+"""Data sources: samples from arrays and files, or drawn indefinitely from a distribution."""
 
 # base.py defines the interface of a source. stream.py reads files larger than memory.
 

@@ -1,6 +1,6 @@
 """The interface of data sources, and the iterator that places their batches on a mesh.
 
-A source is a function ``(worker, step) -> batch``. It has no position of its own, so threads,
+A source is a function ``(worker, step) -> batch``. It is stateless, so threads,
 processes and compiled programs can share one source. In asynchronous training each thread calls it
 directly (``OptaxTask(loss_fn, tx, source)``). In synchronous training ``PlacedBatches`` returns the
 same samples as global arrays.
@@ -28,18 +28,25 @@ class Source(Protocol):
     """A function that returns the batch of a worker at a step."""
 
     def __call__(self, worker: Any, step: Any) -> Batch:
-        """The batch of this worker at this step: a pytree of arrays with samples along dim 0."""
+        """Returns a worker's batch at a step: a pytree of arrays with samples along dim 0."""
 
     def state(self) -> dict[str, Any]:
-        """The settings that determine the batches, as JSON values; saved with checkpoints."""
+        """Returns the settings that determine the batches, as JSON values for checkpoints."""
 
 
 class PlacedBatches:
-    """An endless iterator over global batches of a source; its ``batches`` method returns one.
+    """An infinite iterator over sharded global batches, as returned by ``source.batches(mesh)``.
 
     Batch s concatenates ``source(0, s), …, source(K-1, s)`` along dim 0. It is sharded over the
     worker axis, so that worker k holds its own samples, and replicated over all other axes. Each
-    process computes only the samples of its own workers.
+    process computes only the samples of its local workers.
+
+    Args:
+      source: The data source.
+      mesh: The mesh on which batches are placed.
+      workers: The mesh axis or axes that index the workers.
+      make: An optional function ``step -> global batch``, for sources that generate their samples
+        on the devices.
 
     Attributes:
       step: Number of batches returned so far.
@@ -61,17 +68,19 @@ class PlacedBatches:
         self._set_source_workers(self.num_workers)
 
     def batch_at(self, step: int) -> Batch:
-        """Global batch ``step``; does not change the position."""
+        """Returns global batch ``step`` without advancing the iterator."""
         if step < 0:
             raise ValueError(f"batches are counted from 0, got step {step}.")
         if self._make is not None:
             return self._make(step)
-        drawn = {j: self.source(j, step) for j, _, _ in self._shares}
-        parts = [
-            jax.tree.map(functools.partial(_slice_by_fraction, start=start, end=end), drawn[j])
+        source_batches = {j: self.source(j, step) for j, _, _ in self._shares}
+        slices = [
+            jax.tree.map(
+                functools.partial(_slice_by_fraction, start=start, end=end), source_batches[j]
+            )
             for j, start, end in self._shares
         ]
-        local = jax.tree.map(lambda *xs: np.concatenate(xs), *parts)
+        local = jax.tree.map(lambda *xs: np.concatenate(xs), *slices)
         return global_batch(local, self.mesh, PartitionSpec(self.axes))
 
     def __iter__(self) -> Iterator[Batch]:
@@ -83,14 +92,14 @@ class PlacedBatches:
         return batch
 
     def state(self) -> dict[str, Any]:
-        """The position and the settings it depends on, as JSON values, equal on all processes."""
+        """Returns the position and its settings as JSON values, identical on all processes."""
         return {"step": self.step, "num_workers": self._drawn_for, **self.source.state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Moves to a saved position, also if it was saved with another number of workers.
 
         If the size of the global batch is unchanged, the global batches continue as in the saved
-        run: each batch is drawn for the saved number of workers and divided over the current ones.
+        run: each batch is drawn for the saved number of workers and split across the current ones.
         Online sources never repeat a sample, so there each current worker draws new samples.
 
         Raises:
@@ -112,17 +121,20 @@ class PlacedBatches:
         self._set_source_workers(drawn_for)
 
     def _set_source_workers(self, num_workers: int) -> None:
-        """Sets for how many workers batches are drawn, and which of their rows this process has."""
+        """Sets how many workers the source draws for, and finds this process's slices.
+
+        That number differs from the mesh's after a run resumes on a different number of workers.
+        """
         self._drawn_for = num_workers
         self._shares = [
-            share
+            source_slice
             for k in self._mine
-            for share in _find_source_slices(k, self.num_workers, num_workers)
+            for source_slice in _find_source_slices(k, self.num_workers, num_workers)
         ]
 
 
 def check_axes(mesh: Mesh, workers: str | tuple[str, ...]) -> tuple[str, ...]:
-    """The worker axis or axes as a tuple; raises ``ValueError`` if the mesh has no such axis."""
+    """Returns the worker axes as a tuple; raises ``ValueError`` if the mesh lacks one of them."""
     axes = entry_to_axes(workers)
     if not axes or not set(axes) <= set(mesh.axis_names):
         raise ValueError(
@@ -135,10 +147,11 @@ def check_axes(mesh: Mesh, workers: str | tuple[str, ...]) -> tuple[str, ...]:
 def _find_source_slices(
     worker: int, num_workers: int, drawn_for: int
 ) -> list[tuple[int, Fraction, Fraction]]:
-    """Parts of a worker's batch if batches are drawn for another number of workers.
+    """Finds the slices that form a worker's batch if the source draws for ``drawn_for`` workers.
 
     Returns:
-      ``(worker, start, end)`` for each part; start and end are fractions of that worker's batch.
+      A list of ``(source worker, start, end)``, where ``start`` and ``end`` are fractions of that
+      source worker's batch.
     """
     start, end = (Fraction(k * drawn_for, num_workers) for k in (worker, worker + 1))
     return [
@@ -159,9 +172,9 @@ def _slice_by_fraction(x: Any, start: Fraction, end: Fraction) -> np.ndarray:
 
 
 def _find_local_workers(mesh: Mesh, axes: tuple[str, ...]) -> list[int]:
-    """The workers that have a device in this process, ascending."""
-    here = np.array([d.process_index == jax.process_index() for d in mesh.devices.flat])
-    places = np.stack(np.unravel_index(np.flatnonzero(here), mesh.devices.shape))
-    of_axes = [places[mesh.axis_names.index(axis)] for axis in axes]
+    """Returns the workers that have a device in this process, ascending."""
+    is_local = np.array([d.process_index == jax.process_index() for d in mesh.devices.flat])
+    coordinates = np.stack(np.unravel_index(np.flatnonzero(is_local), mesh.devices.shape))
+    worker_coordinates = [coordinates[mesh.axis_names.index(axis)] for axis in axes]
     sizes = tuple(mesh.shape[axis] for axis in axes)
-    return np.unique(np.ravel_multi_index(of_axes, sizes)).tolist()
+    return np.unique(np.ravel_multi_index(worker_coordinates, sizes)).tolist()

@@ -1,4 +1,9 @@
-"""Reads LIBSVM files, whose lines are ``label index:value …``, as a whole or in pieces."""
+"""Reads LIBSVM files, whose lines are ``label index:value …``, into sparse matrices.
+
+Text is parsed in *blocks* of complete lines to bound the memory use. ``read_libsvm`` loads an
+entire file. ``scan_libsvm`` indexes the blocks, so that a stream can later load each with
+``read_block``.
+"""
 
 import dataclasses
 import itertools
@@ -19,7 +24,7 @@ ZeroBased = bool | Literal["auto"]
 
 PARSED_AT_ONCE = 1 << 19
 """Bytes of text that are parsed at a time. Parsing takes about 15 times as much memory, and larger
-pieces are not faster."""
+blocks are not faster."""
 
 
 class Examples(NamedTuple):
@@ -44,10 +49,10 @@ class LibsvmSummary:
       max_row_nonzeros: Largest number of entries in a row.
       min_index, max_index: Smallest and largest index as written in the file; 0 and -1 if the file
         has no entries.
-      offsets: Byte offset of each piece of about ``PARSED_AT_ONCE`` bytes, then the file's size.
-      lines: Number of each piece's first line, from 0.
-      row_offsets: Number of each piece's first row, then the number of rows.
-      nonzeros: Number of entries in each piece.
+      offsets: Byte offset of each block of about ``PARSED_AT_ONCE`` bytes, then the file's size.
+      lines: Number of each block's first line, from 0.
+      row_offsets: Number of each block's first row, then the number of rows.
+      nonzeros: Number of entries in each block.
       labels: f64 ``[num_rows]``.
     """
 
@@ -63,7 +68,7 @@ class LibsvmSummary:
     labels: npt.NDArray[np.float64]
 
     def based(self, path: str | os.PathLike[str], zero_based: ZeroBased) -> bool:
-        """Whether indices start at 0; ``"auto"`` returns whether the index 0 occurs.
+        """Checks whether indices start at 0; ``"auto"`` assumes so if the index 0 occurs.
 
         Raises:
           ValueError: ``zero_based`` is False, but the index 0 occurs.
@@ -71,7 +76,7 @@ class LibsvmSummary:
         return _resolve_zero_based(path, zero_based, self.min_index, self.max_index)
 
     def num_features(self, path: str | os.PathLike[str], zero_based: ZeroBased) -> int:
-        """Number of columns that the largest index requires."""
+        """Returns the number of columns that the largest index requires."""
         return max(0, self.max_index + (1 if self.based(path, zero_based) else 0))
 
 
@@ -104,9 +109,9 @@ def read_libsvm(
     labels, indices, values, sizes = [], [], [], []
     for *_, parsed in _parse_blocks(path):
         labels.append(parsed.labels.astype(dtype))
-        # Indices are stored in 32 bits unless a piece has larger ones.
-        narrow = np.max(parsed.indices, initial=0) < 2**31
-        indices.append(parsed.indices.astype(np.int32 if narrow else np.int64))
+        # Indices are stored in 32 bits unless a block has larger ones.
+        fits_int32 = np.max(parsed.indices, initial=0) < 2**31
+        indices.append(parsed.indices.astype(np.int32 if fits_int32 else np.int64))
         values.append(parsed.values.astype(dtype))
         sizes.append(parsed.row_sizes)
     columns = np.concatenate(indices)
@@ -127,17 +132,17 @@ def scan_libsvm(path: str | os.PathLike[str]) -> LibsvmSummary:
       OSError: the file does not exist or cannot be read; the error has the path.
       ValueError: a line is invalid (the message has its number), or the file has no rows.
     """
-    pieces, fullest, smallest, largest = [], 0, 2**62, -1
+    blocks, max_row_size, smallest, largest = [], 0, 2**62, -1
     for offset, end, line, parsed in _parse_blocks(path):
-        pieces.append((offset, end, line, len(parsed.indices), parsed.labels))
-        fullest = int(np.max(parsed.row_sizes, initial=fullest))
+        blocks.append((offset, end, line, len(parsed.indices), parsed.labels))
+        max_row_size = int(np.max(parsed.row_sizes, initial=max_row_size))
         smallest = int(np.min(parsed.indices, initial=smallest))
         largest = int(np.max(parsed.indices, initial=largest))
-    offsets, ends, lines, nonzeros, labels = zip(*pieces, strict=True)
+    offsets, ends, lines, nonzeros, labels = zip(*blocks, strict=True)
     return LibsvmSummary(
         num_rows=sum(map(len, labels)),
         num_nonzeros=sum(nonzeros),
-        max_row_nonzeros=fullest,
+        max_row_nonzeros=max_row_size,
         min_index=smallest if largest >= 0 else 0,
         max_index=largest,
         offsets=(*offsets, ends[-1]),
@@ -160,8 +165,8 @@ def read_block(
 ) -> Examples:
     """Reads the rows between two byte offsets of :class:`LibsvmSummary`.
 
-    ``line`` is the number of the first line, for error messages. The file must need no conversion
-    (``text_start``).
+    ``line`` is the number of the first line, for error messages. The file must be uncompressed
+    UTF-8 (see ``text_start``).
 
     Raises:
       ValueError: a line is invalid, an index is beyond ``num_features``, or the file has changed.
@@ -182,20 +187,20 @@ def read_block(
 
 
 def _parse_blocks(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, ParsedRows]]:
-    """Parses the file in pieces of whole lines: ``(offset, end, first line, rows)`` of each."""
+    """Yields ``(start offset, end offset, first line number, parsed rows)`` for each block."""
     with opened_utf8(existing(path, "LIBSVM file")) as file:
         rest, offset, line, has_rows = b"", file.tell(), 0, False
         while True:
-            read = file.read(PARSED_AT_ONCE)
-            if not (text := rest + read):
+            data = file.read(PARSED_AT_ONCE)
+            if not (text := rest + data):
                 break
-            cut = text.rfind(b"\n") + 1 if read else len(text)
-            text, rest = text[:cut], text[cut:]
-            if not cut:  # the line is longer than one read
+            block_end = text.rfind(b"\n") + 1 if data else len(text)
+            text, rest = text[:block_end], text[block_end:]
+            if not block_end:  # the line is longer than one read
                 continue
             parsed = _parse_block(path, text, line)
-            yield offset, offset + cut, line, parsed
-            offset, line = offset + cut, line + parsed.num_lines
+            yield offset, offset + block_end, line, parsed
+            offset, line = offset + block_end, line + parsed.num_lines
             has_rows = has_rows or len(parsed.labels) > 0
     if not has_rows:
         raise ValueError(f"{path} holds no rows; give a file that does.")
@@ -220,6 +225,7 @@ def _make_csr(
 
 
 def resolve_num_features(path: str | os.PathLike[str], given: int | None, needed: int) -> int:
+    """Returns ``given``, or ``needed`` if that is None; raises if ``given`` is too small."""
     if given is None:
         return needed
     if needed > given:

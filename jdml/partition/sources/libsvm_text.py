@@ -1,7 +1,7 @@
 """Parses LIBSVM text to arrays: fast for regular text, line by line otherwise.
 
 The fast parser checks a whole chunk at once. It looks at each pair of consecutive non-digit bytes,
-and at whether digits stand between them; a table lists the allowed combinations. Valid text is
+and at whether there are digits between them; a table lists the allowed combinations. Valid text is
 converted to one number per line and read by SciPy's Matrix Market reader, which is the fastest
 number parser among the dependencies of JAX. All other text goes to the slow parser, which accepts
 every valid line and reports the first invalid one.
@@ -32,7 +32,7 @@ for _chars, _class in (
 
 
 def _make_transition_table() -> npt.NDArray[np.bool_]:
-    """Allowed combinations ``[byte class, digits in between, next byte class]``, flattened."""
+    """Returns the valid transitions ``[byte class, digits in between, next class]``, flattened."""
     allowed = np.zeros((8, 2, 8), np.bool_)
     ends = [_SPACE, _NEWLINE]
     for begin in (*ends, _COLON, _SIGN):
@@ -108,39 +108,40 @@ def parse(text: bytes) -> ParsedRows:
 def _parse_vectorized(text: bytes) -> ParsedRows | None:
     """Parses the whole text at once; returns ``None`` if any part of it is irregular."""
     classes = np.frombuffer(text.translate(bytes(_CLASSES)), np.uint8)
-    places = np.flatnonzero(classes != _DIGIT).astype(np.int32 if len(text) < 2**31 else np.int64)
-    kinds = classes[places]
+    offsets = np.flatnonzero(classes != _DIGIT).astype(np.int32 if len(text) < 2**31 else np.int64)
+    kinds = classes[offsets]
     # Add a newline before the first line, so that it begins like all others.
     kinds = np.concatenate((np.array([_NEWLINE], np.uint8), kinds))
-    gaps = np.diff(places, prepend=places.dtype.type(-1)) > 1
-    signs = (kinds[1:] == _SIGN) & (kinds[:-1] == _EXPONENT) & ~gaps
+    has_digits = np.diff(offsets, prepend=offsets.dtype.type(-1)) > 1
+    signs = (kinds[1:] == _SIGN) & (kinds[:-1] == _EXPONENT) & ~has_digits
     kinds[1:][signs] = _POWER_SIGN
-    if _FORBIDDEN[kinds[:-1] * np.uint8(16) + gaps * np.uint8(8) + kinds[1:]].any():
+    if _FORBIDDEN[kinds[:-1] * np.uint8(16) + has_digits * np.uint8(8) + kinds[1:]].any():
         return None
     dots = np.flatnonzero(kinds[1:-1] == _DOT)  # the text ends with a newline
-    if not np.all(gaps[dots] | gaps[dots + 1]):  # a decimal point without digits
+    if not np.all(has_digits[dots] | has_digits[dots + 1]):  # a decimal point without digits
         return None
 
-    bounds = np.flatnonzero(kinds <= _COLON)
-    ends = kinds[bounds[1:]]
-    places = np.concatenate((np.array([-1], places.dtype), places))[bounds]
-    is_number = np.diff(places) > 1
+    separators = np.flatnonzero(kinds <= _COLON)
+    ends = kinds[separators[1:]]
+    offsets = np.concatenate((np.array([-1], offsets.dtype), offsets))[separators]
+    is_number = np.diff(offsets) > 1
     is_index = (ends == _COLON)[is_number]
-    numbers_in_lines = np.cumsum(is_number)[ends == _NEWLINE]
-    in_line = np.diff(numbers_in_lines, prepend=0)
-    num_lines = len(in_line)
-    in_line = in_line[in_line > 0]
-    first = np.cumsum(in_line) - in_line  # position of each row's label among the numbers
-    if np.any(in_line % 2 == 0):
+    cumulative_numbers = np.cumsum(is_number)[ends == _NEWLINE]
+    numbers_per_line = np.diff(cumulative_numbers, prepend=0)
+    num_lines = len(numbers_per_line)
+    numbers_per_line = numbers_per_line[numbers_per_line > 0]
+    # Each row starts with its label, which is followed by index:value pairs.
+    label_positions = np.cumsum(numbers_per_line) - numbers_per_line
+    if np.any(numbers_per_line % 2 == 0):
         return None
-    rest = np.ones(len(is_index), np.bool_)
-    rest[first] = False
-    pairs = is_index[rest].reshape(-1, 2)
-    if is_index[first].any() or not pairs[:, 0].all() or pairs[:, 1].any():
+    is_entry = np.ones(len(is_index), np.bool_)
+    is_entry[label_positions] = False
+    pairs = is_index[is_entry].reshape(-1, 2)
+    if is_index[label_positions].any() or not pairs[:, 0].all() or pairs[:, 1].any():
         return None
     if not len(is_index):
-        none = np.zeros(0)
-        return ParsedRows(none, none.astype(np.int64), none, none.astype(np.int64), num_lines)
+        empty = np.zeros(0)
+        return ParsedRows(empty, empty.astype(np.int64), empty, empty.astype(np.int64), num_lines)
     matrix_market = _HEADER % len(is_index) + text.translate(_ONE_PER_LINE)
     try:
         numbers = scipy.io.mmread(io.BytesIO(matrix_market)).reshape(-1)
@@ -148,17 +149,18 @@ def _parse_vectorized(text: bytes) -> ParsedRows | None:
         return None
     if not np.all(np.isfinite(numbers)):
         return None
-    entries = numbers[rest].reshape(-1, 2)
+    entries = numbers[is_entry].reshape(-1, 2)
     if entries.size and np.max(entries[:, 0]) >= 2**53:
         return None
     indices = entries[:, 0].astype(np.int64)
-    row_sizes = in_line // 2
+    row_sizes = numbers_per_line // 2
+    # Indices must increase, except across the boundary between two rows.
     ascends = np.diff(indices) > 0
-    begins = np.cumsum(row_sizes)[:-1]
-    ascends[begins[(begins > 0) & (begins < len(indices))] - 1] = True
+    row_starts = np.cumsum(row_sizes)[:-1]
+    ascends[row_starts[(row_starts > 0) & (row_starts < len(indices))] - 1] = True
     if not ascends.all():
         return None
-    return ParsedRows(numbers[first], indices, entries[:, 1].copy(), row_sizes, num_lines)
+    return ParsedRows(numbers[label_positions], indices, entries[:, 1].copy(), row_sizes, num_lines)
 
 
 def _parse_line_by_line(text: bytes) -> ParsedRows:

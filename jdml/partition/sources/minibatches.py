@@ -68,7 +68,7 @@ class StreamBatches:
         return self
 
     def __next__(self) -> Examples:
-        """``(rows [batch, num_features], labels [batch])``, copies that the caller may change."""
+        """Returns ``(rows [batch, num_features], labels [batch])`` as writable copies."""
         epoch, k = divmod(self.step, self.batches_per_epoch)
         if self._coming is None or k == 0:
             self._coming = self._iterate_epoch(epoch, k)
@@ -77,7 +77,7 @@ class StreamBatches:
         return batch
 
     def state(self) -> dict[str, Any]:
-        """The position and the settings it depends on; of the data, only the numbers of rows."""
+        """Returns the position and its settings; the data is identified only by its size."""
         return {
             "step": self.step,
             "seed": self.seed,
@@ -105,9 +105,9 @@ class StreamBatches:
         sizes = np.diff(self.stream.starts)
         groups = np.split(order, np.arange(self.shuffle_chunks, len(order), self.shuffle_chunks))
         ends = np.cumsum([sizes[group].sum() for group in groups])
-        at = first * self.batch  # number of the epoch's rows that were returned before
-        start = int(np.searchsorted(ends, at, side="right"))
-        skip = at - (int(ends[start - 1]) if start else 0)
+        rows_consumed = first * self.batch
+        start = int(np.searchsorted(ends, rows_consumed, side="right"))
+        skip = rows_consumed - (int(ends[start - 1]) if start else 0)
         return _iterate_shuffled(self.stream, groups, start, skip, self.batch, (self.seed, epoch))
 
 
@@ -116,7 +116,7 @@ def padded_rows(
 ) -> tuple[npt.NDArray[np.int32], npt.NDArray[Any]]:
     """Converts sparse rows to ``(columns, values)``, both ``[num_rows, width]``.
 
-    All batches then have the same shape, as compiled programs need it.
+    All batches then have the same shape, as compiled programs require.
     ``x_iᵀw = Σ_j values[i, j] w[columns[i, j]]``. Rows with fewer entries are padded with column 0
     and value 0.
 
@@ -145,22 +145,23 @@ def _iterate_shuffled(
 ) -> Iterator[Examples]:
     """Yields batches from group ``start`` on, without the first ``skip`` rows of that group.
 
-    This is not a method, because its reference to the object would keep the chunks in memory until
-    the next garbage collection.
+    A group holds the indices of chunks that are shuffled together. This generator is not a method,
+    because a reference cycle with ``self`` would keep the chunks alive until the next garbage
+    collection.
     """
-    read = read_ahead(stream, np.concatenate(groups[start:]).tolist())
-    rest: list[Examples] = []
-    for number in range(start, len(groups)):
-        mixed = _concatenate_examples([Examples(*next(read)[:2]) for _ in groups[number]])
-        mixing = shuffle_worker_samples(np.arange(len(mixed.labels)), *key, number)[skip:]
+    chunks = read_ahead(stream, np.concatenate(groups[start:]).tolist())
+    pending: list[Examples] = []
+    for group_index in range(start, len(groups)):
+        examples = _concatenate_examples([Examples(*next(chunks)[:2]) for _ in groups[group_index]])
+        order = shuffle_worker_samples(np.arange(len(examples.labels)), *key, group_index)[skip:]
         skip = 0
-        while len(mixing):
-            missing = batch - sum(len(x.labels) for x in rest)
-            taken, mixing = mixing[:missing], mixing[missing:]
-            rest.append(Examples(mixed.rows[taken], mixed.labels[taken]))
+        while len(order):
+            missing = batch - sum(len(x.labels) for x in pending)
+            taken, order = order[:missing], order[missing:]
+            pending.append(Examples(examples.rows[taken], examples.labels[taken]))
             if len(taken) == missing:
-                yield _concatenate_examples(rest)
-                rest = []
+                yield _concatenate_examples(pending)
+                pending = []
 
 
 def _concatenate_examples(parts: list[Examples]) -> Examples:

@@ -1,4 +1,4 @@
-"""Reads ``.npy`` files, memory-mapped or by rows, and shares arrays between processes as such."""
+"""Reads ``.npy`` files, and shares arrays between processes through memory-mapped files."""
 
 import contextlib
 import math
@@ -43,7 +43,7 @@ class NpyRows:
     """Reads rows of a ``.npy`` file on demand, without keeping them in memory.
 
     The pages of a memory-mapped array count as resident memory of the process once they were read.
-    The rows that :meth:`read` returns do so only until the caller deletes them. Of a file in a
+    The rows that :meth:`read` returns do so only until the caller deletes them. For a file in a
     bucket, only the rows that are read are fetched.
 
     Args:
@@ -67,19 +67,22 @@ class NpyRows:
             except (ValueError, EOFError) as error:
                 raise ValueError(f"{self.path} cannot be read as a .npy array: {error}") from error
             self._start = file.tell()
-            follow = file.seek(0, os.SEEK_END) - self._start
+            data_bytes = file.seek(0, os.SEEK_END) - self._start
         self.dtype = self._stored.newbyteorder("=")
-        kind = f"{self._stored}{list(self.shape)}"
-        if self.dtype.hasobject or not 0 < self.dtype.itemsize * math.prod(self.shape) <= follow:
+        description = f"{self._stored}{list(self.shape)}"
+        if (
+            self.dtype.hasobject
+            or not 0 < self.dtype.itemsize * math.prod(self.shape) <= data_bytes
+        ):
             raise ValueError(
-                f"{self.path} cannot be read as a .npy array: its header says {kind}, and {follow} "
-                "bytes follow."
+                f"{self.path} cannot be read as a .npy array: its header says {description}, and "
+                f"{data_bytes} bytes follow."
             )
         # The two orders are the same if at most one dim is longer than 1.
         if not self.shape or (in_fortran_order and sum(size > 1 for size in self.shape) > 1):
             raise ValueError(
-                f"{self.path} holds {kind}{', in Fortran order' if self.shape else ''}; expected "
-                "rows in C order: np.save(path, np.ascontiguousarray(array))."
+                f"{self.path} holds {description}{', in Fortran order' if self.shape else ''}; "
+                "expected rows in C order: np.save(path, np.ascontiguousarray(array))."
             )
 
     def __len__(self) -> int:
@@ -114,10 +117,10 @@ class NpyRows:
         with open(self.path, "rb", buffering=0) as file:
             file.seek(offset)
             while view:
-                got = file.readinto(view)
-                if not got:
+                num_read = file.readinto(view)
+                if not num_read:
                     raise ValueError(f"{self.path} has become shorter since it was opened.")
-                view = view[got:]
+                view = view[num_read:]
 
 
 class SharedArrays(Mapping[str, npt.NDArray[Any]]):
@@ -187,10 +190,10 @@ def share(
     memory = Path("/dev/shm")
     if folder is None and memory.is_dir() and os.access(memory, os.W_OK):
         folder = memory
-    own = tempfile.mkdtemp(prefix="jdml-shared-", dir=folder)
+    shared_folder = tempfile.mkdtemp(prefix="jdml-shared-", dir=folder)
     try:
         for name, array in arrays.items():
-            np.save(Path(own) / f"{name}.npy", np.asarray(array), allow_pickle=False)
-        yield SharedArrays(own)
+            np.save(Path(shared_folder) / f"{name}.npy", np.asarray(array), allow_pickle=False)
+        yield SharedArrays(shared_folder)
     finally:
-        shutil.rmtree(own, ignore_errors=True)
+        shutil.rmtree(shared_folder, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Offline data: batches of rows from arrays that exist before training."""
+"""A data source that draws each worker's batches from a fixed data set of arrays."""
 
 import zlib
 from collections.abc import Sequence
@@ -25,13 +25,13 @@ class Offline:
 
     | draws | worker k's batches |
     |---|---|
-    | ``"replacement"`` | uniform with replacement, from its part or from all samples |
-    | ``"global"`` | its part of a permutation of all samples, which is new in each epoch |
-    | ``"local"`` | its own fixed part, shuffled in each epoch |
-    | ``"in order"`` | its own fixed part, in the order of the data |
+    | ``"replacement"`` | uniform with replacement, from its shard or from all samples |
+    | ``"global"`` | its shard of a permutation of all samples, which is new in each epoch |
+    | ``"local"`` | its fixed shard, shuffled in each epoch |
+    | ``"in order"`` | its fixed shard, in the order of the data |
 
     Only the rows of a batch are copied and placed on devices, not the whole arrays. In-order
-    batches of contiguous parts are views and need no copy. Threads can share one source. Processes
+    batches of contiguous shards are views and need no copy. Threads can share one source. Processes
     can share the data if they memory-map it (:class:`~jdml.partition.sources.npy.SharedArrays`,
     ``np.load(…, mmap_mode="r")``). ``"global"`` and ``"local"`` also store the order of the current
     epoch, 8 bytes per sample.
@@ -43,15 +43,15 @@ class Offline:
       num_workers: Number of workers. With ``"replacement"`` and without ``parts``, each worker
         draws from all the data (computation parallelism).
       seed: ``0 <= seed < 2**64``.
-      draws: One of the table's rows.
+      draws: The sampling scheme; see the table above.
       parts: For each worker the indices of its samples, for example from a function of
         ``jdml.partition``. By default each worker has all samples for ``"replacement"``, and
-        otherwise a contiguous part of equal size: of a permutation for ``"local"``, of the data
+        otherwise a contiguous shard of equal size: of a permutation for ``"local"``, of the data
         for ``"in order"``.
 
     Raises:
       ValueError: the arrays have different lengths, there are more workers than samples, or
-        ``parts`` has invalid indices or a part smaller than a batch.
+        ``parts`` has invalid indices or a shard smaller than a batch.
     """
 
     def __init__(
@@ -75,20 +75,21 @@ class Offline:
         """Number of batches of a worker in an epoch; an incomplete last batch is dropped."""
         if not self.batches_per_epoch and draws != "replacement":
             raise ValueError(
-                f"Offline: a worker has only {self._min_worker_samples()} samples, less than a batch of "
-                f"{batch}; use a smaller batch or fewer workers."
+                f"Offline: a worker has only {self._min_worker_samples()} samples, less than a "
+                f"batch of {batch}; use a smaller batch or fewer workers."
             )
+        # The checksum lets a resumed run detect that the shards have changed.
         self._fixed = zlib.crc32(b"".join(np.asarray(p, "<i8").tobytes() for p in self.parts or ()))
-        # One entry per worker, because threads of different workers may be in different epochs.
+        # Each worker caches its (epoch, order), because threads may be in different epochs.
         self._orders: list[tuple[int, Indices | slice]] = [(-1, slice(0))] * self.num_workers
 
     def __call__(self, worker: int, step: int) -> Batch:
-        """The batch of this worker at this step, as NumPy arrays."""
+        """Returns the batch of this worker at this step, as NumPy arrays."""
         rows = self.rows(worker, step)
         return jax.tree.map(lambda x: x[rows], self.data)
 
     def rows(self, worker: int, step: int) -> Indices | slice:
-        """Indices of the batch's samples: int64 ``[batch]``, or a slice if they are consecutive.
+        """Returns the batch's sample indices: int64 ``[batch]``, or a slice if consecutive.
 
         Raises:
           ValueError: there is no such worker, or the step is negative.
@@ -102,11 +103,11 @@ class Offline:
             random = generator(self.seed, int(step), int(worker))
             if self.parts is None:
                 return random.integers(self.num_samples, size=self.batch)
-            part = self.parts[worker]
-            return part[random.integers(len(part), size=self.batch)]
+            shard = self.parts[worker]
+            return shard[random.integers(len(shard), size=self.batch)]
         epoch, k = divmod(int(step), self.batches_per_epoch)
-        found, order = self._orders[worker]
-        if found != epoch:
+        cached_epoch, order = self._orders[worker]
+        if cached_epoch != epoch:
             order = self._make_epoch_order(worker, epoch)
             self._orders[worker] = (epoch, order)
         if isinstance(order, slice):
@@ -115,7 +116,7 @@ class Offline:
         return order[k * self.batch : (k + 1) * self.batch]
 
     def batches(self, mesh: Mesh, workers: str | tuple[str, ...] = "data") -> PlacedBatches:
-        """An endless iterator over global batches of ``num_workers * batch`` samples.
+        """Returns an endless iterator over global batches of ``num_workers * batch`` samples.
 
         Raises:
           ValueError: the mesh has another number of workers.
@@ -140,7 +141,7 @@ class Offline:
         return Offline(self.data, batch, num_workers, self.seed, draws=self.draws)
 
     def state(self) -> dict[str, Any]:
-        """The settings that determine the batches; the contents of the data are not compared."""
+        """Returns the settings that determine the batches, excluding the contents of the data."""
         return {
             "source": "offline",
             "num_samples": self.num_samples,
@@ -151,30 +152,33 @@ class Offline:
         }
 
     def _make_epoch_order(self, worker: int, epoch: int) -> Indices | slice:
-        """Indices of the worker's samples, in the order of the epoch."""
+        """Returns the indices of the worker's samples, in the order of the epoch."""
         if self.draws == "in order" and self.parts is not None:
-            part = self.parts[worker]
-            neighbours = part[-1] - part[0] == len(part) - 1 and np.all(np.diff(part) == 1)
-            return slice(int(part[0]), int(part[-1]) + 1) if neighbours else part
+            shard = self.parts[worker]
+            is_contiguous = shard[-1] - shard[0] == len(shard) - 1 and np.all(np.diff(shard) == 1)
+            return slice(int(shard[0]), int(shard[-1]) + 1) if is_contiguous else shard
         if self.draws == "local" and self.parts is not None:
             return shuffle_worker_samples(self.parts[worker], self.seed, epoch, worker)
-        share, more = divmod(self.num_samples, self.num_workers)
-        start = worker * share + min(worker, more)
-        mine = slice(start, start + share + (worker < more))
+        per_worker, remainder = divmod(self.num_samples, self.num_workers)
+        start = worker * per_worker + min(worker, remainder)
+        worker_slice = slice(start, start + per_worker + (worker < remainder))
         if self.draws == "in order":
-            return mine
-        # Equals this worker's part of shuffle_split, without computing the other parts.
-        moves = self.draws == "global"
-        part = permutation(self.num_samples, self.seed, epoch if moves else 0)[mine].copy()
+            return worker_slice
+        # This equals the worker's shard from shuffle_split, without computing the other shards.
+        is_global = self.draws == "global"
+        order = permutation(self.num_samples, self.seed, epoch if is_global else 0)
+        shard = order[worker_slice].copy()
         return (
-            part if moves or not epoch else shuffle_worker_samples(part, self.seed, epoch, worker)
+            shard
+            if is_global or not epoch
+            else shuffle_worker_samples(shard, self.seed, epoch, worker)
         )
 
     def _min_worker_samples(self) -> int:
         if self.parts is not None:
             return min(map(len, self.parts))
-        whole = self.draws == "replacement"
-        return self.num_samples if whole else self.num_samples // self.num_workers
+        uses_all_samples = self.draws == "replacement"
+        return self.num_samples if uses_all_samples else self.num_samples // self.num_workers
 
     def _validate_parts(self, parts: Sequence[Indices]) -> list[Indices]:
         if self.draws == "global":
@@ -182,21 +186,21 @@ class Offline:
                 'Offline: parts= does not work with draws="global", which exchanges samples '
                 'between workers in every epoch; use "local", "in order" or "replacement".'
             )
-        found = [np.asarray(part) for part in parts]
-        if len(found) != self.num_workers:
-            raise ValueError(f"Offline: {len(found)} parts for {self.num_workers} workers.")
-        for k, part in enumerate(found):
-            if part.ndim != 1 or not len(part) or not np.issubdtype(part.dtype, np.integer):
+        shards = [np.asarray(shard) for shard in parts]
+        if len(shards) != self.num_workers:
+            raise ValueError(f"Offline: {len(shards)} parts for {self.num_workers} workers.")
+        for k, shard in enumerate(shards):
+            if shard.ndim != 1 or not len(shard) or not np.issubdtype(shard.dtype, np.integer):
                 raise ValueError(
-                    f"Offline: part {k} is {part.dtype}{list(part.shape)}; expected the numbers of "
-                    "at least one sample."
+                    f"Offline: part {k} is {shard.dtype}{list(shard.shape)}; expected the numbers "
+                    "of at least one sample."
                 )
-            if np.min(part) < 0 or np.max(part) >= self.num_samples:
+            if np.min(shard) < 0 or np.max(shard) >= self.num_samples:
                 raise ValueError(
-                    f"Offline: part {k} has sample numbers from {np.min(part)} to {np.max(part)}; "
-                    f"expected numbers from 0 to {self.num_samples - 1}."
+                    f"Offline: part {k} has sample numbers from {np.min(shard)} to "
+                    f"{np.max(shard)}; expected numbers from 0 to {self.num_samples - 1}."
                 )
-        return [part.astype(np.int64) for part in found]
+        return [shard.astype(np.int64) for shard in shards]
 
 
 def _num_samples(data: Any) -> int:

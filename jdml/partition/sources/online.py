@@ -1,6 +1,7 @@
 """Online data: new samples from the true distribution in every step, drawn on the devices.
 
-Each function takes the true parameters and returns a function
+``Online`` turns a sampling function into a data source. ``gaussian_linear`` and
+``gaussian_logistic`` take the true parameters of a linear model, and return such a function:
 ``draw(key) -> {"x": [batch, d], "y": [batch]}``.
 """
 
@@ -45,7 +46,7 @@ class Online:
         self._drawn = jax.jit(self._draw)
 
     def __call__(self, worker: Any, step: Any) -> Batch:
-        """The batch of this worker at this step; both are ints >= 0, or traced integers.
+        """Returns a worker's batch at a step; both are ints >= 0, or traced integers.
 
         Raises:
           ValueError: a Python int is not in ``0 .. 2**32 - 1``.
@@ -56,7 +57,7 @@ class Online:
         return self._drawn(_to_uint32(worker), _to_uint32(step))
 
     def batches(self, mesh: Mesh, workers: str | tuple[str, ...] = "data") -> PlacedBatches:
-        """An endless iterator over global batches; each worker's samples are drawn on its devices.
+        """Returns an infinite iterator over global batches, drawn on each worker's devices.
 
         Args:
           mesh: The mesh. Batches are replicated over its other axes.
@@ -78,7 +79,7 @@ class Online:
         return self
 
     def state(self) -> dict[str, Any]:
-        """The settings that determine the batches."""
+        """Returns the settings that determine the batches."""
         return {"source": "online", "seed": self.seed}
 
     def _draw(self, worker: Any, step: Any) -> Batch:
@@ -93,7 +94,9 @@ def _to_uint32(value: Any) -> Any:
 def gaussian_linear(
     w: npt.ArrayLike, batch: int, *, b: float = 0.0, noise: float = 1.0, scale: npt.ArrayLike = 1.0
 ) -> Draw:
-    """``x ~ N(0, diag(scale²))``, ``y = xᵀw + b + noise · N(0, 1)``.
+    """Returns a function that draws batches from a linear regression model.
+
+    ``x ~ N(0, diag(scale²))``, ``y = xᵀw + b + noise · N(0, 1)``.
 
     The expected squared loss ``E (xᵀv + c - y)²`` has its minimum ``noise²`` at (w, b). At any
     other (v, c) it is higher by ``Σ_j scale_j² (v_j - w_j)² + (c - b)²``.
@@ -112,10 +115,10 @@ def gaussian_linear(
     check_number("gaussian_linear", "noise", noise)
 
     def draw(key: jax.Array) -> dict[str, jax.Array]:
-        of_x, of_y = jax.random.split(key)
-        x = scale * jax.random.normal(of_x, (batch, w.shape[0]), w.dtype)
+        x_key, y_key = jax.random.split(key)
+        x = scale * jax.random.normal(x_key, (batch, w.shape[0]), w.dtype)
         margins = jnp.matmul(x, w, precision="highest") + b
-        return {"x": x, "y": margins + noise * jax.random.normal(of_y, (batch,), w.dtype)}
+        return {"x": x, "y": margins + noise * jax.random.normal(y_key, (batch,), w.dtype)}
 
     return draw
 
@@ -123,7 +126,9 @@ def gaussian_linear(
 def gaussian_logistic(
     w: npt.ArrayLike, batch: int, *, b: float = 0.0, scale: npt.ArrayLike = 1.0
 ) -> Draw:
-    """``x ~ N(0, diag(scale²))``, ``y = ±1`` with ``P(y = 1 | x) = 1 / (1 + exp(-xᵀw - b))``.
+    """Returns a function that draws batches from a logistic regression model.
+
+    ``x ~ N(0, diag(scale²))``, ``y = ±1`` with ``P(y = 1 | x) = 1 / (1 + exp(-xᵀw - b))``.
 
     The expected logistic loss ``E log(1 + exp(-y (xᵀv + c)))`` has its minimum at (w, b).
 
@@ -139,10 +144,10 @@ def gaussian_logistic(
     w, scale = _validate_args("gaussian_logistic", w, batch, scale)
 
     def draw(key: jax.Array) -> dict[str, jax.Array]:
-        of_x, of_y = jax.random.split(key)
-        x = scale * jax.random.normal(of_x, (batch, w.shape[0]), w.dtype)
+        x_key, y_key = jax.random.split(key)
+        x = scale * jax.random.normal(x_key, (batch, w.shape[0]), w.dtype)
         margins = jnp.matmul(x, w, precision="highest") + b
-        positive = jax.random.bernoulli(of_y, jax.nn.sigmoid(margins))
+        positive = jax.random.bernoulli(y_key, jax.nn.sigmoid(margins))
         return {"x": x, "y": jnp.where(positive, 1, -1).astype(w.dtype)}
 
     return draw
@@ -151,14 +156,14 @@ def gaussian_logistic(
 def _validate_args(
     caller: str, w: npt.ArrayLike, batch: int, scale: npt.ArrayLike
 ) -> tuple[jax.Array, jax.Array]:
-    found = jnp.asarray(w)
-    if not jnp.issubdtype(found.dtype, jnp.floating):
-        found = found.astype(jnp.result_type(float))
-    spread = jnp.asarray(scale, found.dtype)
-    if found.ndim != 1 or not found.shape[0] or spread.shape not in ((), found.shape):
+    weights = jnp.asarray(w)
+    if not jnp.issubdtype(weights.dtype, jnp.floating):
+        weights = weights.astype(jnp.result_type(float))
+    stddev = jnp.asarray(scale, weights.dtype)
+    if weights.ndim != 1 or not weights.shape[0] or stddev.shape not in ((), weights.shape):
         raise ValueError(
-            f"{caller}: w of shape {found.shape} and scale of shape {spread.shape}; expected [d] "
+            f"{caller}: w of shape {weights.shape} and scale of shape {stddev.shape}; expected [d] "
             "for w, and a number or [d] for scale."
         )
     check_number(caller, "batch", batch, least=1)
-    return found, spread
+    return weights, stddev

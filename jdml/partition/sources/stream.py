@@ -50,10 +50,10 @@ class Padded(NamedTuple):
     """A chunk padded to the shapes of the stream's largest chunk, for compiled programs.
 
     Attributes:
-      x: Dense rows ``[most rows, d]``, padded with zeros. Of sparse rows, ``(row, column, value)``
-        of the entries in row order, ``[most entries]`` each, padded with value 0 in the last row
+      x: Dense rows ``[most_rows, d]``, padded with zeros. For sparse rows, ``(row, column, value)``
+        of the entries in row order, ``[most_entries]`` each, padded with value 0 in the last row
         and column 0.
-      labels: ``[most rows]``, padded with the chunk's first label.
+      labels: ``[most_rows]``, padded with the chunk's first label.
       num_rows: Number of rows without padding.
     """
 
@@ -134,7 +134,7 @@ class ArrayStream(Stream):
     Args:
       rows: ``[num_rows, num_features]``, an array or ``scipy.sparse`` CSR.
       labels: ``[num_rows]``.
-      chunk_rows: Number of rows in a chunk; by default, as many as take ``CHUNK_BYTES``.
+      chunk_rows: Number of rows in a chunk; by default, as many as fit into ``CHUNK_BYTES``.
 
     Raises:
       ValueError: the shapes of rows and labels do not match.
@@ -240,25 +240,32 @@ class LibsvmStream(Stream):
         needed = summary.num_features(path, zero_based)
         self.shape = summary.num_rows, libsvm.resolve_num_features(path, num_features, needed)
         self.labels = summary.labels.astype(self.dtype)
-        # Pieces without a row are merged with a neighboring chunk.
-        pieces = max(1, round(chunk_bytes / PARSED_AT_ONCE))
-        first, starts = [0], [0]
-        for k in range(pieces, len(summary.lines), pieces):
+        # A chunk consists of several of the parser's text blocks. Blocks without a row are merged
+        # into a neighboring chunk.
+        blocks_per_chunk = max(1, round(chunk_bytes / PARSED_AT_ONCE))
+        first_blocks, starts = [0], [0]
+        for k in range(blocks_per_chunk, len(summary.lines), blocks_per_chunk):
             if summary.row_offsets[k] > starts[-1] and summary.row_offsets[k] < summary.num_rows:
-                first.append(k)
+                first_blocks.append(k)
                 starts.append(summary.row_offsets[k])
         self.starts = np.array([*starts, summary.num_rows], np.int64)
         self._pieces = [
             [(summary.offsets[k], summary.offsets[k + 1], summary.lines[k]) for k in range(a, b)]
-            for a, b in zip(first, [*first[1:], len(summary.lines)], strict=True)
+            for a, b in zip(first_blocks, [*first_blocks[1:], len(summary.lines)], strict=True)
         ]
         ends = np.concatenate(([0], np.cumsum(summary.nonzeros)))
-        self.most_entries = int(np.diff(ends[[*first, len(summary.lines)]]).max())
+        self.most_entries = int(np.diff(ends[[*first_blocks, len(summary.lines)]]).max())
 
     def rows(self, number: int) -> Any:
-        how: Any = {"num_features": self.shape[1], "zero_based": self._based, "dtype": self.dtype}
-        parts = [libsvm.read_block(self.path, *piece, **how).rows for piece in self._pieces[number]]
-        return parts[0] if len(parts) == 1 else scipy.sparse.vstack(parts, format="csr")
+        options: Any = {
+            "num_features": self.shape[1],
+            "zero_based": self._based,
+            "dtype": self.dtype,
+        }
+        blocks = [
+            libsvm.read_block(self.path, *span, **options).rows for span in self._pieces[number]
+        ]
+        return blocks[0] if len(blocks) == 1 else scipy.sparse.vstack(blocks, format="csr")
 
 
 def _validate_shape(name: str, shape: tuple[int, ...]) -> tuple[int, int]:
@@ -268,16 +275,16 @@ def _validate_shape(name: str, shape: tuple[int, ...]) -> tuple[int, int]:
 
 
 def _validate_labels(name: str, labels: npt.ArrayLike, num_rows: int) -> npt.NDArray[Any]:
-    found = np.asarray(labels)
-    if found.shape != (num_rows,):
-        raise ValueError(f"{name}: {num_rows} rows, and labels of shape {found.shape}.")
-    return found
+    array = np.asarray(labels)
+    if array.shape != (num_rows,):
+        raise ValueError(f"{name}: {num_rows} rows, and labels of shape {array.shape}.")
+    return array
 
 
 def _compute_chunk_starts(
     num_rows: int, chunk_rows: int | None, row_nbytes: int, chunk_bytes: int
 ) -> npt.NDArray[np.int64]:
-    """The first row of each chunk; the sizes of chunks differ by at most one row."""
+    """Returns the first row of each chunk; the sizes of chunks differ by at most one row."""
     if chunk_rows is None:
         chunk_rows = max(1, chunk_bytes // max(1, row_nbytes))
     if chunk_rows < 1:
@@ -308,8 +315,8 @@ def accumulate(
     total: PyTree = None
     with show_progress(stream, progress) as show:
         for chunk in read_ahead(stream, range(stream.num_chunks)):
-            part = jax.tree.map(_promote_floats, contribution(chunk))
-            total = part if total is None else jax.tree.map(np.add, total, part)
+            chunk_sum = jax.tree.map(_promote_floats, contribution(chunk))
+            total = chunk_sum if total is None else jax.tree.map(np.add, total, chunk_sum)
             show(chunk)
     return total
 
@@ -319,14 +326,14 @@ def read_ahead(stream: Stream, numbers: Iterable[int]) -> Iterator[Chunk]:
 
     The caller may stop early: the thread ends when this iterator is deleted.
     """
-    # Not in a ``with`` statement, which waits for the thread to end. The garbage collector may
+    # A ``with`` statement would wait for the thread to end. The garbage collector may
     # close an abandoned iterator in any thread, at any point. If that thread holds a lock that the
     # reader thread needs in order to end, waiting for it would be a deadlock.
     reader = ThreadPoolExecutor(1, thread_name_prefix="read ahead")
-    coming = (reader.submit(stream.chunk, number) for number in numbers)
-    future = next(coming, None)
+    futures = (reader.submit(stream.chunk, number) for number in numbers)
+    future = next(futures, None)
     while future is not None:
-        chunk, future = future.result(), next(coming, None)
+        chunk, future = future.result(), next(futures, None)
         yield chunk
 
 
@@ -347,7 +354,7 @@ def show_progress(
         TimeRemainingColumn(),
     )
     with Progress(*columns, console=console, transient=console.is_terminal) as bar:
-        # Only the file's name: a whole path would leave no room for the count.
+        # Show only the file name, because a full path would crowd out the count.
         task = bar.add_task(title or Path(stream.name).name, total=stream.shape[0])
         yield lambda chunk: bar.advance(task, len(chunk.labels))
 

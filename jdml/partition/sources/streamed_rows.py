@@ -19,9 +19,11 @@ import numpy as np
 from jdml.partition.sources.stream import Chunk, Stream, show_progress
 
 MAX_CALLBACK_ARG_BYTES = 64 << 10
-"""Largest argument of a callback, in bytes. JAX copies arguments from 100 kB on in a thread pool.
-On a machine with two cores all its threads may be waiting for the same callback, which is a
-deadlock (observed with jax 0.12.0.1)."""
+"""The maximum size of one callback argument.
+
+JAX copies arguments of 100 kB or more in a thread pool. On a machine with two cores, all threads of
+the pool may be waiting for the same callback, which deadlocks (observed with jax 0.12.0.1).
+"""
 
 
 @jax.tree_util.register_static
@@ -60,11 +62,11 @@ class StreamedRows:
         self._coming: tuple[int, Future[Chunk]] | None = None
 
     def matvec(self, w: jax.Array) -> jax.Array:
-        """``X w``."""
+        """Returns ``X w``."""
         return self._for_each_row(lambda x: self._chunk_matvec(x, w), w.shape[1:])
 
     def rmatvec(self, v: jax.Array) -> jax.Array:
-        """``Xᵀ v``."""
+        """Returns ``Xᵀ v``."""
         zero = jnp.zeros((self.shape[1], *v.shape[1:]), self.dtype)
         return self._fold_chunks(
             lambda i, total, v: self._add_chunk_rmatvec(total, self._read(i)[0], v), zero, v
@@ -75,76 +77,87 @@ class StreamedRows:
     ) -> tuple[jax.Array, jax.Array]:
         """Computes ``(Xᵀ v, Σ_i v_i)`` for ``v = f(X w, *of_samples)`` in one pass instead of two.
 
-        Products with the Hessian have this form. f works on each row independently. ``of_samples``
+        Hessian-vector products have this form. f works on each row independently. ``of_samples``
         are arrays ``[n, …]``, and v has the shape of ``X w``.
         """
 
-        def more(i, totals, *own):
-            pulled, total = totals
+        def add_chunk(i, totals, *chunk_args):
+            xt_v, total = totals
             x, num_rows = self._read(i)
-            v = f(self._chunk_matvec(x, w), *own)
-            there = jnp.arange(len(v)) < num_rows
-            v = jnp.where(there.reshape(-1, *(1,) * (v.ndim - 1)), v, 0)
-            return self._add_chunk_rmatvec(pulled, x, v), total + jnp.sum(v, axis=0)
+            v = f(self._chunk_matvec(x, w), *chunk_args)
+            is_real_row = jnp.arange(len(v)) < num_rows
+            v = jnp.where(is_real_row.reshape(-1, *(1,) * (v.ndim - 1)), v, 0)
+            return self._add_chunk_rmatvec(xt_v, x, v), total + jnp.sum(v, axis=0)
 
         zeros = jnp.zeros((self.shape[1], *w.shape[1:]), self.dtype)
-        return self._fold_chunks(more, (zeros, jnp.zeros(w.shape[1:], self.dtype)), *of_samples)
+        return self._fold_chunks(
+            add_chunk, (zeros, jnp.zeros(w.shape[1:], self.dtype)), *of_samples
+        )
 
     def _fold_chunks(self, f: Callable[..., Any], initial: Any, *per_row: jax.Array) -> Any:
-        """``total = f(number, total, *own)`` for each chunk, with its rows of these arrays."""
-        most, starts = self.stream.most_rows, self._starts()
-        long = [jnp.concatenate((a, jnp.zeros((most, *a.shape[1:]), a.dtype))) for a in per_row]
+        """Runs ``total = f(chunk index, total, *slices)`` over all chunks.
 
-        def more(i, total):
-            return f(i, total, *(jax.lax.dynamic_slice_in_dim(a, starts[i], most) for a in long))
+        ``slices`` are the chunk's rows of the ``per_row`` arrays, extended to a fixed length.
+        """
+        max_rows, starts = self.stream.most_rows, self._starts()
+        padded = [
+            jnp.concatenate((a, jnp.zeros((max_rows, *a.shape[1:]), a.dtype))) for a in per_row
+        ]
 
-        return jax.lax.fori_loop(0, self.stream.num_chunks, more, initial)
+        def body(i, total):
+            return f(
+                i, total, *(jax.lax.dynamic_slice_in_dim(a, starts[i], max_rows) for a in padded)
+            )
+
+        return jax.lax.fori_loop(0, self.stream.num_chunks, body, initial)
 
     def squared_norms(self) -> jax.Array:
-        """``|x_i|²``, ``[n]``."""
+        """Returns the squared norm of each row, ``[n]``."""
 
-        def of_chunk(x: Any) -> jax.Array:
+        def chunk_norms(x: Any) -> jax.Array:
             if not self.stream.sparse:
                 return jnp.einsum("ij,ij->i", x, x, precision="highest")
             row, _, value = x
             return jnp.zeros(self.stream.most_rows, self.dtype).at[row].add(value * value)
 
-        return self._for_each_row(of_chunk, ())
+        return self._for_each_row(chunk_norms, ())
 
     def _for_each_row(self, f: Callable[[Any], jax.Array], shape: tuple[int, ...]) -> jax.Array:
-        """The results of f for the rows of all chunks, ``[n, *shape]``."""
+        """Applies ``f`` to each chunk, and concatenates the results to ``[n, *shape]``."""
         starts = self._starts()
 
-        def more(i, out):
+        def write_chunk(i, out):
             # The padding of a chunk is overwritten by the next chunk.
             return jax.lax.dynamic_update_slice_in_dim(out, f(self._read(i)[0]), starts[i], 0)
 
         out = jnp.zeros((self.shape[0] + self.stream.most_rows, *shape), self.dtype)
-        return jax.lax.fori_loop(0, self.stream.num_chunks, more, out)[: self.shape[0]]
+        return jax.lax.fori_loop(0, self.stream.num_chunks, write_chunk, out)[: self.shape[0]]
 
     def gram(self, weights: jax.Array) -> jax.Array:
-        """``Xᵀ diag(weights) X``, ``[d, d]``; for sparse rows it is computed on the host."""
+        """Returns ``Xᵀ diag(weights) X``, ``[d, d]``, computed on the host if rows are sparse."""
 
-        def more(i, total, own):
+        def add_chunk(i, total, chunk_weights):
             if self.stream.sparse:
-                return total + self._sparse_gram(i, own)
+                return total + self._sparse_gram(i, chunk_weights)
             x, _ = self._read(i)
-            return total + jnp.matmul(x.T, x * own[:, None].astype(x.dtype), precision="highest")
+            return total + jnp.matmul(
+                x.T, x * chunk_weights[:, None].astype(x.dtype), precision="highest"
+            )
 
-        return self._fold_chunks(more, jnp.zeros((self.shape[1],) * 2, self.dtype), weights)
+        return self._fold_chunks(add_chunk, jnp.zeros((self.shape[1],) * 2, self.dtype), weights)
 
     def _sparse_gram(self, number: Any, weights: jax.Array) -> jax.Array:
-        """``Xᵀ diag(weights) X`` for the rows of one chunk."""
+        """Returns ``Xᵀ diag(weights) X`` for the rows of one chunk."""
 
-        def of_chunk(i: Any, pieces: Any) -> np.ndarray:
+        def host_gram(i: Any, slices: Any) -> np.ndarray:
             rows = self._fetch_chunk(int(i)).rows
-            scale = np.concatenate([np.asarray(x) for x in pieces])[: rows.shape[0], None]
+            scale = np.concatenate([np.asarray(x) for x in slices])[: rows.shape[0], None]
             return (rows.T @ rows.multiply(scale)).toarray().astype(self.dtype)
 
         step = MAX_CALLBACK_ARG_BYTES // weights.dtype.itemsize
-        pieces = [weights[k : k + step] for k in range(0, len(weights), step)]
+        slices = [weights[k : k + step] for k in range(0, len(weights), step)]
         result = jax.ShapeDtypeStruct((self.shape[1],) * 2, self.dtype)
-        return jax.pure_callback(of_chunk, result, number, pieces, vmap_method="sequential")
+        return jax.pure_callback(host_gram, result, number, slices, vmap_method="sequential")
 
     def take(self, samples: Any) -> NoReturn:
         self._reject_random_access()
@@ -173,50 +186,50 @@ class StreamedRows:
         if not self.stream.sparse:
             return jnp.matmul(x, w, precision="highest")
         row, column, value = x
-        terms = value.reshape(-1, *(1,) * (w.ndim - 1)) * w[column]
+        products = value.reshape(-1, *(1,) * (w.ndim - 1)) * w[column]
         zero = jnp.zeros((self.stream.most_rows, *w.shape[1:]), self.dtype)
-        return zero.at[row].add(terms, indices_are_sorted=True, mode="promise_in_bounds")
+        return zero.at[row].add(products, indices_are_sorted=True, mode="promise_in_bounds")
 
     def _add_chunk_rmatvec(self, total: jax.Array, x: Any, v: jax.Array) -> jax.Array:
-        """``total + Xᵀ part``, where X has the rows of one chunk."""
+        """Returns ``total + Xᵀ v``, where X has the rows of one chunk."""
         if not self.stream.sparse:
             return total + jnp.matmul(x.T, v, precision="highest")
         row, column, value = x
-        terms = value.reshape(-1, *(1,) * (v.ndim - 1)) * v[row]
-        return total.at[column].add(terms, mode="promise_in_bounds")
+        products = value.reshape(-1, *(1,) * (v.ndim - 1)) * v[row]
+        return total.at[column].add(products, mode="promise_in_bounds")
 
     def _read(self, number: Any) -> tuple[Any, Any]:
         """Reads a chunk from within a compiled program: ``(x, num_rows)`` of :class:`Padded`."""
-        most, entries = self.stream.most_rows, self.stream.most_entries
-        of = jax.ShapeDtypeStruct
-        x: Any = of((most, self.shape[1]), self.dtype)
+        max_rows, entries = self.stream.most_rows, self.stream.most_entries
+        struct = jax.ShapeDtypeStruct
+        x: Any = struct((max_rows, self.shape[1]), self.dtype)
         if self.stream.sparse:
-            index = of((entries,), np.int32)
-            x = (index, index, of((entries,), self.dtype))
+            index = struct((entries,), np.int32)
+            x = (index, index, struct((entries,), self.dtype))
 
         def read(i: Any) -> tuple[Any, Any]:
             padded = self.stream.padded(self._fetch_chunk(int(i)))
             return padded.x, padded.num_rows
 
-        return jax.pure_callback(read, (x, of((), np.int32)), number, vmap_method="sequential")
+        return jax.pure_callback(read, (x, struct((), np.int32)), number, vmap_method="sequential")
 
     def _fetch_chunk(self, number: int) -> Chunk:
         """Returns this chunk, and starts a thread that reads the next one."""
         with self._lock:
-            coming = self._coming
-            if coming is not None and coming[0] == number:
-                chunk = coming[1].result()
+            prefetched = self._coming
+            if prefetched is not None and prefetched[0] == number:
+                chunk = prefetched[1].result()
             else:
                 chunk = self.stream.chunk(number)
-            after = (number + 1) % self.stream.num_chunks
-            self._coming = (after, self._reader.submit(self.stream.chunk, after))
+            next_number = (number + 1) % self.stream.num_chunks
+            self._coming = (next_number, self._reader.submit(self.stream.chunk, next_number))
             if number == 0:
                 self.num_passes += 1
                 self._bar.close()
                 title = f"{Path(self.stream.name).name}, pass {self.num_passes}"
-                line = show_progress(self.stream, self._progress, title)
-                self._show = self._bar.enter_context(line)
+                progress_bar = show_progress(self.stream, self._progress, title)
+                self._show = self._bar.enter_context(progress_bar)
             self._show(chunk)
-            if after == 0:
+            if next_number == 0:
                 self._bar.close()
             return chunk

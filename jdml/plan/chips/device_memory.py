@@ -1,4 +1,8 @@
-"""How much memory a run may use on each of the attached devices."""
+"""Determines how much memory a run may use on each attached device.
+
+The planner chooses meshes, micro-batches and rematerialization to fit this budget. Sizes are
+reduced across processes, so that all processes of a job make the same choices.
+"""
 
 import collections
 import contextlib
@@ -17,20 +21,23 @@ from jdml.plan.chips.hardware import JAX_MEMORY_FRACTION, find_chip
 from jdml.sharding.host_copy import uses_device_memory
 
 MARGIN = 0.1
-"""The share of an accelerator's memory that a plan leaves free: for the workspaces of cuDNN and
+"""The fraction of an accelerator's memory that a plan leaves free: for the workspaces of cuDNN and
 cuBLAS, for kernels that autotuning chooses, and for gaps between the allocator's blocks."""
 
 _COMPILER_RESERVE_BYTES = 200_000_000
-"""What the compiler and its threads will yet take of a ``ulimit``. The unused half of the memory
-cannot serve for that, because a step may begin before the one before it has freed its arrays."""
+"""The bytes of a ``ulimit`` that are reserved for the compiler and its threads.
+
+A CPU run plans to use only half of the memory, but the other half cannot cover this, because a step
+may start before the previous step has freed its arrays.
+"""
 
 
 class MemoryBudget(NamedTuple):
-    """Bytes of one device.
+    """The memory budget of one device, in bytes.
 
     Attributes:
-      limit: What its allocator can give.
-      usable: What a run should plan to fill.
+      limit: The most that the device's allocator can provide.
+      usable: The amount that a run should plan to use, normally the limit minus a safety margin.
     """
 
     limit: float
@@ -38,7 +45,10 @@ class MemoryBudget(NamedTuple):
 
 
 def get_memory_budget(devices: Sequence[Any], gigabytes: float | None = None) -> MemoryBudget:
-    """The memory of each of these devices, or what ``--mesh.memory`` gives; all processes ask."""
+    """Returns the per-device memory budget. All processes must call this function.
+
+    ``gigabytes`` (the option ``--mesh.memory``) overrides the usable memory.
+    """
     limit = _get_device_memory(devices)
     if gigabytes:
         return MemoryBudget(max(limit, gigabytes * 1e9), gigabytes * 1e9)
@@ -49,24 +59,24 @@ def get_memory_budget(devices: Sequence[Any], gigabytes: float | None = None) ->
 def count_other_array_bytes(
     devices: Sequence[Any], excluded: Sequence[Any], min_bytes: float
 ) -> float:
-    """The bytes of all arrays but ``own`` on the fullest device, or 0 if they are below ``least``.
+    """Returns the bytes of all live arrays except ``excluded`` on the fullest device.
 
-    All processes ask.
+    Totals below ``min_bytes`` are reported as 0. All processes must call this function.
     """
     attached = set(devices) & set(jax.local_devices())
     totals = collections.Counter[Any]()
     if attached and sum(x.nbytes for x in jax.live_arrays()) >= min_bytes:
-        gc.collect()  # a model that nothing refers to may still wait in a cycle
-        ours = _get_buffer_sizes(excluded)
+        gc.collect()  # An unreachable model may still be kept alive by a reference cycle.
+        excluded_buffers = _get_buffer_sizes(excluded)
         for (device, address), size in _get_buffer_sizes(jax.live_arrays()).items():
-            if device in attached and (device, address) not in ours:
+            if device in attached and (device, address) not in excluded_buffers:
                 totals[device] += size
-    most = max_over_processes(max(totals.values(), default=0))
-    return most if most >= min_bytes else 0
+    largest = max_over_processes(max(totals.values(), default=0))
+    return largest if largest >= min_bytes else 0
 
 
 def _get_buffer_sizes(arrays: Iterable[Any]) -> dict[tuple[Any, int], int]:
-    """The bytes by device and address, because several arrays can share a buffer."""
+    """Returns buffer sizes by ``(device, address)``, because arrays can share a buffer."""
     return {
         (shard.device, shard.data.unsafe_buffer_pointer()): shard.data.nbytes
         for x in arrays
@@ -76,31 +86,37 @@ def _get_buffer_sizes(arrays: Iterable[Any]) -> dict[tuple[Any, int], int]:
 
 
 def max_over_processes(size: float) -> float:
-    """The largest of all processes' numbers of bytes, so that they decide alike."""
+    """Returns the maximum of ``size`` over all processes, so that they make the same decision."""
     if jax.process_count() == 1:
         return size
     return float(multihost_utils.process_allgather(np.float32(size)).max())
 
 
 def _get_device_memory(devices: Sequence[Any]) -> float:
-    """Bytes of a device: as it reports, or as in the table; CPUs share the memory of their host."""
+    """Returns the memory of one device in bytes, as the minimum over all processes.
+
+    The limit that the device reports takes precedence over the table of known chips. Other devices,
+    such as CPUs, split the host's memory evenly.
+    """
     local = [device for device in jax.local_devices() if device in devices]
     stats = local[0].memory_stats() if local else None
     if stats and stats.get("bytes_limit"):
         memory = stats["bytes_limit"]
-    elif known := find_chip(devices[0].device_kind):
-        # The table has JAX's default share of a GPU (no torus); the commands or users set another.
-        share = os.getenv("XLA_PYTHON_CLIENT_MEM_FRACTION") or os.getenv("XLA_CLIENT_MEM_FRACTION")
-        memory = known.memory * (
-            float(share) / JAX_MEMORY_FRACTION if share and not known.dims else 1
+    elif chip := find_chip(devices[0].device_kind):
+        # For GPUs (dims == 0) the table assumes JAX's default memory fraction, which the user or
+        # jdml's commands may have overridden.
+        fraction = os.getenv("XLA_PYTHON_CLIENT_MEM_FRACTION") or os.getenv(
+            "XLA_CLIENT_MEM_FRACTION"
         )
+        scale = float(fraction) / JAX_MEMORY_FRACTION if fraction and not chip.dims else 1
+        memory = chip.memory * scale
     else:
         memory = host_memory() // max(len(local), 1)
     return -max_over_processes(-memory)  # the smallest device decides
 
 
 def host_memory() -> int:
-    """The host's memory, or less if Linux limits the process: in a container, or by ``ulimit``."""
+    """Returns the host's memory in bytes, capped by container limits and ``ulimit``."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for file in ("memory.max", "memory/memory.limit_in_bytes"):  # cgroups of version 2 and 1
         with contextlib.suppress(OSError, ValueError):  # no such file, or "max"

@@ -1,8 +1,8 @@
 """Published figures for the speed and memory of chips, with their sources.
 
 All figures are peaks. Gigabytes and gigabits are decimal. The memory is the amount that a
-program may use: on a TPU all but what the compiler reserves, on a GPU the share that JAX takes.
-The figures are those of one device of JAX, which is a whole chip except on TPU7x.
+program may use: on a TPU all but what the compiler reserves, on a GPU the fraction that JAX
+allocates. The figures are those of one device of JAX, which is a whole chip except on TPU7x.
 """
 
 import re
@@ -16,7 +16,7 @@ class Chip:
 
     Attributes:
       name: Name in topologies.
-      flops: Operations per second in dense bfloat16 products, on a T4 in float16, with sums in
+      flops: Operations per second in dense bfloat16 matmuls (float16 on a T4), with accumulation in
         float32; a multiply-add counts as two.
       memory: Bytes that a program may use.
       memory_bandwidth: Bytes per second between the chip and its memory.
@@ -59,7 +59,7 @@ class Chip:
     slow_dtypes: tuple[tuple[str, float], ...] = ()
 
     def slowness(self, dtype: str) -> float:
-        """The time of a matmul in this dtype, relative to one at :attr:`flops`."""
+        """Returns the time of a matmul in this dtype, relative to one at :attr:`flops`."""
         return dict(self.slow_dtypes).get(dtype, 1)
 
 
@@ -67,7 +67,7 @@ _GOOGLE = "cloud.google.com/tpu/docs/"
 _NVIDIA = "NVIDIA's data sheets of the GPU and of DGX systems"
 
 JAX_MEMORY_FRACTION = 0.75
-"""The share of a GPU's memory that JAX takes, unless ``XLA_PYTHON_CLIENT_MEM_FRACTION`` is set."""
+"""The fraction of GPU memory that JAX takes unless ``XLA_PYTHON_CLIENT_MEM_FRACTION`` is set."""
 
 
 def _make_gpu(
@@ -81,7 +81,7 @@ def _make_gpu(
 def _make_pcie_gpu(
     name: str, flops: float, gib: float, bandwidth: float, pcie: float, source: str
 ) -> Chip:
-    """A GPU on 16 lanes of PCIe. No data sheet names its network; 10 Gbit/s are assumed."""
+    """Returns a GPU on 16 PCIe lanes. Data sheets give no network speed; 10 Gbit/s is assumed."""
     return replace(_make_gpu(name, flops, gib, bandwidth, pcie, 10e9 / 8), source=source)
 
 
@@ -184,11 +184,14 @@ _ALL = (
     _make_gpu("b200", 2250e12, 178, 8000e9, 900e9, 50e9),
 )
 CHIPS = MappingProxyType({chip.name: chip for chip in _ALL})
-"""By name. GPUs are the A100 (80 and 40 GB), H100 and H200 as SXM modules, the H100 as a PCIe card,
-and the B200, in nodes of eight with one network card per GPU; and the PCIe cards T4, L4, RTX 3090
-and RTX 4090."""
+"""The known chips, by name.
 
-# The first pattern that matches counts.
+The GPUs are the A100 (80 and 40 GB), H100 and H200 as SXM modules, the H100 as a PCIe card, and the
+B200, in nodes of eight with one network card per GPU; and the PCIe cards T4, L4, RTX 3090 and RTX
+4090.
+"""
+
+# The first matching pattern wins.
 _DEVICE_KIND_PATTERNS = {
     "v4": r"TPU v4$",
     "v5e": r"TPU v5 ?(lite|e)",
@@ -209,8 +212,9 @@ _DEVICE_KIND_PATTERNS = {
 
 
 def find_chip(device_kind: str) -> Chip | None:
-    """The chip that JAX names so in ``device.device_kind``; None if it is not in the table."""
-    if re.search(r"\bMIG\b", device_kind):  # a part of a GPU, which has the whole one's name
+    """Returns the chip for JAX's ``device.device_kind``, or None if it is not in the table."""
+    # A MIG instance is a fraction of a GPU, but includes the full GPU's name.
+    if re.search(r"\bMIG\b", device_kind):
         return None
     return next(
         (

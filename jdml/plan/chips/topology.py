@@ -1,4 +1,9 @@
-"""Chips and their networks: ``v5e:16x16``, ``2*v5e:16x16`` for two slices, ``h100:64``."""
+"""Describes a cluster of accelerators and its networks, for the planner.
+
+A topology is read from the attached devices, or parsed from text such as ``v5e:16x16``,
+``2*v5e:16x16`` (two slices) or ``h100:64``. The *fast* network connects the chips of a TPU slice or
+GPU node. The *slow* network is the data center network between slices or nodes.
+"""
 
 import itertools
 import math
@@ -40,7 +45,7 @@ class Topology:
 
     @property
     def is_gpu(self) -> bool:
-        """CPUs have the speeds of a GPU, under the name ``cpu``."""
+        """Whether the chips are GPUs. CPUs are modeled like GPUs, but are named ``cpu``."""
         return not self.is_tpu and self.chip.name != "cpu"
 
     @property
@@ -62,46 +67,46 @@ class Topology:
         return self.slice_name if self.num_slices == 1 else f"{self.num_slices}*{self.slice_name}"
 
     def with_memory(self, memory: float) -> "Topology":
-        """The same chips, of each of which a program may use so many bytes."""
+        """Returns this topology with ``memory`` usable bytes per chip."""
         return replace(self, chip=replace(self.chip, memory=int(memory)))
 
     def doubled(self) -> "Topology":
-        """Twice as many chips: along the shortest dim, or in more slices if a pod is too small."""
+        """Doubles the chips along the shortest dim, or doubles the slices if a pod is too small."""
         if self.is_tpu and 2 * math.prod(self.shape) > self.chip.group:
             return Topology(self.chip, self.shape, 2 * self.num_slices)
         shortest, *others = sorted(self.shape)
         return Topology(self.chip, tuple(sorted((2 * shortest, *others))), self.num_slices)
 
     def links(self, sizes: Mapping[str, int]) -> dict[str, float]:
-        """Bytes per second that a chip sends along each mesh axis inside a slice or node.
+        """Returns a chip's bandwidth in bytes/s along each mesh axis, within a slice or node.
 
         Axes are assigned to dims of the torus from last to first, because the last one needs the
         fastest links. An axis gets whole dims if the product of some equals its size, as in
         ``jax.experimental.mesh_utils``, and otherwise parts of the longest dims. A whole dim that
-        closes into a ring provides two links, any other one. The devices of one chip go to the last
-        axis that they divide; their own link, which is faster, is not counted.
+        closes into a ring provides two links; any other dim provides one. The devices of one chip
+        go to the last axis that they divide; their own link, which is faster, is not counted.
         """
         if not self.is_tpu:
             return dict.fromkeys(sizes, self.chip.link_bandwidth)
         free = sorted((size for size in self.shape if size > 1), reverse=True)
-        found: dict[str, float] = {}
+        bandwidths: dict[str, float] = {}
         on_chip = self.chip.num_devices
         for axis, size in reversed(list(sizes.items())):
             if size % on_chip == 0:
                 size //= on_chip
                 on_chip = 1
-            whole = _find_dims_with_product(free, size)
-            num_links = sum(2 if self._has_wraparound(dim) else 1 for dim in whole)
-            for dim in whole:
+            full_dims = _find_dims_with_product(free, size)
+            num_links = sum(2 if self._has_wraparound(dim) else 1 for dim in full_dims)
+            for dim in full_dims:
                 free.remove(dim)
-            for place, dim in enumerate(() if whole else tuple(free)):
-                part = math.gcd(size, dim)
-                size, free[place] = size // part, dim // part
-                closes = part == dim and self._has_wraparound(dim)
-                num_links += 0 if part == 1 else 2 if closes else 1
+            for index, dim in enumerate(() if full_dims else tuple(free)):
+                factor = math.gcd(size, dim)
+                size, free[index] = size // factor, dim // factor
+                is_ring = factor == dim and self._has_wraparound(dim)
+                num_links += 0 if factor == 1 else 2 if is_ring else 1
             free = sorted((dim for dim in free if dim > 1), reverse=True)
-            found[axis] = max(num_links, 1) * self.chip.link_bandwidth
-        return found
+            bandwidths[axis] = max(num_links, 1) * self.chip.link_bandwidth
+        return bandwidths
 
     def _has_wraparound(self, dim: int) -> bool:
         wraps = self.chip.wraps
@@ -109,6 +114,7 @@ class Topology:
 
 
 def _find_dims_with_product(free: list[int], size: int) -> tuple[int, ...]:
+    """Returns the largest subset of the dim sizes ``free`` whose product is ``size``, or ``()``."""
     for count in range(len(free), 0, -1):
         for dims in itertools.combinations(free, count):
             if math.prod(dims) == size:
@@ -119,7 +125,7 @@ def _find_dims_with_product(free: list[int], size: int) -> tuple[int, ...]:
 def topology_of(
     devices: Sequence[Any] | None = None, *, memory: float | None = None, num_slices: int = 0
 ) -> Topology:
-    """The topology of attached devices.
+    """Returns the topology of attached devices.
 
     CPUs get the speeds of an H100 on PCIe. So does a chip that is not in the table, with a warning.
 
@@ -160,7 +166,7 @@ def topology_of(
     torus = tuple(len({device.coords[dim] for device in devices}) for dim in range(chip.dims))
     if math.prod(torus) * chip.num_devices == per_slice:
         return Topology(chip, torus, num_slices, devices)
-    # The devices fill no box of whole chips, and count as a line.
+    # The devices do not form a full grid of chips, so they are modeled as a 1-D line.
     return Topology(replace(chip, num_devices=1), (per_slice,), num_slices, devices)
 
 

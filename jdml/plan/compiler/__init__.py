@@ -1,1 +1,1 @@
-"""Compiles a step ahead of time, also for chips that are not attached, and reads the program."""
+"""Ahead-of-time compilation of a step to measure it, even for chips that are not attached."""

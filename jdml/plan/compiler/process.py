@@ -1,7 +1,7 @@
 """Compiles a step in a separate process, because XLA aborts its process on some errors.
 
-``python -m jdml.plan.compiler.process FILE`` runs in that process. It reads a case and a layout
-from the file, compiles, and writes the result to the same file.
+``python -m jdml.plan.compiler.process FILE`` runs in that process. It reads a planned run
+(``case``) and a mesh layout from the file, compiles, and writes the result to the same file.
 """
 
 import os
@@ -26,12 +26,16 @@ CompileResult = Compiled | DoesNotFit | CompilerFailed
 
 
 def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
-    """Runs ``case.compile(layout)`` in another process, which may crash; else in this one.
+    """Runs ``case.compile(layout)``, in a subprocess if possible to survive compiler crashes.
+
+    Returns:
+      The compiled step, or the exception that explains why it did not compile or fit.
 
     Raises:
       ValueError: this machine cannot compile for the topology.
     """
-    if case.topology.devices or not case.is_picklable:  # no other process can have these
+    # Attached devices and unpicklable runs cannot be passed to a subprocess.
+    if case.topology.devices or not case.is_picklable:
         try:
             return case.compile(layout)
         except DoesNotFit as error:
@@ -42,9 +46,9 @@ def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
         file = Path(folder, "compiled")
         file.write_bytes(pickle.dumps((case, layout)))
         command = [sys.executable, "-m", "jdml.plan.compiler.process", str(file)]
-        ran = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-        if ran.returncode:
-            return CompilerFailed(_describe_failure(ran.returncode, ran.stderr))
+        process = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        if process.returncode:
+            return CompilerFailed(_describe_failure(process.returncode, process.stderr))
         result = pickle.loads(file.read_bytes())
     if isinstance(result, ValueError) and not isinstance(result, DoesNotFit):
         raise result
@@ -54,9 +58,9 @@ def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
 def _describe_failure(code: int, errors: str) -> str:
     """Describes how the process ended, with the most informative line of its errors."""
     lines = [line.strip() for line in errors.splitlines() if line.strip()]
-    telling = [line for line in lines if "Check failed" in line or "Error" in line] or lines[-1:]
+    relevant = [line for line in lines if "Check failed" in line or "Error" in line] or lines[-1:]
     ended = f"ended its process with signal {-code}" if code < 0 else "failed"
-    return f"the compiler {ended}: {telling[-1][:300]}" if telling else f"the compiler {ended}"
+    return f"the compiler {ended}: {relevant[-1][:300]}" if relevant else f"the compiler {ended}"
 
 
 def main(file: Path) -> None:

@@ -37,12 +37,12 @@ INSTALL = f"{install_command('tpu')} (x86-64 Linux; no TPU is needed to compile)
 
 @dataclasses.dataclass(frozen=True)
 class Compiled:
-    """The compiled step, for one chip.
+    """The per-chip measurements of a compiled step.
 
     Attributes:
-      memory: Memory by class.
-      listed: Collectives.
-      flops: Operations of matrix products; for a pipeline as if every tick ran its longest
+      memory: The memory, by category.
+      listed: The collectives in the program.
+      flops: The matmul FLOPs. A pipeline is counted as if every time step (tick) ran its longest
         operation.
       seconds: Compilation time.
       cpu_seconds: Processor time of the compilation, which excludes that of other processes.
@@ -57,11 +57,11 @@ class Compiled:
     layout: Layout
 
     def runs(self, one: Collective) -> float:
-        """Number of executions of a collective in a step, from the program's text.
+        """Returns how often a collective runs per step, according to the program's text.
 
-        In a pipeline each operation runs in its own ticks, and so do the sends between stages; the
-        program states how often (``Collective.share``). Operations of only the first or the last
-        stage count as if a stage were both. Rows of experts are assumed to fit in the first round.
+        In a pipeline, operations and sends run only in some ticks, whose fraction the program
+        records (``Collective.share``). Operations of only the first or the last stage count as if
+        one stage were both. Expert routing is assumed never to need its overflow round.
         """
         return 0.0 if ("experts_overflow", 1) in one.branches else (one.count or 1) * one.share
 
@@ -86,20 +86,20 @@ def has_libtpu() -> bool:
 
 
 def explain_missing_compiler(topology: Topology) -> str | None:
-    """The reason why this machine cannot compile for the topology, or None."""
+    """Returns the reason why this machine cannot compile for the topology, or None."""
     if topology.devices:
         return None
     if topology.is_tpu:
         return None if has_libtpu() else f"libtpu is not installed; to compile: {INSTALL}"
     if topology.chip.name not in gpus.KNOWN_GPUS:
-        return f"of the GPUs, only {', '.join(gpus.KNOWN_GPUS)} are described to the compiler"
+        return f"compiling without attached GPUs supports only {', '.join(gpus.KNOWN_GPUS)}"
     if not gpus.has_cuda_plugin():
         return f"JAX's CUDA plugin is not installed; to compile: {gpus.INSTALL_HINT}"
     return None
 
 
 def make_topology_mesh(topology: Topology, layout: Layout) -> Mesh:
-    """A mesh of the topology's chips, which need not be attached.
+    """Returns a mesh of the topology's chips, which need not be attached.
 
     Raises:
       ValueError: this machine cannot compile for the topology.
@@ -121,12 +121,14 @@ def _tpu_devices(topology: Topology) -> Any:
         "ALLOW_MULTIPLE_LIBTPU_LOAD": "1",
     }.items():
         os.environ.setdefault(name, value)
-    several = {"num_slices": topology.num_slices} if topology.num_slices > 1 else {}
+    multislice = {"num_slices": topology.num_slices} if topology.num_slices > 1 else {}
     try:
-        described = topologies.get_topology_desc(topology.slice_name, platform="tpu", **several)
+        description = topologies.get_topology_desc(
+            topology.slice_name, platform="tpu", **multislice
+        )
     except Exception as error:
         raise ValueError(f"libtpu does not know {topology}: {error}") from error
-    return described.devices
+    return description.devices
 
 
 def compile_step(run: Any, layout: Layout, mesh: Mesh) -> Compiled:
@@ -156,10 +158,10 @@ def compile_step(run: Any, layout: Layout, mesh: Mesh) -> Compiled:
 def compile_for_mesh(
     lower: Callable[[], Any], mesh: Mesh, is_attached: bool, options: dict[str, Any] | None = None
 ) -> Any:
-    """Lowers and compiles a program, also for GPUs that are only described.
+    """Lowers and compiles a program, even if the mesh's GPUs are not attached.
 
     Raises:
-      DoesNotFit: the compiler finds no room for the program.
+      DoesNotFit: the compiler reports that the program exceeds the chip's memory.
     """
     if platform(mesh) == "gpu" and not is_attached:
         options = gpus.WITHOUT_GPUS | gpus.FAST_COMPILE_OPTIONS | (options or {})
@@ -175,47 +177,47 @@ def compile_for_mesh(
 def measure_memory(
     lower: Callable[[], Any], mesh: Mesh, limit: float, across_processes: bool
 ) -> MeasuredMemory:
-    """Compiles a program, and reads its bytes on a device whose memory ends at ``limit``.
+    """Compiles a program, and returns its peak memory on a device with ``limit`` bytes.
 
-    With ``is_shared`` every process must call it. Each tunes its own kernels, so all get the
-    largest result, and choose alike.
+    With ``across_processes``, every process must call this function, and all get the largest
+    result. Each process autotunes its kernels separately, so they could otherwise disagree.
     """
     try:
         program = compile_for_mesh(lower, mesh, is_attached=mesh.devices.flat[0] in jax.devices())
-    except DoesNotFit as error:  # only the compiler for TPUs refuses such a program
-        own = MeasuredMemory(limit + (error.missing or math.inf), str(error))
+    except DoesNotFit as error:  # Only the TPU compiler rejects a program for its size.
+        local = MeasuredMemory(limit + (error.missing or math.inf), str(error))
     else:
         size = peak_bytes(program)
-        own = MeasuredMemory(size, fixed=size - program.memory_analysis().temp_size_in_bytes)
+        local = MeasuredMemory(size, fixed=size - program.memory_analysis().temp_size_in_bytes)
     if not across_processes:
-        return own
-    everyone = (MeasuredMemory(*x) for x in all_gather(list(own), "measuring a program"))
-    return max(everyone, key=lambda x: (bool(x.compiler_error), x.size))
+        return local
+    measurements = (MeasuredMemory(*x) for x in all_gather(list(local), "measuring a program"))
+    return max(measurements, key=lambda x: (bool(x.compiler_error), x.size))
 
 
 def _compilation_context(mesh: Mesh, is_attached: bool) -> contextlib.AbstractContextManager[None]:
-    is_described_gpu = platform(mesh) == "gpu" and not is_attached
-    return gpus.compiling_without_gpus() if is_described_gpu else contextlib.nullcontext()
+    is_absent_gpu = platform(mesh) == "gpu" and not is_attached
+    return gpus.compiling_without_gpus() if is_absent_gpu else contextlib.nullcontext()
 
 
 def _read_memory(program: Any, state: Any, activations: int) -> Memory:
-    """The memory of a compiled step on one chip, by class.
+    """Splits the peak memory of a compiled step on one chip into categories.
 
-    Parameters and optimizer state are read from the arguments. The gradients are counted as whole
-    f32 arrays. What the program allocates beside these and the activations is temporary.
+    Parameters and optimizer state are read from the arguments. Gradients are counted as one f32
+    copy of the parameters. Everything beyond these and the activations counts as temporary.
     """
-    parameters, everything = count_device_bytes(state.params), count_device_bytes(state)
+    parameters, state_bytes = count_device_bytes(state.params), count_device_bytes(state)
     gradients = sum(
         4 * _count_shard_bytes(x) // x.dtype.itemsize for x in jax.tree.leaves(state.params)
     )
     # The peak need not hold all gradients and all activations at once.
-    rest = max(peak_bytes(program) - everything, 0)
+    rest = max(peak_bytes(program) - state_bytes, 0)
     gradients = min(gradients, rest)
     activations = min(activations, rest - gradients)
     return Memory(
         parameters=parameters,
         gradients=gradients,
-        optimiser=everything - parameters,
+        optimiser=state_bytes - parameters,
         activations=activations,
         temporaries=rest - gradients - activations,
     )
@@ -226,6 +228,6 @@ def _count_shard_bytes(x: Any) -> int:
 
 
 def count_device_bytes(tree: PyTree) -> int:
-    """Bytes of a device's shards of some arrays or their shapes, without random keys."""
+    """Returns the per-device bytes of a tree of arrays or abstract arrays, without PRNG keys."""
     leaves = [x for x in jax.tree.leaves(tree) if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)]
     return sum(_count_shard_bytes(x) for x in leaves)

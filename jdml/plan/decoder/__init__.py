@@ -1,1 +1,1 @@
-"""The cost model of jdml's decoder, from formulas of its configuration. Begin with ``case``."""
+"""A closed-form cost model for jdml's built-in Transformer decoder. Start reading at ``case``."""

@@ -1,4 +1,8 @@
-"""The planned run of jdml's decoder, whose costs come from formulas of its configuration."""
+"""The planner's description of a training run of jdml's built-in Transformer decoder.
+
+``Case`` implements the ``PlannedRun`` interface for ``make_plan``. It predicts costs in closed form
+from the model's configuration, and can lower the real training step to verify them.
+"""
 
 import dataclasses
 import math
@@ -46,7 +50,7 @@ class Case(PlannedRun):
       algorithm: The distributed algorithm.
       schedule: The pipeline schedule if no layouts are given: one of
         ``jdml.plan.layout.SCHEDULES``.
-      pipeline_codec: The format between the stages of those pipelines that name none.
+      pipeline_codec: The compression between stages, for layouts that do not specify one.
     """
 
     config: TransformerConfig
@@ -72,8 +76,8 @@ class Case(PlannedRun):
     @property
     def summary(self) -> RunSummary:
         config = self.config
-        used = f"{config.num_active_params:,} for a token, " * (config.num_experts is not None)
-        settings = f"{used}{config.dtype}, remat {config.remat}"
+        active = f"{config.num_active_params:,} per token, " * (config.num_experts is not None)
+        settings = f"{active}{config.dtype}, remat {config.remat}"
         return RunSummary(config.num_params, (self.batch, self.seq), settings)
 
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
@@ -86,17 +90,17 @@ class Case(PlannedRun):
         return find_rejection_reason(layout, self.config, self.topology, self.batch, self.seq)
 
     def on_chip(self, layout: Layout) -> ChipStep:
-        """The input of the formulas for this mesh."""
+        """Returns the per-chip sizes that the cost formulas take, for this layout."""
         return ChipStep(self.config, self.topology, layout, self.batch, self.seq, self.algorithm)
 
     def estimate(self, layout: Layout) -> Prediction:
         return predict_step(self.on_chip(layout))
 
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "Case"]]:
-        recomputed = dataclasses.replace(self.config, remat="full")
-        yield "remat='full'", dataclasses.replace(self, config=recomputed)
-        parts = layout.samples * layout.micro_batches
-        if half := self.batch // parts // 2 * parts:
+        with_remat = dataclasses.replace(self.config, remat="full")
+        yield "remat='full'", dataclasses.replace(self, config=with_remat)
+        batch_multiple = layout.samples * layout.micro_batches
+        if half := self.batch // batch_multiple // 2 * batch_multiple:
             yield f"a batch of {half}", dataclasses.replace(self, batch=half)
         if half := self.seq // 2:
             yield f"sequences of {half} tokens", dataclasses.replace(self, seq=half)
@@ -108,11 +112,11 @@ class Case(PlannedRun):
         params = nnx.to_pure_dict(abstract)
         param_specs = nnx.to_pure_dict(specs(abstract, mesh, rules))
 
-        def whole(params: PyTree, batch: PyTree, key: jax.Array) -> Any:
+        def plain_loss(params: PyTree, batch: PyTree, key: jax.Array) -> Any:
             model = nnx.merge(graphdef, params)
             return training_loss(model, batch["inputs"], batch["targets"])
 
-        loss_fn: Any = whole
+        loss_fn: Any = plain_loss
         if layout.stage > 1:
             pipe = decoder_pipeline(nnx.merge(graphdef, abstract), layout, mesh)
             loss_fn, param_specs = pipe, pipe.specs(param_specs)
@@ -122,42 +126,43 @@ class Case(PlannedRun):
             loss_fn, chain, mesh, has_workers=True, specs=param_specs, rules=rules
         )
         state = init_state.abstract(params)
-        placed = NamedSharding(mesh, P(get_batch_axes(mesh), "seq" if layout.seq > 1 else None))
-        tokens = jax.ShapeDtypeStruct((self.batch, self.seq), jnp.int32, sharding=placed)
+        sharding = NamedSharding(mesh, P(get_batch_axes(mesh), "seq" if layout.seq > 1 else None))
+        tokens = jax.ShapeDtypeStruct((self.batch, self.seq), jnp.int32, sharding=sharding)
         return step.lower(state, {"inputs": tokens, "targets": tokens}), state
 
     def stored_activations(self, layout: Layout, text: str, state: Any) -> int:
-        """The arrays that the loop over the layers passes from the forward to the backward pass.
+        """Returns the bytes of residuals that the scan over layers carries in the HLO ``text``.
 
-        In a pipeline they are in the slots of the loop over ticks.
+        In a pipeline, the residuals are in the buffers of the schedule's loop instead.
         """
         params = [x for x in jax.tree.leaves(state.params) if x.ndim]
         sizes = {math.prod(x.sharding.shard_shape(x.shape)) for x in params}
-        lead: tuple[int, ...] = (self.config.num_layers,)
+        leading_dims: tuple[int, ...] = (self.config.num_layers,)
         if layout.stage > 1:
             ticks = get_pipeline_ticks(layout)
-            lead = (ticks.slots["kept"], layout.layers_of(self.config) // ticks.chunks)
-        return _count_loop_carry_bytes(text, lead, sizes)
+            leading_dims = (ticks.slots["kept"], layout.layers_of(self.config) // ticks.chunks)
+        return _count_loop_carry_bytes(text, leading_dims, sizes)
 
 
 def _with_codec(candidates: list[Layout], codec: PipelineCodec) -> list[Layout]:
-    if all(one.stage == 1 for one in candidates):
+    """Sets ``codec`` on every pipeline layout that has none."""
+    if all(layout.stage == 1 for layout in candidates):
         raise ValueError(
             f"--pipeline-codec {codec} has no effect, because none of the meshes has stages; name "
             "one that has, as in --mesh stage=2,fsdp=4,micro_batches=8, or leave it out"
         )
     return [
-        dataclasses.replace(one, pipeline_codec=codec)
-        if one.stage > 1 and one.pipeline_codec == "none"
-        else one
-        for one in candidates
+        dataclasses.replace(layout, pipeline_codec=codec)
+        if layout.stage > 1 and layout.pipeline_codec == "none"
+        else layout
+        for layout in candidates
     ]
 
 
 def _count_loop_carry_bytes(text: str, leading_dims: tuple[int, ...], param_sizes: set[int]) -> int:
-    """Bytes of arrays with these leading dims, except parameters, in the state of a loop.
+    """Returns the most bytes that a top-level HLO loop carries in arrays with ``leading_dims``.
 
-    Parameters are identified by their size, so activations of the same size as a parameter are
+    Parameters are excluded by their size, so activations of the same size as a parameter are
     missed.
     """
     entry = text[text.index("\nENTRY") :]
@@ -166,9 +171,9 @@ def _count_loop_carry_bytes(text: str, leading_dims: tuple[int, ...], param_size
         head, loop, _ = line.partition(" while(")
         if loop:
             total = 0
-            for dtype, dims, place in re.findall(r"(bf16|f32)\[([\d,]+)\](\{\S*\})?", head):
+            for dtype, dims, memory_layout in re.findall(r"(bf16|f32)\[([\d,]+)\](\{\S*\})?", head):
                 shape = [int(d) for d in dims.split(",")]
-                if "S(1)" in place:
+                if "S(1)" in memory_layout:
                     continue  # in scratch memory
                 if (
                     tuple(shape[: len(leading_dims)]) == leading_dims

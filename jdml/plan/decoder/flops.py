@@ -1,13 +1,15 @@
-"""Counts the floating point operations of matrix products, for one chip and one step.
+"""Counts the matmul FLOPs of the decoder, per chip and training step.
 
-The forward pass takes 2 operations for each token and weight (in a mixture, for the weights of the
-token's experts), and 4 for each attention score and element of a head dim. The backward pass takes
-twice as many. With plain attention, scores of all pairs of positions count, including masked ones.
-With blockwise attention only the blocks that are not fully masked count. Their scores cost 10 in
-the backward pass, because they are not stored, and 14 with the kernels of ``attention="auto"``. The
-backward pass also recomputes some products: with ``remat="full"`` a block except for its last
-product; with ``"dots"`` the scores of plain attention; and the logits, if the head is gathered in
-pieces. The gated delta rule is computed again with both.
+The forward pass takes 2 FLOPs per token and weight (with experts, only the token's experts count),
+and 4 per attention score and element of the head dim. The backward pass takes twice as many.
+
+Plain attention computes the scores of all pairs of positions, including masked ones. Blockwise
+attention skips fully masked blocks. It does not store its scores, so their backward pass costs 10
+FLOPs instead of 8, or 14 with the kernels of ``attention="auto"``.
+
+The backward pass also recomputes some matmuls. ``remat="full"`` recomputes each block except its
+last matmul, and ``"dots"`` recomputes the scores of plain attention. Both recompute the gated delta
+rule. The logits are recomputed if the head is gathered in chunks.
 """
 
 from dataclasses import dataclass
@@ -35,7 +37,7 @@ class ChipFlops:
 
     Attributes:
       forward: FLOPs of the layers in the forward pass.
-      backward: FLOPs of the layers in the backward pass, with recomputation.
+      backward: FLOPs of the layers in the backward pass, including rematerialization.
       head: FLOPs of the logits, for both passes; in a pipeline only on the last stage.
     """
 
@@ -50,33 +52,34 @@ class ChipFlops:
 
 
 def predict_flops(step: ChipStep) -> ChipFlops:
-    """FLOPs of one chip's matrix products in a step, without padding and elementwise operations."""
+    """Returns one chip's matmul FLOPs per step, excluding padding and elementwise operations."""
     config, layout, tokens, seq = step.config, step.layout, step.tokens, step.seq
-    products, last = _count_weight_flops(config, seq)
+    weight_flops, not_recomputed = _count_weight_flops(config, seq)
     if (
         count_kv_shards(config, layout.model) < layout.model
     ):  # every chip computes all keys and values
-        products += (
+        weight_flops += (
             (layout.model - 1) * 4 * config.embed_dim * mean_head_dim(config, times_kv_heads=True)
         )
-    ran = adapt_config(config, layout)
+    adapted = adapt_config(config, layout)
     pairs = count_attention_pairs(config, layout, seq) * step.batch / layout.samples
     scores = pairs * config.num_heads * mean_head_dim(config)
-    whole = ran.attention in AT_ONCE
-    forward = tokens * products + 4 * scores
-    again = {
-        "full": tokens * (products - last) + 4 * scores,
-        "dots": 4 * scores if whole else 0.0,
+    stores_scores = adapted.attention in AT_ONCE
+    forward = tokens * weight_flops + 4 * scores
+    remat_flops = {
+        "full": tokens * (weight_flops - not_recomputed) + 4 * scores,
+        "dots": 4 * scores if stores_scores else 0.0,
         "none": 0.0,
     }[config.recomputes]
     # Separate kernels for the gradients of queries and of keys both compute scores and their
     # gradient.
-    of_scores = 8 if whole else 14 if ran.attention == "auto" else 10
-    backward = 2 * tokens * products + of_scores * scores + again
-    rule = tokens * delta_layer_fraction(config) * delta_flops(config, seq)
-    forward += rule
-    backward += (2 if config.recomputes == "none" else 3) * rule
-    if width := config.parts.layer_embed_dim:  # each layer's part of their projection
+    flops_per_score = 8 if stores_scores else 14 if adapted.attention == "auto" else 10
+    backward = 2 * tokens * weight_flops + flops_per_score * scores + remat_flops
+    delta_rule = tokens * delta_layer_fraction(config) * delta_flops(config, seq)
+    forward += delta_rule
+    backward += (2 if config.recomputes == "none" else 3) * delta_rule
+    # Add each layer's portion of the projection to per-layer embeddings.
+    if width := config.parts.layer_embed_dim:
         forward += 2 * tokens * config.embed_dim * width
         backward += 4 * tokens * config.embed_dim * width
     head = (3 if step.num_pieces is None else 4) * 2 * step.head * tokens
@@ -86,59 +89,65 @@ def predict_flops(step: ChipStep) -> ChipFlops:
 
 
 def _count_weight_flops(config: TransformerConfig, seq: int) -> tuple[float, float]:
-    """FLOPs per token of a mean layer's weight products, and of those that are not repeated."""
-    whole = {
-        one.path: one.elements / config.num_layers
-        for one in get_weight_shards(config, Layout())
-        if one.stacked
+    """Returns an average layer's weight matmul FLOPs per token: ``(total, skipped by remat)``."""
+    sizes = {
+        shard.path: shard.elements / config.num_layers
+        for shard in get_weight_shards(config, Layout())
+        if shard.stacked
     }
-    plain = sum(size for path, size in whole.items() if path.endswith("kernel"))
+    dense = sum(size for path, size in sizes.items() if path.endswith("kernel"))
     # The gradients of a norm after the MLP and of the experts' weights need the outputs again.
-    last = (
+    not_recomputed = (
         0.0 if config.post_norms else 2 * config.embed_dim * mean_over_layers(config, dense_units)
     )
     if config.num_experts is None:
-        return 2 * plain, last
+        return 2 * dense, not_recomputed
 
-    def size_of(*names: str) -> float:
-        return sum(size for path, size in whole.items() if path.endswith(names))
+    def sum_sizes(*names: str) -> float:
+        return sum(size for path, size in sizes.items() if path.endswith(names))
 
-    kernels, met = size_of("mlp/gate", "mlp/up", "mlp/down"), expert_rows_per_token(config, seq)
-    return 2 * (plain + size_of("mlp/router") + met * kernels / config.num_experts), last
+    kernels = sum_sizes("mlp/gate", "mlp/up", "mlp/down")
+    active_experts = expert_rows_per_token(config, seq)
+    return 2 * (
+        dense + sum_sizes("mlp/router") + active_experts * kernels / config.num_experts
+    ), not_recomputed
 
 
 def expert_rows_per_token(config: TransformerConfig, seq: int) -> float:
-    """Rows of experts per token: the number of its experts, or the capacity if there is a limit."""
+    """Returns the expert evaluations per token, including padding up to any capacity limit."""
     if config.num_experts is None:
         return 0.0
     if config.capacity_factor is None:
         return config.experts_per_token
-    places = capacity_of(config.capacity_factor, config.experts_per_token, seq, config.num_experts)
-    return config.num_experts * places / seq
+    capacity = capacity_of(
+        config.capacity_factor, config.experts_per_token, seq, config.num_experts
+    )
+    return config.num_experts * capacity / seq
 
 
 def count_attention_pairs(config: TransformerConfig, layout: Layout, seq: int) -> float:
-    """Scores that the busiest chip computes for one sequence and head in the forward pass.
+    """Returns the number of scores that the busiest chip computes per sequence and head.
 
-    With ``ulysses``, whose chips have different heads, this is the mean over all heads.
+    Only the forward pass counts. With ``ulysses``, whose chips have different heads, this is the
+    mean over all heads.
     """
-    ran, parts = adapt_config(config, layout), layout.seq
-    length = seq // parts
-    if ran.attention in AT_ONCE or not ran.causal:
+    adapted, num_shards = adapt_config(config, layout), layout.seq
+    length = seq // num_shards
+    if adapted.attention in AT_ONCE or not adapted.causal:
         return length * seq
-    zigzag = ran.seq_order == "zigzag" and parts > 1
-    size = ran.attention_block
-    if ran.attention in DIVIDED:
+    zigzag = adapted.seq_order == "zigzag" and num_shards > 1
+    size = adapted.attention_block
+    if adapted.attention in DIVIDED:
         size = block_size(length // (2 if zigzag else 1), size)
 
-    def triangle(positions: int) -> int:
+    def count_causal_pairs(positions: int) -> int:
         return positions * (positions + size) // 2
 
-    if ran.attention == "ulysses":
-        return triangle(seq) / parts
+    if adapted.attention == "ulysses":
+        return count_causal_pairs(seq) / num_shards
     if not zigzag:
-        return triangle(length) + (parts - 1) * length**2
+        return count_causal_pairs(length) + (num_shards - 1) * length**2
     chunk = length // 2
-    if ran.attention == "ring":
-        return triangle(length) + 2 * (parts - 1) * chunk**2
-    return (2 * parts + 1) * chunk**2
+    if adapted.attention == "ring":
+        return count_causal_pairs(length) + 2 * (num_shards - 1) * chunk**2
+    return (2 * num_shards + 1) * chunk**2

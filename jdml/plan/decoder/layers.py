@@ -1,4 +1,9 @@
-"""The sizes of a model's layers, which may differ between its stacks."""
+"""Per-layer sizes of the decoder, for the planner's cost formulas.
+
+A model's layers may differ. ``config.stacks`` groups identical layers, each group with its own
+configuration, and the formulas use means over all layers. Some layers may replace attention with
+the gated delta rule, a form of linear attention. ``model`` is the tensor-parallel mesh axis.
+"""
 
 from collections.abc import Callable
 
@@ -7,12 +12,12 @@ from jdml.models.delta_rule import CHUNK
 
 
 def mean_over_layers(config: TransformerConfig, fn: Callable[[TransformerConfig], float]) -> float:
-    """The mean over all layers of a function of a configuration with equal layers."""
+    """Returns the mean of ``fn(layer's configuration)`` over all layers."""
     return sum(len(stack.layers) * fn(stack.config) for stack in config.stacks) / config.num_layers
 
 
 def mean_head_dim(config: TransformerConfig, times_kv_heads: bool = False) -> float:
-    """The mean of ``head_dim``, or of ``num_kv_heads · head_dim``; 0 in a layer without scores."""
+    """Returns the mean ``head_dim`` over all layers; layers without attention count as 0."""
     sizes = (
         len(stack.layers)
         * stack.config.head_dim
@@ -24,30 +29,34 @@ def mean_head_dim(config: TransformerConfig, times_kv_heads: bool = False) -> fl
 
 
 def dense_units(config: TransformerConfig) -> int:
-    """The hidden units that every token passes, in a configuration with equal layers."""
+    """Returns the number of MLP hidden units that every token uses, excluding routed experts.
+
+    All layers of ``config`` must be identical.
+    """
     if config.num_experts is None:
         return config.mlp_dim
     return config.parts.dense_mlp_dim or config.shared_experts * config.mlp_dim
 
 
 def delta_layer_fraction(config: TransformerConfig) -> float:
-    """The share of the layers that have the gated delta rule in place of attention."""
+    """Returns the fraction of layers that use the gated delta rule instead of attention."""
     return sum(config.has_delta) / config.num_layers
 
 
 def delta_flops(config: TransformerConfig, seq: int) -> int:
-    """FLOPs per token of the rule's products in the forward pass of such a layer."""
+    """Returns the forward matmul FLOPs per token of the delta rule in one layer."""
     if (delta := config.delta) is None:
         return 0
     chunk, keys, values = min(CHUNK, seq), delta.key_dim, delta.value_dim
-    # The spans of the decays, and two products for each doubling of the inverse after the first.
-    squares = 1 + 2 * max((chunk - 1).bit_length() - 1, 0)
-    head = 3 * keys * values + 2 * chunk * (keys + values) + squares * chunk**2
-    return 2 * delta.value_heads * head
+    # Count the chunk × chunk matmuls: one for the decays between positions, and two for each
+    # doubling step of the matrix inverse after the first.
+    square_matmuls = 1 + 2 * max((chunk - 1).bit_length() - 1, 0)
+    per_head = 3 * keys * values + 2 * chunk * (keys + values) + square_matmuls * chunk**2
+    return 2 * delta.value_heads * per_head
 
 
 def delta_bytes(config: TransformerConfig) -> int:
-    """Bytes per token of the rule's float32 arrays and their gradients, in such a layer."""
+    """Returns the bytes per token of one delta-rule layer's f32 arrays and their gradients."""
     if (delta := config.delta) is None:
         return 0
     keys, values = delta.key_dim, delta.value_dim
@@ -55,7 +64,7 @@ def delta_bytes(config: TransformerConfig) -> int:
 
 
 def tensor_parallel_sizes(config: TransformerConfig) -> dict[str, int]:
-    """The sizes in the blocks that the axis ``model`` must divide, by the names of their fields.
+    """Returns the layer sizes that must be divisible by the ``model`` axis, by field name.
 
     Key and value heads are not among them, because they can be replicated.
     """
@@ -68,11 +77,14 @@ def tensor_parallel_sizes(config: TransformerConfig) -> dict[str, int]:
 
 
 def count_kv_shards(config: TransformerConfig, model: int) -> int:
-    """The shards of key and value heads on an axis ``model``; 1 unless it divides all of them."""
-    of_global = config.global_heads or config
-    return 1 if config.num_kv_heads % model or of_global.num_kv_heads % model else model
+    """Returns the number of key/value head shards on a ``model`` axis of this size.
+
+    The heads are replicated (one shard) unless their number is divisible in every layer.
+    """
+    global_heads = config.global_heads or config
+    return 1 if config.num_kv_heads % model or global_heads.num_kv_heads % model else model
 
 
 def get_kv_rule_overrides(config: TransformerConfig, model: int) -> dict[str, None]:
-    """The changes to the rules of tensor parallelism for an axis ``model`` of this size."""
+    """Returns sharding rule overrides that replicate key/value heads if they are not divisible."""
     return {"kv_heads": None} if count_kv_shards(config, model) < model else {}

@@ -1,4 +1,8 @@
-"""Finds the layouts that divide the decoder, a batch and the chips, and says why others do not."""
+"""Enumerates the valid mesh layouts for the decoder, and explains why others are invalid.
+
+A layout is valid if its axis sizes multiply to the number of chips, and evenly divide the batch and
+the model dims that they shard. Each ``_find_*_conflict`` function returns a message or None.
+"""
 
 import math
 from collections.abc import Iterator
@@ -23,7 +27,7 @@ from jdml.plan.layout import (
 def find_rejection_reason(
     layout: Layout, config: TransformerConfig, topology: Topology, batch: int, seq: int
 ) -> str | None:
-    """The reason why a layout is not possible, or None.
+    """Returns the reason why a layout is not possible, or None.
 
     Args:
       layout: The mesh.
@@ -72,7 +76,7 @@ def _find_stage_conflict(layout: Layout, config: TransformerConfig) -> str | Non
         return None
     if config.num_layers < layout.stage * layout.chunks:
         return (
-            f"stage={layout.stage} with {layout.chunks} chunks each has more parts than "
+            f"stage={layout.stage} with {layout.chunks} chunks each has more segments than "
             f"num_layers={config.num_layers}; at most {max(config.num_layers // layout.chunks, 1)} "
             "stages are possible"
         )
@@ -91,8 +95,8 @@ def _find_sequence_conflict(layout: Layout, config: TransformerConfig, seq: int)
         return None
     try:
         check_divides(seq, layout.seq, config.seq_order)
-        length, parts = seq // layout.seq, 2 if config.seq_order == "zigzag" else 1
-        block_size(length // (parts if layout.seq > 1 else 1), config.attention_block)
+        length, chunks_per_shard = seq // layout.seq, 2 if config.seq_order == "zigzag" else 1
+        block_size(length // (chunks_per_shard if layout.seq > 1 else 1), config.attention_block)
     except ValueError as error:
         return f"seq={layout.seq}: {error}"
     heads = config.num_heads // layout.model
@@ -113,7 +117,7 @@ def _find_sequence_conflict(layout: Layout, config: TransformerConfig, seq: int)
 def layouts(
     config: TransformerConfig, topology: Topology, batch: int, seq: int, schedule: str = "1f1b"
 ) -> list[Layout]:
-    """All possible layouts; for pipelines with every possible number of micro-batches.
+    """Returns all valid layouts, with every valid number of micro-batches for pipelines.
 
     Pipelines whose stages do not divide the number of layers are left out.
 
@@ -128,37 +132,38 @@ def layouts(
       ValueError: no layout is possible; the message explains the nearest one.
     """
     reasons: dict[str, None] = {}
-    found = []
-    for one in _enumerate_layouts(config, topology.num_chips, batch, schedule):
-        reason = find_rejection_reason(one, config, topology, batch, seq)
+    valid = []
+    for layout in _enumerate_layouts(config, topology.num_chips, batch, schedule):
+        reason = find_rejection_reason(layout, config, topology, batch, seq)
         if reason is None:
-            found.append(one)
+            valid.append(layout)
         else:
             reasons[reason] = None
-    if not found:
-        # The more the model is sharded, the fewer parts the batch needs.
+    if not valid:
+        # The more the model is sharded, the fewer shards the batch needs.
         nearest = [r for r in reasons if "batch" in r] or list(reasons)
         sizes = tensor_parallel_sizes(config).values()
-        most = math.gcd(*sizes, config.vocab_size, topology.num_chips)
-        parts = topology.num_chips // most
+        max_model = math.gcd(*sizes, config.vocab_size, topology.num_chips)
+        shards = topology.num_chips // max_model
         raise ValueError(
             f"no mesh of {topology.num_chips} chips divides a batch of {batch}: {nearest[-1]}. The "
-            f"number of heads limits model to {most}, so without pipeline and context parallelism "
-            f"data × fsdp is at least {parts}; use a batch that is a multiple of {parts}"
+            f"number of heads limits model to {max_model}, so without pipeline and context "
+            f"parallelism data × fsdp is at least {shards}; use a batch that is a multiple of "
+            f"{shards}"
         )
-    return found
+    return valid
 
 
 def enumerate_axis_sizes(
     config: TransformerConfig, num_chips: int, schedule: str = "1f1b"
 ) -> Iterator[dict[str, Any]]:
-    """All sizes of the axes that multiply to the number of chips and do not exceed the model's."""
-    most = {
+    """Yields all axis sizes that multiply to ``num_chips`` and do not exceed the model's dims."""
+    max_sizes = {
         "model": math.gcd(*tensor_parallel_sizes(config).values()),
         "expert": config.num_experts or 1,
         "stage": config.num_layers // parse_schedule(schedule).chunks,
     }
-    return enumerate_factorizations(num_chips, list(reversed(AXES)), most)
+    return enumerate_factorizations(num_chips, list(reversed(AXES)), max_sizes)
 
 
 def _enumerate_layouts(
@@ -171,7 +176,7 @@ def _enumerate_layouts(
             continue
         if config.num_layers % (mesh.stage * mesh.chunks):
             continue
-        here = batch // mesh.samples
-        numbers = [m for m in range(mesh.stage, here + 1) if here % m == 0]
-        for number in numbers or [mesh.stage]:
-            yield Layout(**sizes, schedule=schedule, micro_batches=number)
+        local_batch = batch // mesh.samples
+        counts = [m for m in range(mesh.stage, local_batch + 1) if local_batch % m == 0]
+        for count in counts or [mesh.stage]:
+            yield Layout(**sizes, schedule=schedule, micro_batches=count)

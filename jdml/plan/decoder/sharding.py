@@ -1,4 +1,9 @@
-"""The decoder on a layout: its rules, stages and attention, and a chip's shard of each weight."""
+"""Shards jdml's decoder for a given mesh layout.
+
+This module derives the sharding rules, the pipeline and the attention variant from a ``Layout``,
+and computes each chip's shard of every weight for the cost formulas. A *stack* is a group of
+identical layers. A pipeline *segment* is a run of consecutive layers on one stage.
+"""
 
 import dataclasses
 import functools
@@ -29,22 +34,20 @@ from jdml.sharding.paths import leaves_with_paths
 def assign_stack_layers(
     config: TransformerConfig, num_stages: int, chunks: int
 ) -> dict[str, LayerAssignment]:
-    """By the name of a stack, the number of its layers in each part of a pipeline."""
-    whole = assign_layers(config.num_layers, num_stages, chunks)
-    return {stack.name: whole.among(stack.layers) for stack in config.stacks}
+    """Returns, for each stack name, the number of its layers in each pipeline segment."""
+    assignment = assign_layers(config.num_layers, num_stages, chunks)
+    return {stack.name: assignment.among(stack.layers) for stack in config.stacks}
 
 
 def has_equal_stages(config: TransformerConfig, layout: Layout) -> bool:
-    """Whether all parts of the pipeline have the same number of layers of each kind."""
+    """Checks whether all pipeline segments have the same number of layers of each kind."""
     if config.num_layers % (layout.stage * layout.chunks):
         return False
-    return all(
-        one.equal for one in assign_stack_layers(config, layout.stage, layout.chunks).values()
-    )
+    return all(x.equal for x in assign_stack_layers(config, layout.stage, layout.chunks).values())
 
 
 def adapt_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:
-    """The configuration of the model in a step with this layout.
+    """Returns the model configuration that actually runs on this layout.
 
     If ``seq`` shards the sequence and the configuration uses full attention, it is replaced by ring
     attention, in zig-zag order if causal. Tokens are not flattened if the rules shard them.
@@ -66,10 +69,10 @@ class WeightShard:
     Attributes:
       path: Path of the parameter: ``layers/mlp/gate/kernel``.
       elements: Number of elements that one chip stores, for all of its layers together; in a
-        pipeline including the room for layers that only other stages have.
+        pipeline including the padding for layers that only other stages have.
       axes: Mesh axes of size above 1 that shard the parameter.
       stacked: Whether the parameter has a leading dim for the layers; ``stage`` shards only these.
-      gathered_over: Those of ``axes`` over which it is gathered for its products.
+      gathered_over: The subset of ``axes`` over which the parameter is all-gathered before use.
     """
 
     path: str
@@ -80,17 +83,18 @@ class WeightShard:
 
 
 def weight_axes(config: TransformerConfig, layout: Layout) -> tuple[str, ...]:
-    """The axes over which weights are sharded and gathered, as by FSDP.
+    """Returns the axes over which weights are sharded and all-gathered, as in FSDP.
 
-    The axis of the experts divides the samples too, so it shards all weights that are not experts.
-    A pipeline would have to gather them for every micro-batch, and replicates them.
+    The ``expert`` axis also shards the batch, so it acts as an FSDP axis for all non-expert
+    weights. A pipeline would have to gather these for every micro-batch, so it replicates them
+    instead.
     """
     divides = config.embed_dim % (layout.fsdp * layout.expert) == 0
     return ("fsdp", "expert") if layout.expert > 1 and layout.stage == 1 and divides else ("fsdp",)
 
 
 def make_decoder_rules(config: TransformerConfig, layout: Layout) -> Rules:
-    """Rules for FSDP, tensor, context and expert parallelism, over the axes of the mesh."""
+    """Returns the sharding rules for FSDP, tensor, context and expert parallelism."""
     rules = presets.fsdp_tensor().replace(**get_kv_rule_overrides(config, layout.model))
     if layout.expert > 1:
         rules = presets.expert_parallel(rules).replace(embed=weight_axes(config, layout))
@@ -101,7 +105,7 @@ def make_decoder_rules(config: TransformerConfig, layout: Layout) -> Rules:
 
 
 def decoder_pipeline(model: Transformer, layout: Layout, mesh: Mesh) -> Pipeline:
-    """The pipeline of a decoder, or of its shapes, with the layout's schedule and codec."""
+    """Builds the pipeline of a possibly abstract decoder, with the layout's schedule and codec."""
     return pipeline(
         *pipeline_parts(model),
         mesh,
@@ -114,13 +118,13 @@ def decoder_pipeline(model: Transformer, layout: Layout, mesh: Mesh) -> Pipeline
 
 @functools.lru_cache(maxsize=8)
 def abstract_model(config: TransformerConfig) -> tuple[Any, Any]:
-    """``(graphdef, state)`` of the model, with shapes only."""
+    """Returns ``(graphdef, state)`` of the model, with shapes only."""
     with nnx.use_eager_sharding(False):
         return nnx.split(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
 
 
 def get_weight_shards(config: TransformerConfig, layout: Layout) -> tuple[WeightShard, ...]:
-    """The shards of all parameters, in the model's order."""
+    """Returns the shards of all parameters, in the model's order."""
     # Only these axes affect parameters, so that other layouts can share a cache entry.
     return _compute_weight_shards(
         config,
@@ -138,19 +142,21 @@ def _compute_weight_shards(
         tuple(sizes.values()), tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes)
     )
     _, state = abstract_model(config)
-    placed = specs(state, mesh, make_decoder_rules(config, layout))
-    found, divisions = [], assign_stack_layers(config, layout.stage, chunks)
-    leaves = zip(leaves_with_paths(nnx.to_pure_dict(state)), jax.tree.leaves(placed), strict=True)
+    param_specs = specs(state, mesh, make_decoder_rules(config, layout))
+    shards, assignments = [], assign_stack_layers(config, layout.stage, chunks)
+    leaves = zip(
+        leaves_with_paths(nnx.to_pure_dict(state)), jax.tree.leaves(param_specs), strict=True
+    )
     for (path, leaf), spec in leaves:
         stacked = path.startswith("layers")
         axes = tuple(a for entry in spec for a in entry_to_axes(entry) if sizes[a] > 1)
         axes += ("stage",) if stacked and layout.stage > 1 else ()
-        parts = math.prod(sizes[a] for a in axes)
+        num_shards = math.prod(sizes[a] for a in axes)
         size = math.prod(leaf.shape)
         if stacked:
-            division = divisions[path.split("/")[1] if len(divisions) > 1 else ""]
-            size = size // division.num_layers * division.size * len(division.layers)
+            assignment = assignments[path.split("/")[1] if len(assignments) > 1 else ""]
+            size = size // assignment.num_layers * assignment.size * len(assignment.layers)
         embed = next((entry_to_axes(entry) for entry in spec if "fsdp" in entry_to_axes(entry)), ())
         gathered_over = tuple(axis for axis in embed if axis in axes)
-        found.append(WeightShard(path, size // parts, axes, stacked, gathered_over))
-    return tuple(found)
+        shards.append(WeightShard(path, size // num_shards, axes, stacked, gathered_over))
+    return tuple(shards)

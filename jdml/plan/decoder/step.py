@@ -1,4 +1,8 @@
-"""A decoder's training step on one chip, with the sizes that all formulas share."""
+"""The per-chip sizes of a decoder's training step, shared by the planner's cost formulas.
+
+``ChipStep`` derives token and parameter counts from a model, a batch and a mesh layout. It also
+mirrors the model's choices of how to gather the embedding and the output head (the *tables*).
+"""
 
 import math
 from dataclasses import dataclass
@@ -17,11 +21,11 @@ from jdml.plan.layout import Layout
 
 @dataclass(frozen=True)
 class ChipStep:
-    """One chip's part of a step.
+    """The portion of a training step that runs on one chip.
 
     Attributes:
       config: The model.
-      topology: The chips; their torus determines the collective for gradients, and so their form.
+      topology: The chips; their torus determines whether gradients are reduce-scattered.
       layout: The mesh.
       batch: Samples per step, on all chips together.
       seq: Tokens per sample.
@@ -42,64 +46,66 @@ class ChipStep:
 
     @property
     def tokens(self) -> int:
-        """The chip's tokens, of all micro-batches."""
+        """The number of tokens on the chip, summed over all micro-batches."""
         return self.batch // self.layout.samples * (self.seq // self.layout.seq)
 
     @property
     def micro_tokens(self) -> int:
-        """The chip's tokens of one micro-batch."""
+        """The number of tokens on the chip per micro-batch."""
         return self.tokens // self.layout.micro_batches
 
     @property
     def layers(self) -> int:
+        """The number of layers that the chip runs."""
         return self.layout.layers_of(self.config)
 
     @cached_property
     def shares(self) -> tuple[WeightShard, ...]:
+        """The chip's shard of each parameter."""
         return get_weight_shards(self.config, self.layout)
 
     @property
     def held(self) -> int:
         """The number of parameters that the chip stores."""
-        return sum(one.elements for one in self.shares)
+        return sum(shard.elements for shard in self.shares)
 
     @property
     def stacked(self) -> int:
-        """Those of ``held`` that belong to the layers."""
-        return sum(one.elements for one in self.shares if one.stacked)
+        """The number of the chip's parameters that belong to the layers."""
+        return sum(shard.elements for shard in self.shares if shard.stacked)
 
     @property
     def gathered(self) -> int:
-        """The elements of all of the chip's layers after they were gathered."""
+        """The number of parameters of the chip's layers after FSDP's all-gathers."""
         return sum(x.elements * self.parts(x.gathered_over) for x in self.shares if x.stacked)
 
     def parts(self, axes: tuple[str, ...]) -> int:
-        """The number of chips on these axes."""
+        """Returns the product of the sizes of these mesh axes."""
         return math.prod(getattr(self.layout, axis) for axis in axes)
 
     @cached_property
     def table_axes(self) -> tuple[str, ...]:
-        """The axes longer than 1 over which embedding and head are gathered."""
+        """The axes of size above 1 over which embedding and head are gathered."""
         return tuple(a for a in weight_axes(self.config, self.layout) if self.parts((a,)) > 1)
 
     @property
     def replicating_axes(self) -> tuple[str, ...]:
-        """The other axes that shard the tokens of a worker."""
-        longer = (axis for axis in ("expert", "seq") if self.parts((axis,)) > 1)
-        return tuple(axis for axis in longer if axis not in self.table_axes)
+        """The axes that shard a worker's tokens, but replicate the embedding and the head."""
+        active = (axis for axis in ("expert", "seq") if self.parts((axis,)) > 1)
+        return tuple(axis for axis in active if axis not in self.table_axes)
 
     def returns_scattered(self, axes: tuple[str, ...]) -> bool:
-        """Whether gradients are reduce-scattered over the axes, and not all-reduced and sliced."""
+        """Checks whether gradients are reduce-scattered, rather than all-reduced and sliced."""
         return self.topology.chip.dims != 2 or self.parts(axes) <= max(self.topology.shape)
 
     @property
     def vocab_parts(self) -> int:
-        """The shards of the vocabulary, which a pipeline does not divide."""
+        """The number of vocabulary shards. A pipeline does not shard the vocabulary."""
         return 1 if self.layout.stage > 1 else self.layout.model
 
     @property
     def head(self) -> int:
-        """The elements of the chip's head after it was gathered."""
+        """The number of elements of the chip's output head after the all-gather."""
         return self.config.embed_dim * self.config.vocab_size // self.vocab_parts
 
     @property
@@ -109,7 +115,7 @@ class ChipStep:
 
     @property
     def _holds_all_logits(self) -> bool:
-        """Whether a sharded head is gathered at once, because a GPU has room for it."""
+        """Whether a sharded head is gathered at once, because a GPU has enough memory."""
         chip, config = CHIPS.get(self.topology.chip.name), self.config
         if chip is None or not (self.topology.is_gpu and self.exchanges_rows):
             return False
@@ -120,25 +126,25 @@ class ChipStep:
 
     @property
     def num_pieces(self) -> int | None:
-        """Number of pieces in which the head is gathered; None if it is gathered at once."""
+        """Number of chunks in which the head is gathered; None if it is gathered at once."""
         config = self.config
         if self.exchanges_rows and is_cut(self.seq, config.vocab_size):
-            pieces = math.ceil(config.embed_dim * config.vocab_size / config.num_layer_params)
-            return None if self._holds_all_logits else pieces
+            chunks = math.ceil(config.embed_dim * config.vocab_size / config.num_layer_params)
+            return None if self._holds_all_logits else chunks
         return None
 
     @property
     def loss_chunks(self) -> tuple[int, int]:
-        """The number of chunks of a micro-batch's loss, and the logits of one."""
-        vocab, parts = self.config.vocab_size, self.vocab_parts * (self.num_pieces or 1)
-        logits = -(-self.micro_tokens * vocab // parts)
+        """The pair ``(chunks of a micro-batch's loss, logits per chunk)``."""
+        vocab, vocab_splits = self.config.vocab_size, self.vocab_parts * (self.num_pieces or 1)
+        logits = -(-self.micro_tokens * vocab // vocab_splits)
         if self._holds_all_logits:
             return 1, logits
-        on_gpu = logits if self.topology.is_gpu else None
-        number = num_chunks(self.seq, vocab, on_gpu, self.layout.seq)
-        return number, logits // number
+        gpu_logits = logits if self.topology.is_gpu else None
+        count = num_chunks(self.seq, vocab, gpu_logits, self.layout.seq)
+        return count, logits // count
 
     @property
     def head_gradient_width(self) -> int:
-        """Bytes of an element in the results of the head's backward products."""
+        """Bytes of an element in the results of the head's backward matmuls."""
         return self.width if self.topology.is_gpu and self.num_pieces is None else 4

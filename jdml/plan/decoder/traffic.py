@@ -1,19 +1,20 @@
-"""Predicts the collectives of a step, and the bytes that each chip sends in them.
+"""Predicts the collectives of a decoder's training step, and the bytes that each chip sends.
 
 The formulas describe the result of the partitioner for ``Case.lower``. They were derived from
 compiled programs, and ``tests/plan`` compares them. With b samples of s tokens on a chip and a
 compute dtype of w bytes:
 
 - Weights sharded over ``fsdp`` are gathered once for the forward and once for the backward pass.
-  Those of attention are gathered twice for the backward pass, which needs them in two layouts. The
+  Attention weights are gathered twice for the backward pass, which needs them in two layouts. The
   same holds over ``expert``, for all weights but the experts (``weight_axes``).
-- Of a large embedding only the required rows are sent (``jdml.models.lookup``). A large head is
-  gathered in pieces, in both passes (``jdml.models.head``). Other tables are gathered once.
+- For a large embedding, only the required rows are sent (``jdml.models.lookup``). A large head is
+  gathered in chunks, in both passes (``jdml.models.head``). Smaller embeddings and heads (*tables*)
+  are gathered once.
 - Gradients are reduce-scattered. If ``fsdp`` covers more than one dim of a two-dimensional torus,
   they are all-reduced and each chip keeps its shard, which sends twice the bytes. On up to
-  ``LARGEST_RING`` chips the gradients of a layer instead go around a ring that overlaps with the
-  product, with two additional turns. If ``model`` also shards a layer, its reduce-scatter goes
-  around a ring, with one additional turn. On several slices with more chips than that, the last
+  ``MAX_RING_CHIPS`` chips the gradients of a layer instead go around a ring that overlaps with the
+  matmul, with two additional hops. If ``model`` also shards a layer, its reduce-scatter goes
+  around a ring, with one additional hop. On several slices with more chips than that, the last
   kernels of attention and MLP are all-reduced.
 - With ``model`` a layer sums ``b s embed w`` bytes twice in the forward and twice in the backward
   pass, and once more if the block is recomputed. The embedding does so once. The head sums the
@@ -42,145 +43,150 @@ from jdml.plan.exchange import Transfer, all_gather_bytes, all_reduce_bytes
 MAX_RING_CHIPS = 16
 """Maximum number of chips for which a ring replaces the all-reduce of a layer's gradients."""
 OUTPUT_KERNELS = ("attention/out/kernel", "mlp/down/kernel")
-"""Kernels whose gradients are combined in a program for several slices, and so not scattered."""
+"""Kernels whose gradients a multislice program combines, and therefore does not reduce-scatter."""
 MAX_REDUCE_SCATTER_BYTES = 64 * 2**20
-"""Size of a piece's gradient up to which TPU's compiler keeps a reduce-scatter. It did so for 37 MB
-(v5e, v5p), and not for 175 MB and more."""
+"""The largest gradient of a head chunk for which the TPU compiler keeps a reduce-scatter.
+
+It kept one for 37 MB (v5e, v5p), but not for 175 MB or more.
+"""
 
 
 def predict_traffic(step: ChipStep) -> tuple[Transfer, ...]:
-    """The relevant exchanges of a step, for one chip."""
-    gathers = dict.fromkeys(share.gathered_over for share in step.shares if share.gathered_over)
+    """Returns the significant collectives of a step, for one chip."""
+    gather_axes = dict.fromkeys(shard.gathered_over for shard in step.shares if shard.gathered_over)
     transfers = [
-        *(transfer for axes in gathers for transfer in _predict_weight_traffic(step, axes)),
+        *(transfer for axes in gather_axes for transfer in _predict_weight_traffic(step, axes)),
         *_predict_table_traffic(step),
         *_predict_tensor_parallel_traffic(step),
         *predict_pipeline_traffic(step),
         *predict_sequence_traffic(step),
         *predict_expert_traffic(step),
     ]
-    algorithm, sizes = (
-        step.algorithm,
-        [_count_exchanged_elements(share, step) for share in step.shares],
-    )
+    algorithm = step.algorithm
+    sizes = [_count_exchanged_elements(shard, step) for shard in step.shares]
     sent = algorithm.sent_bytes(step.layout.data, sizes)
     transfers.append(Transfer(algorithm.name, "data", sent, False, 1 / algorithm.every))
-    return tuple(one for one in transfers if one.sent_bytes > 0)
+    return tuple(x for x in transfers if x.sent_bytes > 0)
 
 
 def _predict_weight_traffic(step: ChipStep, axes: tuple[str, ...]) -> list[Transfer]:
-    """Exchanges of the weights that are gathered over these axes, and of their gradients."""
-    size, width, topology = step.parts(axes), step.width, step.topology
+    """Predicts the all-gathers of weights over ``axes``, and the reductions of their gradients."""
+    size, itemsize, topology = step.parts(axes), step.width, step.topology
     scatters = step.returns_scattered(axes)
-    gathered = returned = once = 0.0
-    for share in step.shares:
-        if share.gathered_over != axes or share.path.endswith("scale"):
+    layer_bytes = gradient_bytes = table_bytes = 0.0
+    for shard in step.shares:
+        if shard.gathered_over != axes or shard.path.endswith("scale"):
             continue
-        if _avoids_full_gather(share, step):
-            continue  # see ``_tables``
-        payload = width * share.elements
-        if share.stacked:
-            gathered += all_gather_bytes(size, payload) * _num_gathers(share, step)
+        if _avoids_full_gather(shard, step):
+            continue  # _predict_table_traffic counts this weight.
+        payload = itemsize * shard.elements
+        if shard.stacked:
+            layer_bytes += all_gather_bytes(size, payload) * _num_gathers(shard, step)
         else:
-            once += all_gather_bytes(size, payload)
+            table_bytes += all_gather_bytes(size, payload)
             if step.replicating_axes:
-                continue  # its gradient is summed over all these axes, see ``_tables``
-        wide = step.head_gradient_width if share.path.startswith("head") else width
-        scattered = scatters or (share.stacked and size <= MAX_RING_CHIPS)
+                continue  # _predict_table_traffic counts the sum of its gradient.
+        grad_itemsize = step.head_gradient_width if shard.path.startswith("head") else itemsize
+        scattered = scatters or (shard.stacked and size <= MAX_RING_CHIPS)
         if (
             topology.num_slices > 1
             and size > MAX_RING_CHIPS
-            and share.path.endswith(OUTPUT_KERNELS)
+            and shard.path.endswith(OUTPUT_KERNELS)
         ):
             scattered = False
-        sent = all_reduce_bytes(size, wide * share.elements * size) * (0.5 if scattered else 1)
-        if topology.is_tpu and share.stacked and scattered and size > 2:
-            # A ring that overlaps with the product has one additional turn; a ring around one of
-            # two dims has two.
-            turns = 0 if scatters and "model" not in share.axes else 1 if scatters else 2
-            sent *= (size - 1 + turns) / (size - 1)
-        returned += sent
-    over, runs = "+".join(axes), step.layout.micro_batches
+        sent = all_reduce_bytes(size, grad_itemsize * shard.elements * size) * (
+            0.5 if scattered else 1
+        )
+        if topology.is_tpu and shard.stacked and scattered and size > 2:
+            # A ring that overlaps with the matmul takes one extra hop. A ring around one of two
+            # torus dims takes two.
+            extra_hops = 0 if scatters and "model" not in shard.axes else 1 if scatters else 2
+            sent *= (size - 1 + extra_hops) / (size - 1)
+        gradient_bytes += sent
+    axis, runs = "+".join(axes), step.layout.micro_batches
     return [
-        Transfer("weights of the layers", over, runs * gathered, True, 2 * runs * step.layers),
-        Transfer("embedding and head", over, runs * once, False, 2 * runs),
-        Transfer("gradients", over, runs * returned, True, runs * step.layers),
+        Transfer("weights of the layers", axis, runs * layer_bytes, True, 2 * runs * step.layers),
+        Transfer("embedding and head", axis, runs * table_bytes, False, 2 * runs),
+        Transfer("gradients", axis, runs * gradient_bytes, True, runs * step.layers),
     ]
 
 
 def _predict_table_traffic(step: ChipStep) -> list[Transfer]:
-    """Exchanges for pieces of the head and rows of the embedding, and sums of their gradients.
+    """Predicts the traffic for head chunks, embedding rows, and the sums of their gradients.
 
-    Sums are needed if axes shard the tokens but not the tables. They cover each chip's shard of a
-    table that travels in parts, and otherwise the whole table.
+    The sums are needed if an axis shards the tokens but not the tables. They cover the full table
+    if it is gathered at once, and otherwise only the chip's shard.
     """
     config, layout, transfers = step.config, step.layout, []
-    over, size = "+".join(step.table_axes), step.parts(step.table_axes)
-    if pieces := step.num_pieces:
+    axis, size = "+".join(step.table_axes), step.parts(step.table_axes)
+    if chunks := step.num_pieces:
         head, runs = config.embed_dim * config.vocab_size / layout.model, layout.micro_batches
-        # A single piece is gathered only once. TPUs all-reduce the gradient of a large one.
-        times = 2 if step.topology.is_tpu and 4 * head / pieces > MAX_REDUCE_SCATTER_BYTES else 1
-        sent = runs * all_gather_bytes(
-            size, (min(pieces, 2) * step.width + 4 * times) * head / size
+        # A single chunk is gathered only once. TPUs all-reduce the gradient of a large one.
+        reduce_factor = (
+            2 if step.topology.is_tpu and 4 * head / chunks > MAX_REDUCE_SCATTER_BYTES else 1
         )
-        transfers.append(Transfer("head, a piece at a time", over, sent, False, 3 * pieces * runs))
+        sent = runs * all_gather_bytes(
+            size, (min(chunks, 2) * step.width + 4 * reduce_factor) * head / size
+        )
+        transfers.append(Transfer("head, a piece at a time", axis, sent, False, 3 * chunks * runs))
     if step.exchanges_rows:  # token ids and rows forward, and gradients backward
         sent = all_gather_bytes(size, step.tokens * (4 + 2 * config.embed_dim * step.width / size))
-        transfers.append(Transfer("rows of the embedding", over, sent, False, 3))
-    others = step.replicating_axes
-    if not others or layout.stage > 1:
+        transfers.append(Transfer("rows of the embedding", axis, sent, False, 3))
+    replicating = step.replicating_axes
+    if not replicating or layout.stage > 1:
         return transfers
-    axes = (*step.table_axes, *others)
-    sums = dict.fromkeys((others, axes), 0.0)
-    for share in (one for one in step.shares if not one.stacked):
-        if _avoids_full_gather(share, step):
-            sums[others] += all_reduce_bytes(step.parts(others), 4 * share.elements)
+    axes = (*step.table_axes, *replicating)
+    sums = dict.fromkeys((replicating, axes), 0.0)
+    for shard in (s for s in step.shares if not s.stacked):
+        if _avoids_full_gather(shard, step):
+            sums[replicating] += all_reduce_bytes(step.parts(replicating), 4 * shard.elements)
             continue
-        wide = step.head_gradient_width if share.path.startswith("head") else step.width
-        whole = share.elements * step.parts(share.gathered_over)
-        sums[axes] += all_reduce_bytes(step.parts(axes), wide * whole)
-    what = "gradients of embedding and head"
-    return transfers + [Transfer(what, "+".join(x), sent, False, 2) for x, sent in sums.items()]
+        grad_itemsize = step.head_gradient_width if shard.path.startswith("head") else step.width
+        full_elements = shard.elements * step.parts(shard.gathered_over)
+        sums[axes] += all_reduce_bytes(step.parts(axes), grad_itemsize * full_elements)
+    label = "gradients of embedding and head"
+    return transfers + [Transfer(label, "+".join(x), sent, False, 2) for x, sent in sums.items()]
 
 
 def _avoids_full_gather(shard: WeightShard, step: ChipStep) -> bool:
-    """Whether this is the head, and sent in pieces; or the embedding, and sent by rows."""
+    """Checks whether this is a head that is sent in chunks, or an embedding sent by rows."""
     if shard.path.startswith("head"):
         return bool(step.num_pieces)
     return shard.path.startswith("embed") and step.exchanges_rows
 
 
 def _count_exchanged_elements(shard: WeightShard, step: ChipStep) -> int:
-    """Number of f32 elements with the size of what the workers exchange for a parameter."""
+    """Returns the size of a parameter's data-parallel exchange, in units of f32 elements."""
     exact = step.algorithm.codec is None and not step.algorithm.averages
-    is_whole = not step.table_axes and step.layout.stage == 1
-    if step.topology.is_tpu and exact and is_whole and shard.path.startswith("embed"):
+    is_replicated = not step.table_axes and step.layout.stage == 1
+    if step.topology.is_tpu and exact and is_replicated and shard.path.startswith("embed"):
         # The gradient is summed in the compute dtype and only then converted to f32.
         return shard.elements * step.width // 4
     return shard.elements
 
 
 def _num_gathers(shard: WeightShard, step: ChipStep) -> int:
-    # If the sequence is sharded, tokens are not flattened, and the last product needs one gather
-    # less.
-    spared = step.layout.seq > 1 and "attention/out" in shard.path
-    return 3 if step.topology.is_tpu and "attention" in shard.path and not spared else 2
+    # If the sequence is sharded, tokens are not flattened, and the output projection needs one
+    # gather fewer.
+    saves_gather = step.layout.seq > 1 and "attention/out" in shard.path
+    return 3 if step.topology.is_tpu and "attention" in shard.path and not saves_gather else 2
 
 
 def _predict_tensor_parallel_traffic(step: ChipStep) -> list[Transfer]:
+    """Predicts the all-reduces of activations and their gradients over ``model``."""
     config, size, tokens = step.config, step.layout.model, step.tokens
     stream = tokens * config.embed_dim
     num_sums = (5 if config.recomputes == "full" else 4) * config.num_layers + 1
-    of_layers = num_sums * all_reduce_bytes(size, step.width * stream)
-    replicated = (
+    layer_bytes = num_sums * all_reduce_bytes(size, step.width * stream)
+    replicated_kv_width = (
         mean_head_dim(config, times_kv_heads=True) if count_kv_shards(config, size) < size else 0
     )
-    of_keys = config.num_layers * all_reduce_bytes(size, 2 * 4 * tokens * replicated)
-    # For each position the largest logit, the sum of exponentials, and the target's logit.
-    of_loss = all_reduce_bytes(size, step.head_gradient_width * stream + 4 * tokens * 3)
+    kv_bytes = config.num_layers * all_reduce_bytes(size, 2 * 4 * tokens * replicated_kv_width)
+    # The loss reduces three values per token: max logit, sum of exponentials, and target logit.
+    loss_bytes = all_reduce_bytes(size, step.head_gradient_width * stream + 4 * tokens * 3)
     chunks, _ = step.loss_chunks
     return [
-        Transfer("sums over heads and hidden units", "model", of_layers, False, num_sums),
-        Transfer("gradients of keys and values", "model", of_keys, False, 2 * config.num_layers),
-        Transfer("loss", "model", of_loss, False, chunks + 2 if step.num_pieces else 3 * chunks),
+        Transfer("sums over heads and hidden units", "model", layer_bytes, False, num_sums),
+        Transfer("gradients of keys and values", "model", kv_bytes, False, 2 * config.num_layers),
+        Transfer("loss", "model", loss_bytes, False, chunks + 2 if step.num_pieces else 3 * chunks),
     ]

@@ -1,1 +1,1 @@
-"""Shows the result of ``make_plan``: as tables, as JSON and as a picture."""
+"""Shows the result of ``make_plan``: as tables, as JSON and as a plot."""

@@ -1,4 +1,4 @@
-"""Draws a plan: the parts of a step's time, and of a chip's memory."""
+"""Plots a plan as stacked bars: the breakdown of step time and per-chip memory for each mesh."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +19,7 @@ _COLORS = ("#4477aa", "#66ccee", "#228833", "#ccbb44", "#ee6677", "#aa3377")
 
 
 def draw(plan: Plan, file: str | Path) -> "Figure":
-    """Draws the best meshes: above the predicted time of a step, below its memory.
+    """Plots the best meshes, with the predicted step time on top and the memory below.
 
     Compiled meshes have a second bar with the compiler's figures. The line is the memory that a
     program may use.
@@ -63,7 +63,7 @@ def _label(layout: Layout) -> str:
 
 
 def _plot_times(panel: "Axes", best: tuple[Prediction, ...]) -> None:
-    parts: dict[str, list[float]] = {
+    components: dict[str, list[float]] = {
         "matmuls": [p.compute_seconds for p in best],
         "waiting for memory": [max(p.memory_seconds - p.compute_seconds, 0.0) for p in best],
         "waiting for overlapped exchanges": [
@@ -73,25 +73,27 @@ def _plot_times(panel: "Axes", best: tuple[Prediction, ...]) -> None:
         "pipeline bubble": [p.bubble_seconds for p in best],
         "exchanges between slices": [p.slow_seconds for p in best],
     }
-    _plot_stacked_bars(panel, parts, range(len(best)), 0.7, 1e3)
+    _plot_stacked_bars(panel, components, range(len(best)), 0.7, 1e3)
     panel.set_xlabel("predicted time of a step, lower bound (ms)")
 
 
 def _plot_memory(panel: "Axes", plan: Plan, best: tuple[Prediction, ...]) -> None:
     compiled = {k: v for k, v in plan.compiled.items() if isinstance(v, Compiled)}
-    where: list[float] = []
+    positions: list[float] = []
     memories: list[Any] = []
-    for place, one in enumerate(best):
-        twice = one.layout in compiled
-        where.append(place - 0.19 if twice else place)
-        memories.append(one.memory)
-        if twice:
-            where.append(place + 0.19)
-            memories.append(compiled[one.layout].memory)
-            end = (memories[-1].total / 1e9, place + 0.19)
+    for index, prediction in enumerate(best):
+        was_compiled = prediction.layout in compiled
+        positions.append(index - 0.19 if was_compiled else index)
+        memories.append(prediction.memory)
+        if was_compiled:
+            positions.append(index + 0.19)
+            memories.append(compiled[prediction.layout].memory)
+            end = (memories[-1].total / 1e9, index + 0.19)
             panel.annotate(" compiled", end, fontsize=FONT - 2, va="center")
-    parts = {name: [getattr(memory, name) for memory in memories] for name in MEMORY_CATEGORIES}
-    _plot_stacked_bars(panel, parts, where, 0.36 if compiled else 0.7, 1e-9)
+    components = {
+        name: [getattr(memory, name) for memory in memories] for name in MEMORY_CATEGORIES
+    }
+    _plot_stacked_bars(panel, components, positions, 0.36 if compiled else 0.7, 1e-9)
     panel.axvline(best[0].capacity / 1e9, color="black", linewidth=1, linestyle="--")
     panel.set_xlabel("GB per chip; dashed line: available memory")
 
@@ -99,11 +101,11 @@ def _plot_memory(panel: "Axes", plan: Plan, best: tuple[Prediction, ...]) -> Non
 def _plot_stacked_bars(
     panel: "Axes", parts: dict[str, list[Any]], where: Any, height: float, scale: float
 ) -> None:
-    """Draws the parts side by side; the legend names those that are wide enough to be seen."""
+    """Draws stacked bars at the heights ``where``; invisibly thin parts get no legend entry."""
     starts = [0.0] * len(where)
     longest = max(map(sum, zip(*parts.values(), strict=True)))
-    for (name, sizes), colour in zip(parts.items(), _COLORS, strict=False):
+    for (name, sizes), color in zip(parts.items(), _COLORS, strict=False):
         lengths = [scale * size for size in sizes]
         label = name if max(sizes) > longest / 500 else None
-        panel.barh(list(where), lengths, height, left=starts, color=colour, label=label)
+        panel.barh(list(where), lengths, height, left=starts, color=color, label=label)
         starts = [a + b for a, b in zip(starts, lengths, strict=True)]

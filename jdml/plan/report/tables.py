@@ -1,4 +1,8 @@
-"""A plan as printed tables and as JSON."""
+"""Formats the result of ``make_plan`` as printed tables and as JSON.
+
+The report ranks the meshes by predicted step time. For meshes that were compiled, it also compares
+the predicted memory and traffic with the compiler's figures.
+"""
 
 from typing import Any
 
@@ -31,9 +35,9 @@ def show(plan: Plan, console: Console | None = None) -> None:
         markup=False,
     )
     console.print(_make_ranking_table(plan))
-    left = len(plan.ranked) - _MAX_ROWS
-    if left > 0:
-        console.print(f"… and {left} more that fit the mesh sizes.")
+    num_omitted = len(plan.ranked) - _MAX_ROWS
+    if num_omitted > 0:
+        console.print(f"… and {num_omitted} more that fit the mesh sizes.")
     if plan.note:
         console.print(plan.note, markup=False, soft_wrap=True)
     for layout, compiled in plan.compiled.items():
@@ -47,14 +51,14 @@ def show(plan: Plan, console: Console | None = None) -> None:
 
 
 def describe_compile_result(layout: Layout, result: CompileResult) -> str:
-    """How the compilation of a mesh ended."""
+    """Returns a line with a mesh's compilation time, or the reason why it failed."""
     if isinstance(result, Compiled):
         return f"{layout}: compiled in {result.seconds:.0f} s"
     return f"{layout}: {'does not fit. ' * isinstance(result, DoesNotFit)}{result}"
 
 
 def wide_console() -> Console:
-    """The terminal; for a file or a pipe, which has no width, one that is wide enough."""
+    """Returns a console that is wide enough for the tables if the output is a file or a pipe."""
     console = PortableConsole(highlight=False)
     if not console.is_terminal:
         console.width = 140
@@ -63,12 +67,10 @@ def wide_console() -> Console:
 
 def _make_ranking_table(plan: Plan) -> Table:
     best = plan.ranked[:_MAX_ROWS]
-    pipelined = ", ".join(sorted({one.layout.schedule for one in best if one.layout.stage > 1}))
+    pipelined = ", ".join(sorted({p.layout.schedule for p in best if p.layout.stage > 1}))
     title = "Meshes by predicted time of a step (lower bounds, ms)"
     table = Table(title=f"{title}; pipelines {pipelined}" if pipelined else title)
-    rows = [
-        _make_ranking_row(one, bool(pipelined), any(x.recomputed for x in best)) for one in best
-    ]
+    rows = [_make_ranking_row(p, bool(pipelined), any(x.recomputed for x in best)) for p in best]
     for name in rows[0]:
         is_text = name in ("mesh", "fits", "bound by")
         table.add_column(name, justify="left" if is_text else "right", no_wrap=name == "mesh")
@@ -88,7 +90,7 @@ def _make_ranking_row(prediction: Prediction, pipelined: bool, recomputes: bool)
             name: f"{1e3 * seconds:.1f}"
             for name, seconds in _get_time_breakdown(prediction).items()
         },
-        "GB a chip": f"{prediction.memory.total / 1e9:.2f}",
+        "GB/chip": f"{prediction.memory.total / 1e9:.2f}",
         "fits": "yes" if prediction.fits else "no",
         "bound by": prediction.bound,
     }
@@ -141,25 +143,25 @@ def _make_traffic_table(predicted: Prediction, compiled: Compiled) -> Table:
         )
     table.add_section()
     for axis, total in compiled_bytes_by_axis(compiled).items():
-        ours = expected.get(axis, 0.0)
-        table.add_row(axis, "all", "", "", "", f"{total / 1e6:,.1f}", f"{ours / 1e6:,.1f}")
+        estimate = expected.get(axis, 0.0)
+        table.add_row(axis, "all", "", "", "", f"{total / 1e6:,.1f}", f"{estimate / 1e6:,.1f}")
     return table
 
 
 def predicted_bytes_by_axis(predicted: Prediction) -> dict[str, float]:
-    """Predicted bytes along each axis, for comparison with the text of a compiled program.
+    """Returns the predicted bytes along each axis, for comparison with a compiled program.
 
-    These are the bytes that a chip sends per step, except for rows of experts, for which the text
-    contains the reserved space.
+    These are the bytes that a chip sends per step. Expert routing is counted with its padded buffer
+    sizes, because the compiled program shows only those.
     """
     total: dict[str, float] = {}
-    for one in predicted.exchanges:
-        total[one.axis] = total.get(one.axis, 0.0) + one.room * one.sent_bytes
+    for transfer in predicted.exchanges:
+        total[transfer.axis] = total.get(transfer.axis, 0.0) + transfer.room * transfer.sent_bytes
     return total
 
 
 def compiled_bytes_by_axis(compiled: Compiled) -> dict[str, int]:
-    """Bytes along each axis in a compiled program, for a step in which everything is exchanged.
+    """Returns a compiled program's bytes along each axis, for a step that runs all exchanges.
 
     Exchanges over several axes at once are listed as ``"data+fsdp"``.
     """
@@ -171,25 +173,31 @@ def compiled_bytes_by_axis(compiled: Compiled) -> dict[str, int]:
 
 
 def compiled_traffic(compiled: Compiled) -> list[dict[str, Any]]:
-    """Collectives grouped by axes, kind, dtype and network, with the largest; most bytes first."""
+    """Sums the collectives by axes, kind, dtype and network, in descending order of bytes."""
     rows: dict[tuple[Any, ...], dict[str, Any]] = {}
-    for one in compiled.listed:
-        if not one.axes:
+    for collective in compiled.listed:
+        if not collective.axes:
             continue  # nothing is exchanged
-        key = (one.axes, one.kind, one.dtype, one.between_slices, one.conditional)
+        key = (
+            collective.axes,
+            collective.kind,
+            collective.dtype,
+            collective.between_slices,
+            collective.conditional,
+        )
         fields = dict(zip(("axes", "kind", "dtype", "slow", "conditional"), key, strict=True))
-        empty = fields | {"axes": list(one.axes), "runs": 0, "bytes": 0, "largest": 0}
+        empty = fields | {"axes": list(collective.axes), "runs": 0, "bytes": 0, "largest": 0}
         row = rows.setdefault(key, empty)
-        row["runs"] += compiled.runs(one)
-        row["bytes"] += one.sent_bytes * compiled.runs(one)
-        row["largest"] = max(row["largest"], one.whole_bytes)
+        row["runs"] += compiled.runs(collective)
+        row["bytes"] += collective.sent_bytes * compiled.runs(collective)
+        row["largest"] = max(row["largest"], collective.whole_bytes)
     for row in rows.values():
         row["runs"], row["bytes"] = round(row["runs"]), round(row["bytes"])
     return sorted(rows.values(), key=lambda row: -row["bytes"])
 
 
 def to_json(plan: Plan) -> dict[str, Any]:
-    """The content of ``show``, in bytes, seconds and FLOPs."""
+    """Returns the content of ``show``, in bytes, seconds and FLOPs."""
     case = plan.case
     return {
         "parameters": case.summary.num_params,
@@ -198,9 +206,9 @@ def to_json(plan: Plan) -> dict[str, Any]:
         **dict(zip(("batch", "sequence"), case.summary.batch_shape, strict=False)),
         "algorithm": case.algorithm.name,
         "note": plan.note,
-        "ranked": [_prediction_to_json(one) for one in plan.ranked],
+        "ranked": [_prediction_to_json(x) for x in plan.ranked],
         "compiled": [
-            {"mesh": key.sizes, **_compiled_to_json(one)} for key, one in plan.compiled.items()
+            {"mesh": layout.sizes, **_compiled_to_json(x)} for layout, x in plan.compiled.items()
         ],
     }
 

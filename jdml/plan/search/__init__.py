@@ -1,5 +1,5 @@
-"""The search for a mesh (``mesh``) and that for a memory policy (``memory``).
+"""The searches for a mesh (``mesh``) and for a memory policy (``memory``).
 
-Each takes a cost model and returns frozen data. They serve the Trainer's steps and evaluations, the
-commands and ``make_plan``, and know none of these.
+Each search takes a cost model and returns an immutable result. The Trainer, the command-line tools
+and ``make_plan`` all use them, but the searches depend on none of these callers.
 """

@@ -1,11 +1,14 @@
-"""The search for a memory policy: micro-batches, recomputation and pieces that make a program fit.
+"""Searches for a memory policy that makes a program fit, with as few compilations as possible.
 
-A cost model lists policies from the most preferred on, and estimates their memory. The search
-measures the first that should fit. If that is too large, it corrects the estimates by the
-measurement, and guesses again among the smaller policies. Each measurement costs a compilation.
+A *policy* is a combination of memory-saving settings: micro-batches, rematerialization and
+chunking. A cost model lists policies in order of preference, and estimates their memory. The search
+compiles the first policy that should fit, and measures it. If it is too large, the search rescales
+the estimates by the measurement, and guesses again among the smaller policies.
 
-The search is deterministic. So all processes of a job choose alike and make the same collective
-calls, provided that their budgets and measurements agree.
+The target is ``budget.usable``. The *margin* between that and ``budget.limit`` is a safety reserve.
+
+The search is deterministic. All processes of a job therefore make the same choices and the same
+collective calls, provided that their budgets and measurements agree.
 """
 
 import dataclasses
@@ -21,26 +24,26 @@ Policy = TypeVar("Policy", bound=Hashable)
 Verdict = Literal["trusted", "fits", "fills the margin", "too large"]
 
 _SKIP_FIRST_MODEL_FACTOR = 3
-"""The first cost model is passed over if its least estimate is so many times the limit."""
+"""The first cost model may be skipped if all its estimates exceed this multiple of the limit."""
 
 _SKIP_SIZE_RATIO = 0.9
-"""A model that seems too large is tried anyway, unless the next needs at most this share of it."""
+"""A model that seems too large is skipped only if the next needs at most this fraction of it."""
 
 _MIN_TIME_GAIN = 0.02
-"""After a policy that fits, a faster one is measured only to save this share of a step's time."""
+"""Once a policy fits, a faster one is compiled only if it saves this fraction of the step time."""
 
 _OPTIMISTIC_FACTOR, _PESSIMISTIC_FACTOR = 0.9, 1.05
-"""The memory that a faster policy adds, as shares of its corrected estimate."""
+"""Factors on the estimated extra memory of a faster policy, without and with rematerialization."""
 
 
 class PolicyEstimate(NamedTuple):
-    """What a cost model expects of a policy.
+    """A cost model's memory estimate for one policy.
 
     Attributes:
-      size: The bytes on a device.
-      fixed: The part of them that is known exactly, and that no policy saves.
-      recomputes: How much of what it may. ``"all"`` counts as the smallest policy, whatever its
-        size; ``"none"`` gets the benefit of the doubt.
+      size: The total bytes on a device.
+      fixed: The portion of ``size`` that is known exactly, and that no policy reduces.
+      recomputes: The amount of the allowed rematerialization that the policy uses. ``"all"`` ranks
+        as the smallest policy regardless of ``size``, and ``"none"`` is estimated optimistically.
     """
 
     size: float
@@ -49,33 +52,33 @@ class PolicyEstimate(NamedTuple):
 
     @property
     def variable(self) -> float:
-        """The bytes that a measurement corrects."""
+        """The uncertain portion of ``size``, which the search rescales after a measurement."""
         return self.size - self.fixed
 
 
 class MemoryCostModel(Protocol[Policy]):
-    """Lists the policies of one program, and estimates them."""
+    """The candidate policies of one program, with their estimated costs."""
 
     def default(self) -> Policy:
-        """The policy that is taken if memory is plentiful."""
+        """Returns the policy to use if memory is plentiful."""
 
     def policies(self, capacity: float, after: Policy | None = None) -> Sequence[Policy]:
-        """The policies to try for so many bytes, from the most preferred on.
+        """Returns the policies to try with ``capacity`` bytes, most preferred first.
 
-        With ``after``, the policies listed with that one were too large. The result then has
-        further ones, such as those with more micro-batches, or is empty.
+        If ``after`` is given, the list that contained it was too large. The result is then the next
+        list, for example with more micro-batches, or is empty.
         """
 
     def estimate(self, policy: Policy) -> PolicyEstimate:
-        """The memory that the policy needs."""
+        """Estimates the memory that the policy needs."""
 
     def slowdown(self, policy: Policy) -> float:
-        """The time that the policy adds, as a share of a step's; 0 if that is not known."""
+        """Returns the time that the policy adds, as a fraction of the step time; 0 if unknown."""
 
 
 @dataclasses.dataclass(frozen=True)
 class ListedPolicies(Generic[Policy]):
-    """The cost model for policies that are all known beforehand; the first is the default."""
+    """A cost model for a fixed list of policies, the first of which is the default."""
 
     candidates: Sequence[Policy]
     estimate_fn: Callable[[Policy], PolicyEstimate]
@@ -95,16 +98,17 @@ class ListedPolicies(Generic[Policy]):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class MemorySearchOptions:
-    """How far a caller trusts its estimates, and how many compilations it will wait for.
+    """Settings that trade the number of compilations against trust in the estimates.
 
     Attributes:
-      trusted_share: The default policy is taken without a measurement if its estimate is at most
-        this share of the usable memory.
-      caution: A guess must still fit if its variable bytes are so many times their estimate.
-      least_saving: After a failure, the next guess divides these bytes by at least this factor.
-      most_guesses: After so many failures in one list of policies, its smallest is measured.
-      in_sequence: Whether the first policy is measured first whatever its estimate, and the last
-        measured one stays if none fits. Otherwise the one that has measured least stays.
+      trusted_fraction: The default policy is accepted without compiling if its estimate is at most
+        this fraction of the usable memory.
+      safety_factor: A guess must still fit after its variable bytes are multiplied by this factor.
+      min_shrink_factor: After a failure, the next guess must reduce the variable bytes by at least
+        this factor.
+      max_guesses: After this many failures in one list, the search jumps to its smallest policy.
+      try_in_order: If True, the first policy is measured first regardless of its estimate, and the
+        last measured policy is returned if none fits. If False, the smallest is returned.
     """
 
     trusted_fraction: float = 0
@@ -116,15 +120,15 @@ class MemorySearchOptions:
 
 @dataclasses.dataclass(frozen=True)
 class MemoryResult(Generic[Policy]):
-    """The result of :func:`search_memory`. The caller decides whether to refuse a program.
+    """The result of :func:`search_memory`. The caller decides whether to reject a program.
 
     Attributes:
       policy: The chosen policy, or the last resort if none fits.
       size: Its bytes on a device.
       is_measured: Whether ``size`` is the compiler's; otherwise it is estimated.
-      verdict: ``"trusted"`` if the estimate left no doubt; ``"fits"`` within the usable memory;
-        ``"fills the margin"`` between that and the limit; or ``"too large"``.
-      refusal: The compiler's message, if it has refused the program.
+      verdict: ``"trusted"`` if the estimate was low enough to skip compiling; ``"fits"`` within the
+        usable memory; ``"fills the margin"`` between that and the limit; or ``"too large"``.
+      compiler_error: The compiler's message, if it rejected the program as too large.
     """
 
     policy: Policy
@@ -140,15 +144,15 @@ def search_memory(
     measure: Callable[[Policy], MeasuredMemory] | None,
     options: MemorySearchOptions,
 ) -> MemoryResult[Policy]:
-    """The most preferred policy that few measurements can show to fit.
+    """Finds the most preferred policy that a few compilations can show to fit.
 
     Args:
-      models: The program, and then its fallbacks, such as the program in ever more pieces. A step
-        that fills the margin is preferred to the next fallback.
+      models: The cost model of the program, followed by fallbacks, such as the same program with
+        increasingly many chunks. Using the safety margin is preferred to the next fallback.
       budget: The memory of a device.
-      measure: Compiles the program with a policy; it is asked at most once about each. With None
-        the estimates decide.
-      rules: How the search guesses.
+      measure: Compiles the program with a policy, and is called at most once per policy. With None,
+        the estimates alone decide.
+      options: The search settings.
     """
     fallbacks = iter(models)
     first = next(fallbacks)
@@ -165,7 +169,8 @@ def search_memory(
             break
     if results[-1].verdict == "fits" or options.try_in_order:
         return results[-1]
-    # Of equal sizes, as after refusals without a figure, the later policy saves more.
+    # Sizes can tie, for example if the compiler rejects programs without reporting a size. The
+    # later policy wins a tie, because it saves more memory.
     return min(reversed(results), key=lambda x: (x.verdict == "too large", x.size))
 
 
@@ -174,33 +179,33 @@ def _select_promising_models(
     fallbacks: Iterator[MemoryCostModel[Policy]],
     budget: MemoryBudget,
 ) -> Iterator[MemoryCostModel[Policy]]:
-    """The models without those that seem too large and are followed by a much smaller one."""
+    """Yields the models, skipping any that seems too large if the next one is much smaller."""
     model: MemoryCostModel[Policy] | None = first
-    room = (
-        _SKIP_FIRST_MODEL_FACTOR * budget.limit
-    )  # fallbacks cost time, so the first gets every chance
+    # Fallbacks are slower, so the first model gets a generous threshold.
+    threshold = _SKIP_FIRST_MODEL_FACTOR * budget.limit
     while model is not None:
-        least = _find_min_estimate(model, budget.usable, room)
-        if least <= room:
+        min_size = _find_min_estimate(model, budget.usable, threshold)
+        if min_size <= threshold:
             yield model
-        following = next(fallbacks, None)  # only now, because it may take a trace
-        if least > room:
-            much_less = _SKIP_SIZE_RATIO * least
-            if not following or _find_min_estimate(following, budget.usable, much_less) > much_less:
+        # Fetch the next model as late as possible, because creating it may trace the program.
+        next_model = next(fallbacks, None)
+        if min_size > threshold:
+            target = _SKIP_SIZE_RATIO * min_size
+            if not next_model or _find_min_estimate(next_model, budget.usable, target) > target:
                 yield model
-        model, room = following, budget.usable
+        model, threshold = next_model, budget.usable
 
 
 def _find_min_estimate(model: MemoryCostModel[Policy], usable: float, stop_at: float) -> float:
-    """The least size of the model's policies, or else the first one found that is ``enough``."""
-    least = math.inf
+    """Returns the model's smallest estimate, stopping early once one is at most ``stop_at``."""
+    min_size = math.inf
     policies = model.policies(usable)
     while policies:
         for policy in policies:
-            if (least := min(least, model.estimate(policy).size)) <= stop_at:
-                return least
+            if (min_size := min(min_size, model.estimate(policy).size)) <= stop_at:
+                return min_size
         policies = model.policies(0, after=policies[-1])
-    return least
+    return min_size
 
 
 @dataclasses.dataclass(frozen=True)
@@ -213,10 +218,10 @@ class _MemorySearch(Generic[Policy]):
     options: MemorySearchOptions
 
     def attempts(self) -> Iterator[MemoryResult[Policy]]:
-        """Measures ever smaller policies, until one fits or none is left."""
-        rules, policies = self.options, self.model.policies(self.budget.usable)
+        """Yields measurements of successively smaller policies, until one fits or none is left."""
+        options, policies = self.options, self.model.policies(self.budget.usable)
         while policies:
-            result = self.attempt(policies[0] if rules.try_in_order else self.guess(policies))
+            result = self.attempt(policies[0] if options.try_in_order else self.guess(policies))
             if result.verdict == "fits":
                 result = self._try_faster_policy(result, policies)
             for failures in itertools.count(1):
@@ -226,48 +231,54 @@ class _MemorySearch(Generic[Policy]):
                 policies = [x for x in policies if self._rank(x) < self._rank(result.policy)]
                 if not policies:
                     break
-                if failures < rules.max_guesses:
+                if failures < options.max_guesses:
                     result = self.attempt(self.guess(policies, result))
                 else:
                     result = self.attempt(self._smallest(policies))
             policies = self._get_next_policies(result)
 
     def attempt(self, policy: Policy) -> MemoryResult[Policy]:
-        """Measures a policy, or takes its estimate if nothing may be measured."""
+        """Measures a policy, or uses its estimate if ``measure`` is None."""
         estimated = MeasuredMemory(self.model.estimate(policy).size)
-        size, refusal, _ = self.measure(policy) if self.measure else estimated
+        size, error, _ = self.measure(policy) if self.measure else estimated
         verdict: Verdict = "fits" if size <= self.budget.usable else "fills the margin"
-        if refusal or size > self.budget.limit:
+        if error or size > self.budget.limit:
             verdict = "too large"
-        return MemoryResult(policy, size, self.measure is not None, verdict, refusal)
+        return MemoryResult(policy, size, self.measure is not None, verdict, error)
 
     def guess(
         self, policies: Sequence[Policy], failed: MemoryResult[Policy] | None = None
     ) -> Policy:
-        """The first policy that should fit by the corrected estimates, or else the smallest."""
-        scale, most = self.options.safety_factor, math.inf
+        """Returns the first policy that should fit, or else the smallest.
+
+        If a previous attempt ``failed``, the estimates are rescaled by its measurement.
+        """
+        scale, max_variable = self.options.safety_factor, math.inf
         if failed is not None:
             scale *= self._correction_factor(failed)
-            most = self.model.estimate(failed.policy).variable / self.options.min_shrink_factor
+            max_variable = (
+                self.model.estimate(failed.policy).variable / self.options.min_shrink_factor
+            )
         for policy in policies:
             estimate = self.model.estimate(policy)
             should_fit = estimate.fixed + scale * estimate.variable <= self.budget.usable
-            if should_fit and estimate.variable <= most:
+            if should_fit and estimate.variable <= max_variable:
                 return policy
         return self._smallest(policies)
 
     def _try_faster_policy(
         self, fitting: MemoryResult[Policy], policies: Sequence[Policy]
     ) -> MemoryResult[Policy]:
-        """A second guess close to the limit; the first was cautious, and remains if this fails."""
-        known = self.model.estimate(fitting.policy)
-        # An estimate that was too high counts arrays that XLA fuses away, in every block. One that
-        # was too low rather lacks something that exists once, such as a kernel's workspace.
+        """Tries one faster policy after a cautious guess fits; returns ``fitting`` on failure."""
+        baseline = self.model.estimate(fitting.policy)
+        # Only scale down. An overestimate counts arrays that XLA fuses away in every block, so it
+        # is proportional. An underestimate more likely misses a constant, such as a kernel's
+        # workspace.
         scale = min(self._correction_factor(fitting), 1)
         for policy in policies[: policies.index(fitting.policy)]:
             estimate = self.model.estimate(policy)
-            share = _OPTIMISTIC_FACTOR if estimate.recomputes == "none" else _PESSIMISTIC_FACTOR
-            expected = fitting.size + share * scale * (estimate.size - known.size)
+            factor = _OPTIMISTIC_FACTOR if estimate.recomputes == "none" else _PESSIMISTIC_FACTOR
+            expected = fitting.size + factor * scale * (estimate.size - baseline.size)
             gain = self.model.slowdown(fitting.policy) - self.model.slowdown(policy)
             if expected <= self.budget.usable and gain >= _MIN_TIME_GAIN:
                 faster = self.attempt(policy)
@@ -275,18 +286,22 @@ class _MemorySearch(Generic[Policy]):
         return fitting
 
     def _get_next_policies(self, failed: MemoryResult[Policy]) -> Sequence[Policy]:
-        """The next list: for as much less room as the estimate was too low, or else for no room."""
+        """Returns the next list of policies after ``failed``, or nothing if none saves memory.
+
+        The model is first asked for a capacity that is reduced by the observed underestimate, and
+        then for a capacity of 0, which gives its smallest policies.
+        """
         estimated = self.model.estimate(failed.policy).size
-        shortfall = estimated / failed.size if math.isfinite(failed.size) else 1
-        for room in (self.budget.usable * min(shortfall, 1), 0):
-            policies = self.model.policies(room, after=failed.policy)
-            # More micro-batches need not save, because they add a sum of the gradients.
+        ratio = estimated / failed.size if math.isfinite(failed.size) else 1
+        for capacity in (self.budget.usable * min(ratio, 1), 0):
+            policies = self.model.policies(capacity, after=failed.policy)
+            # More micro-batches do not always save memory, because they add a gradient accumulator.
             if policies and self.model.estimate(self._smallest(policies)).size < estimated:
                 return policies
         return ()
 
     def _correction_factor(self, result: MemoryResult[Policy]) -> float:
-        """The measured variable bytes, as a multiple of their estimate."""
+        """Returns the measured variable bytes, as a multiple of their estimate."""
         estimate = self.model.estimate(result.policy)
         return (result.size - estimate.fixed) / max(estimate.variable, 1)
 

@@ -1,4 +1,4 @@
-"""The search for a mesh, by branch and bound. It compiles nothing.
+"""Searches for the best mesh layout by branch and bound, without compiling anything.
 
 A full prediction can be expensive, because it may search for micro-batches or trace the gradient.
 So each layout starts with a cheap lower bound, and only the layout that looks best is refined.
@@ -19,21 +19,24 @@ _MIN_BUBBLE_FACTOR = 9 / 8
 
 
 class MeshCostModel(Protocol):
-    """Predicts a step on the layouts that are possible for it."""
+    """The candidate layouts of a training step, with their predicted costs."""
 
     def layouts(self) -> Sequence[Layout]:
-        """The layouts that are always considered."""
+        """Returns the layouts that are always considered."""
 
     def pipeline_layouts(self) -> Sequence[Layout]:
-        """Layouts with stages that are expensive to find; asked for only if they may win."""
+        """Returns extra pipeline layouts. This is expensive, so it runs only if they may win."""
 
     def predictions(self, layout: Layout) -> Iterator[Prediction | None]:
-        """Ever tighter lower bounds, and last the prediction; None rules the layout out."""
+        """Yields increasingly tight lower bounds, ending with the full prediction.
+
+        Yielding None rules the layout out.
+        """
 
 
 @dataclasses.dataclass(frozen=True)
 class PredictedMeshes:
-    """The cost model for predictions that are cheap enough to make them for every layout."""
+    """A cost model whose full prediction is cheap enough to compute for every layout."""
 
     candidates: Sequence[Layout]
     predict: Callable[[Layout], Prediction]
@@ -50,12 +53,12 @@ class PredictedMeshes:
 
 @dataclasses.dataclass(frozen=True)
 class MeshPreference:
-    """Which of the layouts that fit is the best.
+    """The criteria for choosing among the layouts that fit into memory.
 
     Attributes:
-      goal: What decides. Ties go to the layout without stages that has most data parallelism.
+      goal: The objective. Ties go to the layout without stages that has the most data parallelism.
       tolerance: Times within this factor of the shortest count as a tie.
-      most_work: A layout is left out if it computes more than so many times what another does.
+      max_flops_ratio: A layout is excluded if its FLOPs exceed another's by more than this factor.
     """
 
     goal: MeshGoal = "time"
@@ -70,7 +73,7 @@ class MeshResult:
     Attributes:
       best: The prediction for the chosen layout; None if no layout fits.
       decided_by: The goal for which it was chosen.
-      ranked: What is known of each layout, by time; those that fit come first. An entry is a lower
+      ranked: One entry per layout, sorted by time, with fitting layouts first. An entry is a lower
         bound if that was enough to rule out its layout.
     """
 
@@ -85,7 +88,7 @@ class MeshResult:
 
 
 def search_mesh(models: Iterable[MeshCostModel], preference: MeshPreference) -> MeshResult:
-    """The best layout of the first cost model in which any fits.
+    """Finds the best layout of the first cost model that has a layout that fits.
 
     Later models are fallbacks, such as those with more memory or with micro-batches.
     """
@@ -114,7 +117,7 @@ class _BoundedLayout:
         self.is_exact = False
 
     def refine(self) -> None:
-        """Takes the next bound; after the last one, ``known`` is the prediction."""
+        """Advances to the next bound. Once none is left, ``bound`` is the full prediction."""
         try:
             tighter = next(self._remaining)
         except StopIteration:
@@ -125,7 +128,7 @@ class _BoundedLayout:
 
 
 class _MeshSearch:
-    """The layouts of one cost model; they keep their bounds from one question to the next."""
+    """The search state for one cost model. Refined bounds are reused between queries."""
 
     def __init__(self, preference: MeshPreference) -> None:
         self._preference = preference
@@ -140,24 +143,24 @@ class _MeshSearch:
         return MeshResult(best, decided_by, tuple(ranked))
 
     def is_communication_bound(self) -> bool:
-        """Whether exchanges cost the fastest layout more than the smallest bubble would."""
+        """Checks whether communication costs the fastest layout more than a pipeline's bubble."""
         fastest = self._best_by(lambda x: x.seconds)
         assert fastest is not None
-        working = max(fastest.compute_seconds, fastest.memory_seconds)
-        return fastest.seconds > self._preference.tolerance * _MIN_BUBBLE_FACTOR * working
+        busy_seconds = max(fastest.compute_seconds, fastest.memory_seconds)
+        return fastest.seconds > self._preference.tolerance * _MIN_BUBBLE_FACTOR * busy_seconds
 
     def _choose(self) -> tuple[Prediction | None, MeshGoal]:
         goal = self._preference.goal
         if goal == "time":
             fastest = self._best_by(lambda x: x.seconds)
-            longest = self._preference.tolerance * fastest.seconds if fastest else 0
-            return self._best_by(lambda x: (x.seconds > longest, _simplicity_key(x))), goal
-        plainest = self._best_by(_simplicity_key)
+            max_seconds = self._preference.tolerance * fastest.seconds if fastest else 0
+            return self._best_by(lambda x: (x.seconds > max_seconds, _simplicity_key(x))), goal
+        simplest = self._best_by(_simplicity_key)
         if goal == "least recomputation":
             best = self._best_by(lambda x: (x.recomputed, _simplicity_key(x)))
-            if best is not plainest:
+            if best is not simplest:
                 return best, goal
-        return plainest, "data parallelism"
+        return simplest, "data parallelism"
 
     def _best_by(self, key: Callable[[Prediction], Any]) -> Prediction | None:
         remaining = list(self._layouts)
@@ -166,35 +169,41 @@ class _MeshSearch:
         return best.bound if best else None
 
     def _is_wasteful(self, candidate: _BoundedLayout) -> bool:
-        """Whether another layout that fits computes much less.
+        """Checks whether another layout that fits needs far fewer FLOPs per chip.
 
-        An axis that finds nothing to divide sends nothing, which makes a small step look fast.
+        An axis that shards nothing repeats work but sends nothing, which makes a small step look
+        fast.
         """
-        # If time decides, recomputation has been counted already, and the first bound has none.
-        own = candidate.first_bound if self._preference.goal == "time" else candidate.bound
-        much_less = own.flops / self._preference.max_flops_ratio
-        # A pipeline's operations are those of its busiest stage, so it is compared with pipelines.
+        # The predicted time already includes rematerialization. For that goal, compare the first
+        # bound, which excludes it.
+        reference = candidate.first_bound if self._preference.goal == "time" else candidate.bound
+        threshold = reference.flops / self._preference.max_flops_ratio
+        # A pipeline reports the FLOPs of its busiest stage, so it is compared only with pipelines.
         rivals = [
             x
             for x in self._layouts
-            if x.bound.flops < much_less and (x.bound.layout.stage > 1) == (own.layout.stage > 1)
+            if x.bound.flops < threshold
+            and (x.bound.layout.stage > 1) == (reference.layout.stage > 1)
         ]
-        least = _refine_to_minimum(rivals, lambda x: x.flops)
-        return least is not None and least.bound.flops < much_less
+        cheapest = _refine_to_minimum(rivals, lambda x: x.flops)
+        return cheapest is not None and cheapest.bound.flops < threshold
 
 
 def _refine_to_minimum(
     layouts: Sequence[_BoundedLayout], key: Callable[[Prediction], Any]
 ) -> _BoundedLayout | None:
-    """The layout that fits with the least key. A tighter bound must never have a smaller key."""
+    """Returns the fitting layout with the smallest key, refining bounds only as needed.
+
+    A tighter bound must never have a smaller key. The result is None if no layout fits.
+    """
     while True:
-        least = min((x for x in layouts if x.may_fit), key=lambda x: key(x.bound), default=None)
-        if least is None or least.is_exact:
-            return least
-        least.refine()
+        best = min((x for x in layouts if x.may_fit), key=lambda x: key(x.bound), default=None)
+        if best is None or best.is_exact:
+            return best
+        best.refine()
 
 
 def _simplicity_key(prediction: Prediction) -> tuple[float, ...]:
-    """A key that prefers no stages, then more data parallelism, more FSDP, and less time."""
+    """Returns a sort key: no stages, then more data parallelism, more FSDP, and less time."""
     layout = prediction.layout
     return layout.stage > 1, -layout.data, -layout.fsdp, prediction.seconds

@@ -1,1 +1,1 @@
-"""The cost model of any loss, from its trace. Begin with ``case``."""
+"""A cost model for arbitrary loss functions, based on their jaxpr. Start reading at ``case``."""

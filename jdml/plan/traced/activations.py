@@ -1,4 +1,17 @@
-"""What one chip keeps of a traced loss for the backward pass, with some blocks recomputed."""
+"""Estimates the activation memory of a traced loss at each level of rematerialization.
+
+*Residuals* are the arrays that the forward pass saves for the backward pass. A *block* is a range
+of equations, typically one layer, that ``remat_blocks`` can wrap in ``jax.checkpoint``. A *group*
+holds blocks that are selected together. A ``fraction`` of the blocks is fully recomputed. The other
+blocks save all residuals, or only their matmul results under the policy ``"dots"``.
+
+For example, take 4 layers with 100 MB of residuals and a 10 MB input each. At fraction 0.5, a chip
+stores 2 × 100 + 2 × 10 MB, and needs 100 MB more while it recomputes a layer. The workspace of
+unknown primitives is not counted; ``unknown_memory`` detects them.
+
+``RecomputableBlocks`` is independent of the mesh. ``ActivationMemory`` converts it to per-chip
+bytes for one layout.
+"""
 
 import collections
 import copy
@@ -30,14 +43,14 @@ from jdml.tracing.walk import AnyJaxpr, get_bodies, get_dtype, get_shape, open_j
 _MAX_FRACTIONS = 64
 
 _PASSES_IF_STACKED = 4
-"""A scan reads and writes what it keeps twice: into the stack of all iterations, and out of it."""
+"""Memory passes over a scan's residual: a read and a write each to stack and to unstack it."""
 
 _PASSES_IF_RECOMPUTED = 2
-"""What an element-wise operation computes again is written and read once more."""
+"""Memory passes over a recomputed elementwise result: one more write and one more read."""
 
 
 class GroupFlops(NamedTuple):
-    """The operations of a group's matmuls on all chips, and those that each policy repeats."""
+    """A group's global matmul FLOPs: in the forward pass, and repeated by each remat policy."""
 
     forward: float
     full: float
@@ -45,17 +58,17 @@ class GroupFlops(NamedTuple):
 
 
 class RecomputableBlocks:
-    """The residuals of a graph's loss, and the blocks that ``remat_blocks`` would recompute.
+    """The residuals of a loss, and the blocks that ``remat_blocks`` would recompute.
 
     Attributes:
-      groups: The blocks, in the order in which they are chosen.
-      count: Their number; each iteration of a scan counts.
-      kept: What the backward pass needs if none of them is recomputed.
-      kept_by: The part of that which each group keeps.
-      recomputed: What the largest of the model's own checkpoints recomputes.
-      dots_of: The part of ``kept_by`` that the policy ``"dots"`` keeps.
-      work: The operations of each group.
-      others: The policy of the blocks that are not recomputed as a whole.
+      groups: The groups of blocks, in the order in which they are selected.
+      count: The number of groups, where each iteration of a scan counts separately.
+      kept: The residuals that are saved if no block is recomputed.
+      kept_by: The subset of ``kept`` that belongs to each group.
+      recomputed: The residuals that the largest user-defined checkpoint recomputes.
+      dots_of: The subset of ``kept_by`` that the policy ``"dots"`` saves, for each group.
+      work: The FLOPs of each group.
+      others: The policy of the blocks that are not fully recomputed.
     """
 
     def __init__(self, graph: DataflowGraph) -> None:
@@ -65,39 +78,44 @@ class RecomputableBlocks:
         self.count = sum(group.iterations for group in self.groups)
         _, data = split_weights_and_data(graph.jaxpr, is_weight)
         by_equation = estimate_residuals(graph.jaxpr, data)
-        self.kept = [x for listed in by_equation for x in listed if not x.is_recomputed]
+        self.kept = [x for residuals in by_equation for x in residuals if not x.is_recomputed]
         self.kept_by = _assign_residuals_to_groups(graph.jaxpr, self.groups, self.kept)
         self.recomputed = find_largest_remat(by_equation)
-        flops = {product.result: product.flops for product in graph.matmuls}
+        flops = {matmul.result: matmul.flops for matmul in graph.matmuls}
         self.others: Literal["none", "dots"] = "none"
         self.dots_of: dict[RematGroup, list[Residual]] = {}
         self.work: dict[RematGroup, GroupFlops] = {}
 
-        def flops_of(found: Iterable[JaxprEqn]) -> float:
-            results = (graph.array_by_var.get(x) for equation in found for x in equation.outvars)
+        def sum_flops(eqns: Iterable[JaxprEqn]) -> float:
+            results = (graph.array_by_var.get(x) for equation in eqns for x in equation.outvars)
             return sum(flops.get(x, 0) for x in results if x)
 
         for group in self.groups:
-            listed = [equation for block in group.blocks for equation in block.equations]
-            inner = list(walk_equations(open_jaxpr(graph.jaxpr).replace(eqns=listed)))
+            top_level = [equation for block in group.blocks for equation in block.equations]
+            all_eqns = list(walk_equations(open_jaxpr(graph.jaxpr).replace(eqns=top_level)))
             unneeded = {
                 x for block in group.blocks for x in find_pass_through_results(block.equations)
             }
-            again = [x for x in inner if not unneeded.issuperset(x.outvars)]
-            dots = {x for equation in again if _is_dot(equation) for x in equation.outvars}
+            remat_eqns = [x for x in all_eqns if not unneeded.issuperset(x.outvars)]
+            dots = {x for equation in remat_eqns if _is_dot(equation) for x in equation.outvars}
             self.dots_of[group] = [x for x in self.kept_by[group] if x.variable in dots]
-            beside_dots = (x for x in again if dots.isdisjoint(x.outvars))
-            self.work[group] = GroupFlops(flops_of(inner), flops_of(again), flops_of(beside_dots))
+            non_dot_eqns = (x for x in remat_eqns if dots.isdisjoint(x.outvars))
+            self.work[group] = GroupFlops(
+                sum_flops(all_eqns), sum_flops(remat_eqns), sum_flops(non_dot_eqns)
+            )
 
     @functools.cached_property
     def with_dots(self) -> "RecomputableBlocks":
-        """The same, if the blocks beyond a fraction have the policy ``"dots"``."""
+        """A copy in which the blocks that are not fully recomputed use the policy ``"dots"``."""
         blocks = copy.copy(self)
         blocks.others = "dots"
         return blocks
 
     def shares(self, fraction: float) -> Iterator[tuple[RematGroup, float, float]]:
-        """Each group with a checkpoint, and its shares of iterations with "full" and "dots"."""
+        """Yields ``(group, full, dots)`` for each group that gets a checkpoint.
+
+        ``full`` and ``dots`` are the fractions of the group's iterations that use each policy.
+        """
         chosen, has_dots = choose_remat_groups(self.groups, fraction), self.others == "dots"
         for group in self.groups if has_dots else chosen:
             full = chosen.get(group, 0) / group.iterations
@@ -110,13 +128,13 @@ class RecomputableBlocks:
         return [0.0, *(math.ceil(self.count * (i + 1) / steps) / self.count for i in range(steps))]
 
     def flops(self, fraction: float) -> float:
-        """The operations of the recomputed blocks, on all chips together."""
+        """Returns the FLOPs of the recomputed blocks, summed over all chips."""
         work, shares = self.work, self.shares(fraction)
         return sum(full * work[x].forward + dots * work[x].dots for x, full, dots in shares)
 
 
 def _is_dot(equation: JaxprEqn) -> bool:
-    """Whether the policy ``"dots"`` keeps the equation's results."""
+    """Checks whether the policy ``"dots"`` saves the equation's results."""
     kind = get_op_kind(equation)
     if kind in (OpKind.MATMUL, OpKind.CONVOLUTION):
         operands = (x.aval for x in equation.invars)
@@ -129,25 +147,26 @@ def _is_dot(equation: JaxprEqn) -> bool:
 def _assign_residuals_to_groups(
     jaxpr: AnyJaxpr, groups: Sequence[RematGroup], residuals: Iterable[Residual]
 ) -> dict[RematGroup, list[Residual]]:
-    """Gives each residual to at most one group, so that groups never save more than is stored."""
-    owners = {}  # by all equations around one, because several calls may share a body
+    """Assigns each residual to at most one group, so that no saving is counted twice."""
+    # The key is an equation with all enclosing calls, because several calls may share a body.
+    owners = {}
     for group in groups:
         for block in group.blocks:
-            inner, around = jaxpr, list[Any]()
+            inner, enclosing = jaxpr, list[Any]()
             for step in block.path:
-                around.insert(0, inner.eqns[step.equation_index])
-                inner = get_bodies(around[0])[step.body_index].jaxpr
-            owners.update({(x, *around): group for x in block.equations})
-    found: dict[RematGroup, list[Residual]] = {group: [] for group in groups}
+                enclosing.insert(0, inner.eqns[step.equation_index])
+                inner = get_bodies(enclosing[0])[step.body_index].jaxpr
+            owners.update({(x, *enclosing): group for x in block.equations})
+    by_group: dict[RematGroup, list[Residual]] = {group: [] for group in groups}
     for x in residuals:
-        places = (x.calls[depth:] for depth in range(len(x.calls)))
-        if owner := next(filter(None, map(owners.get, places)), None):
-            found[owner].append(x)
-    return found
+        call_paths = (x.calls[depth:] for depth in range(len(x.calls)))
+        if owner := next(filter(None, map(owners.get, call_paths)), None):
+            by_group[owner].append(x)
+    return by_group
 
 
 class ActivationBytes(NamedTuple):
-    """Bytes on a chip: from the forward pass, and while the largest block is recomputed."""
+    """Per-chip bytes: saved by the forward pass, and live while the largest block is recomputed."""
 
     stored: float
     recomputed: float
@@ -155,7 +174,16 @@ class ActivationBytes(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class ActivationMemory:
-    """The residuals of a graph on one mesh."""
+    """The per-chip activation memory of a loss on one layout.
+
+    Attributes:
+      graph: The dataflow graph of the loss.
+      blocks: The residuals and recomputable blocks of the loss.
+      choice: The inferred sharding, which marks each dim as ``"batch"``, ``"model"`` or neither.
+      layout: The mesh.
+      accumulate: The total number of micro-batches.
+      positions: The sequence dims that jdml shards over ``seq``, or None.
+    """
 
     graph: DataflowGraph
     blocks: RecomputableBlocks
@@ -165,20 +193,21 @@ class ActivationMemory:
     positions: SequenceDims | None
 
     def estimate_bytes(self, fraction: float) -> ActivationBytes:
-        """The bytes if ``remat_blocks`` recomputes this fraction of the blocks."""
+        """Returns the bytes if ``remat_blocks`` recomputes this fraction of the blocks."""
         stored = self._stored_without_remat
         recomputed = self._count_bytes(self.blocks.recomputed)
-        inputs: dict[Any, float] = {}  # blocks share some, such as an encoder's output
+        # Count each checkpoint input once. Blocks may share one, such as an encoder's output.
+        inputs: dict[Any, float] = {}
         for group, full, dots in self.blocks.shares(fraction):
-            share = full + dots
+            checkpointed = full + dots
             saved, largest = self._bytes_by_group[group]
-            stored -= share * saved
+            stored -= checkpointed * saved
             if dots:
                 stored += dots * self._dot_bytes_by_group[group]
             recomputed = max(recomputed, largest)
             for block in group.blocks:
                 inputs |= {
-                    x.variable: share * block.num_runs * self._count_bytes([x])
+                    x.variable: checkpointed * block.num_runs * self._count_bytes([x])
                     for x in block.inputs
                 }
             if 0 < full < 1:
@@ -186,34 +215,36 @@ class ActivationMemory:
         return ActivationBytes(stored + sum(inputs.values()), recomputed)
 
     def slowdown(self, fraction: float, flops_per_byte: float) -> float:
-        """The time that recomputation adds, relative to that of a step's matmuls.
+        """Returns the time that rematerialization adds, relative to a step's matmul time.
 
-        It can be negative, because a scan may recompute an array faster than it can keep it.
+        It can be negative, because a scan may recompute an array faster than it can store it.
         """
-        flops = moved = 0.0
+        flops = traffic = 0.0
         for group, full, dots in self.blocks.shares(fraction):
-            work, of_dots = self.blocks.work[group], self._dot_bytes_by_group[group]
-            rest = self._bytes_by_group[group][0] - of_dots
+            work, dot_bytes = self.blocks.work[group], self._dot_bytes_by_group[group]
+            other_bytes = self._bytes_by_group[group][0] - dot_bytes
             flops += full * work.full + dots * work.dots
-            moved += _PASSES_IF_RECOMPUTED * (full + dots) * rest
+            traffic += _PASSES_IF_RECOMPUTED * (full + dots) * other_bytes
             if group.iterations > 1:
                 sliced = self._sliced_bytes(group) if 0 < full < 1 else 0
-                moved += _PASSES_IF_STACKED * (sliced - full * of_dots - (full + dots) * rest)
-        parts = self.layout.samples * self.layout.model * self.layout.seq * self.accumulate
-        return (flops + flops_per_byte * moved * parts) / max(3 * self.choice.flops, 1)
+                traffic += _PASSES_IF_STACKED * (
+                    sliced - full * dot_bytes - (full + dots) * other_bytes
+                )
+        num_splits = self.layout.samples * self.layout.model * self.layout.seq * self.accumulate
+        return (flops + flops_per_byte * traffic * num_splits) / max(3 * self.choice.flops, 1)
 
     def find_largest(self, fraction: float, number: int = 3) -> list[tuple[str, float]]:
-        """The largest activations, each with its shape and line, and the bytes of all copies."""
-        shares = list(self.blocks.shares(fraction))
-        chosen = [x for group, _, _ in shares for x in group.blocks]
+        """Returns ``(shape and source line, bytes of all copies)`` of the largest activations."""
+        policies = list(self.blocks.shares(fraction))
+        chosen = [x for group, _, _ in policies for x in group.blocks]
         dropped = {x.variable for block in chosen for x in block.residuals}
-        dropped -= {x.variable for one, _, dots in shares if dots for x in self.blocks.dots_of[one]}
-        kept = [x for x in self.blocks.kept if x.variable not in dropped]
+        dropped -= {x.variable for g, _, dots in policies if dots for x in self.blocks.dots_of[g]}
+        live = [x for x in self.blocks.kept if x.variable not in dropped]
         inputs = (x._replace(copies=block.num_runs) for block in chosen for x in block.inputs)
-        kept += {x.variable: x for x in inputs}.values()
-        kept += max([self.blocks.recomputed, *(x.residuals for x in chosen)], key=self._count_bytes)
+        live += {x.variable: x for x in inputs}.values()
+        live += max([self.blocks.recomputed, *(x.residuals for x in chosen)], key=self._count_bytes)
         by_name: dict[str, list[Residual]] = collections.defaultdict(list)
-        for x in kept:
+        for x in live:
             if x.has_data:
                 line = Path(x.line).name or "an unknown line"
                 by_name[f"{get_dtype(x.variable)}{list(get_shape(x.variable))} at {line}"].append(x)
@@ -225,14 +256,15 @@ class ActivationMemory:
         return sorted(named, key=lambda pair: -pair[1])[:number]
 
     def shard_bytes(self, array: GraphArray) -> float:
-        """Bytes of a chip's part of an activation in a micro-batch, or of a gathered weight."""
-        parts = {"batch": self.layout.samples * self.accumulate, "model": self.layout.model}
-        size = array.num_bytes / math.prod(
-            parts[role] for role in self.choice.get_dim_roles(array) if role
+        """Returns the per-chip bytes of a micro-batch's activation, or of a gathered weight."""
+        splits = {"batch": self.layout.samples * self.accumulate, "model": self.layout.model}
+        num_splits = math.prod(splits[role] for role in self.choice.get_dim_roles(array) if role)
+        size = array.num_bytes / num_splits
+        # If the model's rules shard the sequence, assume that they shard every activation.
+        has_sequence_dim = (
+            self.positions.find_dims if self.positions else self.graph.depends_on_batch
         )
-        # A model whose own rules split the positions is taken to split every activation.
-        has_positions = self.positions.find_dims if self.positions else self.graph.depends_on_batch
-        return size / self.layout.seq if has_positions(array) else size
+        return size / self.layout.seq if has_sequence_dim(array) else size
 
     @functools.cached_property
     def _stored_without_remat(self) -> float:
@@ -240,24 +272,24 @@ class ActivationMemory:
 
     @functools.cached_property
     def _bytes_by_group(self) -> dict[RematGroup, tuple[float, float]]:
-        """What each group keeps unless it is recomputed, and what its largest block keeps."""
-        found = {}
+        """The residual bytes of each group without remat: ``(total, largest single block)``."""
+        sizes = {}
         for group in self.blocks.groups:
             # A loop gathers the weights of one layer at a time, recomputed or not.
             runs_once = group.blocks[0].num_runs == 1
             saved = self._count_bytes(
                 x for x in self.blocks.kept_by[group] if x.has_data or runs_once
             )
-            inside = max(self._count_bytes(block.residuals) for block in group.blocks)
-            found[group] = saved, inside
-        return found
+            largest = max(self._count_bytes(block.residuals) for block in group.blocks)
+            sizes[group] = saved, largest
+        return sizes
 
     @functools.cached_property
     def _dot_bytes_by_group(self) -> dict[RematGroup, float]:
         return {group: self._count_bytes(dots) for group, dots in self.blocks.dots_of.items()}
 
     def _sliced_bytes(self, group: RematGroup) -> float:
-        """A partly recomputed scan becomes two, which get copies of the weights' shards."""
+        """Returns the bytes of weight shards copied when a partly recomputed scan is split."""
         weights = (x for block in group.blocks for x in block.residuals if not x.has_data)
         arrays = filter(None, (self.graph.array_by_var.get(x.variable) for x in weights))
         elements = sum(self.shard_bytes(x) / x.dtype.itemsize for x in arrays) / self.layout.fsdp

@@ -1,4 +1,9 @@
-"""What the planner finds in the trace of a loss; all meshes and all sizes of memory share it."""
+"""Caches the planner's analyses of a traced loss function.
+
+The planner evaluates many meshes and memory budgets for the same loss. ``LossAnalysis`` traces the
+loss once, and shares the results among them: the dataflow graph, inferred shardings, recomputable
+blocks and pipeline layers.
+"""
 
 import contextlib
 import functools
@@ -27,12 +32,16 @@ BASIC_AXES = ("data", "fsdp", "model")
 
 
 class LossAnalysis:
-    """Each part is computed when it is first needed, once for the axes on which it depends.
+    """Lazily computed analyses of one loss, each cached by the axis sizes that it depends on.
 
     Args:
-      loss_fn: As for ``make_step``.
-      shapes: Those of the parameters, the batch and the model's state.
-      dims: The dim of the samples in each leaf of the batch.
+      loss_fn: The loss function, as for ``make_step``.
+      shapes: The abstract values of ``(params, batch, model state)``.
+      dims: The batch dim of each leaf of the batch, or None for a leaf without one.
+
+    Attributes:
+      choice, positions, merged: Cached versions of ``_choose_sharding``, ``_find_sequence_dims``
+        and ``_merge_operations``.
     """
 
     def __init__(
@@ -50,24 +59,25 @@ class LossAnalysis:
 
     @functools.cached_property
     def graph(self) -> DataflowGraph:
+        """The dataflow graph of the loss."""
         (params, model_state, batch, _), dims = self._call.arguments, self._call.sample_dims
         with contextlib.suppress(TypeError, ValueError):
-            of_state = [None] * len(jax.tree.leaves(model_state))
+            state_dims = [None] * len(jax.tree.leaves(model_state))
             return build_graph_from_call(
-                self.trace, len(jax.tree.leaves(params)), [*of_state, *dims]
+                self.trace, len(jax.tree.leaves(params)), [*state_dims, *dims]
             )
-        # This trace takes a loss with any results, and explains wrong arguments.
+        # Fall back to trace_loss, which accepts any outputs and explains invalid arguments.
         sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
         return trace_loss(self._loss_fn, params, batch, model_state, BASIC_AXES, sample_dims)
 
     @functools.cached_property
     def trace(self) -> TracedCall:
-        """In the form that a pipeline takes, so that the graph and the layers share it."""
+        """The trace, with a pipeline's signature so that ``graph`` and ``layers`` share it."""
         with no_mesh():
             return self._call.trace()
 
     def specs(self, sizes: Mapping[str, int]) -> PyTree:
-        """What :func:`jdml.sharding.infer_specs` gives for a mesh of these sizes."""
+        """Returns the specs that :func:`jdml.sharding.infer_specs` gives for these axis sizes."""
         structure = jax.tree.structure(self._call.params)
         return jax.tree.unflatten(structure, choose_weight_sharding(self.graph, sizes).specs)
 
@@ -78,39 +88,43 @@ class LossAnalysis:
     def activations(
         self, blocks: RecomputableBlocks, layout: Layout, accumulate: int
     ) -> ActivationMemory:
-        """Layouts share them if a chip has the same part of each array in a micro-batch."""
-        passes = accumulate * layout.micro_batches
-        # Gathered weights have one size. Only a partly recomputed scan copies their shards.
+        """Returns the activation model, shared by layouts with equal per-chip array sizes."""
+        micro_batches = accumulate * layout.micro_batches
+        # The size of a gathered weight does not depend on the FSDP degree. That degree matters only
+        # for partly recomputed scans, which copy the shards.
         has_scans = any(group.iterations > 1 for group in blocks.groups)
         fsdp = layout.fsdp if has_scans else min(layout.fsdp, 2)
-        key = blocks, layout.samples * passes, fsdp, layout.model, layout.seq
+        key = blocks, layout.samples * micro_batches, fsdp, layout.model, layout.seq
         if key not in self._activations:
             positions = self.positions(layout.seq) if layout.seq > 1 else None
             self._activations[key] = ActivationMemory(
-                self.graph, blocks, self.choice(layout.model), layout, passes, positions
+                self.graph, blocks, self.choice(layout.model), layout, micro_batches, positions
             )
         return self._activations[key]
 
     def layers(self) -> PipelineLayers:
-        """The repeated layers; raises ``ValueError`` if the loss cannot be a pipeline."""
+        """Returns the repeated layers; raises ``ValueError`` if the loss cannot be pipelined."""
         if isinstance(layers := self._layers_or_reason, str):
             raise ValueError(layers)
         return layers
 
     @functools.cached_property
     def _layers_or_reason(self) -> PipelineLayers | str:
-        graph = self.graph  # an error of the loss itself is raised
+        graph = self.graph  # This is outside the try block, so that errors in the loss propagate.
         try:
             return PipelineLayers(self._call, self.trace, graph)
         except ValueError as error:
             return str(error)
 
     def _choose_sharding(self, model: int) -> WeightSharding:
-        """Without ``fsdp``: the search for its dims is slow, and no formula depends on them."""
+        """Infers the tensor-parallel sharding for a ``model`` axis of this size.
+
+        ``fsdp`` is omitted, because the search for its dims is slow and no formula depends on them.
+        """
         return choose_weight_sharding(self.graph, {"model": model})
 
     def _find_sequence_dims(self, seq: int) -> SequenceDims | None:
-        """None unless all attention of the graph is jdml's."""
+        """Returns the dims that ``seq`` would shard, or None unless all attention is jdml's."""
         positions = SequenceDims(self.graph, seq)
         return (
             positions if positions.max_length and not positions.find_unfused_attention() else None
@@ -130,7 +144,7 @@ def get_loss_analysis(
     model_state: PyTree,
     sample_dims: PyTree,
 ) -> LossAnalysis:
-    """The analysis, which the latest calls with this loss and these shapes share."""
+    """Returns the analysis of a loss, reusing a recent one for the same function and shapes."""
     leaves, structure = jax.tree.flatten((params, batch, model_state))
     shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves)
     dims = tuple(resolve_sample_dims("LossCase", batch, sample_dims))

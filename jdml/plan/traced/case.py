@@ -1,7 +1,11 @@
-"""The planned run of any loss function, whose costs come from one trace on shapes.
+"""The planner's description of a training run with an arbitrary loss function.
 
-``analysis`` has what all meshes share. The formulas are in ``step``, and those of a pipeline in
-``stages``.
+``LossCase`` implements the ``PlannedRun`` interface. It traces the loss once on abstract shapes,
+and predicts time and memory for any mesh layout from that trace. ``analysis`` caches the results
+that all meshes share. The cost formulas are in ``step``, and in ``stages`` for pipelines.
+
+A *block* is a repeated layer that can be rematerialized, and ``fraction`` is the fraction of the
+blocks that are.
 """
 
 import collections
@@ -48,10 +52,10 @@ Remat = Literal["auto", "none", "dots", "full"]
 _MAX_MODEL_AXIS_SIZE = 64
 
 _CPU_FLOPS_PER_BYTE = 10
-"""Roughly what a CPU computes while it moves a byte; its topology has the speeds of a GPU."""
+"""A CPU's rough ratio of compute to memory bandwidth. Its topology only has a GPU's figures."""
 
 _SUGGESTED_MEMORY_FRACTION = 0.85
-"""An advised ``accumulate`` fills at most this share of a chip, because the estimate is rough."""
+"""A suggested ``accumulate`` uses at most this fraction of memory, as the estimate is rough."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -61,7 +65,7 @@ class LossCase(PlannedRun):
     Attributes:
       loss_fn: As for ``make_step``.
       params: The parameters; shapes suffice.
-      batch: The batch of all chips together; shapes suffice.
+      batch: The global batch; shapes suffice.
       topology: The chips, from :func:`parse_topology` or :func:`topology_of`.
       optimizer: The optimizer of each worker, without the exchange.
       algorithm: The distributed algorithm.
@@ -75,11 +79,12 @@ class LossCase(PlannedRun):
       more_axes: The axes that are tried besides ``data``, ``fsdp`` and ``model``. ``"seq"`` is
         tried if all attention is jdml's. ``"stage"`` is tried if the model has repeated layers and
         micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
-      optimizer_bytes: What one worker's chain keeps on its devices, in place of the state of
-        ``optimizer``.
+      optimizer_bytes: The device bytes of one worker's optimizer state. If given, it overrides the
+        size that is derived from ``optimizer``.
       whole_batch: As for ``make_step`` and ``pipeline_layers``; more losses can then have stages.
-      forward_passes, whole_batch_bytes: With it, the number of forward passes of accumulation,
-        and the bytes on all chips that do not shrink with the micro-batches.
+      forward_passes: With ``whole_batch``, the number of forward passes that accumulation needs.
+      whole_batch_bytes: With ``whole_batch``, the bytes on all chips that do not shrink with more
+        micro-batches.
     """
 
     loss_fn: Callable[..., Any]
@@ -116,7 +121,7 @@ class LossCase(PlannedRun):
             refuse("LossCase", "batch", shapes, "arrays with samples")
 
     def _num_samples(self) -> int:
-        """Those of the largest leaf, because the leaves of a graph differ in their lengths."""
+        """Returns the batch size of the largest leaf; the leaves of a GNN's batch can differ."""
         dims = resolve_sample_dims("LossCase", self.batch, self.sample_dims)
         leaves = zip(jax.tree.leaves(self.batch), dims, strict=True)
         sizes = [(math.prod(x.shape), x.shape[dim]) for x, dim in leaves if dim is not None]
@@ -131,49 +136,52 @@ class LossCase(PlannedRun):
         if only:
             return list(only)
         meshes = self._enumerate_layouts()
-        # Without jdml's attention, no size of the axis has to be analyzed.
-        has_positions = "seq" in self.more_axes and self._analysis.positions(1)
-        tried = meshes + (self._enumerate_layouts("seq") if has_positions else [])
-        possible = [one for one in tried if not self.refusal(one)]
+        # One check with size 1 avoids analyzing every size of `seq` if the attention is not jdml's.
+        can_shard_sequence = "seq" in self.more_axes and self._analysis.positions(1)
+        candidates = meshes + (self._enumerate_layouts("seq") if can_shard_sequence else [])
+        valid = [layout for layout in candidates if not self.refusal(layout)]
         if "stage" in self.more_axes and self.has_exact_pipelines():
-            possible += self.pipelines
-        # If none is possible, the last is refused with its reason; it needs the fewest samples.
-        return possible or meshes[-1:]
+            valid += self.pipelines
+        # If no layout is valid, return the one that needs the smallest batch, so that predicting it
+        # raises an error with the reason.
+        return valid or meshes[-1:]
 
     def _enumerate_layouts(self, *extra_axes: str) -> list[Layout]:
-        """All sizes of the basic axes, with sizes above 1 for the given ones."""
-        most = {"model": min(self.topology.chip.group, _MAX_MODEL_AXIS_SIZE)}
+        """Returns all layouts over the basic axes and ``extra_axes``, which get sizes above 1."""
+        max_sizes = {"model": min(self.topology.chip.group, _MAX_MODEL_AXIS_SIZE)}
         sizes: Any = enumerate_factorizations(
-            self.topology.num_chips, [*extra_axes, *BASIC_AXES[::-1]], most
+            self.topology.num_chips, [*extra_axes, *BASIC_AXES[::-1]], max_sizes
         )
-        return [Layout(**one) for one in sizes if all(one[axis] > 1 for axis in extra_axes)]
+        return [Layout(**x) for x in sizes if all(x[axis] > 1 for axis in extra_axes)]
 
     @functools.cached_property
     def pipelines(self) -> list[Layout]:
         """The possible layouts with stages, each with the default number of micro-batches."""
-        rows, found = self._num_samples() // self.accumulate, []
+        batch_size, candidates = self._num_samples() // self.accumulate, []
         for mesh in self._enumerate_layouts("stage"):
             with contextlib.suppress(ValueError):  # the batch is too small
-                number = choose_micro_batches(rows, mesh.sizes, parse_schedule(mesh.schedule))
-                found.append(dataclasses.replace(mesh, micro_batches=number))
+                count = choose_micro_batches(batch_size, mesh.sizes, parse_schedule(mesh.schedule))
+                candidates.append(dataclasses.replace(mesh, micro_batches=count))
         return [
             x
-            for x in found
+            for x in candidates
             if not self.refusal(x) and self._analysis.layers().saves_enough_memory(x)
         ]
 
     def has_exact_pipelines(self) -> bool:
-        """Whether there are :attr:`pipelines`, and they give the loss's results."""
-        most = max((x.micro_batches * self.accumulate for x in self.pipelines), default=0)
-        return most > 0 and self._analysis.layers().preserves_results(most, self.whole_batch)
+        """Checks whether :attr:`pipelines` exist and reproduce the results of the plain loss."""
+        max_count = max((x.micro_batches * self.accumulate for x in self.pipelines), default=0)
+        return max_count > 0 and self._analysis.layers().preserves_results(
+            max_count, self.whole_batch
+        )
 
     def refusal(self, layout: Layout) -> str | None:
         if layout.expert > 1:
             return "a loss function is planned only on the axes data, fsdp, model, seq and stage"
         samples = self._num_samples()
         if samples % (layout.samples * self.accumulate):
-            parts = f"data × fsdp × accumulate = {layout.samples * self.accumulate}"
-            return f"{parts} does not divide the batch, {samples}"
+            divisor = f"data × fsdp × accumulate = {layout.samples * self.accumulate}"
+            return f"{divisor} does not divide the batch, {samples}"
         return (
             find_size_conflict(layout, self.topology, samples // self.accumulate)
             or self._find_stage_conflict(layout)
@@ -206,7 +214,9 @@ class LossCase(PlannedRun):
         return self._make_prediction(step, fraction, step.memory(self._optimizer_copies, fraction))
 
     def lower_bound(self, layout: Layout) -> Prediction:
-        """The prediction if activations took no memory; also a bound for a larger ``accumulate``.
+        """Predicts the step as if activations took no memory.
+
+        The result is also a lower bound for any larger ``accumulate``.
 
         Raises:
           ValueError: as for :meth:`predict`.
@@ -223,24 +233,24 @@ class LossCase(PlannedRun):
             step.memory_traffic_bytes(fraction),
             step.transfers(self.algorithm, fraction),
         )
-        found = roofline(self.topology, step.layout, *costs, memory)
-        found = dataclasses.replace(
-            found, compute_seconds=self._dtype_slowdown * found.compute_seconds
+        prediction = roofline(self.topology, step.layout, *costs, memory)
+        prediction = dataclasses.replace(
+            prediction, compute_seconds=self._dtype_slowdown * prediction.compute_seconds
         )
         if isinstance(step, PipelineStepCosts):
-            found = step.with_bubble(found)
-        return dataclasses.replace(found, recomputed=fraction)
+            prediction = step.with_bubble(prediction)
+        return dataclasses.replace(prediction, recomputed=fraction)
 
     def memory_by_fraction(self, layout: Layout) -> dict[float, Memory]:
-        """The memory for fractions of the blocks that are recomputed, from none to all."""
+        """Returns the memory for each fraction of recomputed blocks, from none to all."""
         step = self._make_step_costs(layout)
         return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.fractions}
 
     def slowdown_by_fraction(self, layout: Layout) -> dict[float, float]:
-        """The time for keeping and recomputing activations, relative to that of the matmuls."""
+        """Returns the time that each remat fraction adds, relative to the matmul time."""
         chip, activations = self.topology.chip, self._make_step_costs(layout).activations
-        of_chip = chip.flops / (self._dtype_slowdown or 1) / chip.memory_bandwidth
-        flops_per_byte = _CPU_FLOPS_PER_BYTE if chip.name == "cpu" else of_chip
+        chip_intensity = chip.flops / (self._dtype_slowdown or 1) / chip.memory_bandwidth
+        flops_per_byte = _CPU_FLOPS_PER_BYTE if chip.name == "cpu" else chip_intensity
         return {x: activations.slowdown(x, flops_per_byte) for x in self.blocks.fractions}
 
     @property
@@ -250,11 +260,11 @@ class LossCase(PlannedRun):
 
     @functools.cached_property
     def dtype_shares(self) -> dict[str, float]:
-        """The share of the matmuls' operations in each dtype, which is their wider operand's."""
+        """The fraction of matmul FLOPs in each dtype, taken from each matmul's wider operand."""
         flops: collections.Counter[str] = collections.Counter()
-        for one in (x for x in self._analysis.graph.matmuls if x.flops):
-            widest = max((x.dtype for x in one.operands.values()), key=lambda x: x.itemsize)
-            flops[widest.name] += one.flops
+        for matmul in (x for x in self._analysis.graph.matmuls if x.flops):
+            widest = max((x.dtype for x in matmul.operands.values()), key=lambda x: x.itemsize)
+            flops[widest.name] += matmul.flops
         return {dtype: count / flops.total() for dtype, count in flops.items()}
 
     @property
@@ -264,6 +274,7 @@ class LossCase(PlannedRun):
         return blocks.with_dots if self.remat == "dots" else blocks
 
     def _choose_remat_fraction(self, step: StepCosts) -> float:
+        """Returns the fraction of blocks to recompute; for ``"auto"``, the smallest that fits."""
         if self.remat == "auto":
             for fraction in self.blocks.fractions:
                 if step.memory(self._optimizer_copies, fraction).total <= self.topology.chip.memory:
@@ -285,24 +296,26 @@ class LossCase(PlannedRun):
             run = dataclasses.replace(self, remat="auto")
             count = round(run.predict(layout).recomputed * self.blocks.count)
             yield f"remat='auto', which recomputes {count} of {self.blocks.count} layers", run
-        rows = self.summary.batch_shape[0] // (layout.samples * layout.micro_batches)
-        numbers = [n for n in range(self.accumulate + 1, rows + 1) if rows % n == 0]
-        for number in numbers:
-            run = dataclasses.replace(self, accumulate=number)
-            found = run.predict(layout)
-            if number == rows or found.memory.total <= _SUGGESTED_MEMORY_FRACTION * found.capacity:
-                yield f"accumulate={number} or as many times fewer samples", run
+        local_batch = self.summary.batch_shape[0] // (layout.samples * layout.micro_batches)
+        divisors = [n for n in range(self.accumulate + 1, local_batch + 1) if local_batch % n == 0]
+        for divisor in divisors:
+            run = dataclasses.replace(self, accumulate=divisor)
+            prediction = run.predict(layout)
+            if (
+                divisor == local_batch
+                or prediction.memory.total <= _SUGGESTED_MEMORY_FRACTION * prediction.capacity
+            ):
+                yield f"accumulate={divisor} or as many times fewer samples", run
                 return
 
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
-        has_state, fraction = (
-            self.model_state is not None,
-            self._choose_remat_fraction(self._make_step_costs(layout)),
-        )
+        has_state = self.model_state is not None
+        fraction = self._choose_remat_fraction(self._make_step_costs(layout))
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
-        # Workers cannot share out a batch such as a graph, but one program can take it whole.
-        is_shareable = batch_size_gcd(self.batch, self.sample_dims) % layout.samples == 0
-        has_workers = is_shareable or self.algorithm.name != "exact"
+        # Some batches, such as a GNN's graph, cannot be split across workers. A single global
+        # program can still process them.
+        is_splittable = batch_size_gcd(self.batch, self.sample_dims) % layout.samples == 0
+        has_workers = is_splittable or self.algorithm.name != "exact"
         init_state, step = assemble_step(
             loss_fn,
             self.algorithm.chain(self.optimizer) if has_workers else self.optimizer,
@@ -344,8 +357,8 @@ class LossCase(PlannedRun):
         analysis = self._analysis
         positions = analysis.positions(layout.seq) if layout.seq > 1 else None
         merged = analysis.merged(layout.model, positions, layout.stage > 1)
-        found = analysis.graph, self.blocks, analysis.choice(layout.model), merged, positions
-        common = *found, layout, self.accumulate, self._is_trained
+        analyses = analysis.graph, self.blocks, analysis.choice(layout.model), merged, positions
+        common = *analyses, layout, self.accumulate, self._is_trained
         activations = analysis.activations(self.blocks, layout, self.accumulate)
         on_tpus = self.topology.chip.dims > 0
         if layout.stage > 1:
@@ -374,7 +387,7 @@ class LossCase(PlannedRun):
 
     @functools.cached_property
     def _optimizer_copies(self) -> float:
-        """The size of the chain's state, in copies of the trained parameters."""
+        """The size of the optimizer state, in copies of the trained parameters."""
 
         def total(tree: PyTree) -> int:
             return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))

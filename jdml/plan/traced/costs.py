@@ -1,7 +1,11 @@
-"""The cost model of a traced loss: its prediction on a layout, with the best micro-batches.
+"""Predicts the cost of a traced loss on a layout, and picks the best number of micro-batches.
 
-``mesh_costs`` and ``memory_costs`` offer it to the two searches. So one set of formulas weighs
-sharding, micro-batches and recomputation against each other.
+``mesh_costs`` and ``memory_costs`` adapt this model to the mesh search and the memory search, so
+one set of formulas trades off sharding, gradient accumulation and rematerialization.
+
+Micro-batches are chosen only if the split is *exact*, meaning that it reproduces the result of the
+unsplit batch. If a loss mixes examples, exactness can cost extra forward passes and buffers for the
+full batch. A split report records these costs, and takes an additional trace to compute.
 """
 
 import dataclasses
@@ -18,16 +22,16 @@ from jdml.train.step.assembly import WORKERS
 from jdml.train.step.loss.exact_accumulation import plan_accumulation
 
 TIME_TOLERANCE = 1.05
-"""Predicted times within this factor count as equal, and the plainer step is taken."""
+"""Predicted times within this factor count as equal, and the simpler step wins."""
 
 _MEMORY_FRACTIONS = (0.8, 1.0)
-"""Micro-batches fill the first share of the memory if they can, because the estimate is rough."""
+"""The fractions of memory to target, in order. The first leaves headroom for estimation errors."""
 
 _MIN_COUNT_RATIO = 1.4
-"""Each number of micro-batches that is tried is at least so many times the one before."""
+"""The minimum ratio between consecutive micro-batch counts that are tried."""
 
 _IDEAL_SPLIT = CutReport(True)
-"""Micro-batches at their best: exact, with one forward pass and nothing of the whole batch."""
+"""The cheapest possible split: exact, with one forward pass and no full-batch buffers."""
 
 
 class PredictedAccumulation(NamedTuple):
@@ -38,13 +42,14 @@ class PredictedAccumulation(NamedTuple):
 
 
 class TracedCostModel:
-    """Predicts one loss for any layout, memory and number of micro-batches.
+    """A cost model of one loss for any layout, memory budget and number of micro-batches.
 
     Args:
-      given: The run with the user's own number of micro-batches; its chips' memory is ignored.
-      loss_per_worker: Whether each position of ``data`` computes the loss on its own part.
-      may_accumulate: Whether more micro-batches may be chosen, if they change no result.
-      optimizer_bytes: What one worker's optimizer keeps on its devices, for a layout.
+      base_case: The run with the user's number of micro-batches. Its chips' memory is ignored.
+      loss_per_worker: Whether each worker on the ``data`` axis computes the loss on its local
+        batch.
+      may_accumulate: Whether more micro-batches may be chosen, provided that the split is exact.
+      optimizer_bytes: Returns the device bytes of one worker's optimizer state for a layout.
     """
 
     def __init__(
@@ -61,34 +66,34 @@ class TracedCostModel:
 
     @property
     def knows_speed(self) -> bool:
-        """Whether predicted times mean anything; the speeds of CPUs are not known."""
+        """Whether predicted times are meaningful. The speeds of CPUs are unknown."""
         return self.base_case.topology.chip.name != "cpu"
 
     def case(self, layout: Layout, memory: float, count: int | None = None) -> LossCase:
-        """The run with this memory on a chip, and ``count`` micro-batches or the given ones."""
+        """Returns the run with ``memory`` bytes per chip, and ``count`` micro-batches if given."""
         count = count or self.base_case.accumulate
-        cut = (
+        split = (
             _IDEAL_SPLIT if count == self.base_case.accumulate else self._get_typical_split(layout)
         )
-        return self._case_for_split(cut, layout, memory, count)
+        return self._case_for_split(split, layout, memory, count)
 
     def find_best_accumulation(
         self, layout: Layout, memory: float, above: int = 0
     ) -> PredictedAccumulation | None:
-        """The fastest number of micro-batches that fits, and is larger than ``above``."""
-        found = self.find_ideal_accumulation(layout, memory, above)
-        if found is None or found.num_micro_batches == self.base_case.accumulate:
-            return found
+        """Returns the fastest micro-batch count greater than ``above`` that fits, or None."""
+        ideal = self.find_ideal_accumulation(layout, memory, above)
+        if ideal is None or ideal.num_micro_batches == self.base_case.accumulate:
+            return ideal
         return self._find_best_for_split(self._get_typical_split(layout), layout, memory, above)
 
     def find_ideal_accumulation(
         self, layout: Layout, memory: float, above: int = 0
     ) -> PredictedAccumulation | None:
-        """A bound for :meth:`best`, which spares the trace that shows what micro-batches cost."""
+        """Bounds :meth:`find_best_accumulation` without tracing, by assuming a free split."""
         return self._find_best_for_split(_IDEAL_SPLIT, layout, memory, above)
 
     def list_micro_batch_counts(self, layout: Layout) -> list[int]:
-        """The numbers of micro-batches above 1 that may be chosen, ascending."""
+        """Returns the numbers of micro-batches above 1 that may be chosen, ascending."""
         return (
             []
             if self.explain_inexact_split(layout) is not None
@@ -96,63 +101,72 @@ class TracedCostModel:
         )
 
     def explain_inexact_split(self, layout: Layout) -> str | None:
-        """Why micro-batches would change the result, if nothing else rules them out."""
+        """Returns the reason why micro-batches would change the result.
+
+        Returns None if the split is exact, or if micro-batches are ruled out for another reason.
+        """
         if (
             not self._list_candidate_counts(layout)
-            or (cut := self._get_typical_split(layout)).is_exact
+            or (split := self._get_typical_split(layout)).is_exact
         ):
             return None
-        return cut.reason
+        return split.reason
 
     def is_exact(self, layout: Layout, count: int) -> bool:
-        """Whether so many give the whole batch's result; a loss may work on groups of samples."""
+        """Checks whether ``count`` micro-batches reproduce the result of the unsplit batch.
+
+        This can depend on the count, because a loss may operate on groups of examples.
+        """
         return self._split_report(self._num_workers(layout), count).is_exact
 
     def _find_best_for_split(
         self, split: CutReport, layout: Layout, memory: float, above: int
     ) -> PredictedAccumulation | None:
-        given = PredictedAccumulation(
+        base = PredictedAccumulation(
             self.base_case.accumulate, self.case(layout, memory).predict(layout)
         )
-        fitting = [given] if given.prediction.fits and given.num_micro_batches > above else []
-        # Only predicted times can show that micro-batches are cheaper than recomputation.
-        if fitting and not (self.knows_speed and self._could_recompute_less(given)):
-            return given
-        for share in _MEMORY_FRACTIONS:
-            fitting += self._fitting_counts(split, layout, share * memory, above)
+        fitting = [base] if base.prediction.fits and base.num_micro_batches > above else []
+        # Only predicted times can show that micro-batches are cheaper than rematerialization.
+        if fitting and not (self.knows_speed and self._could_recompute_less(base)):
+            return base
+        for fraction in _MEMORY_FRACTIONS:
+            fitting += self._fitting_counts(split, layout, fraction * memory, above)
             if fitting:
                 fastest = min(x.prediction.seconds for x in fitting)
                 fast = [x for x in fitting if x.prediction.seconds <= TIME_TOLERANCE * fastest]
-                return min(fast, key=lambda x: (x is not given, x.prediction.recomputed))
+                return min(fast, key=lambda x: (x is not base, x.prediction.recomputed))
         return None
 
     def _fitting_counts(
         self, split: CutReport, layout: Layout, memory: float, above: int
     ) -> Iterator[PredictedAccumulation]:
-        """Those that fit, up to the first with which no less could be recomputed."""
+        """Yields the counts that fit, until more micro-batches can no longer reduce remat."""
         state = self.case(layout, memory).lower_bound(layout).memory
         if not split.is_exact or state.parameters + 2 * state.gradients + state.optimiser > memory:
             return
         for count in (x for x in self._list_candidate_counts(layout) if x > above):
-            found = PredictedAccumulation(
+            candidate = PredictedAccumulation(
                 count, self._case_for_split(split, layout, memory, count).predict(layout)
             )
-            if found.prediction.fits:
-                yield found
-                if not self._could_recompute_less(found):
+            if candidate.prediction.fits:
+                yield candidate
+                if not self._could_recompute_less(candidate):
                     return
 
     def _could_recompute_less(self, accumulation: PredictedAccumulation) -> bool:
         return self.base_case.remat == "auto" and accumulation.prediction.recomputed > 0
 
     def _list_candidate_counts(self, layout: Layout) -> list[int]:
-        """Numbers above 1 that divide a device's rows. A pipeline has its own micro-batches."""
+        """Returns well-spaced divisors above 1 of the per-device batch size.
+
+        Pipelines get none, because they already split the batch into micro-batches.
+        """
         samples = batch_size_gcd(self.base_case.batch, self.base_case.sample_dims)
         if not self.may_accumulate or layout.stage > 1 or samples % layout.samples:
             return []
-        rows, counts = samples // layout.samples, [1]
-        for count in range(2, rows + 1):
-            if rows % count == 0 and count >= _MIN_COUNT_RATIO * counts[-1]:
+        local_batch, counts = samples // layout.samples, [1]
+        for count in range(2, local_batch + 1):
+            if local_batch % count == 0 and count >= _MIN_COUNT_RATIO * counts[-1]:
                 counts.append(count)
         return counts[1:]
 
@@ -160,7 +174,7 @@ class TracedCostModel:
         return layout.data if self._loss_per_worker else 1
 
     def _get_typical_split(self, layout: Layout) -> CutReport:
-        """The cut for the fewest micro-batches; its costs hardly depend on their number."""
+        """Returns the report for the fewest micro-batches; costs barely depend on the count."""
         return self._split_report(self._num_workers(layout), self._list_candidate_counts(layout)[0])
 
     def _analyze_split(self, num_workers: int, count: int) -> CutReport:

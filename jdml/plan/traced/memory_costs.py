@@ -1,4 +1,9 @@
-"""A traced loss on its mesh, as the cost model of the search for a memory policy."""
+"""Adapts the cost model of a traced loss to ``search_memory``, for a fixed mesh.
+
+The search asks for candidate *policies*, each a number of micro-batches with a level of
+rematerialization, and for their estimated memory and slowdown. Only *exact* micro-batch counts are
+chosen, which reproduce the result of the unsplit batch.
+"""
 
 import dataclasses
 import functools
@@ -12,14 +17,15 @@ from jdml.plan.traced.costs import TracedCostModel
 
 
 class TracedMemoryCosts:
-    """Lists the levels of recomputation for one number of micro-batches at a time.
+    """A ``MemoryCostModel`` that lists the remat levels for one micro-batch count at a time.
 
     Args:
-      model: The formulas for the loss, which is in ``pieces`` already.
+      model: The cost model of the loss.
       layout: The mesh and its pipeline.
       usable: The bytes that a step should use on a device.
-      state_bytes, gradient_bytes: What a device holds between steps, and its part of one gradient.
-        Both are known exactly.
+      state_bytes: The exact per-device size of the training state.
+      gradient_bytes: The exact per-device size of one gradient.
+      pieces: The chunk count with which the loss was already rewritten; copied into each policy.
     """
 
     def __init__(
@@ -43,6 +49,7 @@ class TracedMemoryCosts:
         return MemoryPolicy(count, self.remat_levels[0], self._pieces)
 
     def policies(self, capacity: float, after: MemoryPolicy | None = None) -> list[MemoryPolicy]:
+        """Returns the Pareto-optimal remat levels for one micro-batch count, fastest first."""
         if after is None:
             count = self._count(capacity, 0) or self.model.base_case.accumulate
         else:
@@ -62,15 +69,18 @@ class TracedMemoryCosts:
         return [*worthwhile, last]
 
     def estimate(self, policy: MemoryPolicy) -> PolicyEstimate:
+        """Estimates the peak memory, which occurs either early or late in the backward pass."""
         level, gradients = policy.remat, self._gradient_bytes
         memories = self._memories(policy.accumulate, level.others)
-        nothing, memory, everything = memories[0], memories[level.fraction], memories[max(memories)]
-        # Of equal blocks the first are recomputed. The backward pass reaches them, and makes
-        # their gradients, only when it has freed what the later ones kept.
-        early = memory.activations + nothing.temporaries + (1 - level.fraction) * gradients
-        late = everything.activations + memory.temporaries + gradients
-        summed = gradients if policy.accumulate > 1 else 0
-        size = self.state_bytes + summed + max(early, late)
+        no_remat = memories[0]
+        memory = memories[level.fraction]
+        full_remat = memories[max(memories)]
+        # Among identical blocks, the first ones are recomputed. The backward pass reaches them, and
+        # allocates their gradients, only after it has freed the residuals of the later blocks.
+        early_peak = memory.activations + no_remat.temporaries + (1 - level.fraction) * gradients
+        late_peak = full_remat.activations + memory.temporaries + gradients
+        accumulator = gradients if policy.accumulate > 1 else 0
+        size = self.state_bytes + accumulator + max(early_peak, late_peak)
         if level == self.remat_levels[-1]:
             return PolicyEstimate(size, self.state_bytes, "all")
         return PolicyEstimate(size, self.state_bytes, "none" if level == NO_REMAT else "some")
@@ -79,45 +89,46 @@ class TracedMemoryCosts:
         return self._slowdowns(policy.accumulate, policy.remat.others)[policy.remat.fraction]
 
     def predict_memory(self, policy: MemoryPolicy) -> Memory:
-        """The memory by the formulas alone, without what is known exactly."""
+        """Returns the formulas' memory breakdown, without the exact state and gradient sizes."""
         return self._memories(policy.accumulate, policy.remat.others)[policy.remat.fraction]
 
     def case(self, count: int | None = None) -> LossCase:
-        """The run with so many micro-batches, or else with the given ones."""
+        """Returns the run with ``count`` micro-batches, or by default with the user's number."""
         return self.model.case(self.layout, self._usable, count)
 
     @functools.cached_property
     def remat_levels(self) -> list[RematLevel]:
-        """Those that the run's ``remat`` allows; the first recomputes least, and the last most."""
+        """The levels that the run's ``remat`` option allows, from least to most recomputed."""
         fractions = self.case().blocks.fractions
-        if self.layout.stage > 1:  # its equal layers run one program
+        # Identical layers of a pipeline share one program, so all or none are recomputed.
+        if self.layout.stage > 1:
             fractions = sorted({0.0, fractions[-1]})
-        whole = [RematLevel(x) for x in fractions]
+        full = [RematLevel(x) for x in fractions]
         dots = [RematLevel(x, "dots") for x in fractions[:-1]]
         return {
-            "auto": [*whole[:-1], *dots, whole[-1]],
+            "auto": [*full[:-1], *dots, full[-1]],
             "none": [NO_REMAT],
             "dots": dots[:1] or [NO_REMAT],
-            "full": whole[-1:],
+            "full": full[-1:],
         }[self.model.base_case.remat]
 
     def _make_case(self, count: int, others: Remat) -> LossCase:
-        """The run in which the blocks beyond a fraction have the policy ``others``."""
+        """Returns the run whose blocks use the policy ``others`` unless fully recomputed."""
         case = self.case(count)
         return case if case.blocks.others == others else dataclasses.replace(case, remat=others)
 
     def _best_count(self, capacity: float, above: int) -> int:
-        """The fastest exact number of micro-batches above ``above`` that fits; 0 if none does."""
+        """Returns the fastest exact micro-batch count greater than ``above`` that fits, or 0."""
         model, layout = self.model, self.layout
         if not model.may_accumulate or self.case().refusal(layout):
             return 0
-        while found := model.find_best_accumulation(layout, capacity, above):
-            if model.is_exact(layout, found.num_micro_batches):
-                return found.num_micro_batches
-            above = found.num_micro_batches
+        while best := model.find_best_accumulation(layout, capacity, above):
+            if model.is_exact(layout, best.num_micro_batches):
+                return best.num_micro_batches
+            above = best.num_micro_batches
         return 0
 
     def _largest_count(self, above: int) -> int:
-        """The largest exact number of micro-batches above ``above``; 0 if there is none."""
+        """Returns the largest exact micro-batch count greater than ``above``, or 0."""
         larger = (x for x in reversed(self.model.list_micro_batch_counts(self.layout)) if x > above)
         return next((x for x in larger if self.model.is_exact(self.layout, x)), 0)

@@ -1,7 +1,9 @@
-"""Merges the equal operations of repeated layers, so that the formulas visit each kind once.
+"""Merges the identical operations of repeated layers, to speed up the planner's cost formulas.
 
-Forty equal matmuls in a Python loop cost what one costs in a scan of forty iterations. Operations
-are compared by their shapes and by how the mesh splits them, so the layers need not be found.
+For example, forty identical matmuls from a Python loop become one entry with ``repeats=40`` and
+forty times the FLOPs, just as in a scan. The total cost is unchanged. Operations are compared by
+their shapes, dtypes and shardings, so the layers need not be identified. Only matmuls and their
+collectives are listed; all other primitives are ignored.
 """
 
 import collections
@@ -16,12 +18,12 @@ T = TypeVar("T")
 
 
 class MergedOperations(NamedTuple):
-    """One operation of each kind, with the ``flops`` and ``repeats`` of all of that kind.
+    """One representative per set of identical operations, with summed ``flops`` and ``repeats``.
 
     Attributes:
-      products: The graph's products.
-      exchanges: What is sent over ``model``.
-      recomputed_flops: The operations inside the model's own checkpoints.
+      matmuls: The graph's matmuls.
+      exchanges: The collectives over the tensor-parallel axis ``model``.
+      recomputed_flops: The FLOPs inside user-defined ``jax.checkpoint`` calls.
     """
 
     matmuls: list[MatmulOp]
@@ -35,29 +37,36 @@ def merge_operations(
     positions: SequenceDims | None,
     in_stages: Container[GraphArray],
 ) -> MergedOperations:
-    """The operations for one size of ``model`` and of ``seq``, and any sizes of the other axes."""
+    """Merges operations for fixed sizes of ``model`` and ``seq``; other axes do not matter.
 
-    # A kind must hold all that LossStep reads of an operation.
-    def of_array(x: GraphArray) -> Hashable:
-        marked = tuple(positions.find_dims(x)) if positions else ()
-        return x.shape, x.dtype, choice.get_dim_roles(x), marked, x in in_stages
+    Args:
+      graph: The dataflow graph of the loss.
+      choice: The inferred tensor-parallel sharding.
+      positions: The sequence dims that ``seq`` shards, or None.
+      in_stages: The arrays that belong to pipelined layers.
+    """
 
-    def of_product(x: MatmulOp) -> Hashable:
-        by_seq = positions and (
+    # A key must include every property of an operation that StepCosts reads.
+    def array_key(x: GraphArray) -> Hashable:
+        sequence_dims = tuple(positions.find_dims(x)) if positions else ()
+        return x.shape, x.dtype, choice.get_dim_roles(x), sequence_dims, x in in_stages
+
+    def matmul_key(x: MatmulOp) -> Hashable:
+        sequence_key = positions and (
             x.result in positions.kernels,
             positions.find_sharded_dim(x.result, x),
         )
-        return bool(x.unshardable_dims), x.ragged, by_seq, *map(of_array, x.arrays)
+        return bool(x.unshardable_dims), x.ragged, sequence_key, *map(array_key, x.arrays)
 
-    products = [
-        equal[0]._replace(flops=sum(x.flops for x in equal), repeats=sum(x.repeats for x in equal))
-        for equal in _group_by(graph.matmuls, of_product)
+    matmuls = [
+        group[0]._replace(flops=sum(x.flops for x in group), repeats=sum(x.repeats for x in group))
+        for group in _group_by(graph.matmuls, matmul_key)
     ]
     exchanges = [
-        equal[0]._replace(repeats=sum(x.repeats for x in equal))
-        for equal in _group_by(choice.exchanges, lambda x: (x.is_sum, of_array(x.array)))
+        group[0]._replace(repeats=sum(x.repeats for x in group))
+        for group in _group_by(choice.exchanges, lambda x: (x.is_sum, array_key(x.array)))
     ]
-    return MergedOperations(products, exchanges, _recomputed_flops(graph.scope))
+    return MergedOperations(matmuls, exchanges, _recomputed_flops(graph.scope))
 
 
 def _group_by(items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
@@ -68,6 +77,7 @@ def _group_by(items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list
 
 
 def _recomputed_flops(scope: GraphScope, is_inside: bool = False) -> int:
+    """Sums the matmul FLOPs that are inside a checkpoint, in ``scope`` and its nested scopes."""
     is_inside |= scope.is_recomputed
-    flops = sum(one.flops for one in scope.matmuls.values()) if is_inside else 0
-    return flops + sum(_recomputed_flops(one, is_inside) for one in scope.inner.values())
+    flops = sum(x.flops for x in scope.matmuls.values()) if is_inside else 0
+    return flops + sum(_recomputed_flops(x, is_inside) for x in scope.inner.values())

@@ -1,4 +1,8 @@
-"""A traced loss as the cost model of the search for a mesh."""
+"""Adapts the cost model of a traced loss to ``search_mesh``.
+
+That search uses branch and bound. For each layout it consumes increasingly tight and increasingly
+expensive bounds, and stops as soon as the layout cannot win.
+"""
 
 import dataclasses
 import functools
@@ -11,10 +15,10 @@ from jdml.plan.traced.costs import TracedCostModel
 
 @dataclasses.dataclass(frozen=True)
 class TracedMeshCosts:
-    """The layouts of a loss, each with the fewest recomputed blocks that fit.
+    """A ``MeshCostModel`` that predicts each layout with the least rematerialization that fits.
 
     Attributes:
-      model: The formulas.
+      model: The cost model of the loss.
       memory: The bytes that a step may use on a device.
       is_allowed: Whether a layout has the sizes that the user has fixed.
       accumulates: Whether each layout gets its best number of micro-batches.
@@ -36,25 +40,27 @@ class TracedMeshCosts:
         return list(filter(self.is_allowed, self.model.case(Layout(), self.memory).pipelines))
 
     def predictions(self, layout: Layout) -> Iterator[Prediction | None]:
+        """Yields lower bounds and then the full prediction; None rules the layout out."""
         model, memory = self.model, self.memory
         case = model.case(layout, memory)
         yield case.lower_bound(layout)
         if not self.accumulates:
             yield case.predict(layout)
         else:
-            # The gradient is traced for the cost of micro-batches only if they would win for free.
+            # Finding the true cost of micro-batches requires tracing the gradient. First check
+            # whether the layout could win if they had no overhead.
             for choose in (
                 (model.find_ideal_accumulation, model.find_best_accumulation)
                 if model.knows_speed
                 else (model.find_best_accumulation,)
             ):
-                found = choose(layout, memory)
-                # The micro-batches may have been chosen for a share of the memory.
-                yield dataclasses.replace(found.prediction, capacity=int(memory)) if found else None
+                best = choose(layout, memory)
+                # Restore the full capacity; the count may have been chosen for a fraction of it.
+                yield dataclasses.replace(best.prediction, capacity=int(memory)) if best else None
         if layout.stage > 1 and not self.has_exact_pipelines:
             yield None
 
     @functools.cached_property
     def has_exact_pipelines(self) -> bool:
-        """Whether pipelines give the loss's results; the proof takes a trace."""
+        """Whether pipelining preserves the results of the loss. Checking this takes a trace."""
         return self.model.case(Layout(), self.memory).has_exact_pipelines()

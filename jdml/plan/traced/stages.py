@@ -1,7 +1,8 @@
-"""The costs of any loss as a pipeline of its repeated layers, and whether that changes its result.
+"""Predicts the costs of running a traced loss as a pipeline, and checks that this is exact.
 
-The layers are those that :func:`jdml.rewrite.pipeline_layers` finds. Every stage holds the weights
-outside of them, and the costs are those of a stage that also computes with all of these.
+The pipelined layers are the repeated layers that :func:`jdml.rewrite.pipeline_layers` finds. Every
+stage stores the weights outside these layers, such as the embedding and the head. The predicted
+costs are for a worst-case stage that also runs all computation outside the layers.
 """
 
 import dataclasses
@@ -32,16 +33,19 @@ from jdml.tracing.graph import DataflowGraph, GraphArray
 from jdml.tracing.residuals import Residual
 
 _UNFUSED_RESIDUAL_FACTOR = 2
-"""A pipeline also stores the residuals that XLA would otherwise fuse away. A Llama on CPUs kept
-2.1 times the estimate with a Python loop, and 1.4 times with a scan."""
+"""A correction for residuals that a pipeline stores, but that XLA would otherwise fuse away.
+
+A Llama on CPUs stored 2.1 times the estimate with a Python loop, and 1.4 times with a scan.
+"""
 
 
 class PipelineLayers:
-    """The repeated layers of a loss, and where they lie in its graph.
+    """The repeated layers of a loss, and their location in its dataflow graph.
 
     Attributes:
-      model: The loss on the whole batch, cut into parts.
-      kind_of_weight: For each weight of the layers, by its number, the layers that have its like.
+      model: The loss on the global batch, split at the layer boundaries.
+      layers_by_weight: Maps the leaf index of each layer weight to the indices of all layers of the
+        same kind, with whose weights it is stacked.
       arrays: The arrays of the graph that the layers read or compute.
 
     Raises:
@@ -54,28 +58,32 @@ class PipelineLayers:
         self._call, self._full_trace = call, full_trace
         with no_mesh():
             self.model = model = SegmentedModel(call, 1, full_trace, part=full_trace)
-        of_ends = {origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin}
-        self.layers_by_weight = {
-            origin.leaf: kind.layer_indices
-            for kind in model.groups
-            for column in kind.columns
-            for origin in map(model.find_origin, column)
-            if origin and origin.leaf not in of_ends
+        outside_weights = {
+            origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin
         }
-        after = graph.find_dependents(graph.weights[i] for i in self.layers_by_weight)
-        weights = set(filter(graph.is_weight, after))
-        own = {x for one in graph.matmuls if weights.intersection(one.arrays) for x in one.arrays}
-        self.arrays = own | (after & graph.find_dependencies(own))
+        self.layers_by_weight = {
+            origin.leaf: group.layer_indices
+            for group in model.groups
+            for column in group.columns
+            for origin in map(model.find_origin, column)
+            if origin and origin.leaf not in outside_weights
+        }
+        downstream = graph.find_dependents(graph.weights[i] for i in self.layers_by_weight)
+        weights = set(filter(graph.is_weight, downstream))
+        matmul_arrays = {
+            x for op in graph.matmuls if weights.intersection(op.arrays) for x in op.arrays
+        }
+        self.arrays = matmul_arrays | (downstream & graph.find_dependencies(matmul_arrays))
         self.preserves_results = functools.cache(self._preserves_results)
         self.weight_fractions = functools.cache(self._weight_fractions)
 
     @functools.cached_property
     def messages(self) -> list[jax.ShapeDtypeStruct]:
-        """What a stage would send to the next for the whole batch."""
+        """The shapes of the arrays that a stage would send to the next for the global batch."""
         return list(self.model.message_layout.shapes)
 
     def get_assignment(self, layout: Layout) -> LayerAssignment:
-        """The number of layers in each part of the pipeline."""
+        """Returns the assignment of the layers to the layout's stages."""
         return assign_layers(len(self.model.layers), layout.stage, layout.chunks)
 
     def check(self, layout: Layout) -> None:
@@ -84,27 +92,28 @@ class PipelineLayers:
         parse_schedule(layout.schedule).check(layout.stage, layout.micro_batches)
 
     def saves_enough_memory(self, layout: Layout) -> bool:
-        """Whether the stages divide so much of the weights that the pipeline gives no warning."""
-        spared = 1 - self.model.compute_stage_share(self.get_assignment(layout))
-        return spared >= MIN_MEMORY_GAIN * (1 - 1 / layout.stage)
+        """Checks whether the stages save enough weight memory for the pipeline not to warn."""
+        saved_fraction = 1 - self.model.compute_stage_share(self.get_assignment(layout))
+        return saved_fraction >= MIN_MEMORY_GAIN * (1 - 1 / layout.stage)
 
     def _weight_fractions(self, division: LayerAssignment) -> dict[int, float]:
-        """How much a stage holds of each weight of the layers, by its number."""
+        """Returns the fraction of each layer weight that a stage stores, by leaf index."""
         return {
-            weight: division.chunks * division.among(numbers).size / len(numbers)
-            for weight, numbers in self.layers_by_weight.items()
+            weight: division.chunks * division.among(layers).size / len(layers)
+            for weight, layers in self.layers_by_weight.items()
         }
 
     def _preserves_results(self, micro_batches: int, whole_batch: bool) -> bool:
-        """Whether ``pipeline_layers`` gives the loss, metrics and state of the whole batch."""
+        """Checks whether ``pipeline_layers`` gives the unsplit batch's loss, metrics and state."""
         call = self._call
         with no_mesh():
             try:
-                trunk = GlobalBatchSplit(call, micro_batches)
-                if trunk.obstacle:
+                split = GlobalBatchSplit(call, micro_batches)
+                if split.obstacle:
                     return False
-                if whole_batch:  # the costs are those of the layers in the plain trace
-                    return len(trunk.segment_body().layers) == len(self.model.layers)
+                # The costs were predicted from the plain trace, so its layers must match.
+                if whole_batch:
+                    return len(split.segment_body().layers) == len(self.model.layers)
                 SegmentedModel(call, micro_batches, self._full_trace)
             except ValueError:
                 return False
@@ -113,7 +122,10 @@ class PipelineLayers:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _InFlightActivations(ActivationMemory):
-    """What a stage keeps between the passes: ``share`` times the residuals of all layers."""
+    """The activations that a stage stores for its in-flight micro-batches.
+
+    They amount to ``share`` times the residuals of all layers for one micro-batch.
+    """
 
     layers: PipelineLayers
     share: float
@@ -138,20 +150,19 @@ class PipelineStepCosts(StepCosts):
     layers: PipelineLayers
 
     def with_bubble(self, prediction: Prediction) -> Prediction:
-        """The prediction with the time that a stage waits, for a forward pass of a third."""
-        of_layers = (x for x in self.merged.matmuls if x.result in self.layers.arrays)
-        share = self._count_local_flops(of_layers) / max(
-            self._count_local_flops(self.merged.matmuls), 1
-        )
-        # The work outside the layers lengthens the ticks, but does not count as waiting.
-        busy = (prediction.beside_seconds + prediction.exposed_seconds) * share
-        waiting = get_pipeline_ticks(self.layout).compute_bubble_time(busy / 3, 2 * busy / 3)
-        return dataclasses.replace(prediction, bubble_seconds=waiting)
+        """Adds the pipeline bubble, assuming that the forward pass takes a third of the time."""
+        layer_matmuls = (x for x in self.merged.matmuls if x.result in self.layers.arrays)
+        layer_flops = self._count_local_flops(layer_matmuls)
+        layer_fraction = layer_flops / max(self._count_local_flops(self.merged.matmuls), 1)
+        # The work outside the layers lengthens the step, but does not count as idle time.
+        busy = (prediction.beside_seconds + prediction.exposed_seconds) * layer_fraction
+        bubble = get_pipeline_ticks(self.layout).compute_bubble_time(busy / 3, 2 * busy / 3)
+        return dataclasses.replace(prediction, bubble_seconds=bubble)
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
         ticks, runs = get_pipeline_ticks(self.layout), self.accumulate
         codecs = get_pipeline_codecs(self.layout.pipeline_codec)
-        between = Transfer(
+        between_stages = Transfer(
             "activations and their gradients",
             "stage",
             runs * ticks.messages * self._message_bytes(codecs["codec"]),
@@ -160,38 +171,40 @@ class PipelineStepCosts(StepCosts):
             "neighbour",
             busy=ticks.messages / ticks.permutations,
         )
-        ends = sum(
+        outside_bytes = sum(
             size
-            for number, (size, _) in enumerate(self._shards)
-            if self.is_trained[number] and number not in self.layers.layers_by_weight
+            for index, (size, _) in enumerate(self._shards)
+            if self.is_trained[index] and index not in self.layers.layers_by_weight
         )
-        sent = runs * all_reduce_bytes(self.layout.stage, ends)
-        of_ends = Transfer("gradients outside the layers", "stage", sent, False, runs)
-        return (*super().transfers(algorithm, fraction), between, *([of_ends] if ends else []))
+        sent = runs * all_reduce_bytes(self.layout.stage, outside_bytes)
+        gradient_sum = Transfer("gradients outside the layers", "stage", sent, False, runs)
+        return (
+            *super().transfers(algorithm, fraction),
+            between_stages,
+            *([gradient_sum] if outside_bytes else []),
+        )
 
     def memory(self, optimizer_copies: float, fraction: float) -> Memory:
         # All stages have buffers of one size, so nothing is saved unless all layers are recomputed.
         fraction = math.floor(fraction)
-        plain, slots = (
-            super().memory(optimizer_copies, fraction),
-            get_pipeline_ticks(self.layout).slots,
-        )
+        plain = super().memory(optimizer_copies, fraction)
+        slots = get_pipeline_ticks(self.layout).slots
         messages = self._message_bytes() * (slots["input"] + slots["gradient"])
         unfused = 1 if fraction else _UNFUSED_RESIDUAL_FACTOR
         return dataclasses.replace(
             plain,
             activations=int(self._in_flight.estimate_bytes(fraction).stored * unfused + messages),
-            # A micro-batch's gradients exist beside their sums.
+            # A micro-batch's gradients are live together with their accumulators.
             temporaries=int(plain.temporaries + self._trained_bytes),
         )
 
     @functools.cached_property
     def _in_flight(self) -> ActivationMemory:
         slots = get_pipeline_ticks(self.layout).slots
-        parts = slots["kept"] + slots.get("kept_for_w", 0)
-        share = parts * self._assignment.size / self._assignment.num_layers
-        given = (getattr(self.activations, x.name) for x in dataclasses.fields(ActivationMemory))
-        return _InFlightActivations(*given, layers=self.layers, share=share)  # type: ignore[misc]
+        num_slots = slots["kept"] + slots.get("kept_for_w", 0)
+        share = num_slots * self._assignment.size / self._assignment.num_layers
+        fields = (getattr(self.activations, x.name) for x in dataclasses.fields(ActivationMemory))
+        return _InFlightActivations(*fields, layers=self.layers, share=share)  # type: ignore[misc]
 
     @functools.cached_property
     def _assignment(self) -> LayerAssignment:

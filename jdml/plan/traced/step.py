@@ -1,8 +1,9 @@
-"""The operations, bytes and memory of one chip in a step of any loss.
+"""Formulas for the per-chip FLOPs, traffic and memory of a training step with a traced loss.
 
-The weights lie as :func:`jdml.sharding.infer_specs` puts them. FSDP gathers each twice and reduces
-its gradient once. The backward pass takes twice the products of the forward pass, and those of the
-recomputed blocks once more. ``activations`` says what it keeps.
+The weights are assumed to be sharded as by :func:`jdml.sharding.infer_specs`. FSDP all-gathers each
+weight twice and reduces its gradient once. The backward pass takes twice the matmul FLOPs of the
+forward pass, plus the FLOPs of the rematerialized layers. The argument ``fraction`` is always the
+fraction of layers that are rematerialized. ``LossCase`` feeds the results to the roofline model.
 """
 
 import dataclasses
@@ -24,7 +25,22 @@ from jdml.tracing.graph import DataflowGraph, GraphArray, MatmulOp
 
 @dataclasses.dataclass(frozen=True)
 class StepCosts:
-    """The costs of one chip; ``positions`` is None unless ``seq`` splits those of the graph."""
+    """The costs of one chip on one layout. ``PipelineStepCosts`` extends them to pipelines.
+
+    Attributes:
+      graph: The dataflow graph of the loss.
+      blocks: The layers that can be rematerialized.
+      choice: The inferred sharding, which marks each dim as ``"batch"``, ``"model"`` or neither.
+      merged: The matmuls and tensor-parallel collectives, with identical ones merged.
+      positions: The sequence dims that ``seq`` shards, or None.
+      layout: The mesh.
+      accumulate: The number of micro-batches of gradient accumulation.
+      is_trained: For each weight, whether it gets a gradient.
+      activations: The model of the activation memory.
+      forward_passes: The number of forward passes per micro-batch.
+      whole_batch_bytes: The bytes on all chips that do not shrink with more micro-batches.
+      on_tpus: Whether the chips are TPUs, where ragged matmuls have no overhead.
+    """
 
     graph: DataflowGraph
     blocks: RecomputableBlocks
@@ -49,36 +65,40 @@ class StepCosts:
         return self._cost_in_forward_passes(fraction) * self._count_local_flops(self.merged.matmuls)
 
     def memory_traffic_bytes(self, fraction: float) -> float:
-        """All passes write and read the arrays of each product; the update is that of Adam."""
-        products = sum(
-            self._stage_work_fraction(one.result) * one.repeats * self._count_bytes(one.arrays)
-            for one in self.merged.matmuls
+        """Estimates the bytes moved between the chip and its memory.
+
+        Every pass writes and reads the arrays of each matmul. The update is assumed to be Adam's.
+        """
+        matmul_bytes = sum(
+            self._stage_work_fraction(op.result) * op.repeats * self._count_bytes(op.arrays)
+            for op in self.merged.matmuls
         )
         passes = self._cost_in_forward_passes(fraction) * self.num_micro_batches
-        return 2 * passes * products + 7 * self._weight_bytes
+        return 2 * passes * matmul_bytes + 7 * self._weight_bytes
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
-        layout, turns = self.layout, self.num_micro_batches
+        """Returns the step's collectives over ``fsdp``, ``model``, ``seq`` and ``data``."""
+        layout, runs = self.layout, self.num_micro_batches
         sharded, stored = sum(size for size, by_fsdp in self._shards if by_fsdp), self._weight_bytes
-        weights = (self.forward_passes + 2) * all_gather_bytes(
-            layout.fsdp, sharded
-        ) + all_reduce_bytes(layout.fsdp, stored - sharded)
+        sharded_traffic = (self.forward_passes + 2) * all_gather_bytes(layout.fsdp, sharded)
+        weights = sharded_traffic + all_reduce_bytes(layout.fsdp, stored - sharded)
         activations = num_sums = 0.0
-        for one in self.merged.exchanges:
-            sent = all_reduce_bytes if one.is_sum else all_gather_bytes
-            repeats = one.repeats * self._stage_work_fraction(one.array)
-            activations += repeats * sent(layout.model, self._count_bytes([one.array]))
+        for x in self.merged.exchanges:
+            count_sent = all_reduce_bytes if x.is_sum else all_gather_bytes
+            repeats = x.repeats * self._stage_work_fraction(x.array)
+            activations += repeats * count_sent(layout.model, self._count_bytes([x.array]))
             num_sums += repeats
         updates = algorithm.sent_bytes(layout.data, [int(stored) // 4])
         transfers = (
-            Transfer("weights", "fsdp", turns * weights, True, 3 * turns * len(self.graph.weights)),
-            Transfer("activations", "model", turns * activations, False, turns * num_sums),
+            Transfer("weights", "fsdp", runs * weights, True, 3 * runs * len(self.graph.weights)),
+            Transfer("activations", "model", runs * activations, False, runs * num_sums),
             *self._predict_sequence_traffic(fraction),
             Transfer(algorithm.name, "data", updates, False, 1 / algorithm.every),
         )
-        return tuple(one for one in transfers if one.sent_bytes > 0)
+        return tuple(x for x in transfers if x.sent_bytes > 0)
 
     def memory(self, optimizer_copies: float, fraction: float) -> Memory:
+        """Returns the memory; the optimizer state is ``optimizer_copies`` × the trained weights."""
         stored, recomputed = self.activations.estimate_bytes(fraction)
         return dataclasses.replace(
             self.state_memory(optimizer_copies),
@@ -87,84 +107,92 @@ class StepCosts:
         )
 
     def state_memory(self, optimizer_copies: float) -> Memory:
-        """The memory that does not depend on the batch."""
+        """Returns the memory that does not depend on the batch."""
         return Memory(
             parameters=int(self._weight_bytes),
-            gradients=int(self._trained_bytes) * (2 if self.accumulate > 1 else 1),  # and their sum
+            # Accumulation needs a second copy of the gradients for their running sum.
+            gradients=int(self._trained_bytes) * (2 if self.accumulate > 1 else 1),
             optimiser=int(optimizer_copies * self._trained_bytes),
             activations=0,
             temporaries=0,
         )
 
     def _stage_work_fraction(self, array: GraphArray) -> float:
-        """How much a stage computes of the operation with this array; all without stages."""
+        """Returns the fraction of the work on ``array`` that one pipeline stage does."""
         return 1.0
 
     def _stage_weight_fraction(self, number: int) -> float:
-        """How much a stage holds of a weight; all without stages."""
+        """Returns the fraction of the weight with this leaf index that one stage stores."""
         return 1.0
 
     def _cost_in_forward_passes(self, fraction: float) -> float:
-        """The work on a micro-batch, in forward passes."""
+        """Returns the total work per micro-batch, in units of one forward pass."""
         return self.forward_passes + 2 + self._remat_flops_fraction(fraction)
 
     def _remat_flops_fraction(self, fraction: float) -> float:
-        again = self.merged.recomputed_flops + self.blocks.flops(fraction)
-        return again / max(self.choice.flops, 1)
+        remat_flops = self.merged.recomputed_flops + self.blocks.flops(fraction)
+        return remat_flops / max(self.choice.flops, 1)
 
     def _count_local_flops(self, matmuls: Iterable[MatmulOp]) -> float:
-        """A chip's operations for these products, in the forward pass."""
+        """Returns one chip's FLOPs for these matmuls in the forward pass."""
         layout, total = self.layout, 0.0
-        for one in matmuls:
-            flops = one.flops * self._stage_work_fraction(one.result) / layout.samples
-            flops *= self._ragged_overhead(one).factor
-            if any("model" in self.choice.get_dim_roles(array) for array in one.arrays):
+        for matmul in matmuls:
+            flops = matmul.flops * self._stage_work_fraction(matmul.result) / layout.samples
+            flops *= self._ragged_overhead(matmul).factor
+            if any("model" in self.choice.get_dim_roles(array) for array in matmul.arrays):
                 flops /= layout.model
-            if self.positions and self.positions.is_sharded(one):
-                shares = self._head_splits.get(one.result)
-                flops *= (shares.padding_factor if shares else 1) / layout.seq
+            if self.positions and self.positions.is_sharded(matmul):
+                head_split = self._head_splits.get(matmul.result)
+                flops *= (head_split.padding_factor if head_split else 1) / layout.seq
             total += flops
         return total
 
     @functools.cached_property
     def _head_splits(self) -> dict[GraphArray, HeadPartition]:
-        """How ``seq`` shares out each call of attention's kernel, by its result."""
+        """The partitioning of heads over ``seq`` for each attention kernel, by its result."""
         assert self.positions is not None
-        parts = {
+        divisors = {
             "batch": self.layout.samples * self.accumulate,
             "model": self.layout.model,
             None: 1,
         }
-        shares = {}
-        for one in self.merged.matmuls:
-            if kernel := self.positions.kernels.get(one.result):
+        splits = {}
+        for matmul in self.merged.matmuls:
+            if kernel := self.positions.kernels.get(matmul.result):
                 query, num_leading = kernel.operands[0], len(kernel.params["axes"])
                 dims = zip(query.shape, self.choice.get_dim_roles(query), strict=True)
-                shape = [n if n % parts[role] else n // parts[role] for n, role in dims]
-                shares[one.result] = HeadPartition.from_shape(shape[:num_leading], self.layout.seq)
-        return shares
+                shape = [n if n % divisors[role] else n // divisors[role] for n, role in dims]
+                splits[matmul.result] = HeadPartition.from_shape(
+                    shape[:num_leading], self.layout.seq
+                )
+        return splits
 
     def _predict_sequence_traffic(self, fraction: float) -> list[Transfer]:
-        """Attention sends its four arrays, their gradients, and its output a second time.
+        """Predicts the all-to-alls around attention and the all-reduces over ``seq``.
 
-        The backward pass also asks for the other three again, but XLA merges those exchanges.
+        Attention exchanges its four arrays (queries, keys, values, output), their gradients, and
+        the output a second time, which gives the factor 9/4. The backward pass also requests the
+        other three arrays again, but XLA merges those exchanges.
         """
         if self.positions is None:
             return []
-        parts, exchanged, summed, calls = self.layout.seq, 0.0, 0.0, 0
-        for one in filter(self.positions.is_sharded, self.merged.matmuls):
-            if shares := self._head_splits.get(one.result):
-                query, key = map(self.activations.shard_bytes, one.operands.values())
-                exchanged += one.repeats * shares.padding_factor * 2 * (query + shares.copies * key)
-                calls += one.repeats
-            elif (
-                self.positions.find_sharded_dim(one.result, one) is None
-            ):  # as for a strip of queries
-                whole = parts if self.positions.find_dims(one.result) else 1
-                summed += one.repeats * whole * self._count_bytes([one.result])
+        num_shards, exchanged, summed, calls = self.layout.seq, 0.0, 0.0, 0
+        for matmul in filter(self.positions.is_sharded, self.merged.matmuls):
+            if split := self._head_splits.get(matmul.result):
+                query, key = map(self.activations.shard_bytes, matmul.operands.values())
+                exchanged += (
+                    matmul.repeats * split.padding_factor * 2 * (query + split.copies * key)
+                )
+                calls += matmul.repeats
+            elif self.positions.find_sharded_dim(matmul.result, matmul) is None:
+                # The matmul sums over the sharded sequence dim, as for a query block.
+                unshard_factor = num_shards if self.positions.find_dims(matmul.result) else 1
+                summed += matmul.repeats * unshard_factor * self._count_bytes([matmul.result])
         passes = self.accumulate * (9 / 4 + self._remat_flops_fraction(fraction))
-        exchanged *= passes * (1 - 1 / parts)
-        summed = all_reduce_bytes(parts, passes * summed + self.accumulate * self._trained_bytes)
+        exchanged *= passes * (1 - 1 / num_shards)
+        summed = all_reduce_bytes(
+            num_shards, passes * summed + self.accumulate * self._trained_bytes
+        )
         return [
             Transfer(
                 "positions for heads", "seq", exchanged, False, 2 * passes * calls, "all-to-all"
@@ -174,10 +202,13 @@ class StepCosts:
 
     @functools.cached_property
     def _temporary_bytes(self) -> float:
-        """The batch; and the largest array of a product, such as the logits, has a gradient."""
-        sizes = (self._count_bytes([x]) for one in self.merged.matmuls for x in one.arrays)
+        """The bytes of the batch, of ragged padding, and of the largest matmul array's gradient.
+
+        The largest array is typically the logits.
+        """
+        sizes = (self._count_bytes([x]) for op in self.merged.matmuls for x in op.arrays)
         batch = sum(x.num_bytes for x in self.graph.batch) + self.whole_batch_bytes
-        padding = (self._ragged_overhead(one).temporary_bytes for one in self.merged.matmuls)
+        padding = (self._ragged_overhead(op).temporary_bytes for op in self.merged.matmuls)
         return max(sizes, default=0) + max(padding, default=0) + batch / self.layout.samples
 
     def _ragged_overhead(self, matmul: MatmulOp) -> RaggedOverhead:
@@ -198,8 +229,8 @@ class StepCosts:
     def _shards(self) -> list[tuple[float, bool]]:
         """For each weight, the bytes of a chip's shard, and whether ``fsdp`` splits it."""
         fsdp, shards = self.layout.fsdp, []
-        can_split = functools.cache(lambda part: bool(part.fsdp_dims(fsdp)))
-        for number, part in enumerate(self.choice.weight_shards):
-            held = part.num_bytes * self._stage_weight_fraction(number)
-            shards.append((held / fsdp, True) if can_split(part) else (held, False))
+        can_split = functools.cache(lambda shard: bool(shard.fsdp_dims(fsdp)))
+        for index, shard in enumerate(self.choice.weight_shards):
+            size = shard.num_bytes * self._stage_weight_fraction(index)
+            shards.append((size / fsdp, True) if can_split(shard) else (size, False))
         return shards

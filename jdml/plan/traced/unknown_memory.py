@@ -1,7 +1,11 @@
-"""Finds an operation whose memory the estimate does not know, by a list of those that it does.
+"""Detects operations whose memory use the planner cannot estimate.
 
-The estimate counts the operands and results of operations. A library call or a kernel may need any
-amount besides, and XLA expands some operations into much larger arrays.
+The estimate counts only the operands and results of operations. A library call or a custom kernel
+may need any amount of workspace, and XLA expands some operations into much larger arrays. If a loss
+has such an operation, only compiling it shows whether it fits.
+
+Every primitive that is not on the allowlists below counts as unknown. For example, ``tanh(x @ w)``
+gives ``""``, and ``jnp.fft.fft(x @ w)`` gives ``"fft at model.py:12"``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,42 +39,43 @@ _KNOWN_NAMES = {
     *("sort", "top_k", "Nonzero", "SearchSorted"),
     *("after_all", "check", "dce_sink", "debug_callback", "debug_print", "inspect_sharding"),
 }
-"""Of the other kinds. No ragged matmul is known, because the rows that a device gets are not."""
+"""Known primitives of other kinds. Ragged matmuls are excluded: their rows per device can vary."""
 
 
 def find_unknown_operation(
     loss: ClosedJaxpr, is_trained: Sequence[bool], axis_names: Sequence[str]
 ) -> str:
-    """Such as ``"fft at model.py:12"``, the first of a loss and its gradient; or ``""``.
+    """Describes the first unknown operation in a loss or its gradient; returns ``""`` if none.
 
     Args:
       loss: The traced loss, whose first result is its value.
       is_trained: For each of its first arguments, whether it gets a gradient.
       axis_names: The axes that it may use in collectives.
     """
-    if (found := _find_first_unknown(loss)) or not any(
+    if (unknown := _find_first_unknown(loss)) or not any(
         map(is_user_file, _get_derivative_files(walk_equations(loss)))
     ):
-        return found
+        return unknown
 
-    # The trace of a loss does not show what such a rule computes.
-    trained = [number for number, flag in enumerate(is_trained) if flag]
+    # The loss has a user-defined derivative rule, whose operations appear only in the gradient.
+    trained = [index for index, flag in enumerate(is_trained) if flag]
     gradient = jax.grad(lambda *arguments: jaxpr_as_fun(loss)(*arguments)[0], trained)
     trace = jax.make_jaxpr(gradient, axis_env=[(name, 1) for name in axis_names])
     return _find_first_unknown(trace(*loss.in_avals))
 
 
 def _find_first_unknown(jaxpr: ClosedJaxpr) -> str:
-    for nested in walk_equation_paths(jaxpr):
-        name = name_of(nested[-1])
-        is_known = get_op_kind(nested[-1]) in _KNOWN_KINDS or name in _KNOWN_NAMES
-        # jdml's decoder calls ragged_dot only on TPUs, and with each device's own rows.
-        if not is_known and products.__file__ not in _get_derivative_files(nested):
-            return f"{'ragged_dot' if name in RAGGED_MATMULS else name} at {describe_location(*nested)}"
+    for path in walk_equation_paths(jaxpr):
+        name = name_of(path[-1])
+        is_known = get_op_kind(path[-1]) in _KNOWN_KINDS or name in _KNOWN_NAMES
+        # jdml's decoder calls ragged_dot only on TPUs, and with each device's local rows.
+        if not is_known and products.__file__ not in _get_derivative_files(path):
+            label = "ragged_dot" if name in RAGGED_MATMULS else name
+            return f"{label} at {describe_location(*path)}"
     return ""
 
 
 def _get_derivative_files(eqns: Iterable[JaxprEqn]) -> set[str]:
-    """The files that define the custom derivatives among these equations."""
+    """Returns the files that define the custom derivatives among these equations."""
     calls = (x for x in eqns if name_of(x) in CUSTOM_DERIVATIVES)
     return {file for call in calls for file in files_of_derivative(call)}

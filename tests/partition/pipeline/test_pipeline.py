@@ -19,7 +19,7 @@ from tests.partition.pipeline.model import (
 from tests.support.sharded import assert_split, assert_weights_split, call_split
 
 CASES = {
-    # stages, schedule, micro-batches, layers (or layers of each part), remat
+    # stages, schedule, micro-batches, layers (or layers of each segment), remat
     "gpipe-8": (8, gpipe(), 8, 8, False),
     "1f1b-1": (1, one_f_one_b(), 4, 4, False),
     "1f1b-4-unequal": (4, one_f_one_b(), 6, (3, 2, 2, 1), False),
@@ -124,7 +124,7 @@ def make(**changes):
     ("changes", "message"),
     [
         ({"axis": "pipe"}, r"mesh has axes \('stage',\), not 'pipe'"),
-        ({"num_layers": 3}, "3 layers cannot be divided into 4 parts"),
+        ({"num_layers": 3}, "3 layers cannot be divided into 4 segments"),
         ({"layers": (4, 4)}, "expected 4 ints of at least 1"),
         ({"layers": (4, 2, 1, 2)}, "sum to 9; expected num_layers=8"),
         ({"micro_batches": 3}, "3 micro-batches for 4 stages"),

@@ -62,5 +62,5 @@ def test_draws(tmp_path):
 def test_refuses_times_and_layers_that_make_no_sense():
     with pytest.raises(ValueError, match="expected times > 0"):
         simulate(gpipe(), 2, 2, t_f=0)
-    with pytest.raises(ValueError, match="layers of each of 4 parts"):
+    with pytest.raises(ValueError, match="layers of each of 4 segments"):
         simulate(interleaved(2), 2, 2, layers=[1, 2])

@@ -80,10 +80,12 @@ def test_an_estimate_far_below_the_budget_is_not_measured():
 
 
 @pytest.mark.parametrize(
-    ("in_sequence", "order", "policy"), [(True, "abc", "c"), (False, "bc", "b")]
+    ("try_in_order", "order", "policy"), [(True, "abc", "c"), (False, "bc", "b")]
 )
-def test_a_sequence_begins_with_its_first_policy_and_ends_with_the_last(in_sequence, order, policy):
-    sizes, rules = {"a": 120, "b": 105, "c": 110}, MemorySearchOptions(try_in_order=in_sequence)
+def test_a_sequence_begins_with_its_first_policy_and_ends_with_the_last(
+    try_in_order, order, policy
+):
+    sizes, rules = {"a": 120, "b": 105, "c": 110}, MemorySearchOptions(try_in_order=try_in_order)
     found, measured = search([listed(a=120, b=90, c=80)], sizes, 100, rules, limit=115)
     assert (measured, found.policy, found.verdict) == (list(order), policy, "fills the margin")
 
@@ -97,6 +99,6 @@ def test_a_fallback_comes_after_the_margin_and_is_passed_over_if_far_too_large()
 
 
 def test_nothing_is_compiled_if_the_state_alone_is_too_large():
-    model = dataclasses.replace(listed(a=0), estimated=lambda _: PolicyEstimate(300, fixed=200))
+    model = dataclasses.replace(listed(a=0), estimate_fn=lambda _: PolicyEstimate(300, fixed=200))
     found, measured = search([model, listed(b=10)], {}, 100)
     assert (found.policy, found.verdict, measured) == ("a", "too large", [])
