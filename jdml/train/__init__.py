@@ -1,15 +1,16 @@
 """Training without the Trainer: the compiled step, the loop around it, checkpoints and reports.
 
-:class:`Checkpointer` saves and restores the state of your own loop. :func:`make_step` compiles a
-step from a loss and an Optax chain, and :func:`run` trains with that step in a folder.
+:class:`Checkpointer` saves and restores the state of a custom training loop. :func:`make_step`
+compiles a step from a loss and an Optax chain, and :func:`run` trains with that step and writes
+checkpoints and metrics to a folder.
 """
 
 # Reading order:
 # - state, then step/: from a loss and an Optax chain to one compiled step;
 # - running/: the loop that feeds this step, and a whole run in a folder;
 # - saving/ and monitor/: the run's checkpoints, and its log and progress;
-# - evaluate and held_out: metrics and predictions for other batches;
-# - privacy/, loss_scale and kinds: DP-SGD, float16, and masks for optimizers.
+# - evaluate and held_out: metrics and predictions for held-out batches;
+# - privacy/, loss_scale and parameter_groups: DP-SGD, float16, and masks for optimizers.
 
 from jdml._deprecation.names import serve_deprecated
 from jdml.runtime.stopping import STOPPED

@@ -1,4 +1,9 @@
-"""Mean metrics and predictions for held-out batches, on all devices and hosts."""
+"""Computes mean metrics and predictions for held-out batches, on all devices and hosts.
+
+``make_evaluate`` and ``make_predict`` both wrap the user's function in a ``BatchProgram``, which
+jits it, shards each batch over the mesh, and copies the results to the host. The ``Trainer`` uses a
+subclass for its evaluations and predictions.
+"""
 
 import contextlib
 import functools
@@ -57,13 +62,13 @@ def make_evaluate(
 ) -> "Evaluator":
     """Returns a function ``(params, batches) -> {"val_loss": ..., ...}``.
 
-    The results are means over the rows of all batches, so that the batch size does not matter: a
-    batch weighs as much as its loss counted (:func:`with_count`), or else as its number of rows. If
-    nothing was counted, the results are NaN, with a warning.
+    The results are means over the examples of all batches, so the batch size does not matter. Each
+    batch is weighted by the count that its loss returns (:func:`with_count`), or else by its number
+    of examples. If all counts are 0, the results are NaN, with a warning.
 
-    ``batches`` is any iterable, such as a data loader. A batch may have any number of rows, and
+    ``batches`` is any iterable, such as a data loader. A batch may have any number of examples, and
     each new shape is compiled once. With several processes, all call the function and get the same
-    results, also if they have different numbers or shapes of batches.
+    results, even if they have different numbers or shapes of batches.
 
     Args:
       loss_fn: ``(params, batch, key) -> (loss, metrics)``, called with ``key=None`` (no dropout).
@@ -77,10 +82,14 @@ def make_evaluate(
     """
     mesh = as_mesh("make_evaluate", mesh)
 
-    def one(params: PyTree, batch: PyTree) -> tuple[dict[str, jax.Array], jax.Array | None]:
+    def evaluate_batch(
+        params: PyTree, batch: PyTree
+    ) -> tuple[dict[str, jax.Array], jax.Array | None]:
         return get_means_and_count(*loss_fn(params, batch, None))
 
-    program = BatchProgram("evaluate", one, mesh, rules, batch_axes, host_batch, sample_dims)
+    program = BatchProgram(
+        "evaluate", evaluate_batch, mesh, rules, batch_axes, host_batch, sample_dims
+    )
     return Evaluator(program, prefix)
 
 
@@ -103,8 +112,8 @@ def make_predict(
 ) -> Callable[[PyTree, Iterable[PyTree]], PyTree]:
     """Returns a function ``(params, batches) -> outputs``, which runs on all devices.
 
-    The outputs are NumPy arrays with one row for each row of the batches, in their order. With
-    several processes, all call the function, and each gets the outputs for the rows that it passed.
+    The outputs are NumPy arrays with one entry per example, in the order of the batches. With
+    several processes, all call the function, and each gets the outputs for the examples it passed.
     The batches are as for :func:`make_evaluate`, which describes the other arguments.
 
     Args:
@@ -116,19 +125,20 @@ def make_predict(
 
 
 def run_predictions(program: "BatchProgram", params: PyTree, batches: Iterable[PyTree]) -> PyTree:
-    """The outputs of a program for the rows that this process has passed."""
-    parts = [
+    """Runs the program, and concatenates the outputs for the examples that this process passed."""
+    per_batch = [
         _select_local_outputs(outputs, placed) for outputs, placed in program.run(params, batches)
     ]
-    if not parts:
+    if not per_batch:
         raise ValueError("predict: there are no batches; pass at least one.")
-    # A process has no rows in the batches of other lengths that only the others have passed.
-    parts = [x for x in parts if any(map(len, jax.tree.leaves(x)))] or parts[:1]
-    return jax.tree_util.tree_map_with_path(_concatenate_outputs, *parts)
+    # Drop the outputs of batches that only other processes contributed to. They are empty, but may
+    # have another sequence length, which would break the concatenation.
+    per_batch = [x for x in per_batch if any(map(len, jax.tree.leaves(x)))] or per_batch[:1]
+    return jax.tree_util.tree_map_with_path(_concatenate_outputs, *per_batch)
 
 
 class Evaluator:
-    """The result of :func:`make_evaluate`."""
+    """The function that :func:`make_evaluate` returns, which averages metrics over batches."""
 
     def __init__(self, program: "BatchProgram", prefix: str) -> None:
         self._program, self._prefix = program, prefix
@@ -136,27 +146,28 @@ class Evaluator:
     def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, float]:
         totals: dict[str, Any] = {}
         counts: list[float] = []
-        unweighed = set()
+        unweighted_sizes = set()
         is_local = False
         for (means, count), placed in self._program.run(params, batches):
             if placed.local_indices is not None and not is_local:
-                # The earlier batches were equal by chance, so each process had rows of its own.
+                # The processes turn out to pass different data. The earlier batches were equal only
+                # by chance, so they must count once per process.
                 is_local, copies = True, jax.process_count()
                 totals = {name: total * copies for name, total in totals.items()}
                 counts *= copies
             count = placed.num_examples if count is None else count
             if count is None:
-                unweighed.add(placed.samples)
+                unweighted_sizes.add(placed.samples)
             counts.append(1.0 if count is None else float(count))
             for name, value in leaves_with_paths(means):
-                term = np.where(counts[-1] == 0, 0.0, np.asarray(value, np.float64))
-                if name in totals and np.shape(totals[name]) != term.shape:
+                batch_mean = np.where(counts[-1] == 0, 0.0, np.asarray(value, np.float64))
+                if name in totals and np.shape(totals[name]) != batch_mean.shape:
                     raise ValueError(
                         f"evaluate: the metric {name!r} has the shapes {np.shape(totals[name])} "
-                        f"and {term.shape} in two batches. Metrics are means over the rows; for "
-                        "the outputs of each row, use predict."
+                        f"and {batch_mean.shape} in two batches. Metrics are means over the "
+                        "examples; for per-example outputs, use predict."
                     )
-                totals[name] = totals.get(name, 0.0) + counts[-1] * term
+                totals[name] = totals.get(name, 0.0) + counts[-1] * batch_mean
         if not counts:
             raise ValueError("evaluate: there are no batches; pass at least one.")
         if not any(counts):
@@ -165,17 +176,17 @@ class Evaluator:
                 f"evaluate: the loss counted nothing in {batches}, so the results are NaN. "
                 "Hold out data with a weight above 0."
             )
-        if unweighed and len(unweighed) + (set(counts) != {1.0}) > 1:
+        if unweighted_sizes and len(unweighted_sizes) + (set(counts) != {1.0}) > 1:
             warn_once_per_job(
-                "evaluate: the batches differ in size, but their leaves have different numbers of "
-                "rows, so such a batch weighs as one. Return with_count(metrics, count) from the "
-                "loss, or mark the leaves without samples in sample_dims."
+                "evaluate: the batches differ in size, but their leaves have different numbers "
+                "of examples, so each such batch gets a weight of 1. Return with_count(metrics, "
+                "count) from the loss, or mark the leaves without samples in sample_dims."
             )
         count = sum(counts) or math.nan
         return {self._prefix + name: (total / count).tolist() for name, total in totals.items()}
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
-        """The program for one global batch, for arrays or their shapes."""
+        """Lowers the program for one global batch, given as arrays or as shapes."""
         return self._program.lower(params, batch)
 
 
@@ -183,7 +194,7 @@ class BatchProgram:
     """A function of parameters and a batch, compiled for batches that are sharded over a mesh."""
 
     _log_message: Callable[[str], object] | None = None
-    """Shows the lines on the processes' batches; without it, they are logged."""
+    """Callback for messages about the processes' batches; if None, they go to ``logging``."""
 
     def __init__(
         self,
@@ -204,8 +215,8 @@ class BatchProgram:
                 f"make_{caller}: batch_axes={batch_axes!r}; expected a tuple of the mesh's axes, "
                 f"{mesh.axis_names}."
             )
-        dims_of = functools.partial(resolve_sample_dims, caller, sample_dims=sample_dims)
-        self._placer = BatchPlacer(caller, mesh, tuple(batch_axes), host_batch, dims_of)
+        get_sample_dims = functools.partial(resolve_sample_dims, caller, sample_dims=sample_dims)
+        self._placer = BatchPlacer(caller, mesh, tuple(batch_axes), host_batch, get_sample_dims)
         self._function, self._mesh, self._rules = function, mesh, rules
         self._sample_dims = sample_dims
         self._needs_explicit = False
@@ -227,12 +238,13 @@ class BatchProgram:
         self._jitted = jax.jit(on_batch, static_argnums=(2, 3, 4))
 
     def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> Hashable:
-        """A subclass's choices for a batch of this shape; a static argument of the program."""
+        """Returns a static argument with which a subclass specializes the program for a batch."""
         return None
 
     def _trace_batch(
         self, params: PyTree, batch: PyTree, specs: Sequence[jax.P], variant: Any
     ) -> PyTree:
+        """Calls the function inside ``jit``, with workarounds for bugs in XLA's partitioner."""
         dims = self._placer.get_sample_dims(batch)
         return self._guarded(self._function, params, batch, specs=specs, sample_dims=dims)
 
@@ -247,7 +259,7 @@ class BatchProgram:
     def run(
         self, params: PyTree, batches: Iterable[PyTree]
     ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
-        """The results for each global batch, on the host."""
+        """Yields ``(results on the host, placed batch)`` for each global batch."""
         leaves = jax.tree.leaves(params)
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
             yield from self._local_program.run(params, batches)
@@ -258,7 +270,7 @@ class BatchProgram:
             yield self._run_batch(params, placed), placed
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
-        """The program for one global batch."""
+        """Lowers the program for one global batch."""
         shapes = jax.tree.map(lambda x: x if is_on_mesh(x, self._mesh) else _to_abstract(x), batch)
         placed = place_global_batch(self._placer, shapes)
         return self._call_with_axis_types(
@@ -279,7 +291,7 @@ class BatchProgram:
         return BatchProgram(placer.caller, self._function, mesh, self._rules, axes, "auto", dims)
 
     def _move_to_mesh(self, x: Any) -> Any:
-        """Moves an array that is committed to other devices than the batch, which JAX refuses."""
+        """Replicates ``x`` on the mesh if it is committed to other devices, which jit rejects."""
         mesh = self._placer.mesh
         is_elsewhere = isinstance(x, jax.Array) and x.committed and not is_on_mesh(x, mesh)
         return put_local_shards(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
@@ -287,7 +299,7 @@ class BatchProgram:
     def _check_and_call(
         self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
-        """Calls :meth:`_on_its_axes`, after checking that all processes have the same program."""
+        """Calls ``function``, after checking once per shape that all processes lower it alike."""
         if self._placer.is_active:
             shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
             if (key := (shapes, placed.samples, variant)) not in self._compared_programs:
@@ -299,9 +311,10 @@ class BatchProgram:
     def _call_with_axis_types(
         self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
-        """Calls the function with the rules, on the kind of mesh axes that the loss needs."""
+        """Calls ``function`` under the sharding rules, on Auto or, if needed, Explicit axes."""
         mesh, rules, args = self._mesh, self._rules, (params, placed.batch)
-        if rules is not None and placed.is_padded:  # `constrain` would refuse its number of rows
+        # `constrain` would reject a batch size that is not divisible by the device count.
+        if rules is not None and placed.is_padded:
             rules = rules.replace(on_indivisible="replicate")
 
         def call(*args: PyTree) -> Any:
@@ -317,7 +330,7 @@ class BatchProgram:
                 return call(*convert_axis_types(args, explicit))
 
         with contextlib.nullcontext() if rules is None else use_rules(mesh, rules):
-            if self._needs_explicit:  # a trace that has failed is not cached
+            if self._needs_explicit:  # JAX does not cache failed traces, so skip Auto axes
                 return on_explicit_axes()
             return call_with_explicit_fallback(on_auto_axes, on_explicit_axes)
 
@@ -327,16 +340,18 @@ def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
 
 
 def _select_local_outputs(outputs: PyTree, placed: HeldOutBatch) -> PyTree:
+    """Checks the outputs' shapes, and returns the entries for this process's examples."""
     for path, x in leaves_with_paths(outputs):
         if not x.ndim or placed.num_examples not in (None, len(x)):
             raise ValueError(
-                f"predict: the output {path} has shape {x.shape} for a batch of {placed.num_examples} "
-                "rows; return arrays with the samples in dim 0."
+                f"predict: the output {path} has shape {x.shape} for a batch of "
+                f"{placed.num_examples} examples; return arrays with the samples in dim 0."
             )
         if placed.num_examples is None and placed.local_indices is not None:
             raise ValueError(
-                "predict: the leaves of a batch have different numbers of rows, so the outputs "
-                "cannot be returned to their processes. Pass the same batches in all of them."
+                "predict: the leaves of a batch have different numbers of examples, so the "
+                "outputs cannot be returned to their processes. Pass the same batches in all of "
+                "them."
             )
     return (
         outputs
@@ -348,7 +363,7 @@ def _select_local_outputs(outputs: PyTree, placed: HeldOutBatch) -> PyTree:
 def _concatenate_outputs(path: Any, *parts: np.ndarray) -> np.ndarray:
     if len(shapes := sorted({x.shape[1:] for x in parts})) > 1:
         raise ValueError(
-            f"predict: the rows of the output {jax.tree_util.keystr(path)} have the shapes "
+            f"predict: the entries of the output {jax.tree_util.keystr(path)} have the shapes "
             f"{shapes[0]} and {shapes[-1]} in different batches; pass one length in each call."
         )
     return np.concatenate(parts)

@@ -1,9 +1,12 @@
-"""Places held-out batches on a mesh, so that every row of every process is in exactly one of them.
+"""Places evaluation and prediction batches on a mesh, using every example exactly once.
 
-Unlike those of a step, these batches may be short, and the processes may have different numbers and
-shapes of them. A loss that is a plain mean cannot ignore padding. So a batch that the devices do
-not divide is padded for its transfer only, and the program cuts the padding off before the loss
-sees it; XLA keeps such an array sharded.
+Unlike training batches, held-out batches may be short, and the processes may have different numbers
+and shapes of them. A loss that takes a plain mean cannot ignore padding. A batch whose size is not
+divisible by the device count is therefore padded only for the transfer, and the compiled program
+slices the padding off before the loss sees it. XLA keeps the sliced array sharded.
+
+``jdml.train.evaluate`` iterates over ``place_batches``, and calls ``remove_padding`` inside
+``jit``.
 """
 
 import math
@@ -34,19 +37,20 @@ from jdml.train.saving.pack import pack, unpack
 
 
 class SampleDim(NamedTuple):
-    """The dim of a leaf that holds its samples, and their number without the padding."""
+    """The batch dim of an array, and the number of examples before padding."""
 
     dim: int
     size: int
 
 
 class HeldOutBatch(NamedTuple):
-    """A held-out batch of all processes, on the mesh.
+    """A global held-out batch, placed on the mesh.
 
     Attributes:
-      batch: The arrays, some of them padded.
-      samples: The samples of each leaf; None for a leaf that all samples share.
-      own: The rows that this process has passed, in its order; None if it has passed all.
+      batch: The arrays, some of which may be padded.
+      samples: The batch dim and unpadded size of each leaf; None for a leaf without a batch dim.
+      local_indices: The positions in the global batch of the examples that this process passed, in
+        the order in which it passed them; None if it passed the entire batch.
     """
 
     batch: PyTree
@@ -55,36 +59,37 @@ class HeldOutBatch(NamedTuple):
 
     @property
     def num_examples(self) -> int | None:
-        """The number of rows; None if the leaves differ in it, as nodes and edges do."""
+        """The batch size; None if it differs between leaves, as for a graph's nodes and edges."""
         sizes = {x.size for x in self.samples if x is not None}
         return sizes.pop() if len(sizes) == 1 else None
 
     @property
     def is_padded(self) -> bool:
-        """Whether the devices do not divide the samples of some leaf."""
+        """Whether any leaf was padded to a multiple of the number of shards."""
         pairs = zip(jax.tree.leaves(self.batch), self.samples, strict=True)
-        return any(own is not None and x.shape[own.dim] != own.size for x, own in pairs)
+        return any(real is not None and x.shape[real.dim] != real.size for x, real in pairs)
 
 
 def remove_padding(batch: PyTree, samples: Sequence[SampleDim | None]) -> PyTree:
-    """Inside a traced function, the batch as the user passed it."""
+    """Returns the batch as the user passed it; for use inside a traced function."""
 
-    def cut(x: jax.Array, own: SampleDim | None) -> jax.Array:
-        if own is None or x.shape[own.dim] == own.size:
+    def unpad(x: jax.Array, real: SampleDim | None) -> jax.Array:
+        if real is None or x.shape[real.dim] == real.size:
             return x
         if any(jax.typeof(x).sharding.spec):  # Explicit axes must divide a dim that they shard
             x = jax.sharding.reshard(x, jax.P())
-        return jax.lax.slice_in_dim(x, 0, own.size, axis=own.dim)
+        return jax.lax.slice_in_dim(x, 0, real.size, axis=real.dim)
 
     leaves, treedef = jax.tree.flatten(batch)
-    return jax.tree.unflatten(treedef, map(cut, leaves, samples))
+    return jax.tree.unflatten(treedef, map(unpad, leaves, samples))
 
 
 def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[HeldOutBatch]:
-    """The global batches, until the batches of all processes have ended.
+    """Yields global batches until every process has exhausted its iterator.
 
     Raises:
-      ValueError: the batches of another process have failed, or cannot be joined with these.
+      ValueError: another process failed to produce a batch, or its batch cannot be concatenated
+        with the local one.
     """
     if isinstance(batches, Mapping):
         raise ValueError(
@@ -116,20 +121,23 @@ def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[He
 
 
 def place_global_batch(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
-    """Shards a batch, or its shapes, that every process has whole; placed leaves stay."""
-    parts = count_shards(placer.axes, placer.mesh)
+    """Pads and shards a batch of which every process has a full copy.
+
+    The leaves may be arrays or shapes. Leaves that are already on the mesh are left unchanged.
+    """
+    num_shards = count_shards(placer.axes, placer.mesh)
 
     def place(x: Any, dim: int | None) -> Any:
         if is_placed(x, placer.mesh):
             return x
         shape = list(get_leaf_shape(x))
         if dim is not None and not is_global(x) and not is_key(x):
-            shape[dim] += -shape[dim] % parts
+            shape[dim] += -shape[dim] % num_shards
         sharding = placer.sharding(tuple(shape), dim)
         if is_abstract(x):
             return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
         if tuple(shape) != get_leaf_shape(x):
-            # Copies of the last row cannot cause a NaN that real rows do not.
+            # Pad with copies of the last example, which cannot cause NaNs that real data does not.
             x = np.pad(x, [(0, new - old) for new, old in zip(shape, x.shape, strict=True)], "edge")
         return put_local_shards(x, sharding)
 
@@ -145,20 +153,20 @@ def place_global_batch(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
 def _is_evenly_shardable(
     placer: BatchPlacer, batch: PyTree, summaries: Sequence[BatchSummary] | None
 ) -> bool:
-    """Whether all processes have batches of the same shapes, which their devices can share."""
+    """Checks whether all processes have batches of equal shapes that shard without padding."""
     if summaries is not None and any(x.types != summaries[0].types for x in summaries):
         return False
     mesh = placer.mesh
-    parts = math.lcm(
+    num_shards = math.lcm(
         count_shards(placer.axes, mesh), count_shards(axes_across_processes(mesh), mesh)
     )
     pairs = zip(jax.tree.leaves(batch), placer.get_sample_dims(batch), strict=True)
     sizes = [x.shape[dim] * jax.process_count() for x, dim in pairs if dim is not None]
-    return all(size % parts == 0 for size in sizes)
+    return all(size % num_shards == 0 for size in sizes)
 
 
 def _join_equal_batches(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
-    """The global batch of equal parts; each row stays with its process."""
+    """Builds a global batch from local batches of equal shapes, without moving any example."""
     placed = place_global_batch(placer, placer.place(batch))
     for x, samples in zip(jax.tree.leaves(placed.batch), placed.samples, strict=True):
         if samples is not None:
@@ -170,33 +178,33 @@ def _join_equal_batches(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
 def _gather_unequal_batches(
     placer: BatchPlacer, batch: PyTree, treedef: Any
 ) -> Iterator[HeldOutBatch]:
-    """Global batches of unequal parts, which all processes receive; a process may have no part.
+    """Sends local batches of unequal shapes to all processes, and yields global batches.
 
-    Parts that differ in more than their number of rows, as in their length, are not joined.
+    ``batch`` is None in a process that has run out of data. Local batches that differ only in their
+    number of examples are concatenated. If they differ otherwise, for example in their sequence
+    length, they form separate global batches.
     """
     arrays = [np.asarray(x, jnp.result_type(x)) for x in jax.tree.leaves(batch)]
-    mine = None
+    local_header = None
     if batch is not None:
         kinds = [(x.dtype.name, x.shape) for x in arrays]
-        mine = {
+        local_header = {
             "kinds": kinds,
             "dims": placer.get_sample_dims(batch),
             "outline": _serialize_structure(batch),
         }
-    parts = all_gather(mine, f"unequal batches of {placer.caller}")
+    headers = all_gather(local_header, f"unequal batches of {placer.caller}")
     groups: dict[str, list[int]] = {}
-    for number, part in enumerate(parts):
-        if part is not None:
-            of_row = [
+    for rank, header in enumerate(headers):
+        if header is not None:
+            example_types = [
                 (dtype, [size for i, size in enumerate(shape) if i != dim])
-                for (dtype, shape), dim in zip(part["kinds"], part["dims"], strict=True)
+                for (dtype, shape), dim in zip(header["kinds"], header["dims"], strict=True)
             ]
-            groups.setdefault(repr(of_row), []).append(number)
-    for numbers in groups.values():
-        first = parts[numbers[0]]
-        received = {
-            number: _broadcast_arrays(arrays, parts[number]["kinds"], number) for number in numbers
-        }
+            groups.setdefault(repr(example_types), []).append(rank)
+    for ranks in groups.values():
+        first = headers[ranks[0]]
+        received = {rank: _broadcast_arrays(arrays, headers[rank]["kinds"], rank) for rank in ranks}
         leaves = [
             xs[0] if dim is None else np.concatenate(xs, dim)
             for dim, *xs in zip(first["dims"], *received.values(), strict=True)
@@ -205,14 +213,14 @@ def _gather_unequal_batches(
             treedef = _deserialize_structure(placer.caller, first["outline"])
         placed = place_global_batch(placer, jax.tree.unflatten(treedef, leaves))
         leaf, dim = next((i, dim) for i, dim in enumerate(first["dims"]) if dim is not None)
-        owners = np.repeat(numbers, [received[number][leaf].shape[dim] for number in numbers])
+        owners = np.repeat(ranks, [received[rank][leaf].shape[dim] for rank in ranks])
         yield placed._replace(local_indices=np.flatnonzero(owners == jax.process_index()))
 
 
 def _broadcast_arrays(
     local_arrays: list[np.ndarray], dtypes_and_shapes: list[Any], source: int
 ) -> list[np.ndarray]:
-    """The arrays of process ``source``, whose dtypes and shapes all processes know."""
+    """Returns the arrays of process ``source``, whose dtypes and shapes all processes know."""
     sizes = [np.dtype(dtype).itemsize * math.prod(shape) for dtype, shape in dtypes_and_shapes]
     with jax.set_mesh(None):
         data = broadcast_bytes(local_arrays, sizes, source)
@@ -221,7 +229,10 @@ def _broadcast_arrays(
 
 
 def _serialize_structure(batch: PyTree) -> Any:
-    """The batch's structure as JSON, for a process without a batch; None if JSON loses it."""
+    """Returns the pytree structure as JSON, or None if it would not survive the round trip.
+
+    A process that never had a batch needs the structure to rebuild the other processes' batches.
+    """
     try:
         outline, data = pack(jax.tree.map(lambda _: 0, batch))
     except ValueError:
@@ -233,7 +244,8 @@ def _serialize_structure(batch: PyTree) -> Any:
 def _deserialize_structure(caller: str, outline: Any) -> Any:
     if outline is None:
         raise ValueError(
-            f"{caller}: process {jax.process_index()} has no batch at all, and cannot build one of "
-            "the others' class. Give each process a batch, or use dicts, lists and tuples."
+            f"{caller}: process {jax.process_index()} has no batch at all, and cannot rebuild the "
+            "pytree class of the other processes' batches. Give each process a batch, or use "
+            "dicts, lists and tuples."
         )
     return jax.tree.structure(unpack(outline, np.zeros(0, np.uint8)))

@@ -6,7 +6,7 @@
 
 The smallest positive float16 number is 6e-8 and the largest 65,504. The scale lifts small gradients
 above the first and is reduced when gradients exceed the second. bfloat16 has the range of float32
-and needs no scale, so ``make_step`` refuses one if nothing in the loss is float16. Scales are
+and needs no scale, so ``make_step`` rejects one if nothing in the loss is float16. Scales are
 powers of two, which cause no rounding errors.
 
 Reference: Micikevicius et al., "Mixed Precision Training", 2018, section 3.2. Optax's
@@ -120,8 +120,8 @@ def dynamic_loss_scale(
             return jax.tree.map(lambda s: jnp.full(s.shape, -0.0, s.dtype), shapes), state.inner
 
         (updates, inner), branch_metrics = choose(BRANCH, finite, (skipped, taken))
-        run = jnp.where(finite, state.finite_steps + 1, 0)
-        grows = run >= growth_every
+        finite_steps = jnp.where(finite, state.finite_steps + 1, 0)
+        grows = finite_steps >= growth_every
         scale = jnp.where(
             finite,
             jnp.where(grows, jnp.minimum(scale * factor, most), scale),
@@ -129,8 +129,8 @@ def dynamic_loss_scale(
         )
         skipped_steps = state.skipped_steps + jnp.where(finite, 0, 1)
         metrics = {**_make_metrics(scale, skipped_steps), **branch_metrics}
-        run = jnp.where(grows, 0, run)
-        return updates, DynamicLossScaleState(scale, run, skipped_steps, metrics, inner)
+        finite_steps = jnp.where(grows, 0, finite_steps)
+        return updates, DynamicLossScaleState(scale, finite_steps, skipped_steps, metrics, inner)
 
     return _LossScaledTransformation(init, update)
 
@@ -140,14 +140,14 @@ class _LossScaledTransformation(optax.GradientTransformationExtraArgs):
 
 
 def has_loss_scale(tx: optax.GradientTransformation) -> bool:
-    """Whether the chain is the result of :func:`dynamic_loss_scale`."""
+    """Checks whether ``tx`` is the result of :func:`dynamic_loss_scale`."""
     return isinstance(tx, _LossScaledTransformation)
 
 
 def with_loss_scale(
     tx: optax.GradientTransformation, axis: str | tuple[str, ...]
 ) -> optax.GradientTransformation:
-    """``tx`` inside a :func:`dynamic_loss_scale` with the defaults, unless it already is one."""
+    """Wraps ``tx`` in a default :func:`dynamic_loss_scale`, unless it is already wrapped."""
     return tx if has_loss_scale(tx) else dynamic_loss_scale(tx, axis)
 
 
@@ -175,12 +175,12 @@ def check_float16(equations: Iterable[JaxprEqn]) -> None:
 
 
 def all_finite(tree: PyTree) -> jax.Array:
-    """Whether no leaf has a NaN or an infinity."""
+    """Checks whether all leaves are free of NaNs and infinities."""
     return jnp.all(jnp.stack([jnp.all(jnp.isfinite(x)) for x in jax.tree.leaves(tree)]))
 
 
 def _unscale(gradient: jax.Array, scale: jax.Array) -> jax.Array:
-    """``gradient / scale`` in the gradient's dtype, divided in a dtype that can hold the scale."""
+    """Returns ``gradient / scale`` in the gradient's dtype, dividing in at least float32."""
     wide = gradient.astype(jnp.promote_types(gradient.dtype, scale.dtype))
     return (wide / scale).astype(gradient.dtype)
 

@@ -1,4 +1,4 @@
-"""Tells the kinds of parameters apart by their names, for weight decay and for Muon.
+"""Classifies parameters by their names, for weight decay and for Muon.
 
 The number of dims cannot tell them apart: stacked over layers, a norm's scale has two dims like a
 matrix, and a matrix has three or more. The names are those of jdml's models, NNX and Linen.
@@ -32,7 +32,7 @@ _EXPERT_PATTERN = r"(^|/)mlp/(gate|up|down)$"
 
 
 def parameter_kinds(params: PyTree, stack: str = "layers") -> PyTree:
-    """The kind of every parameter, as labels for ``optax.partition``.
+    """Returns the kind of every parameter, as labels for ``optax.partition``.
 
     | kind | the path |
     |---|---|
@@ -53,7 +53,9 @@ def parameter_kinds(params: PyTree, stack: str = "layers") -> PyTree:
 
 
 def decay_mask(params: PyTree, stack: str = "layers") -> PyTree:
-    """True for matrices, embeddings, heads and routers: ``optax.adamw(..., mask=decay_mask)``.
+    """Returns a weight decay mask that is True for matrices, embeddings, heads and routers.
+
+    Use it as in ``optax.adamw(..., mask=decay_mask)``.
 
     Args:
       params, stack: As for :func:`parameter_kinds`.
@@ -62,10 +64,10 @@ def decay_mask(params: PyTree, stack: str = "layers") -> PyTree:
 
 
 def muon_dimensions(params: PyTree, stack: str = "layers") -> PyTree:
-    """The dims of the hidden matrices, for Muon; None for the others, which it leaves to Adam.
+    """Returns Muon's dimension numbers for hidden matrices, and None for parameters left to Adam.
 
     ``optax.contrib.muon(..., muon_weight_dimension_numbers=muon_dimensions)`` orthogonalizes the
-    matrix of each layer and each expert by itself. The heads of an attention's projection form one
+    matrix of each layer and each expert separately. The heads of an attention's projection form one
     matrix, and a convolution's window belongs to its inputs.
 
     Args:
@@ -89,19 +91,22 @@ def _map_parameters(
 ) -> PyTree:
     """Calls the function with each parameter's kind, path, and number of dims in one layer."""
     ndims = [(path, len(x.shape)) for path, x in leaves_with_paths(params)]
-    if stack != "layers":  # a model need not have the default
+    if stack != "layers":  # the default name is allowed to match nothing
         warn_of_unmatched("stack", [f"{re.escape(stack)}/"], [path for path, _ in ndims])
     in_stack = re.compile(rf"(^|/){re.escape(stack)}/(?!\d+(/|$))")
     stacked = {path: ndim for path, ndim in ndims if in_stack.search(path)}
-    # A pipeline stacks over three dims. In a layer, only scales and biases have fewer than two.
-    spare = [n - (1 if path.endswith(("scale", "bias")) else 2) for path, n in stacked.items()]
-    num_stack_dims = 3 if min(spare, default=1) >= 3 else 1
+    # Infer the number of leading stack dims, which is 3 in a pipeline and 1 otherwise. Within one
+    # layer, only scales and biases have fewer than two dims.
+    extra_dims = [n - (1 if path.endswith(("scale", "bias")) else 2) for path, n in stacked.items()]
+    num_stack_dims = 3 if min(extra_dims, default=1) >= 3 else 1
 
-    def result(path: str, ndim: int) -> Any:
-        own = ndim - num_stack_dims if path in stacked else ndim
-        named = [
+    def classify(path: str, ndim: int) -> Any:
+        layer_ndim = ndim - num_stack_dims if path in stacked else ndim
+        matches = [
             kind for kind, pattern in _KIND_PATTERNS if re.search(pattern, path, re.IGNORECASE)
         ]
-        return function(named[0] if named else "matrix" if own > 1 else "other", path, own)
+        return function(
+            matches[0] if matches else "matrix" if layer_ndim > 1 else "other", path, layer_ndim
+        )
 
-    return jax.tree.unflatten(jax.tree.structure(params), [result(*x) for x in ndims])
+    return jax.tree.unflatten(jax.tree.structure(params), [classify(*x) for x in ndims])

@@ -1,10 +1,13 @@
-"""The training state, and which of its leaves are stored once per worker.
+"""The training state, and the detection of its per-worker leaves.
 
-After a step, some leaves differ between workers; JAX's type of such a leaf varies over the worker
-axis. They are stored with a leading worker dim, sharded over that axis. All other leaves are stored
-once. Users need not declare this: an abstract step is traced repeatedly until the result no longer
-changes. If several mesh axes form the workers, a leaf that varies over any of them is stored for
-every worker.
+A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Some leaves
+of the state differ between workers, such as the parameters in local SGD. They are stored with a
+leading *worker dim* that is sharded over the worker axis. All other leaves are stored once. A tree
+of *flags* has True for each leaf with a worker dim.
+
+Users need not declare the flags. Inside ``shard_map``, JAX's types show which values vary over an
+axis, so ``find_per_worker_leaves`` traces the optimizer update until the flags stop changing. If
+several mesh axes form the workers, a leaf that varies over any of them is stored for every worker.
 """
 
 from collections.abc import Callable, Sequence
@@ -41,7 +44,10 @@ class TrainState(NamedTuple):
 
 
 class WorkerRegion(NamedTuple):
-    """A ``shard_map`` that is manual over the worker axis (or axes) only; none for ``()``."""
+    """A ``shard_map`` that is manual over the worker axis (or axes) only.
+
+    If ``axis`` is ``()``, there are no workers, and functions are called directly.
+    """
 
     mesh: Mesh
     axis: WorkerAxis
@@ -56,8 +62,13 @@ class WorkerRegion(NamedTuple):
     ) -> PyTree:
         """Runs ``f(*args)`` on every worker.
 
-        Outside the region, leaves whose flag is True have a leading worker dim. ``updated`` are the
-        positions of the arguments of which ``f`` returns new values, to be updated in place.
+        Args:
+          f: The function of one worker, which sees no worker dims.
+          args: Its arguments.
+          arg_flags: True for each leaf of ``args`` that has a leading worker dim.
+          out_flags: True for each output leaf that should get a leading worker dim.
+          updated: Indices of the arguments for which ``f`` returns new values that should reuse
+            their buffers.
         """
 
         def body(*stacked: PyTree) -> PyTree:
@@ -86,9 +97,9 @@ class WorkerRegion(NamedTuple):
         arg_flags: PyTree,
         along: WorkerAxis | None = None,
     ) -> tuple[PyTree, PyTree]:
-        """Shapes of ``f``'s outputs on one worker, and whether each differs between workers.
+        """Returns ``(shapes on one worker, flags)`` for the outputs of ``f``, without running it.
 
-        With ``along``, only differences along these of the workers' axes are reported.
+        A flag is True if the output varies over the axes ``along``, by default all worker axes.
         """
         seen: list[PyTree] = []
 
@@ -105,7 +116,7 @@ class WorkerRegion(NamedTuple):
         return shapes, flags
 
     def _shard_map(self, body: Callable[..., PyTree], arg_flags: PyTree, out_flags: PyTree) -> Any:
-        if not self.axis:  # to shard_map, no axis names would mean all of them
+        if not self.axis:  # shard_map would treat an empty set of axes as all axes
             return body
         in_specs, out_specs = jax.tree.map(
             lambda flag: PartitionSpec(self.axis) if flag else PartitionSpec(),
@@ -117,7 +128,7 @@ class WorkerRegion(NamedTuple):
         )
 
     def unstack(self, stacked: PyTree, flags: PyTree) -> list[PyTree]:
-        """Inside the region, the arguments without their worker dim of size 1."""
+        """Removes the worker dim, which has size 1 inside the region, from the flagged leaves."""
         return list(
             jax.tree.map(lambda x, flag: jax.lax.squeeze(x, (0,)) if flag else x, stacked, flags)
         )
@@ -168,13 +179,14 @@ def find_per_worker_leaves(
       ValueError: a step changes the shape or dtype of a leaf. The message names the leaf.
     """
     params_flags = jax.tree.map(lambda _: False, params)
-    always = jax.tree.map(lambda _: True, gradients)
+    gradient_flags = jax.tree.map(lambda _: True, gradients)
     opt_state, opt_flags = region.trace(init, (params,), (params_flags,), along)
-    if not region.axis:  # nothing differs without workers, and the step's own trace is checked
+    # Without workers no leaf can vary, and check_stable runs when the step itself is traced.
+    if not region.axis:
         return opt_state, params_flags, opt_flags
     while True:
         shapes, flags = region.trace(
-            update, (gradients, params, opt_state), (always, params_flags, opt_flags), along
+            update, (gradients, params, opt_state), (gradient_flags, params_flags, opt_flags), along
         )
         check_stable((params, opt_state), shapes)
         grown = jax.tree.map(lambda a, b: a or b, (params_flags, opt_flags), flags)
@@ -189,7 +201,7 @@ class UnstableStateError(ValueError):
 
 
 def check_stable(before: PyTree, after: PyTree) -> None:
-    """Compares two pairs ``(params, opt_state)``; raises :class:`UnstableStateError`."""
+    """Raises :class:`UnstableStateError` if two ``(params, opt_state)`` pairs differ in type."""
     for name, old, new in zip(("params", "opt_state"), before, after, strict=True):
         structures: list[Any] = [jax.tree.structure(old), jax.tree.structure(new)]
         if structures[0] != structures[1]:
@@ -208,7 +220,7 @@ def check_stable(before: PyTree, after: PyTree) -> None:
 
 
 def strip_weak_type(tree: PyTree) -> PyTree:
-    """The same values without weak types, because of which the second step would be recompiled."""
+    """Removes weak types, which would cause a recompilation at the second step."""
 
     def strong(x: Any) -> jax.Array:
         if isinstance(x, jax.Array) and not jax.typeof(x).weak_type:

@@ -58,7 +58,7 @@ def test_batches_whose_rows_cannot_be_counted_are_named(mesh):
 def test_predictions_have_one_row_for_each_row(mesh):
     predict = make_predict(lambda w, x: {"y": w * x}, mesh)
     np.testing.assert_array_equal(predict(np.float32(2), BATCHES)["y"], 2 * ROWS)
-    with pytest.raises(ValueError, match=r"shape \(\) for a batch of 8 rows"):
+    with pytest.raises(ValueError, match=r"shape \(\) for a batch of 8 examples"):
         make_predict(lambda w, x: x.sum(), mesh)((), BATCHES)
 
 

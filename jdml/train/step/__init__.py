@@ -1,1 +1,1 @@
-"""``make_step``: from a loss and an Optax chain to one compiled step. Begin with ``make``."""
+"""Builds a compiled training step from a loss and an Optax chain. Start reading at ``make``."""

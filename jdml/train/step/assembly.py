@@ -1,4 +1,10 @@
-"""Assembles a step on a mesh with the usual names of axes, for the Trainer and for the planner."""
+"""Builds and lowers training steps on meshes that use jdml's standard axis names.
+
+The ``Trainer`` and the planner shard the batch over the axes ``data``, ``fsdp`` and ``expert``.
+This module translates that convention into the arguments of ``make_step``. A step has *workers* if
+its optimizer communicates explicitly between data-parallel replicas, as local SGD does. Otherwise
+it is a single SPMD program on the global batch.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -14,17 +20,20 @@ from jdml.train.state import TrainState
 from jdml.train.step.make import Step, TrainStep, make_step
 
 WORKERS = "data"
-"""The axis whose positions are workers, if the optimizer asks for workers."""
+"""The mesh axis whose positions are the workers, if the step has any."""
 
 
 def get_batch_axes(mesh: Mesh) -> tuple[str, ...]:
-    """The axes that divide the batch."""
+    """Returns the mesh axes over which the batch is sharded."""
     usual = tuple(axis for axis in (WORKERS, "fsdp") if axis in mesh.shape)
     return (*usual, "expert") if mesh.shape.get("expert", 1) > 1 else usual
 
 
 def get_step_axes(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:
-    """``workers`` and ``batch_axes``; without workers, ``data`` is one more axis of the batch."""
+    """Returns ``make_step``'s ``(workers, batch_axes)``.
+
+    Without workers, ``data`` is an ordinary batch axis.
+    """
     workers = WORKERS if has_workers else None
     return workers, tuple(axis for axis in get_batch_axes(mesh) if axis != workers)
 
@@ -37,7 +46,7 @@ def assemble_step(
     has_workers: bool,
     **options: Any,
 ) -> Step:
-    """``make_step`` with these options, and with the axes of :func:`axes_of_step`."""
+    """Calls ``make_step`` with ``options`` and the axes from :func:`get_step_axes`."""
     workers, batch_axes = get_step_axes(mesh, has_workers)
     return make_step(loss_fn, optimizer, mesh, workers, batch_axes=batch_axes, **options)
 
@@ -45,9 +54,11 @@ def assemble_step(
 def lower_for_shapes(
     step: TrainStep, state: TrainState, batch: PyTree, *, is_placed: bool = True
 ) -> jax.stages.Lowered:
-    """The program for an abstract state and the shapes of a global batch.
+    """Lowers the step for an abstract state and the shapes of a global batch.
 
-    A later call reuses it only if its batch comes in the same way: placed, or from the host.
+    ``is_placed`` specifies whether the batch will already be sharded on the devices, or will come
+    from the host. A later call reuses the lowered program only if its batch arrives in the same
+    way.
     """
     if step.privacy is not None:
         present = jax.ShapeDtypeStruct(jax.tree.leaves(batch)[0].shape[:1], jnp.bool_)

@@ -1,4 +1,13 @@
-"""Runs the Optax chain on a worker, and finds out which of its results differ between workers."""
+"""Runs the Optax chain on each worker, and finds which of its results differ between workers.
+
+A *worker* is one data-parallel replica. The user's Optax chain runs in a ``shard_map`` over the
+workers (the *worker region*), where distributed training *methods* such as ``mean_gradients`` or
+local SGD issue their collectives. These methods receive a random key and the parameters' specs in
+the extra argument ``wire``.
+
+``layout.find_layout`` calls ``trace_chain`` to learn the structure of the optimizer state, and the
+training step calls ``WorkerChain.update``.
+"""
 
 import contextlib
 import dataclasses
@@ -38,7 +47,15 @@ WireSpecs = tuple[tuple[str, PartitionSpec], ...]
 
 @dataclasses.dataclass(frozen=True)
 class WorkerChain:
-    """The transformations of a step: ``in_backward``, if there is one, and ``after`` it ``tx``."""
+    """A step's Optax chain, with the context that it needs to run on a worker.
+
+    Attributes:
+      in_backward: The gradient exchange that runs during the backward pass, if any.
+      after_backward: The rest of the chain, which is ``make_step``'s ``tx``.
+      region: The ``shard_map`` over the workers.
+      wire_specs: The specs in which the parameters or their gradients are exchanged.
+      one_message: If not None, two workers may exchange compressed values in a single message.
+    """
 
     in_backward: optax.GradientTransformation | None
     after_backward: optax.GradientTransformationExtraArgs
@@ -56,7 +73,7 @@ class WorkerChain:
         )
 
     def init_state(self, params: PyTree) -> PyTree:
-        """The chain's initial state, on one worker (inside the worker region)."""
+        """Returns the initial optimizer state of one worker; call it inside the worker region."""
         return strip_weak_type(self.tx.init(filter_trainable(params)))
 
     def update(
@@ -72,24 +89,34 @@ class WorkerChain:
         averaged: bool = False,
         cargo: PiggybackedMetrics | None = None,
     ) -> tuple[PyTree, PyTree]:
-        """Runs the chain and applies its updates, on one worker (inside the worker region).
+        """Runs the chain and applies its updates, on one worker inside the worker region.
 
-        ``skip_ignored`` leaves unused gradients out of the exchange. The layout of the state is
-        found without it, so that checkpoints do not depend on what is ignored. ``share``,
-        ``averaged`` and ``cargo`` are those of ``Wire``.
+        Args:
+          gradients, params, opt_state: This worker's values.
+          loss: Passed to the chain as ``value``, unless it is None.
+          key: A random key that is equal on all workers.
+          share, averaged, cargo: Passed on to ``Wire``.
+          tx: A transformation to run instead of the full chain.
+          skip_ignored: Whether to leave gradients that the chain ignores out of the exchange. The
+            state's layout is traced without this, so that checkpoints do not depend on it.
+
+        Returns:
+          The new ``(params, opt_state)``.
         """
         mesh, workers = self.region
-        others = tuple(a for a in mesh.axis_names if workers and a not in entry_to_axes(workers))
+        other_axes = tuple(
+            a for a in mesh.axis_names if workers and a not in entry_to_axes(workers)
+        )
         trained = filter_trainable(params)
         value = {} if loss is None else {"value": loss}
 
         def chain(wire: Wire) -> tuple[PyTree, PyTree]:
             return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **value)
 
-        wire_with = functools.partial(
+        make_wire = functools.partial(
             Wire,
             key,
-            others,
+            other_axes,
             self.wire_specs,
             share=share,
             averaged=averaged,
@@ -99,9 +126,9 @@ class WorkerChain:
         )
         ignored: frozenset[str] = frozenset()
         if skip_ignored and has_masks(opt_state):
-            ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
-        wire = wire_with(ignored=ignored)
-        # With workers, find_storage has traced and checked this call already.
+            ignored = find_ignored(lambda x: chain(make_wire(probes=x)), dict(self.wire_specs))
+        wire = make_wire(ignored=ignored)
+        # With workers, find_per_worker_leaves has already traced and checked this call.
         with contextlib.nullcontext() if workers else explain_chain_errors(workers, params):
             updates, new_state = chain(wire)
         new = wire.new_params.apply(trained, updates)
@@ -113,7 +140,7 @@ class WorkerChain:
     def find_per_worker_leaves(
         self, shapes: PyTree, along: str | None = None
     ) -> tuple[PyTree, PyTree, PyTree]:
-        """The result of :func:`jdml.train.state.find_per_worker_leaves` for parameters of these shapes."""
+        """Calls :func:`jdml.train.state.find_per_worker_leaves` for these parameter shapes."""
 
         def update(gradients: PyTree, params: PyTree, opt_state: PyTree) -> tuple[PyTree, PyTree]:
             return self.update(gradients, params, opt_state, jnp.zeros(()), jax.random.key(0))
@@ -124,19 +151,19 @@ class WorkerChain:
         )
 
     def find_methods(self, shapes: PyTree) -> tuple[PlacedMethod, ...]:
-        """The described methods of the chain, for parameters of these shapes."""
-        found: list[PlacedMethod] = []
+        """Returns the methods in the chain that have a ``MethodDescription``."""
+        methods: list[PlacedMethod] = []
         if self.region.axis:
-            once = jax.tree.map(lambda _: False, (shapes,))
+            flags = jax.tree.map(lambda _: False, (shapes,))
             self.region.trace(
-                lambda params: found.extend(find_methods(self.tx.init, filter_trainable(params))),
+                lambda params: methods.extend(find_methods(self.tx.init, filter_trainable(params))),
                 (shapes,),
-                once,
+                flags,
             )
-        return tuple(found)
+        return tuple(methods)
 
     def check_order(self, caller: str, shapes: PyTree) -> None:
-        """Warns if a described method stands in the wrong place."""
+        """Warns if a method is at the wrong position in the chain."""
         num_workers = count_shards(self.region.axis, self.region.mesh)
 
         def on_worker(gradients: PyTree, params: PyTree) -> None:
@@ -147,16 +174,20 @@ class WorkerChain:
 
             warn_of_wrong_order(caller, chain, gradients, params, num_workers)
 
-        # The stand-ins for the methods take no mean, so no array may differ between workers.
+        # The check replaces the methods by markers that do not average, so it must be traced with
+        # inputs that are equal on all workers.
         arguments = filter_trainable(unwrap_lookahead(shapes)), shapes
         self.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))
 
     def find_lockstep(self, shapes: PyTree, params_flags: PyTree) -> LockstepWorkers:
-        """Which workers take the same steps, and are therefore weighed by their counts."""
+        """Finds the worker axes along which at least some parameters stay equal.
+
+        Along these axes, gradients are weighted by each worker's example or token count.
+        """
         sizes = {axis: self.region.mesh.shape[axis] for axis in entry_to_axes(self.region.axis)}
         axes = [axis for axis, size in sizes.items() if size > 1]
 
-        def differ(axis: str) -> list[bool]:
+        def varies_along(axis: str) -> list[bool]:
             flags = params_flags
             if self.in_backward is not None:  # the mean over all workers comes first
                 flags = jax.tree.map(lambda _: False, flags)
@@ -166,21 +197,22 @@ class WorkerChain:
                 filter_like_trainable(unwrap_lookahead(flags), unwrap_lookahead(shapes))
             )
 
-        equal = {axis: flags for axis in axes if not all(flags := differ(axis))}
-        leaves = tuple(not any(flags) for flags in zip(*equal.values(), strict=True))
-        return LockstepWorkers(tuple(equal), leaves, sizes)
+        flags_by_axis = {axis: flags for axis in axes if not all(flags := varies_along(axis))}
+        stays_equal = tuple(not any(flags) for flags in zip(*flags_by_axis.values(), strict=True))
+        return LockstepWorkers(tuple(flags_by_axis), stays_equal, sizes)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class TracedChain:
-    """A chain, and what its traces say about parameters of certain shapes.
+    """A chain, and the results of tracing it for given parameter shapes.
 
     Attributes:
-      tx: The user's own object, which is kept so that no other gets its ``id``.
+      tx: The user's transformation. Holding it keeps its ``id``, which is a cache key, unique.
       shapes: The trained parameters on one worker.
       opt_state: The shapes of the chain's state on one worker.
       params_flags, opt_flags: True for each leaf that differs between workers.
-      methods: The described methods in the chain.
+      lockstep: The worker axes along which parameters stay equal.
+      methods: The methods in the chain that have a ``MethodDescription``.
     """
 
     chain: WorkerChain
@@ -193,7 +225,7 @@ class TracedChain:
     methods: tuple[PlacedMethod, ...]
 
     def is_valid_for(self, shapes: PyTree, wire_specs: WireSpecs) -> bool:
-        """Whether the traces hold for these parameters too."""
+        """Checks whether the chain was traced for these shapes and specs."""
         same_shapes = jax.tree.flatten(self.shapes) == jax.tree.flatten(shapes)
         return same_shapes and self.chain.wire_specs == wire_specs
 
@@ -207,8 +239,8 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
     That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
     in their loss, like the candidates of a ``Trainer``, therefore share the result.
     """
-    chain = id(config.tx), id(config.in_backward), config.allows_one_message
-    key = *chain, config.region, jnp.result_type(float)
+    chain_id = id(config.tx), id(config.in_backward), config.allows_one_message
+    key = *chain_id, config.region, jnp.result_type(float)
     traced = _TRACE_CACHE.get(key)
     if traced is None or not traced.is_valid_for(shapes, wire_specs):
         traced = _TRACE_CACHE[key] = _trace_chain(config, shapes, wire_specs)
@@ -233,9 +265,9 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
 
 
 def get_chain_metrics(opt_state: PyTree) -> Metrics:
-    """Metrics of the transformations' last step: the dicts in their states' fields ``metrics``."""
-    found: Metrics = {}
+    """Collects the dicts in all ``metrics`` fields of an optimizer state into one dict."""
+    merged: Metrics = {}
     for _, metrics in optax.tree.get_all_with_path(opt_state, "metrics"):
         if isinstance(metrics, dict):  # anything else is state that happens to have this name
-            found |= metrics
-    return found
+            merged |= metrics
+    return merged

@@ -1,7 +1,16 @@
-"""Warns if a method stands in the wrong place of an Optax chain.
+"""Warns if a distributed training method is at the wrong position in an Optax chain.
 
-The chain is traced with a marker in place of each described method. Labels then follow the
-gradients through that trace, and show what has happened to them before a method, and after it.
+A *method* is a transformation that communicates between workers, such as ``mean_gradients`` or
+``average_params``. The chain is traced with an identity marker in place of each method that has a
+``MethodDescription``. A dataflow analysis then propagates labels through the jaxpr, which record
+what happened to the gradients before and after each marker. For example::
+
+    optax.chain(optax.clip(1.0), mean_gradients("data"), optax.sgd(0.1))
+
+Here the input of ``mean_gradients`` is labeled as nonlinear in the gradients, which gives a
+warning: the mean of clipped gradients is not the clipped mean. A multiplication by a negative
+constant is taken to be the learning rate. An unknown primitive passes on the labels of its inputs
+and adds none.
 """
 
 import dataclasses
@@ -20,11 +29,12 @@ from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, name_of
 from jdml.tracing.walk import Atom
 
-_GRADIENT = "it is computed from the gradients"
-_NOT_LINEAR = "it is no linear function of them, so it does not commute with their mean"
-_DESCENDS = "it has been multiplied by a learning rate, which Optax negates"
-_NEGATIVE = "it is a negative factor"
-_USES_PARAMS = "it has read the parameters since the last method"
+# The labels of jaxpr variables. Each string only documents what its label means.
+_GRADIENT = "computed from the gradients"
+_NOT_LINEAR = "nonlinear in the gradients, so it does not commute with their mean"
+_DESCENDS = "multiplied by a learning rate, which Optax negates"
+_NEGATIVE = "a negative factor"
+_USES_PARAMS = "combined with the parameters since the last method"
 
 _MARKER = "jdml.method."
 _NOT_LINEAR_NAMES = ("abs", "clamp", "integer_pow", "max", "min", "pow", "sign", "square", "tanh")
@@ -34,23 +44,24 @@ _KEEP_SIGN = ("broadcast_in_dim", "convert_element_type", "copy", "pvary")
 
 @dataclasses.dataclass(frozen=True)
 class _AfterMethod:
-    """The label of what the method with this number has returned."""
+    """The label of values that depend on the output of the method with this index."""
 
     method: int
 
 
 @dataclasses.dataclass(frozen=True)
 class _RateAfterMethod:
-    """The label of what was multiplied by a learning rate after that method."""
+    """The label of values that were multiplied by a learning rate after this method."""
 
     method: int
 
 
 @dataclasses.dataclass(frozen=True)
 class _ClippedAfterMethod:
-    """The label of a nonlinear function of that method's updates alone.
+    """The label of values that are a nonlinear function of only this method's output.
 
-    A projection or a proximal step also reads the parameters, and may follow a method.
+    A projection or a proximal step also reads the parameters. It may follow a method, so it does
+    not get this label.
     """
 
     method: int
@@ -66,33 +77,35 @@ def warn_of_wrong_order(
     """Warns of each method that ``chain(gradients, params)`` runs out of order."""
     methods: list[MethodDescription] = []
 
-    def marked(description: MethodDescription, updates: PyTree) -> PyTree:
+    def mark(description: MethodDescription, updates: PyTree) -> PyTree:
         methods.append(description)
         return jax.tree.map(lambda x: checkpoint_name(x, f"{_MARKER}{len(methods) - 1}"), updates)
 
-    with standing_in(marked):
+    with standing_in(mark):
         jaxpr = jax.make_jaxpr(chain)(gradients, params)
     flow = _GradientFlow(methods)
     arguments = [frozenset({_GRADIENT})] * len(jax.tree.leaves(gradients))
     arguments += [frozenset({_USES_PARAMS})] * len(jax.tree.leaves(params))
-    at_end = NO_LABELS.union(*propagate_labels(jaxpr, arguments, flow))
-    commuting = {_NOT_LINEAR} if num_workers == 1 else set()  # with the mean of one gradient
-    faults = (
+    output_labels = NO_LABELS.union(*propagate_labels(jaxpr, arguments, flow))
+    # With a single worker the mean is the identity, so nonlinear functions commute with it.
+    harmless = {_NOT_LINEAR} if num_workers == 1 else set()
+    problems = (
         _describe_order_error(
             method,
-            flow.input_labels[number] - commuting,
-            has_rate_after=_RateAfterMethod(number) in at_end,
-            is_clipped_after=_ClippedAfterMethod(number) in at_end,
+            flow.input_labels[index] - harmless,
+            has_rate_after=_RateAfterMethod(index) in output_labels,
+            is_clipped_after=_ClippedAfterMethod(index) in output_labels,
         )
-        for number, method in enumerate(methods)
+        for index, method in enumerate(methods)
     )
-    for fault in dict.fromkeys(filter(None, faults)):
-        warn_once_per_job(f"{caller}: {fault}")
+    for problem in dict.fromkeys(filter(None, problems)):
+        warn_once_per_job(f"{caller}: {problem}")
 
 
 def _describe_order_error(
     method: MethodDescription, input_labels: Labels, has_rate_after: bool, is_clipped_after: bool
 ) -> str | None:
+    """Returns the warning for a misplaced method, or None if its position is fine."""
     name = method.name
     if method.is_optimizer and (has_rate_after or _DESCENDS in input_labels):
         return (
@@ -102,8 +115,8 @@ def _describe_order_error(
     if method.exchanges == "weights":
         if has_rate_after and _DESCENDS not in input_labels:
             return (
-                f"{name} exchanges weights, but stands before the optimizer, which then takes its "
-                f"result for a gradient. The right order is optax.chain(optimizer, {name}(...))."
+                f"{name} exchanges weights, but comes before the optimizer, which then treats its "
+                f"result as a gradient. The right order is optax.chain(optimizer, {name}(...))."
             )
         if is_clipped_after:
             return (
@@ -126,10 +139,10 @@ def _describe_order_error(
 
 
 class _GradientFlow:
-    """A rule for ``follow``.
+    """A rule for ``propagate_labels`` that tracks the operations applied to the gradients.
 
     Attributes:
-      before: For each method, the labels of the updates that it gets.
+      input_labels: For each method, the labels of the updates that it receives.
     """
 
     def __init__(self, methods: Sequence[MethodDescription]) -> None:
@@ -151,7 +164,7 @@ class _GradientFlow:
             return self._label_method_outputs(
                 int(equation.params["name"].removeprefix(_MARKER)), labels
             )
-        # Skipping what is not finite, as a loss scale does, changes no other step.
+        # Ignore finiteness checks, as in loss scaling: they do not affect steps with finite values.
         if name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
             return NO_LABELS
         num_negative = sum(_NEGATIVE in x for x in operands) + (name == "neg")

@@ -1,4 +1,13 @@
-"""The two results of ``make_step``, which compile and call the step's program."""
+"""``Init`` and ``TrainStep``, the two callables that ``make_step`` returns.
+
+They are the host side of a training step: they place batches, hold the frozen parameters, run
+one-time checks, and fetch metrics. The traced computation is a ``StepProgram``, which
+``JittedStep`` wraps in ``jax.jit``. It always runs on Auto mesh axes, so arrays with Explicit axes
+are converted on the way in and out.
+
+A *worker* is one data-parallel replica. Leaves of the state that differ between workers have a
+leading *worker dim*. A *method* is a distributed training algorithm in the Optax chain.
+"""
 
 import contextlib
 import copy
@@ -59,7 +68,7 @@ class Init:
     ) -> TrainState:
         """Creates the initial state; the arrays ``params`` stay valid.
 
-        What differs between several processes gets the values of the first, with a warning.
+        If an input differs between processes, all use the value of process 0, with a warning.
 
         Args:
           params: Pytree of float arrays without a worker dim.
@@ -67,19 +76,19 @@ class Init:
           model_state: State that the model updates without gradients, without a worker dim.
         """
         step = self._step
-        start = {"params": params, "key": _to_typed_key(key), "model_state": model_state}
-        start = sync_across_hosts("init_state", start, step.mesh)
-        shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**start))
-        make = jax.jit(self._program.initial_state, out_shardings=shardings)
-        trained = self._program.trained(start["params"])
+        inputs = {"params": params, "key": _to_typed_key(key), "model_state": model_state}
+        inputs = sync_across_hosts("init_state", inputs, step.mesh)
+        shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**inputs))
+        initializer = jax.jit(self._program.initial_state, out_shardings=shardings)
+        trained = self._program.trained(inputs["params"])
         return step.for_caller(
-            step._run_initializer(make, trained, start["key"], start["model_state"])
+            step._run_initializer(initializer, trained, inputs["key"], inputs["model_state"])
         )
 
     def abstract(
         self, params: PyTree, key: jax.Array | int = 0, model_state: PyTree = ()
     ) -> TrainState:
-        """The state's ``ShapeDtypeStruct``s with shardings; also prepares ``step`` for them."""
+        """Returns the state as sharded ``ShapeDtypeStruct``s, and prepares ``step`` for it."""
         step = self._step
         abstract = step.for_caller(step._prepare(params, _to_typed_key(key), model_state))
         return abstract._replace(step=AbstractStepCounter(abstract.step, step))
@@ -132,32 +141,35 @@ class TrainStep:
         self._checks = _OneTimeChecks()
 
     def fork(self, choose_jitted: Callable[[PyTree], JittedStep] | None = None) -> "Step":
-        """The same compiled step for another state; its ``init_state`` leaves this one alone.
+        """Returns a copy that shares the compiled step, for training another state.
+
+        Calling the copy's ``init_state`` does not replace this step's frozen parameters.
 
         Args:
-          choose_jitted: Gives the program for a global batch. All must take the same state.
+          choose_jitted: Selects the program for a global batch. All programs must accept the same
+            state.
         """
         other = copy.copy(self)
         other._choose_jitted = choose_jitted or self._choose_jitted
         return Step(Init(self._program, other), other)
 
     def jitted_for(self, batch: PyTree) -> JittedStep:
-        """The program that this global batch gets."""
+        """Returns the jitted program to use for this global batch."""
         return self.jitted if self._choose_jitted is None else self._choose_jitted(batch)
 
     @property
     def compiler_options(self) -> CompilerOptions:
-        """Those that the compiler gets, and those that it has rejected."""
+        """The XLA options that are passed to the compiler, and the options that it rejected."""
         return self.jitted.compiler_options
 
     @property
     def stacking(self) -> StateStacker | None:
-        """What :meth:`stacked` does, if anything."""
+        """The converter that :meth:`stacked` uses; None if the state has no stacked form."""
         return self.jitted.stacking
 
     @property
     def rules_version(self) -> int | None:
-        """For the step of a ``Trainer``, a number that its checkpoints record."""
+        """The behavior version that a ``Trainer``'s checkpoints record; None for ``make_step``."""
         behavior = self._config.behavior
         return None if behavior is None else behavior.version
 
@@ -168,12 +180,12 @@ class TrainStep:
 
     @property
     def workers(self) -> str | tuple[str, ...]:
-        """The mesh axis or axes of the workers; ``()`` for one program on the whole batch."""
+        """The mesh axis or axes of the workers; ``()`` for one program on the global batch."""
         return self._config.workers
 
     @property
     def batch_axes(self) -> tuple[str, ...]:
-        """The further mesh axes over which the batch is sharded."""
+        """The mesh axes that shard the batch, in addition to the worker axes."""
         return self._config.batch_axes
 
     @property
@@ -186,14 +198,16 @@ class TrainStep:
         self._program.count_for = count_for
 
     def place(self, batch: PyTree) -> PyTree:
-        """The global batch of a call, from what each process passes; all must call it."""
+        """Returns the global batch, given this process's batch. Every process must call it."""
         return self.placer(batch)
 
     def _get_sample_dims(self, batch: PyTree) -> list[int | None]:
         if self.steps_per_call == 1:
             return resolve_sample_dims("step", batch, self.sample_dims)
-        one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x)[1:], np.float32), batch)
-        dims = resolve_sample_dims("step", one, self.sample_dims)
+        single_batch = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(np.shape(x)[1:], np.float32), batch
+        )
+        dims = resolve_sample_dims("step", single_batch, self.sample_dims)
         return [None if dim is None else dim + 1 for dim in dims]
 
     @property
@@ -203,12 +217,12 @@ class TrainStep:
 
     @property
     def privacy(self) -> Privacy | None:
-        """The settings of a private step."""
+        """The differential privacy settings, if any."""
         return self._config.privacy
 
     @property
     def cut(self) -> CutReport | None:
-        """What the last trace with ``whole_batch`` has made of ``accumulate``, if anything."""
+        """A report on the micro-batches of the last trace with ``whole_batch``, if any."""
         return self._program.loss.split_report
 
     @property
@@ -225,7 +239,10 @@ class TrainStep:
 
     @property
     def results(self) -> dict[str, str]:
-        """For each parameter whose trained value a method keeps, the path of that value."""
+        """A map from parameter paths to the paths of their trained values in the optimizer state.
+
+        It is empty unless a method, such as ADMM, stores the trained model in its state.
+        """
         if not any(x.description.result for x in self.methods):
             return {}
         return find_result_paths(self.methods, dict(leaves_with_paths(self.per_worker)))
@@ -257,19 +274,19 @@ class TrainStep:
         layout = self._program.layout
         if layout.frozen_split is not None:
             frozen = layout.frozen_split.frozen(params)
-            where = tuple(NamedSharding(self.mesh, spec) for spec in layout.frozen_specs)
+            shardings = tuple(NamedSharding(self.mesh, spec) for spec in layout.frozen_specs)
             self.frozen_shapes = jax.tree.map(
-                lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s), frozen, where
+                lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s), frozen, shardings
             )
             if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
                 check_same_on_hosts("init_state", frozen, self.mesh)
                 self.frozen = jax.tree.map(
-                    put_local_shards, frozen, where
+                    put_local_shards, frozen, shardings
                 )  # copies only what must move
         return layout.abstract
 
     def initial_leaves(self, paths: Collection[str], params: PyTree = None) -> dict[str, jax.Array]:
-        """Some leaves of the chain's initial state, by path; the others are not computed.
+        """Computes only the given leaves of the initial state, and returns them by path.
 
         The chain starts from ``params``, which are laid out as ``state.params``, or from zeros.
         """
@@ -293,27 +310,32 @@ class TrainStep:
         )
 
     def _run_initializer(self, make: Any, *args: Any) -> Any:
-        """Runs a jitted initializer. Only that shows a rate or a seed that the state keeps."""
+        """Runs a jitted initializer, after checking that all processes have the same program.
+
+        A learning rate or seed that is stored in the optimizer state appears only in this program,
+        so comparing the steps would not reveal a mismatch.
+        """
         if spans_all_processes(self.mesh):
             check_same_program("the optimizer's init", self._on_auto_axes(make.lower, *args))
         return self._on_auto_axes(make, *args)
 
     def initial_scale(self) -> DynamicLossScaleState:
-        """The first state of the chain's ``dynamic_loss_scale``, with ``()`` as its inner state."""
+        """Returns the initial ``dynamic_loss_scale`` state, with ``()`` as its inner state."""
         return self.for_caller(self._on_auto_axes(self._program.initial_scale))
 
     def stacked(self, state: AnyState) -> AnyState:
-        """The state with the layers of ``pipeline_layers`` on their stages; ``state`` is donated.
+        """Returns the state with the layers of ``pipeline_layers`` stacked on their stages.
 
-        The step takes and returns this form too, and then sends no layer to its stage. ``run`` and
-        ``fit`` convert by themselves. For any other loss the state stays as it is.
+        ``state`` is donated. The step also accepts and returns this form, and then does not have to
+        send each layer to its stage. ``run`` and ``fit`` convert automatically. For any other loss,
+        the state is returned unchanged.
         """
         if self.stacking is None or isinstance(state, StackedState):
             return state
         return self._on_auto_axes(self.stacking.stack, state)
 
     def unstacked(self, state: AnyState) -> TrainState:
-        """The inverse of :meth:`stacked`: the state with the model's own tree."""
+        """Returns the state with the model's original pytree structure; undoes :meth:`stacked`."""
         if not isinstance(state, StackedState):
             return state
         assert self.stacking is not None
@@ -323,12 +345,12 @@ class TrainStep:
         return self.on_global_batch(state, self.place(batch))
 
     def on_global_batch(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
-        """A call for a result of :meth:`place`."""
+        """Runs the step on a batch that :meth:`place` has returned."""
         self._check_prepared("step")
-        usual = get_unstacked_part(state)
-        self._program.check_call(usual)
-        if any(map(is_deleted, jax.tree.leaves(usual.params))):
-            path = next(path for path, x in leaves_with_paths(usual.params) if is_deleted(x))
+        unstacked = get_unstacked_part(state)
+        self._program.check_call(unstacked)
+        if any(map(is_deleted, jax.tree.leaves(unstacked.params))):
+            path = next(path for path, x in leaves_with_paths(unstacked.params) if is_deleted(x))
             raise ValueError(
                 f"step: the parameter {path!r} was deleted, because an earlier step reused its "
                 "memory. Pass the state that it returned, or a copy (jax.tree.map(jnp.copy, ...))."
@@ -344,7 +366,7 @@ class TrainStep:
         return self._got_explicit or needs_them
 
     def _auto_axes(self, *args: PyTree) -> contextlib.AbstractContextManager[PyTree]:
-        # The state has many leaves, and has Explicit axes only if the program says so.
+        # Skip the state in args[0]: it has many leaves, and _is_explicit already covers it.
         explicit = self._is_explicit or any(map(has_explicit_axes, jax.tree.leaves(args[1:])))
         return on_auto_axes(self.mesh, args, explicit)
 
@@ -353,18 +375,18 @@ class TrainStep:
             return function(*args)
 
     def for_caller(self, results: PyTree) -> PyTree:
-        """Results of the compiled program with the kind of mesh axes that a call returns."""
+        """Converts the program's results to the mesh axis types that the caller expects."""
         return restore_axis_types(results, self._config.given_mesh, self._is_explicit)
 
     def _call(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
-        jitted, more, checks = self.jitted_for(batch), self.extra_args, self._checks
-        self._check_trace(jitted, state, batch, more)
+        jitted, extra_args, checks = self.jitted_for(batch), self.extra_args, self._checks
+        self._check_trace(jitted, state, batch, extra_args)
         set_status("a step")
         if checks.has_seen_trace and not checks.has_seen_call:
             # The call below reuses the trace and the compiled program.
             def trace() -> jax.stages.Traced:
                 with collecting_rarely():
-                    return jitted.function(state).trace(state, batch, *more)
+                    return jitted.function(state).trace(state, batch, *extra_args)
 
             jitted.check_hosts("step", lambda: trace().lower())
             traced = trace()
@@ -372,7 +394,7 @@ class TrainStep:
             checks.has_seen_call = True
         if self.placer.is_active:
             order.count_step("a step")
-        results = jitted.function(state)(state, batch, *more)
+        results = jitted.function(state)(state, batch, *extra_args)
         self._got_explicit |= jitted.program.loss.needs_explicit
         return results
 
@@ -385,14 +407,17 @@ class TrainStep:
         batch = self.placer.to_global_shapes(batch)
         with collecting_rarely(), self._auto_axes(state, batch) as (state, batch):
             jitted = self.jitted_for(batch)
-            more = self._program.extra_shapes(self.frozen or self.frozen_shapes)
-            self._check_trace(jitted, state, batch, more)
-            lowered = jitted.function(state).lower(state, batch, *more)
+            extra_args = self._program.extra_shapes(self.frozen or self.frozen_shapes)
+            self._check_trace(jitted, state, batch, extra_args)
+            lowered = jitted.function(state).lower(state, batch, *extra_args)
         self._got_explicit |= jitted.program.loss.needs_explicit
         return lowered
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
-        """Warns like the first call, if ``step.lower(...).compile()`` sends far too much."""
+        """Warns if ``step.lower(...).compile()`` communicates far more than necessary.
+
+        The first call of the step runs the same check.
+        """
         self.jitted.check_traffic(lambda: compiled)
 
     @property
@@ -413,16 +438,17 @@ class TrainStep:
         return self._program.extra_args(self.frozen)
 
     def with_frozen(self, params: PyTree) -> PyTree:
-        """All parameters: the given trained ones, such as ``state.params``, and the frozen ones."""
+        """Merges the frozen parameters into the trained ones, such as ``state.params``."""
         if not self._program.is_prepared:
             return params
         return self._program.layout.join(params, self.for_caller(self.frozen))
 
     def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
-        """The trained model: ``(params, model_state)`` without worker dims.
+        """Returns the trained model as ``(params, model_state)``, without worker dims.
 
-        The parameters are the method's result, if it keeps one: the consensus of ADMM, or the
-        center of elastic averaging, as of the last round. All else is the mean over the workers.
+        If the method stores a trained model, such as the consensus of ADMM or the center of elastic
+        averaging, its value after the last round is used. All other leaves are averaged over the
+        workers.
         """
 
         def trained(state: TrainState) -> tuple[PyTree, PyTree]:
@@ -435,7 +461,7 @@ class TrainStep:
         return self.for_caller(self._on_auto_axes(trained, state))
 
     def mean_metrics(self, calls: Sequence[Metrics]) -> list[dict[str, Any]]:
-        """The metrics of each step of some calls, on the host, as means over the workers.
+        """Copies the metrics of ``calls`` to the host; returns the workers' means for each step.
 
         After local steps in several processes this takes one all-gather, so every process must
         pass the metrics of the same calls.
@@ -448,18 +474,18 @@ class TrainStep:
             on_host = list(calls) if platform(self.mesh) == "cpu" else jax.device_get(list(calls))
             return jax.tree.map(lambda x: np.array(x)[()], on_host)
         join = np.stack if self.steps_per_call == 1 else np.concatenate
-        held = (
+        local = (
             jax.tree.map(fetch_local_shards, calls) if self.local_steps else jax.device_get(calls)
         )
-        steps = jax.tree.map(lambda *xs: join(xs), *held)
+        steps = jax.tree.map(lambda *xs: join(xs), *local)
         if self.local_steps:
-            unweighed = self._program.get_unweighted_metrics()
-            steps, sent = mean_over_workers(steps, unweighed, self.mesh, self.workers)
+            unweighted = self._program.get_unweighted_metrics()
+            steps, sent = mean_over_workers(steps, unweighted, self.mesh, self.workers)
             self.metrics_bytes += sent
-            if self._config.skip_not_finite:  # on any worker
+            if self._config.skip_not_finite:  # a step counts as skipped if any worker skipped it
                 steps["skipped"] = np.ceil(steps["skipped"])
-        numbers = range(len(calls) * self.steps_per_call)
-        return [jax.tree.map(operator.itemgetter(i), steps) for i in numbers]
+        indices = range(len(calls) * self.steps_per_call)
+        return [jax.tree.map(operator.itemgetter(i), steps) for i in indices]
 
     def _check_trace(self, jitted: JittedStep, *arguments: Any) -> None:
         if not self._checks.has_seen_trace and not any(
@@ -478,14 +504,17 @@ class Step(NamedTuple):
 
 @dataclasses.dataclass
 class _OneTimeChecks:
-    """Which of the checks that run only once have run; the forks of a step share this."""
+    """A record of the one-time checks that have run, shared between the forks of a step."""
 
     has_seen_trace: bool = False
     has_seen_call: bool = False
 
 
 def make_gradient_reporting_step(step: TrainStep) -> tuple[Init, TrainStep]:
-    """A step without privacy and ``in_backward`` again, as a ``ReportingProgram``."""
+    """Rebuilds a step so that its metrics include the mean gradients.
+
+    The step must use neither privacy nor ``in_backward``.
+    """
     program = GradientReportingProgram(step._config)
     reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting

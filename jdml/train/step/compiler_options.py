@@ -1,7 +1,8 @@
-"""The options of XLA with which a step is compiled: those given, less what the compiler rejects.
+"""Filters a step's XLA compiler options, dropping any that the compiler rejects.
 
-Options come and go with the releases of XLA and libtpu. The compiler is asked with an empty program
-before the step is lowered, so that whoever compiles the lowered step gets the program that runs.
+Options are added and removed between releases of XLA and libtpu. They are tested on a trivial
+program before the step is lowered, so that compiling the lowered step gives the same program as
+calling it.
 """
 
 import functools
@@ -20,7 +21,7 @@ from jdml.sharding.platforms import first_device
 
 
 class CompilerOptions:
-    """The options of one step; nothing is compiled until they are read.
+    """The XLA options of one step, which are tested lazily on first access.
 
     Args:
       given: Names and values; an option whose value is None is left out.
@@ -34,15 +35,15 @@ class CompilerOptions:
 
     @functools.cached_property
     def dropped(self) -> dict[str, str]:
-        """A line for each option that the compiler rejects; it is also shown as a warning."""
-        lines, left = {}, dict(self._given)
-        while left and (found := _find_rejected_option(left, self._mesh)):
-            name, reason = found
-            lines[name] = (
-                f"the compiler rejects {name}={left.pop(name)!r}, so it is dropped: {reason}"
+        """A message for each option that the compiler rejects; each is also issued as a warning."""
+        messages, remaining = {}, dict(self._given)
+        while remaining and (rejected := _find_rejected_option(remaining, self._mesh)):
+            name, reason = rejected
+            messages[name] = (
+                f"the compiler rejects {name}={remaining.pop(name)!r}, so it is dropped: {reason}"
             )
-            _warn_once(lines[name])
-        return lines
+            _warn_once(messages[name])
+        return messages
 
     @property
     def passed(self) -> dict[str, Any]:
@@ -50,21 +51,21 @@ class CompilerOptions:
         return {name: x for name, x in self._given.items() if name not in self.dropped}
 
     def drop_in_all(self) -> None:
-        """Drops what the compiler of any process rejects; every process must call it."""
-        for number, lines in enumerate(all_gather(self.dropped, "a comparison of programs")):
-            for name in sorted(lines.keys() - self.dropped.keys()):
-                self.dropped[name] = f"in process {number}, {lines[name]}"
+        """Drops the options that any process's compiler rejects. Every process must call it."""
+        for rank, messages in enumerate(all_gather(self.dropped, "a comparison of programs")):
+            for name in sorted(messages.keys() - self.dropped.keys()):
+                self.dropped[name] = f"in process {rank}, {messages[name]}"
                 _warn_once(self.dropped[name])
 
     def check_same(self, caller: str) -> None:
         """Raises ``ValueError`` in every process if they were given different options."""
-        # Dumps change no program, and often go to a folder for each process.
+        # Dump options do not affect the program, and often name a different folder per process.
         compared = {name: x for name, x in self.passed.items() if "_dump_" not in name}
         agree(caller, "compiler options", compared)
 
 
 def check_compiler_options(caller: str, given: Any) -> None:
-    """Raises ``ValueError`` for what is no table of options."""
+    """Raises ``ValueError`` unless ``given`` is None or maps option names to hashable values."""
     if given is not None and not (
         isinstance(given, Mapping)
         and all(isinstance(name, str) and isinstance(x, Hashable) for name, x in given.items())
@@ -74,19 +75,20 @@ def check_compiler_options(caller: str, given: Any) -> None:
 
 
 def _find_rejected_option(options: dict[str, Any], mesh: Mesh) -> tuple[str, str] | None:
-    """The name of an option that the compiler rejects, and its reason."""
+    """Returns ``(name, reason)`` for an option that the compiler rejects, or None."""
     device = first_device(mesh)
     if not isinstance(device, jax.Device):  # an abstract device has no compiler
         return None
-    # A program for one device of this process needs no other process.
-    own = next(iter(mesh.local_devices), device)
-    sharding = NamedSharding(Mesh(np.array([own]), ("device",)), PartitionSpec())
+    # Compile for one local device, so that no other process has to take part.
+    local_device = next(iter(mesh.local_devices), device)
+    sharding = NamedSharding(Mesh(np.array([local_device]), ("device",)), PartitionSpec())
     with jax.set_mesh(None):
-        empty = jax.jit(_identity, compiler_options=options)
+        probe = jax.jit(_identity, compiler_options=options)
         try:
-            empty.lower(jax.ShapeDtypeStruct((), np.float32, sharding=sharding)).compile()
+            probe.lower(jax.ShapeDtypeStruct((), np.float32, sharding=sharding)).compile()
         except jax.errors.JaxRuntimeError as error:
-            # Any other error may be one of this program alone. If not, the step raises it too.
+            # Other errors are ignored: either they are specific to this probe, or compiling the
+            # step will raise them again.
             return rejected_option(error, options)
     return None
 

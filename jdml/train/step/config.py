@@ -1,4 +1,9 @@
-"""The arguments of ``make_step`` as one checked, frozen value."""
+"""The validated, immutable configuration of a training step.
+
+``make_step`` and the ``Trainer`` create a ``StepConfig``, and the rest of this package reads it. A
+*worker* is one data-parallel replica, which runs the Optax chain on its local gradients. A step
+without workers is a single SPMD program on the global batch.
+"""
 
 import dataclasses
 import functools
@@ -30,21 +35,28 @@ WorkerMapping = Literal["vmap", "shard_map"]
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class StepConfig:
-    """The arguments that define one step; :func:`jdml.train.make_step` describes them.
+    """The arguments that define one step.
+
+    :func:`jdml.train.make_step` documents the fields that are not listed here.
 
     Attributes:
       given_mesh: The mesh with the user's axis types; :attr:`mesh` has Auto axes.
-      workers: ``()`` for one program on the global batch.
-      given_mapping: The argument ``mapping``; :attr:`mapping` also asks the loss and the options.
-      term_axes: The workers' axes, if the loss is one program on the whole batch. Each of K workers
-        then gives the chain K times its term of the gradient, so all must hold equal weights.
-      must_be_exact: Whether micro-batches that would change the result raise an error, and are not
-        averaged. Without workers, the devices then need not divide a micro-batch.
-      warns_of_uneven_batch: Whether the first trace warns if the devices do not divide its batch.
-      passes_empty_state: Whether the loss takes and returns ``()`` for a state that it lacks.
-      shares_keys: Whether a local model state has the random keys that an averaged one would have.
-      caller: The name with which the step's warnings begin.
-      behavior: The flags of a ``Trainer``'s run; None for ``make_step``.
+      workers: The worker axis or axes; ``()`` for one program on the global batch.
+      given_mapping: The user's ``mapping`` argument; :attr:`mapping` is the resolved value.
+      partial_axes: The worker axes, if the workers compute one shared loss on the global batch;
+        otherwise ``()``. Each of the K workers then passes K times its partial (unreduced) gradient
+        to the chain, so all workers must hold equal weights.
+      must_be_exact: Whether to raise an error if micro-batches would change the result, instead of
+        averaging them. Without workers, the micro-batch size then need not be divisible by the
+        device count.
+      warns_of_uneven_batch: Whether the first trace warns if the batch size is not divisible by the
+        device count.
+      passes_empty_state: Whether the loss takes and returns ``()`` as its model state, although the
+        model has none.
+      shares_keys: Whether each worker's local model state gets the random keys that it would have
+        with ``model_state="mean"``.
+      caller: The prefix of the step's warnings.
+      behavior: The behavior flags of a ``Trainer``'s run; None for ``make_step``.
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
@@ -101,9 +113,9 @@ class StepConfig:
             isinstance(self.loss_fn, Pipeline) or self.privacy is not None
         ):
             raise ValueError(
-                f"step: sample_dims={self.sample_dims!r} works neither with a pipeline nor "
-                "with privacy, which cut dim 0 of every leaf. Put the samples into dim 0, and let "
-                "the loss close over what they share."
+                f"step: sample_dims={self.sample_dims!r} works neither with a pipeline nor with "
+                "privacy, which split dim 0 of every leaf. Put the samples into dim 0, and let "
+                "the loss close over arrays that all samples share."
             )
         if not self.workers:
             self._reject_worker_options()
@@ -124,7 +136,7 @@ class StepConfig:
 
     @functools.cached_property
     def loss_config(self) -> "StepConfig":
-        """The configuration as the loss sees it: with ``term_axes`` it has no workers."""
+        """The configuration for computing the loss. A shared loss is computed without workers."""
         if not (self.partial_axes and self.workers):
             return self
         return dataclasses.replace(self, workers=(), batch_axes=self.all_batch_axes)
@@ -136,7 +148,7 @@ class StepConfig:
 
     @property
     def region(self) -> WorkerRegion:
-        """The region in which a worker runs the chain."""
+        """The ``shard_map`` over the workers, in which the Optax chain runs."""
         return WorkerRegion(self.mesh, self.workers)
 
     @property
@@ -146,15 +158,19 @@ class StepConfig:
 
     @property
     def allows_one_message(self) -> bool:
-        """See ``OneMessage``; ``make_step`` has no rules, and cannot tell a run that has begun."""
+        """Whether two workers may exchange compressed values in one message (``OneMessage``).
+
+        This changes the rounding, so it is off for ``make_step``, which has no behavior version and
+        cannot know whether it resumes an older run.
+        """
         return self.behavior is not None and self.behavior.one_message_exchange
 
     @property
     def piggybacks_metrics(self) -> bool:
-        """Whether the metrics of a shared loss travel in the chain's exchange.
+        """Whether the metrics of a shared loss are sent in the same message as the gradients.
 
-        Accelerators send them in the background. There, a message that waited for the norm of all
-        gradients could not overlap the backward pass.
+        This helps only on CPUs. Accelerators reduce the metrics asynchronously, and a message that
+        waited for the global gradient norm could not overlap with the backward pass.
         """
         return count_shards(self.partial_axes, self.mesh) > 1 and platform(self.mesh) == "cpu"
 
@@ -165,7 +181,7 @@ class StepConfig:
 
     @property
     def wants_whole_batch(self) -> bool:
-        """Whether the parts of the batch are meant to give the results of the whole."""
+        """Whether splitting the batch should give the same results as the unsplit batch."""
         return self.whole_batch and not self.loss_per_part and self.privacy is None
 
     @property
@@ -175,12 +191,12 @@ class StepConfig:
 
     @property
     def is_pipeline(self) -> bool:
-        """Whether the loss runs its stages in a ``shard_map`` of its own."""
+        """Whether the loss is a pipeline, which runs its stages in a separate ``shard_map``."""
         return isinstance(self.loss_fn, StagedLoss)
 
     @property
     def mapping(self) -> WorkerMapping | None:
-        """How the gradients are mapped over the workers; None leaves it to ``run_on_workers``."""
+        """The transformation that maps the loss over workers; if None, ``run_on_workers`` picks."""
         if asked := self.given_mapping or getattr(self.loss_fn, "mapping", None):
             return asked
         return None if self.in_backward is None else "shard_map"

@@ -1,7 +1,9 @@
-"""The mean of the workers' models, outside the step.
+"""Averages the workers' models outside the training step, for ``TrainStep.consensus``.
 
-After a round of most methods all workers hold the same model. Its exact all-reduce would send more
-than several compressed rounds do, so workers in different processes first compare checksums.
+With methods such as local SGD, each worker (data-parallel replica) has a copy of the model, and the
+copies are stacked along a leading *worker dim*. Right after a communication round they are usually
+equal. An uncompressed all-reduce would then needlessly send more bytes than several compressed
+rounds, so workers in different processes first compare checksums.
 """
 
 import functools
@@ -22,25 +24,25 @@ from jdml.train.step.validate import WorkerAxis
 
 
 def average_workers(region: WorkerRegion, per_worker: TrainState, state: TrainState) -> PyTree:
-    """``(params, model_state)``, with the mean over dim 0 of every leaf that has a worker dim."""
+    """Returns ``(params, model_state)``, averaged over dim 0 wherever ``per_worker`` is True."""
     (mesh, workers), flags = region, jax.tree.leaves((per_worker.params, per_worker.model_state))
     leaves, treedef = jax.tree.flatten((state.params, state.model_state))
     stacked = {i: x for i, (x, flag) in enumerate(zip(leaves, flags, strict=True)) if flag}
-    traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
-    found: dict[int, jax.Array] = {}
-    if stacked and not traced and spans_processes(mesh, workers):
-        found = call_on_auto_axes(
+    is_traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
+    averaged: dict[int, jax.Array] = {}
+    if stacked and not is_traced and spans_processes(mesh, workers):
+        averaged = call_on_auto_axes(
             functools.partial(find_equal_leaves, mesh, workers), mesh, stacked
         )
-    if rest := {i: x for i, x in stacked.items() if i not in found}:
-        found |= call_and_count_bytes(_average_leaves, mesh, rest)
-    means = [found.get(i, x) for i, x in enumerate(leaves)]
+    if rest := {i: x for i, x in stacked.items() if i not in averaged}:
+        averaged |= call_and_count_bytes(_average_leaves, mesh, rest)
+    means = [averaged.get(i, x) for i, x in enumerate(leaves)]
     params, model_state = jax.tree.unflatten(treedef, means)
     return params, with_step_number(model_state, state.step)
 
 
 def mean_over_dim_0(x: jax.Array) -> jax.Array:
-    """Mean over the workers; for integers, such as counters, the first value, as all are equal."""
+    """Averages over the worker dim. Non-float values, such as counters, come from worker 0."""
     if jnp.issubdtype(x.dtype, jnp.floating):
         return jnp.mean(x, axis=0, dtype=jnp.promote_types(x.dtype, jnp.float32)).astype(x.dtype)
     return x[0]
@@ -49,9 +51,9 @@ def mean_over_dim_0(x: jax.Array) -> jax.Array:
 def find_equal_leaves(
     mesh: Mesh, workers: WorkerAxis, stacked: dict[int, jax.Array]
 ) -> dict[int, jax.Array]:
-    """Those float arrays that are equal on all workers, without their worker dim.
+    """Returns the float arrays that are equal on all workers, without their worker dim.
 
-    A worker sends 8 bytes for each array.
+    ``stacked`` and the result are keyed by leaf index. Each worker sends 8 bytes per array.
     """
     floats = {i: x for i, x in stacked.items() if jnp.issubdtype(x.dtype, jnp.floating)}
     if not floats:
@@ -69,6 +71,7 @@ def _average_leaves(tree: PyTree) -> PyTree:
 
 @functools.partial(jax.jit, static_argnums=(1, 2))
 def _take_local_copies(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> PyTree:
+    """Drops the worker dim without communication; the workers' values must be equal."""
     return jax.shard_map(
         lambda tree: jax.tree.map(lambda x: x[0], tree),
         mesh=mesh,
@@ -81,24 +84,24 @@ def _take_local_copies(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> PyTree:
 
 @functools.partial(jax.jit, static_argnums=1)
 def _compute_checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
-    """uint32 ``[workers, arrays, 2]``: sums of hashes of each element's bits and position."""
+    """Returns uint32 ``[workers, arrays, 2]``: sums of hashes of each element's bits and index."""
 
-    def of(x: jax.Array) -> jax.Array:
-        place = jnp.zeros(x.shape, jnp.uint32)
+    def checksum(x: jax.Array) -> jax.Array:
+        index = jnp.zeros(x.shape, jnp.uint32)
         for dim in range(1, x.ndim):
-            place = place * np.uint32(x.shape[dim]) + jax.lax.broadcasted_iota(
+            index = index * np.uint32(x.shape[dim]) + jax.lax.broadcasted_iota(
                 "uint32", x.shape, dim
             )
         bits = jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.uint32)
-        hashes = (mix_bits(bits ^ mix_bits(place + np.uint32(seed))) for seed in (1, 0x9E3779B9))
+        hashes = (mix_bits(bits ^ mix_bits(index + np.uint32(seed))) for seed in (1, 0x9E3779B9))
         return jnp.stack([h.sum(range(1, x.ndim), dtype=jnp.uint32) for h in hashes], axis=1)
 
-    sums = jnp.stack([of(x) for x in arrays], axis=1)
+    sums = jnp.stack([checksum(x) for x in arrays], axis=1)
     return jax.lax.with_sharding_constraint(sums, NamedSharding(mesh, PartitionSpec()))
 
 
 def spans_processes(mesh: Mesh, workers: WorkerAxis) -> bool:
-    """Whether some process holds no device of some worker."""
+    """Checks whether some worker has no device in some process."""
     dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
     grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(
         count_shards(workers, mesh), -1

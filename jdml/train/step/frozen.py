@@ -1,12 +1,12 @@
-"""Tells the trained parameters from those that the loss uses but a training step does not change.
+"""Separates trained parameters from frozen and non-float ones, which a step does not change.
 
 Frozen parameters are separate arguments of the compiled step. Therefore they are not differentiated
 or passed to the Optax chain, not exchanged between workers and not saved in checkpoints. The tree
 of trained parameters keeps its structure, with None in place of each frozen parameter.
 
 Integers, booleans and random keys among the parameters (a table of positions, a counter) are
-neither differentiated nor passed to the chain. Of the pair of parameters that ``optax.lookahead``
-trains, the loss gets the fast ones.
+neither differentiated nor passed to the chain. ``optax.lookahead`` trains a fast and a slow copy of
+the parameters, and the loss receives the fast copy.
 """
 
 import re
@@ -46,24 +46,24 @@ class _AllBut:
 
 @dataclass(frozen=True)
 class FrozenSplit:
-    """Which leaves of a tree are frozen."""
+    """A partition of a pytree's leaves into trained and frozen ones."""
 
     structure: Any
     is_frozen: tuple[bool, ...]
 
     def trained(self, tree: PyTree) -> PyTree:
-        """The tree with None for frozen leaves."""
+        """Returns the tree with None in place of each frozen leaf."""
         leaves = self.structure.flatten_up_to(tree)
         kept = [None if f else x for x, f in zip(leaves, self.is_frozen, strict=True)]
         return jax.tree.unflatten(self.structure, kept)
 
     def frozen(self, tree: PyTree) -> tuple[Any, ...]:
-        """The frozen leaves."""
+        """Returns the frozen leaves as a flat tuple."""
         leaves = self.structure.flatten_up_to(tree)
         return tuple(x for x, f in zip(leaves, self.is_frozen, strict=True) if f)
 
     def join(self, trained: PyTree, frozen: tuple[Any, ...]) -> PyTree:
-        """The whole tree, from its trained and frozen leaves."""
+        """Rebuilds the full tree from the results of :meth:`trained` and :meth:`frozen`."""
         parts = iter(jax.tree.leaves(trained)), iter(frozen)
         return jax.tree.unflatten(self.structure, [next(parts[f]) for f in self.is_frozen])
 
@@ -96,24 +96,24 @@ def split_frozen(params: PyTree, frozen: FrozenSelector, caller: str = "make_ste
 
 
 def unwrap_lookahead(params: PyTree) -> PyTree:
-    """The parameters, or the fast ones of a lookahead pair; also for trees of specs or flags."""
+    """Returns ``params.fast`` for ``LookaheadParams``, and any other pytree unchanged."""
     return params.fast if isinstance(params, optax.LookaheadParams) else params
 
 
 def filter_trainable(params: PyTree) -> PyTree:
-    """The tree with ``None`` in place of every leaf that is not floating-point."""
+    """Returns the tree with None in place of every leaf that is not floating-point."""
     return filter_like_trainable(params, params)
 
 
 def filter_like_trainable(tree: PyTree, params: PyTree) -> PyTree:
-    """Like :func:`trainable`, for a tree with one leaf (a spec, a flag) per parameter."""
+    """Returns ``tree`` (of specs or flags) with None wherever ``params`` has a non-float leaf."""
     if all(_is_float(x) for x in jax.tree.leaves(params)):
         return tree
     return jax.tree.map(lambda x, leaf: leaf if _is_float(x) else None, params, tree)
 
 
 def merge_trainable(trained: PyTree, params: PyTree) -> PyTree:
-    """``params`` with its floating-point leaves replaced by those of ``trained``."""
+    """Returns ``params`` with its floating-point leaves replaced by the leaves of ``trained``."""
     new = iter(jax.tree.leaves(trained))
     return jax.tree.map(lambda x: next(new) if _is_float(x) else x, params)
 

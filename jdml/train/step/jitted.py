@@ -1,4 +1,8 @@
-"""A step's program under ``jax.jit``, and the checks of its trace and of its compiled form."""
+"""Wraps a ``StepProgram`` in ``jax.jit``, and checks its jaxpr and its compiled program.
+
+``TrainStep`` calls ``JittedStep.function`` for every step, and the ``check_*`` methods before the
+first one. The checks catch configurations that would run, but hang or waste devices.
+"""
 
 import functools
 from collections.abc import Callable
@@ -29,11 +33,12 @@ from jdml.train.step.worker_traffic import log_heavy_loss_traffic
 
 
 class JittedStep:
-    """The part of a ``TrainStep`` that holds no arrays, and that several of them can share.
+    """The jitted functions of a step. It holds no arrays, so ``TrainStep``s can share it.
 
     Attributes:
-      compiler_options: Those that the compiler gets, and those that it has rejected.
-      stacking: The form of the state in which a pipeline's layers stay on their stages, if any.
+      compiler_options: The XLA options that are passed on, and the options that were rejected.
+      stacking: Converts the state to a form in which a pipeline's layers stay on their stages; None
+        if there is no such form.
     """
 
     def __init__(
@@ -45,15 +50,15 @@ class JittedStep:
         self._functions: dict[tuple[bool, int], Any] = {}
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> None:
-        """Builds the program for a state of these arrays, unless it is for such a state."""
+        """Prepares the program for these arrays, and clears the cache if the layout changed."""
         if self.program.prepare(params, key, model_state):
             self.stacking = make_stacker(self.program)
             self._functions.clear()
 
     def function(self, state: AnyState) -> Any:
-        """The jitted function for a state in this form; it donates the state."""
+        """Returns the jitted step for a stacked or an ordinary state, which it donates."""
         is_stacked, options = isinstance(state, StackedState), self.compiler_options
-        # The other processes may yet drop more options.
+        # check_hosts may later drop options that another process rejects, so the key counts them.
         if (key := (is_stacked, len(options.dropped))) not in self._functions:
             stacking = self.stacking if is_stacked else None
             self._functions[key] = _jit_step(
@@ -62,19 +67,20 @@ class JittedStep:
         return self._functions[key]
 
     def check_trace(self, state: AnyState, batch: PyTree, extra_args: tuple[Any, ...]) -> None:
-        """Warns of what the step was given and does not use.
+        """Checks the traced step for features that were requested but have no effect.
 
-        These are a mesh axis, a codec of FSDP, a loss scale, and workers that exchange nothing.
+        It warns of an unused mesh axis, an unused FSDP codec, and workers that never communicate.
+        It raises ``ValueError`` for a loss scale without any float16 computation.
         """
         config, layout = self.program.config, self.program.layout
-        # The step lays out the batch itself, so the sharding in which it comes uses no axis.
-        left = unused_axes.find_non_sharding_axes(
+        # The step reshards the batch, so the batch's input sharding does not count as a use.
+        idle_axes = unused_axes.find_non_sharding_axes(
             config.mesh, config.all_batch_axes, (state, extra_args)
         )
         codec = None if config.rules is None else config.rules.fsdp_codec
-        differ = any(jax.tree.leaves(layout.flags.params))
-        may_be_separate = differ and config.num_workers > 1 and not config.separate_models
-        if left or layout.scales_loss or codec is not None or may_be_separate:
+        params_differ = any(jax.tree.leaves(layout.flags.params))
+        may_be_separate = params_differ and config.num_workers > 1 and not config.separate_models
+        if idle_axes or layout.scales_loss or codec is not None or may_be_separate:
             # JAX reuses this trace for the next call.
             jaxpr = self.function(state).trace(state, batch, *extra_args).jaxpr
             if may_be_separate:
@@ -83,17 +89,17 @@ class JittedStep:
                 check_float16(unused_axes.loss_equations(jaxpr))
             if codec is not None:
                 warn_of_unused_codec(config.caller, codec, config.mesh, jaxpr)
-            if left:
-                unused_axes.warn_unless_named(config.caller, config.mesh, left, jaxpr)
+            if idle_axes:
+                unused_axes.warn_unless_named(config.caller, config.mesh, idle_axes, jaxpr)
 
     def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
         """Raises ``ValueError`` in every process unless all would compile the same step.
 
-        Call it before the compiler: on GPUs the processes tune a program's kernels together, and
-        would wait a day for the results of another program.
+        Call it before compiling. On GPUs the processes autotune kernels together, and with
+        different programs they would wait a day for each other's results.
 
         Args:
-          caller: Begins the message.
+          caller: The prefix of the error message.
           lower: Lowers this step; it is called only if there are several processes.
         """
         if spans_all_processes(self.program.mesh):
@@ -103,7 +109,7 @@ class JittedStep:
 
     @collecting_rarely()
     def check_traffic(self, compile: Callable[[], jax.stages.Compiled]) -> None:
-        """Warns if the compiled step sends far too much; it compiles only if that can be."""
+        """Warns of excessive communication. ``compile`` is called only if a check applies."""
         program, mesh = self.program, self.program.mesh
         if isinstance(pipeline := program.config.loss_fn, StagedLoss):
             check_compiled(compile, mesh, pipeline.axis)
@@ -120,27 +126,30 @@ def _jit_step(
     options: dict[str, Any] | None,
     stacking: StateStacker | None = None,
 ) -> Any:
-    """The jitted function of ``steps_per_call`` steps, which donates the state."""
-    # JAX keeps traces by the function, and the program may get another layout.
+    """Returns a jitted function that runs ``steps_per_call`` steps and donates the state."""
+    # JAX caches traces by function identity. Use a fresh object, because the program's layout may
+    # have changed since an earlier trace.
     step: Callable[..., Any] = functools.partial(program.step)
-    usual = program.layout.abstract
+    abstract = program.layout.abstract
     if wants_barriers(program, options or {}):
         step = with_barriers(step, has_workers=bool(program.config.workers))
-    single = step if stacking is None else stacking.stacked_step(step)
-    shardings = jax.tree.map(lambda x: x.sharding, stacking.stack(usual) if stacking else usual)
+    single_step = step if stacking is None else stacking.stacked_step(step)
+    shardings = jax.tree.map(
+        lambda x: x.sharding, stacking.stack(abstract) if stacking else abstract
+    )
 
     def steps(state: TrainState, batches: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
         check_batches(batches, steps_per_call)
 
-        def one(state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
-            state, metrics = single(state, batch, *more)
+        def scan_body(state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
+            state, metrics = single_step(state, batch, *more)
             # The same shardings as between calls; otherwise XLA would choose them.
             return constrain_on_device(state, shardings), metrics
 
-        return jax.lax.scan(one, state, batches)
+        return jax.lax.scan(scan_body, state, batches)
 
     return jax.jit(
-        single if steps_per_call == 1 else steps,
+        single_step if steps_per_call == 1 else steps,
         in_shardings=(shardings, None, *[None for _ in program.extra_shapes(())]),
         out_shardings=(shardings, None),
         donate_argnums=0,

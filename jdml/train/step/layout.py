@@ -1,4 +1,9 @@
-"""Determines the shape and the sharding of every leaf of the training state."""
+"""Determines the shape and the sharding of every leaf of the training state.
+
+``StepProgram.prepare`` calls ``find_layout``, which needs only shapes. It separates the frozen
+parameters, applies ZeRO sharding, and traces the Optax chain. Leaves that differ between workers
+(data-parallel replicas) get a leading *worker dim*, which is sharded over the worker axis.
+"""
 
 import dataclasses
 import functools
@@ -28,14 +33,14 @@ from jdml.train.step.offload import HOST, with_host_memory
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class StateLayout:
-    """Where the leaves of a training state lie. Specs leave out the worker dim.
+    """The shapes and shardings of a training state. The specs omit the worker dim.
 
     Attributes:
       abstract: The state's shapes with their shardings.
       flags: The tree of the state, with True for each leaf that has a worker dim.
-      traced: The chain, and what its traces have shown.
+      traced: The Optax chain, and the results of tracing it.
       param_specs: Specs of the trained parameters.
-      divided_specs: The same after the sharding that ``zero`` adds.
+      zero_specs: ``param_specs`` with the additional sharding that ``zero`` requests.
       model_state_specs: Specs of the model's state.
       frozen_split: Which parameters are frozen; None if none is.
       frozen_specs: Specs of the frozen parameters.
@@ -72,22 +77,22 @@ class StateLayout:
 
     @property
     def signature(self) -> Any:
-        """Equal for two layouts that one compiled step serves."""
+        """A value that is equal for two layouts if they can share a compiled step."""
         return jax.tree.flatten(self.abstract), self.frozen_split, self.frozen_specs
 
     def trained(self, params: PyTree) -> PyTree:
-        """The parameters without the frozen ones."""
+        """Returns the parameters with None in place of the frozen ones."""
         return params if self.frozen_split is None else self.frozen_split.trained(params)
 
     def join(self, params: PyTree, frozen: tuple[Any, ...]) -> PyTree:
-        """Trained and frozen parameters as one tree again."""
+        """Merges trained and frozen parameters into one tree."""
         return params if self.frozen_split is None else self.frozen_split.join(params, frozen)
 
 
 def find_layout(
     config: StepConfig, params: PyTree, key: jax.Array, model_state: PyTree
 ) -> StateLayout:
-    """The layout for these arrays or shapes."""
+    """Validates the inputs, which may be arrays or shapes, and returns the state's layout."""
     split = None if config.frozen is None else split_frozen(params, config.frozen)
     trained = params if split is None else split.trained(params)
     validate.check_params(trained)
@@ -100,28 +105,28 @@ def find_layout(
     given = jax.tree.map(get_array_spec, params) if config.specs is None else config.specs
     specs = validate.check_specs(params, given, config.mesh, config.workers)
     param_specs = specs if split is None else split.trained(specs)
-    divided_specs = param_specs
+    sharded_specs = param_specs
     for axis in config.batch_axes if config.zero else ():
-        divided_specs = zero_specs(trained, divided_specs, config.mesh, axis)
+        sharded_specs = zero_specs(trained, sharded_specs, config.mesh, axis)
     if config.zero == 3:
-        param_specs = divided_specs
+        param_specs = sharded_specs
 
-    # JAX takes NumPy's float64 for float32, unless it is told otherwise.
+    # result_type maps NumPy's float64 to float32, unless 64-bit mode is enabled.
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, jnp.result_type(x)), trained)
     with validate.explain_chain_errors(config.workers, trained):
-        traced = trace_chain(config, shapes, _get_wire_specs(divided_specs))
+        traced = trace_chain(config, shapes, _get_wire_specs(sharded_specs))
     _check_chain(config, traced)
 
     model_state_specs = _get_model_state_specs(config, model_state, trained, param_specs)
-    local = jax.tree.map(lambda _: config.model_state == "local", model_state)
-    flags = TrainState(False, traced.params_flags, traced.opt_flags, local, False)
+    model_state_flags = jax.tree.map(lambda _: config.model_state == "local", model_state)
+    flags = TrainState(False, traced.params_flags, traced.opt_flags, model_state_flags, False)
     on_worker = TrainState(
         jax.ShapeDtypeStruct((), jnp.int32), shapes, traced.opt_state, model_state, key
     )
     state_specs = TrainState(
         step=PartitionSpec(),
         params=param_specs,
-        opt_state=optimizer_specs(traced.opt_state, shapes, divided_specs, mesh=config.mesh),
+        opt_state=optimizer_specs(traced.opt_state, shapes, sharded_specs, mesh=config.mesh),
         model_state=model_state_specs,
         key=PartitionSpec(),
     )
@@ -130,7 +135,7 @@ def find_layout(
         flags=flags,
         traced=traced,
         param_specs=param_specs,
-        zero_specs=divided_specs,
+        zero_specs=sharded_specs,
         model_state_specs=model_state_specs,
         frozen_split=split,
         frozen_specs=() if split is None else split.frozen(specs),
@@ -138,10 +143,11 @@ def find_layout(
 
 
 def _get_wire_specs(specs: PyTree) -> WireSpecs:
-    found = tuple(leaves_with_paths(specs))
+    """Returns ``(path, spec)`` for each array that the workers may exchange."""
+    pairs = tuple(leaves_with_paths(specs))
     if isinstance(specs, optax.LookaheadParams):  # only the fast parameters have gradients
-        found += tuple(leaves_with_paths(unwrap_lookahead(specs)))
-    return found
+        pairs += tuple(leaves_with_paths(unwrap_lookahead(specs)))
+    return pairs
 
 
 def _check_chain(config: StepConfig, traced: TracedChain) -> None:
@@ -163,16 +169,21 @@ def _check_chain(config: StepConfig, traced: TracedChain) -> None:
 def _get_model_state_specs(
     config: StepConfig, model_state: PyTree, params: PyTree, param_specs: PyTree
 ) -> PyTree:
-    """A sharded leaf keeps its spec; another that mirrors a parameter gets that one's."""
+    """Returns the specs of the model state.
+
+    A leaf that is already sharded keeps its spec. Otherwise, a leaf that mirrors a parameter, such
+    as its moving average, gets that parameter's spec.
+    """
     mirrored = optimizer_specs(model_state, params, param_specs)
-    # Each worker has the whole state, which may also come from another mesh.
+    # Drop the worker axes, because each worker holds the full model state, and unknown axes,
+    # because the state may come from another mesh.
     usable = set(config.mesh.axis_names) - set(entry_to_axes(config.workers))
 
-    def spec(x: Any, of_parameter: PartitionSpec) -> PartitionSpec:
+    def spec(x: Any, param_spec: PartitionSpec) -> PartitionSpec:
         named = {axis for entry in get_array_spec(x) for axis in entry_to_axes(entry)}
         given = remove_spec_axes(get_array_spec(x), frozenset(named - usable))
         given = fit_spec("model_state", x.shape, given, config.mesh, "replicate")
-        return given if any(given) else of_parameter
+        return given if any(given) else param_spec
 
     return jax.tree.map(spec, model_state, mirrored)
 
@@ -180,14 +191,14 @@ def _get_model_state_specs(
 def _make_abstract_state(
     config: StepConfig, on_worker: TrainState, specs: TrainState, flags: TrainState
 ) -> TrainState:
-    """The shapes of one worker's state with worker dims, shardings and kinds of memory."""
+    """Adds worker dims, shardings and memory kinds to the shapes of one worker's state."""
 
-    def placed(x: Any, spec: PartitionSpec, per_worker: bool) -> jax.ShapeDtypeStruct:
+    def add_sharding(x: Any, spec: PartitionSpec, per_worker: bool) -> jax.ShapeDtypeStruct:
         spec = PartitionSpec(config.workers, *spec) if per_worker else spec
         return x.update(sharding=NamedSharding(config.mesh, spec))
 
     leaves, treedef = jax.tree.flatten(stack_shapes(on_worker, flags, config.num_workers))
-    leaves = list(map(placed, leaves, jax.tree.leaves(specs), jax.tree.leaves(flags)))
+    leaves = list(map(add_sharding, leaves, jax.tree.leaves(specs), jax.tree.leaves(flags)))
     state = jax.tree.unflatten(treedef, leaves)
     if config.optimizer_memory == HOST:
         opt_state = jax.tree.map(with_host_memory, state.opt_state, on_worker.opt_state)

@@ -1,7 +1,10 @@
-"""Averages the metrics that local steps leave on each worker, for many steps in one all-gather.
+"""Averages per-worker metrics on the host, using one all-gather for many steps.
 
-The means are those of an ordinary step (``shares.py``), computed on the host. A process that holds
-a device of every worker reads all values itself, and sends nothing.
+With ``local_steps=True``, workers (data-parallel replicas) do not communicate in every step, so
+each keeps its metrics. ``TrainStep.mean_metrics`` later calls this module to compute the same means
+as an ordinary step (``loss/worker_weighting.py``). If the loss returns a *count* of examples or
+tokens, the means are weighted by it. A process that has a device of every worker reads all values
+directly and sends nothing.
 """
 
 import functools
@@ -26,42 +29,50 @@ Array = npt.NDArray[Any]
 
 
 def fetch_local_shards(x: jax.Array) -> Array:
-    """The array on the host, with NaN for the elements that only other processes hold."""
+    """Copies an array to the host, with NaN for the elements that only other processes hold."""
     if x.is_fully_addressable or x.is_fully_replicated:
         return np.asarray(x)
-    whole = np.full(x.shape, np.nan, np.promote_types(x.dtype, np.float32))
+    full = np.full(x.shape, np.nan, np.promote_types(x.dtype, np.float32))
     for shard in x.addressable_shards:
-        whole[shard.index] = shard.data
-    return whole
+        full[shard.index] = shard.data
+    return full
 
 
 def mean_over_workers(
     metrics: dict[str, Any], unweighted_flags: dict[str, PyTree], mesh: Mesh, workers: WorkerAxis
 ) -> tuple[dict[str, Any], int]:
-    """The metrics of the whole batch, ``[steps, ...]``, and the bytes that a device sent for them.
+    """Returns the mean metrics, ``[steps, ...]``, and the bytes that each device sent for them.
 
     Args:
-      metrics: Results of :func:`own_part`, ``[steps, workers, ...]``, with or without a count.
-      of_chain: For each metric that is not the loss function's, and therefore not weighed by the
-        count, a tree of flags. A leaf whose flag is False has no worker dim, and is returned as is.
+      metrics: Results of :func:`fetch_local_shards`, ``[steps, workers, ...]``, with or without a
+        count.
+      unweighted_flags: A tree of flags for each metric that does not come from the loss, and is
+        therefore not weighted by the count. A leaf whose flag is False has no worker dim, and is
+        returned unchanged.
       mesh: The step's mesh.
       workers: Its worker axis or axes.
     """
     metrics, counts = split_count(metrics)
-    weighed = {name: x for name, x in metrics.items() if name not in unweighted_flags}
-    plain = {name: x for name, x in metrics.items() if name in unweighted_flags}
-    flags = {name: unweighted_flags[name] for name in plain}
+    weighted = {name: x for name, x in metrics.items() if name not in unweighted_flags}
+    unweighted = {name: x for name, x in metrics.items() if name in unweighted_flags}
+    flags = {name: unweighted_flags[name] for name in unweighted}
     with np.errstate(all="ignore"):  # a loss may be infinite
-        if counts is not None:  # as in ``counts.times``, a count of 0 turns even NaN into 0
-            by = counts.T
-            weighed = jax.tree.map(lambda x: np.where(by == 0, 0, _to_float(x).T * by).T, weighed)
-        own = jax.tree.map(lambda x, flag: x if flag else None, plain, flags)
-        (weighed, total, own), sent = _sum_over_workers((weighed, counts, own), mesh, workers)
+        if counts is not None:  # as in multiply_by_weight, a count of 0 turns even NaN into 0
+            weights = counts.T
+            weighted = jax.tree.map(
+                lambda x: np.where(weights == 0, 0, _to_float(x).T * weights).T, weighted
+            )
+        per_worker = jax.tree.map(lambda x, flag: x if flag else None, unweighted, flags)
+        (weighted, total, per_worker), sent = _sum_over_workers(
+            (weighted, counts, per_worker), mesh, workers
+        )
         num_workers = np.float32(count_shards(workers, mesh))
         total = num_workers if total is None else np.where(total == 0, np.float32(1), total)
-        weighed = jax.tree.map(lambda x: (x.T / total).T, weighed)
-    plain = jax.tree.map(lambda x, sums: x if sums is None else sums / num_workers, plain, own)
-    return weighed | plain, sent
+        weighted = jax.tree.map(lambda x: (x.T / total).T, weighted)
+    unweighted = jax.tree.map(
+        lambda x, sums: x if sums is None else sums / num_workers, unweighted, per_worker
+    )
+    return weighted | unweighted, sent
 
 
 def _to_float(x: Array) -> Array:
@@ -69,7 +80,7 @@ def _to_float(x: Array) -> Array:
 
 
 def _sum_over_workers(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> tuple[PyTree, int]:
-    """The sums over dim 1, the workers', and the bytes that a device sent for them."""
+    """Returns each leaf's sum over dim 1 (the workers), and the bytes that each device sent."""
     leaves, treedef = jax.tree.flatten(jax.tree.map(_to_float, tree))
     if not spans_processes(mesh, workers):
         return jax.tree.unflatten(treedef, [x.sum(axis=1) for x in leaves]), 0
@@ -88,9 +99,9 @@ def _sum_over_workers(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> tuple[Py
 def _compile_all_gather(
     shape: Sequence[int], dtype: Any, sharding: NamedSharding
 ) -> tuple[Any, int]:
-    """The compiled gather of dim 0, and the bytes that a device sends in it.
+    """Returns a compiled all-gather over dim 0, and the bytes that each device sends in it.
 
-    An all-reduce would wait for the link twice as often, and these few bytes cost only that time.
+    For so few bytes only latency matters, and an all-reduce would incur it twice as often.
     """
     mesh: Any = sharding.mesh
     gather = jax.jit(lambda x: x, out_shardings=NamedSharding(mesh, PartitionSpec()))

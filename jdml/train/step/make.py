@@ -1,5 +1,7 @@
 """One training step on a mesh: gradients on each worker, then an Optax chain with communication.
 
+A *worker* is one position on the worker mesh axis, that is, one data-parallel replica.
+
 1. All workers compute ``value_and_grad(loss)`` in parallel
    (``jdml.train.step.loss.workers``). The other mesh axes stay automatic.
 2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only.
@@ -69,10 +71,10 @@ def make_step(
     metrics)`` with the state donated (:class:`TrainStep`). ``metrics`` contains ``"loss"`` and the
     metrics that ``loss_fn`` returns, as means over the workers.
 
-    If the loss says how much it counted (:func:`with_count`; ``training_loss`` does), workers and
-    micro-batches weigh as much as they counted, in the gradient and in the metrics: a step is that
-    of one device on the whole batch. A worker that takes steps of its own, as in local SGD or
-    gossip, follows the mean over its own tokens, and only the metrics are weighted.
+    If the loss returns its number of examples or tokens (:func:`with_count`; ``training_loss``
+    does), the gradients and metrics of workers and micro-batches are weighted by these counts. The
+    step then equals a single-device step on the global batch. If the workers' models differ, as in
+    local SGD or gossip, each uses the mean over its local tokens, and only metrics are weighted.
 
     With ``steps_per_call=n`` a call takes n steps in one program, a ``jax.lax.scan``. The leaves of
     its batch have a leading dim of n, one batch for each step, and so do those of ``metrics``,
@@ -110,7 +112,7 @@ def make_step(
         of such a mesh, and if the parameters have them or the loss needs them.
       workers: Mesh axis whose positions are the workers, or a tuple of axes. With several axes,
         workers are numbered in row-major order: for ``("slice", "data")``, first the positions of
-        the data axis in slice 0, then those in slice 1, …. ``None`` runs one program on the whole
+        the data axis in slice 0, then those in slice 1, …. ``None`` runs one program on the global
         batch, sharded over ``batch_axes``, with a plain optimizer as ``tx``. Its result is that of
         one device for any loss, and the leaves of its batch may have any shapes.
       specs: ``PartitionSpec`` of every parameter over the other axes, as from ``infer_specs``.
@@ -133,8 +135,8 @@ def make_step(
       mapping: How gradients are mapped over the workers, ``"vmap"`` or ``"shard_map"``. Both give
         the same numbers with different compiled programs. ``None`` uses the loss function's
         attribute ``mapping`` if it has one (a pipeline requires ``"shard_map"``). Otherwise it uses
-        ``"vmap"``, except on CPUs that are all workers, and for a loss that ``vmap`` cannot map on
-        a mesh with at most one further axis. A single worker is never mapped.
+        ``"vmap"``, except on CPUs with one device per worker, and for a loss that ``vmap`` cannot
+        map on a mesh with at most one further axis. A single worker is never mapped.
       frozen: Parameters that are used but not trained: a regular expression that is searched for in
         a parameter's path (``"^embed/"``), or a function of the path (``all_but("lora")``).
         ``init_state`` and ``loss_fn`` get all parameters. ``state.params`` has None for frozen
@@ -147,41 +149,41 @@ def make_step(
         Parameters, optimizer state and model state then stay unchanged. ``metrics["skipped"]`` is 1
         for a skipped step, otherwise 0.
       compiler_options: Options of XLA for the step, such as those of
-        :func:`jdml.sharding.overlap_options`. One whose value is None is left out, and one that the
-        compiler rejects is dropped with a warning. With those for GPUs, barriers also spread the
-        exchange of the gradients over the backward pass.
+        :func:`jdml.sharding.overlap_options`. Options set to None are omitted, and options that the
+        compiler rejects are dropped with a warning. With the GPU overlap options, barriers also
+        spread the gradient exchange over the backward pass.
       in_backward: The result of ``mean_gradients``, to exchange each layer's gradient while the
         backward pass computes that of the next; ``tx`` is then the rest of the chain. Means without
         compression, and checkpoints, are the same as with ``optax.chain(in_backward, tx)``. With
         compression, each layer is compressed separately. If ``tx`` works element by element, it
         updates each layer at once, and the gradients of all layers are never stored. The loss must
         scan its layers with :func:`jdml.sharding.scan_layers`, as ``Transformer`` does, and only
-        the workers' mesh axes may be longer than 1. With JAX 0.10 on CPUs the exchange takes place
+        the workers' mesh axes may be larger than 1. With JAX 0.10 on CPUs the exchange takes place
         after the backward pass.
       local_steps: Leaves out the step's own all-reduce, so that workers communicate only in the
-        rounds of ``tx``, as of ``average_params(every=500)``. States and checkpoints are the same.
+        rounds of ``tx``, as in ``average_params(every=500)``. States and checkpoints are the same.
         Metrics that differ between workers keep a leading worker dim; ``step.mean_metrics`` and
-        :func:`fit` average them later. With ``skip_not_finite`` a worker cannot tell the others,
+        :func:`fit` average them later. With ``skip_not_finite`` a worker cannot notify the others,
         so it takes the step with a gradient of zero, and keeps its model state. It does not work
         with ``model_state="mean"``, ``in_backward`` or :func:`dynamic_loss_scale`.
-      privacy: Clips the gradient of each row and adds noise (DP-SGD); see :class:`Privacy`. It does
+      privacy: Clips each example's gradient and adds noise (DP-SGD); see :class:`Privacy`. It does
         not work with ``model_state``, ``skip_not_finite``, ``in_backward``, a pipeline, a codec of
-        FSDP, :func:`dynamic_loss_scale`, or a loss that communicates between rows.
+        FSDP, :func:`dynamic_loss_scale`, or a loss that communicates between examples.
       constrain_activations: Whether to constrain the activations of matmuls from ``specs`` and
         ``batch_axes``, so that FSDP exchanges weights and not activations. It changes no value. The
         model's own constraints stay, and a model that has them throughout gets no more.
-      sample_dims: The dim of each leaf of the batch that numbers the samples, or None for a leaf
+      sample_dims: The dim of each leaf of the batch that indexes the samples, or None for a leaf
         that all samples share, like ``in_axes`` of ``jax.vmap``: ``{"frames": 1, "priors": None}``.
-        Every worker and micro-batch gets the whole of a shared leaf, and of a scalar.
-      loss_per_part: Says that each worker and micro-batch is meant to compute the loss on its own
+        Every worker and micro-batch gets a full copy of shared leaves and scalars.
+      loss_per_part: Declares that each worker and micro-batch should compute the loss on its own
         samples, although the loss mixes them. It turns off the warning, and ``whole_batch``.
-      separate_models: Says that the workers are meant to exchange nothing, as in an ensemble. It
+      separate_models: Declares that the workers should exchange nothing, as in an ensemble. It
         only turns off the warning, as does a true attribute of this name on ``loss_fn``.
       host_batch: What each of several processes passes as its batch, unless that is a global array:
-        ``"global"``, the whole batch; ``"local"``, its own rows; ``"auto"``, the former as long as
+        ``"global"``, the global batch; ``"local"``, its slice; ``"auto"``, the former as long as
         all pass equal batches, and the latter from the first that differs.
       before_step: ``(trained parameters, model_state) -> model_state``, which each worker calls
-        once at the start of a step, however many micro-batches it has; as for a moving average.
+        once at the start of a step, however many micro-batches it has. Useful for a moving average.
       whole_batch: Whether ``accumulate`` gives the loss, gradients, metrics, model state and random
         numbers of each worker's whole batch, instead of means over micro-batches. No count is
         needed. A loss that mixes the model's outputs, such as a contrastive one, takes a second
@@ -189,25 +191,25 @@ def make_step(
         with a warning. ``loss_per_part`` and ``privacy`` turn it off.
       diagnostics: Adds the metrics ``grad_norm``, before ``tx``, and the ``learning_rate`` of
         ``optax.inject_hyperparams``, unless the loss or ``tx`` reports them. Workers give the mean
-        of their norms, as ``worker_grad_norm`` if they average their gradients afterwards. A
-        private step has no norm, nor has one with ``in_backward``.
+        of their norms, as ``worker_grad_norm`` if they average their gradients afterwards. No
+        norm is reported with ``privacy`` or ``in_backward``.
 
     Returns:
       ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
-      or not, whose samples are divided among the workers in order. ``init_state.abstract(params)``
+      or not, whose samples are split among the workers in order. ``init_state.abstract(params)``
       returns the state's shapes and shardings without allocating it, for restoring a checkpoint.
       ``step.lower(state, batch)`` corresponds to ``lower`` of ``jax.jit``.
 
     Raises:
       ValueError: raised before anything is compiled: the mesh lacks an axis, its devices cannot
         access the memory, specs use the worker axis, parameters are not floating-point, or the
-        batch cannot be divided among the workers or does not hold ``steps_per_call`` batches.
+        batch cannot be split among the workers or does not hold ``steps_per_call`` batches.
 
     Warns:
-      UserWarning: at the first step, if workers or micro-batches cut a loss that mixes its samples
+      UserWarning: at the first step, if workers or micro-batches split a loss that mixes samples
         (BatchNorm, a contrastive loss, a flat graph, a masked mean without a count), if several
-        workers exchange nothing, if nothing is sharded over a mesh axis longer than 1, or if the
-        loss sends several times what its weights and their specs need.
+        workers exchange nothing, if nothing is sharded over a mesh axis larger than 1, or if the
+        loss communicates several times more than the sharding of its weights requires.
     """
     mesh = as_mesh("make_step", mesh)
     check_int("make_step", "steps_per_call", steps_per_call)
@@ -247,13 +249,13 @@ def make_step_from_config(
     compiler_options: dict[str, Any] | None,
     host_batch: HostBatch,
 ) -> Step:
-    """:func:`make_step` for a configuration."""
+    """Builds ``(init_state, step)`` like :func:`make_step`, from a ``StepConfig``."""
     program = _make_program(config)
     step = TrainStep(program, steps_per_call, compiler_options, host_batch)
     return Step(Init(program, step), step)
 
 
 def _make_program(config: StepConfig) -> StepProgram:
-    if config.privacy is not None:  # it refuses in_backward
+    if config.privacy is not None:  # PrivateProgram rejects in_backward
         return PrivateProgram(config, config.privacy)
     return StepProgram(config) if config.in_backward is None else InBackwardProgram(config)

@@ -1,4 +1,10 @@
-"""The trained model of a method that keeps it in its own state, as ADMM keeps its consensus."""
+"""Extracts the trained model from the optimizer state, for methods that store it there.
+
+In some distributed training methods, the final model is not the mean of the workers' parameters.
+ADMM stores a consensus variable in its Optax state, and elastic averaging stores a center. This
+module calls such a value the method's *result*. ``TrainStep.consensus`` and checkpoint readers use
+it in place of the parameter, for example ``opt_state/1/center/w`` instead of ``params/w``.
+"""
 
 import functools
 from collections.abc import Collection, Iterable, Mapping
@@ -16,67 +22,82 @@ from jdml.train.step.offload import fetch_from_host
 
 
 def find_result_paths(methods: Iterable[PlacedMethod], paths: Collection[str]) -> dict[str, str]:
-    """For each parameter among a state's ``paths``, that of its trained value, if a method has it.
+    """Maps each parameter's path to the path of its result, given all ``paths`` of the state.
 
-    Under a mask, a method has only some of the parameters.
+    Parameters without a result are omitted; under an Optax mask, a method covers only some of them.
     """
     return _match_param_paths(result_trees(methods), paths)
 
 
 def find_saved_result_paths(record: Json) -> dict[str, str]:
-    """The same for a checkpoint."""
+    """Returns the map of :func:`find_result_paths` for a checkpoint, given its JSON metadata."""
     paths = record["leaves"]
     if (recorded := record.get("inputs", {}).get("results")) is not None:
         return _match_param_paths(recorded, paths)
-    # Up to 0.5 a record does not say so, and two methods had a result: each beside such a field.
-    beside = {"metrics/admm_rho": "z", "steps": "center"}
+    # Checkpoints of jdml 0.5 and earlier do not record their results. Only ADMM and elastic
+    # averaging had one, and each is recognized by a sibling field in its state.
+    result_by_sibling = {"metrics/admm_rho": "z", "steps": "center"}
     trees = [
         path.removesuffix(field) + result
         for path in paths
-        for field, result in beside.items()
+        for field, result in result_by_sibling.items()
         if path.startswith("opt_state/") and path.endswith(f"/{field}")
     ]
     return _match_param_paths(trees, paths)
 
 
 def _match_param_paths(trees: Iterable[str], paths: Collection[str]) -> dict[str, str]:
-    of_params = [path for path in paths if path.split("/")[0] == "params"]
-    pairs = ((path, tree + path.removeprefix("params")) for tree in trees for path in of_params)
+    """Maps ``params/x`` to ``tree/x`` for each path prefix in ``trees``, where both paths exist."""
+    param_paths = [path for path in paths if path.split("/")[0] == "params"]
+    pairs = ((path, tree + path.removeprefix("params")) for tree in trees for path in param_paths)
     return {path: result for path, result in pairs if result in paths}
 
 
 def with_results(
     results: Mapping[str, str], abstract: TrainState, per_worker: TrainState, state: TrainState
 ) -> tuple[PyTree, PyTree]:
-    """The parameters with copies of their ``results``, and which of these have a worker dim."""
+    """Replaces parameters by copies of their results.
+
+    Args:
+      results: The map from :func:`find_result_paths`.
+      abstract: The shapes and shardings of the state.
+      per_worker: True for each leaf of the state that has a leading dim of workers.
+      state: The training state.
+
+    Returns:
+      The new parameters, and a tree with True for each of them that has a leading dim of workers.
+    """
     # A caller may have restored the parameters without the optimizer's state.
     if not results or not jax.tree.leaves(state.opt_state):
         return state.params, per_worker.params
-    held, flags, like = (dict(leaves_with_paths(x)) for x in (state, per_worker, abstract))
+    arrays, flags, shapes = (dict(leaves_with_paths(x)) for x in (state, per_worker, abstract))
 
-    def sharding_of(path: str, result: str) -> NamedSharding:
-        """The parameter's, which ZeRO and offloading do not give to the optimizer's state."""
-        sharding = like[path].sharding
+    def get_target_sharding(path: str, result: str) -> NamedSharding:
+        """Returns the parameter's sharding; with ZeRO or offloading, the result's differs."""
+        sharding = shapes[path].sharding
         drops_dim = flags[path] and not flags[result]
         return sharding.update(spec=PartitionSpec(*sharding.spec[1:])) if drops_dim else sharding
 
     copies = _copy_arrays(
-        tuple(held[result] for result in results.values()),
-        tuple(like[result].sharding for result in results.values()),
-        tuple(sharding_of(*pair) for pair in results.items()),
+        tuple(arrays[result] for result in results.values()),
+        tuple(shapes[result].sharding for result in results.values()),
+        tuple(get_target_sharding(*pair) for pair in results.items()),
     )
-    held |= dict(zip(results, copies, strict=True))
+    arrays |= dict(zip(results, copies, strict=True))
     paths = [path for path, _ in leaves_with_paths({"params": state.params})]
     structure = jax.tree.structure(state.params)
     return (
-        jax.tree.unflatten(structure, [held[path] for path in paths]),
+        jax.tree.unflatten(structure, [arrays[path] for path in paths]),
         jax.tree.unflatten(structure, [flags[results.get(path, path)] for path in paths]),
     )
 
 
 @functools.partial(jax.jit, static_argnums=(1, 2))
 def _copy_arrays(arrays: PyTree, stored: PyTree, wanted: PyTree) -> PyTree:
-    """New arrays, because the next step reuses the memory of the state."""
+    """Copies arrays from the shardings ``stored`` to the shardings ``wanted``.
+
+    A copy is needed because the next step reuses the state's memory.
+    """
     return jax.lax.with_sharding_constraint(
         jax.tree.map(jnp.copy, fetch_from_host(arrays, stored)), wanted
     )

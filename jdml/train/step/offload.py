@@ -40,7 +40,7 @@ def check_memory(memory: str, mesh: Mesh) -> None:
 def with_host_memory(
     x: jax.ShapeDtypeStruct, on_worker: jax.ShapeDtypeStruct
 ) -> jax.ShapeDtypeStruct:
-    """An abstract leaf in the host's memory, unless it is a scalar without its worker dim."""
+    """Assigns an abstract leaf to host memory, unless it is a scalar on each worker."""
     return x.update(sharding=x.sharding.with_memory_kind(HOST)) if on_worker.ndim else x
 
 
@@ -54,23 +54,23 @@ def fetch_from_host(tree: PyTree, shardings: PyTree) -> PyTree:
 
 
 def fetch_eagerly(tree: PyTree) -> PyTree:
-    """:func:`fetch` outside of ``jit``; leaves that lie on the devices are not copied."""
+    """Copies offloaded leaves to the devices outside of ``jit``; other leaves are not copied."""
 
-    def copied(x: jax.Array) -> jax.Array:
-        # On CPUs, ``device_put`` of jax 0.12 refuses an array that a program has offloaded.
+    def fetch(x: jax.Array) -> jax.Array:
+        # On CPUs, ``device_put`` of jax 0.12 rejects an array that a program has offloaded.
         copy = functools.partial(fetch_from_host, shardings=x.sharding)
         return jax.jit(copy, out_shardings=x.sharding.with_memory_kind("device"))(x)
 
-    return jax.tree.map(lambda x: copied(x) if _is_on_host(x.sharding) else x, tree)
+    return jax.tree.map(lambda x: fetch(x) if _is_on_host(x.sharding) else x, tree)
 
 
 def send_to_host(tree: PyTree, shardings: PyTree) -> PyTree:
-    """Copies leaves back to the host's memory, the inverse of :func:`fetch`."""
+    """Copies offloaded leaves back to host memory; the inverse of :func:`fetch_from_host`."""
     return jax.tree.map(lambda x, s: jax.device_put(x, s) if _is_on_host(s) else x, tree, shardings)
 
 
 def constrain_on_device(tree: PyTree, shardings: PyTree) -> PyTree:
-    """Constrains the shardings of leaves on the devices; :func:`send_back` sets those of others."""
+    """Constrains the shardings of leaves in device memory; :func:`send_to_host` sets the rest."""
     return jax.tree.map(
         lambda x, s: x if _is_on_host(s) else jax.lax.with_sharding_constraint(x, s),
         tree,

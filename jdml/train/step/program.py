@@ -1,6 +1,11 @@
 """The functions of a training step that JAX traces.
 
-The public interface is in ``make.py``. ``InBackwardProgram`` and ``PrivateProgram`` are variants.
+``StepProgram.step`` computes the gradients on each *worker* (data-parallel replica), and then runs
+the Optax chain in a ``shard_map`` over the workers, where the chain's transformations communicate.
+Leaves that differ between workers have a leading worker dim, and trees of *flags* mark them with
+True. If the loss returns a *count* of examples or tokens, the workers are weighted by it.
+
+The public interface is in ``make.py``. ``InBackwardProgram`` and ``PrivateProgram`` are subclasses.
 """
 
 import dataclasses
@@ -43,7 +48,11 @@ from jdml.train.step.offload import fetch_from_host, send_to_host
 
 
 class StepProgram:
-    """The step of a configuration. A variant refuses, when it is created, what it cannot do."""
+    """The traceable initializer and step function for a ``StepConfig``.
+
+    Call :meth:`prepare` before tracing. Subclasses reject unsupported options in their
+    constructors.
+    """
 
     def __init__(self, config: StepConfig) -> None:
         self.config = config
@@ -52,7 +61,7 @@ class StepProgram:
         self._warns_of_uneven_batch = config.warns_of_uneven_batch
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
-        """Finds the layout of a state of these arrays; returns whether it is a new one."""
+        """Finds the state's layout for these arrays, and returns whether it has changed."""
         old = self.layout if self.is_prepared else None
         layout = find_layout(self.config, params, key, model_state)
         self.check_layout(layout)
@@ -68,19 +77,19 @@ class StepProgram:
 
     @property
     def loss(self) -> WorkerLoss:
-        """What differentiates the loss."""
+        """The builder of the per-worker gradient function."""
         if self._loss is None:
             raise ValueError("Call init_state(params), or its abstract(params), first.")
         return self._loss
 
     @property
     def layout(self) -> StateLayout:
-        """Where the leaves of the state lie."""
+        """The shapes and shardings of the state."""
         return self.loss.layout
 
     @property
     def chain(self) -> WorkerChain:
-        """What runs the Optax chain."""
+        """The Optax chain, set up to run on a worker."""
         return self.layout.traced.chain
 
     @property
@@ -94,58 +103,58 @@ class StepProgram:
         return self.config.diagnostics and GRAD_NORM not in self.layout.metric_flags
 
     def trained(self, params: PyTree) -> PyTree:
-        """The parameters without the frozen ones."""
+        """Returns the parameters with None in place of the frozen ones."""
         return self.layout.trained(params) if self.is_prepared else params
 
-    # What a variant may change
+    # Hooks for subclasses
 
     def check_layout(self, layout: StateLayout) -> None:
-        """Refuses a state with which this kind of step does not work."""
+        """Raises an error if this kind of step does not support the state's layout."""
 
     def check_call(self, state: TrainState) -> None:
-        """Refuses a call of the compiled step that this kind of step does not allow."""
+        """Raises an error if this kind of step must not be called with this state."""
 
     def extra_args(self, frozen: tuple[Any, ...]) -> tuple[Any, ...]:
-        """The arguments of one call after state and batch, given the frozen parameters."""
+        """Returns the step's arguments after state and batch, given the frozen parameters."""
         return () if self.layout.frozen_split is None else (frozen,)
 
     def extra_shapes(self, frozen: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Like :meth:`extra_args`, but only good for tracing."""
+        """Returns stand-ins for :meth:`extra_args` that are valid only for tracing."""
         return self.extra_args(frozen)
 
     @property
     def passes_per_step(self) -> int:
-        """How often a step runs the function whose activations are constrained."""
+        """The number of loss evaluations per step, for estimating the expected communication."""
         return self.config.accumulate
 
     def get_unweighted_metrics(self) -> dict[str, PyTree]:
-        """The metrics that are not the loss function's, with True for those of each worker."""
+        """Returns the per-worker flags of the metrics that do not come from the loss."""
         skipped = {"skipped": True} if self.config.skip_not_finite else {}
         return {**self.layout.metric_flags, **skipped}
 
     # Traced functions
 
     def initial_state(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
-        """The state before the first step, from the trained parameters."""
+        """Returns the state before the first step; ``params`` excludes the frozen parameters."""
 
         def on_worker(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree, PyTree]:
             return params, self.chain.init_state(params), model_state
 
-        # Copied, because an input that is returned would be deleted when the state is donated.
+        # Copy the inputs, or donating the state would delete the caller's arrays.
         params, model_state = jax.tree.map(jnp.copy, (params, model_state))
-        once = jax.tree.map(lambda _: False, (params, model_state))
+        input_flags = jax.tree.map(lambda _: False, (params, model_state))
         flags = (
             self.layout.flags.params,
             self.layout.flags.opt_state,
             self.layout.flags.model_state,
         )
         params, opt_state, model_state = self.config.region.run(
-            on_worker, (params, model_state), once, flags
+            on_worker, (params, model_state), input_flags, flags
         )
         return TrainState(jnp.zeros((), jnp.int32), params, opt_state, model_state, jnp.copy(key))
 
     def initial_scale(self) -> DynamicLossScaleState:
-        """The state of the loss scale alone; the compiler removes the parameters and the rest."""
+        """Returns only the loss scale's initial state; XLA eliminates the rest as dead code."""
         flags = self.layout.flags.opt_state._replace(inner=())
 
         def on_worker() -> DynamicLossScaleState:
@@ -159,7 +168,7 @@ class StepProgram:
     def step(
         self, state: TrainState, batch: PyTree, *extra_args: Any
     ) -> tuple[TrainState, Metrics]:
-        """One step; it takes :meth:`extra_args` after the batch."""
+        """Runs one training step, and returns the new state and the metrics."""
         config, layout = self.config, self.layout
         if (count := self._choose_num_micro_batches(batch)) != config.accumulate:
             other = type(self)(dataclasses.replace(config, accumulate=count))
@@ -178,47 +187,49 @@ class StepProgram:
             arguments,
             layout.weight_flags,
         )
-        metrics, carried = split_partial_metrics(metrics)
-        if config.partial_axes:  # the dim of the terms becomes that of the workers
-            gradients, carried = jax.tree.map(lambda x: x[0], (gradients, carried))
+        metrics, partials = split_partial_metrics(metrics)
+        # A shared loss ran as a single worker. Drop that dim of size 1, so that the dim of the
+        # partial sums becomes the worker dim.
+        if config.partial_axes:
+            gradients, partials = jax.tree.map(lambda x: x[0], (gradients, partials))
         if config.shares_keys:
-            first_key = make_step_keys(state, 1)[0][0]  # worker_keys[0] would have to be sent
+            first_key = make_step_keys(state, 1)[0][0]  # worker_keys[0] would need a broadcast
             model_state = self.loss.with_first_worker_keys(
                 model_state, state.model_state, first_key
             )
-        written, metrics = apply_writes(state.params, flags.params, metrics)
+        written_params, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
-            written = jax.tree.map(_finite_or, written, state.params)
+            written_params = jax.tree.map(_finite_or, written_params, state.params)
         gradients = jax.tree.map(
             lambda g, spec: self.constrain(g, PartitionSpec(config.workers, *spec)),
             gradients,
             self._gradient_specs(state),
         )
         if self._logs_norm and GRAD_NORM not in metrics:
-            metrics, carried = self._add_gradient_norm(metrics, carried, gradients, shared.scale)
-        if config.partial_axes:  # the mean over the workers is then the sum of the terms
-            gradients, carried = jax.tree.map(
-                lambda x: x * config.num_workers, (gradients, carried)
+            metrics, partials = self._add_gradient_norm(metrics, partials, gradients, shared.scale)
+        if config.partial_axes:  # the mean over the workers then adds up the partial sums
+            gradients, partials = jax.tree.map(
+                lambda x: x * config.num_workers, (gradients, partials)
             )
-        own_metrics = metrics | {"loss": losses}
+        worker_metrics = metrics | {"loss": losses}
         if config.local_steps and config.skip_not_finite:
             finite = jax.vmap(all_finite)((losses, gradients))
             zeros = jax.tree.map(jnp.zeros_like, gradients)
             gradients, model_state = jax.vmap(_where)(
                 finite, (gradients, model_state), (zeros, state.model_state)
             )
-            own_metrics["skipped"] = 1.0 - finite.astype(jnp.float32)
-            metrics, counts = split_count(metrics)  # a worker that skips counts nothing
+            worker_metrics["skipped"] = 1.0 - finite.astype(jnp.float32)
+            metrics, counts = split_count(metrics)  # a worker that skips gets a count of 0
             counts = jnp.where(finite, 1.0 if counts is None else counts, 0.0)
             metrics = jax.vmap(with_count)(metrics, counts)
         # With local steps the compiler removes these means, unless the chain reads the loss.
         loss, metrics, shares = average_worker_metrics(losses, metrics)
         if config.local_steps:
             metrics = jax.tree.map(
-                lambda x: self.constrain(x, PartitionSpec(config.workers)), own_metrics
+                lambda x: self.constrain(x, PartitionSpec(config.workers)), worker_metrics
             )
-            shares = split_count(own_metrics)[1]
-        # Workers that take the same steps weigh their gradients by what each has counted.
+            shares = split_count(worker_metrics)[1]
+        # Workers whose parameters stay equal weight their gradients by their counts.
         if shares is not None and layout.traced.lockstep.axes:
             gradients, shares = layout.traced.lockstep.weight_gradients(
                 gradients, shares, are_counts=config.local_steps
@@ -229,13 +240,22 @@ class StepProgram:
         gradients_flags = jax.tree.map(lambda _: True, gradients)
         old = state._replace(opt_state=fetch_from_host(state.opt_state, layout.opt_shardings))
         update = functools.partial(self.chain.update, skip_ignored=True)
-        own, shared_by_all = dict.fromkeys(carried, True), dict.fromkeys(carried, False)
+        partial_flags = dict.fromkeys(partials, True)
+        mean_flags = dict.fromkeys(partials, False)
         with jax.named_scope(UPDATE_SCOPE):
             params, opt_state, means = config.region.run(
                 functools.partial(update_and_average_metrics, update, config.workers),
-                (gradients, written, old.opt_state, loss, update_key, shares, carried),
-                (gradients_flags, flags.params, flags.opt_state, False, False, shares_flag, own),
-                (flags.params, flags.opt_state, shared_by_all),
+                (gradients, written_params, old.opt_state, loss, update_key, shares, partials),
+                (
+                    gradients_flags,
+                    flags.params,
+                    flags.opt_state,
+                    False,
+                    False,
+                    shares_flag,
+                    partial_flags,
+                ),
+                (flags.params, flags.opt_state, mean_flags),
                 updated=(1, 2),
             )
         # The compiler removes the sums that these means replace, unless the chain reads the loss.
@@ -246,10 +266,11 @@ class StepProgram:
     def plain_gradients(
         self, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
     ) -> tuple[jax.Array, PyTree, PyTree]:
-        """The workers' losses, gradients and new model states, in a trace that can be read.
+        """Returns the workers' losses, gradients and model states, with a jaxpr for debugging.
 
-        It has the step's keys and micro-batches, but no loss scale, no privacy, and no regions for
-        workers or for the stages of ``pipeline_layers``. A loss of the whole batch is one worker.
+        It uses the step's keys and micro-batches, but no loss scale, no privacy, and no
+        ``shard_map`` over the workers or the stages of ``pipeline_layers``. A loss on the global
+        batch counts as one worker.
         """
         config, loss_fn = self.config.loss_config, self.config.loss_fn
         config = dataclasses.replace(
@@ -261,13 +282,13 @@ class StepProgram:
             in_backward=None,
             privacy=None,
         )
-        of_worker = WorkerLoss(config, self.layout).make_gradient_fn(config.loss_fn)
+        gradient_fn = WorkerLoss(config, self.layout).make_gradient_fn(config.loss_fn)
         (keys, _), shared = make_step_keys(state, config.num_workers), SharedInputs(None, frozen)
         arguments = self._make_worker_arguments(config, state, batch, keys, shared)
         gradients, losses, metrics, model_state = run_on_workers(
-            config, of_worker, arguments, self.layout.weight_flags
+            config, gradient_fn, arguments, self.layout.weight_flags
         )
-        # As in the step, the 0/0 of a worker that has counted nothing is dropped.
+        # As in the step, discard the NaN (0/0) of a worker whose count is 0.
         if (counts := split_count(metrics)[1]) is not None:
             losses = multiply_by_weight(losses, counts)
             if (lockstep := self.layout.traced.lockstep).axes:
@@ -277,9 +298,10 @@ class StepProgram:
     def _add_gradient_norm(
         self, metrics: Metrics, partial_metrics: Metrics, gradients: PyTree, scale: jax.Array | None
     ) -> tuple[Metrics, Metrics]:
-        """Adds each worker's norm to its metrics, or to the terms that the exchange carries.
+        """Adds the gradient norms to ``metrics`` or to ``partial_metrics``, and returns both.
 
-        With ``term_axes``, the gradients are still terms: to scale them first would copy them.
+        With ``partial_axes``, the gradients have not yet been multiplied by the number of workers,
+        because scaling them before taking the norm would copy them.
         """
         config = self.config
         norms = compute_worker_norms(gradients, config.num_workers)
@@ -288,22 +310,28 @@ class StepProgram:
         name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
         if config.piggybacks_metrics and norms.dtype == jnp.float32 and name not in metrics:
             return metrics, partial_metrics | {name: norms}
-        if config.partial_axes:  # the other metrics are those of one loss
+        if config.partial_axes:  # a shared loss has one value per metric, not one per worker
             norms = jnp.sum(norms, keepdims=True)
         return {name: norms} | metrics, partial_metrics
 
     def _choose_num_micro_batches(self, batch: PyTree) -> int:
-        """Where their number changes no result, the next one that divides this batch."""
+        """Returns the number of micro-batches for this batch.
+
+        With exact accumulation the number does not affect the result, so ``accumulate`` is rounded
+        up to a divisor of the per-device batch size, and capped at that size.
+        """
         config = self.config
-        if (asked := self.count_for(batch)) != config.accumulate:
-            return asked
+        if (requested := self.count_for(batch)) != config.accumulate:
+            return requested
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
-        samples = batch_size_gcd(batch, config.sample_dims)
-        rows, rest = divmod(samples, count_shards(config.all_batch_axes, config.mesh))
-        if rest or not rows:  # split_batch says what is wrong
+        batch_size = batch_size_gcd(batch, config.sample_dims)
+        per_device, remainder = divmod(batch_size, count_shards(config.all_batch_axes, config.mesh))
+        if remainder or not per_device:  # split_batch reports the error
             return config.accumulate
-        return next((n for n in range(config.accumulate, rows) if rows % n == 0), rows)
+        return next(
+            (n for n in range(config.accumulate, per_device) if per_device % n == 0), per_device
+        )
 
     def _make_worker_arguments(
         self,
@@ -313,26 +341,28 @@ class StepProgram:
         keys: jax.Array,
         shared: SharedInputs,
     ) -> tuple[PyTree, ...]:
-        """The arguments of ``run_on_workers``, with the micro-batches of this configuration."""
-        parts, self._warns_of_uneven_batch = (
+        """Splits the batch as ``config`` specifies; returns the arguments of ``run_on_workers``."""
+        batches, self._warns_of_uneven_batch = (
             split_batch(config, batch, self._warns_of_uneven_batch),
             False,
         )
         with use_worker_rules(config):
-            return state.params, self._prepare_model_state(state), parts, keys, shared
+            return state.params, self._prepare_model_state(state), batches, keys, shared
 
     def _prepare_model_state(self, state: TrainState) -> PyTree:
-        """The model's state as the loss gets it."""
+        """Returns the loss's model state, with the step number and ``before_step`` applied."""
         model_state = with_step_number(state.model_state, state.step)
         if (update := self.config.before_step) is None:
             return model_state
         flags = self.layout.flags
-        if self.config.model_state == "mean":  # one state for all workers, so one model too
+        if self.config.model_state == "mean":  # a shared state is updated from the mean model
             params = jax.tree.map(
-                lambda x, own: mean_over_dim_0(x) if own else x, state.params, flags.params
+                lambda x, per_worker: mean_over_dim_0(x) if per_worker else x,
+                state.params,
+                flags.params,
             )
             return update(params, model_state)
-        dims = jax.tree.map(lambda own: 0 if own else None, flags.params)
+        dims = jax.tree.map(lambda per_worker: 0 if per_worker else None, flags.params)
         return jax.vmap(update, (dims, 0))(state.params, model_state)
 
     def _gradient_specs(self, state: TrainState) -> PyTree:
@@ -342,23 +372,23 @@ class StepProgram:
     def _finish_step(
         self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
     ) -> tuple[TrainState, Metrics]:
-        """The step's results, with ``old`` in place of ``new`` if it is skipped.
+        """Returns the final state and metrics, reverting to ``old`` if the step is skipped.
 
-        Both states are on the devices, and ``new.model_state`` is still that of each worker.
+        Both states are in device memory, and ``new.model_state`` still has its worker dim.
         """
         config, layout = self.config, self.layout
         params, opt_state, model_state = new.params, new.opt_state, new.model_state
         if config.model_state == "mean":
             model_state = jax.tree.map(mean_over_dim_0, model_state)
         scale_skipped: Any = False
-        if layout.scales_loss:  # its state is then the outermost
+        if layout.scales_loss:  # opt_state is then a DynamicLossScaleState
             scale_skipped = opt_state.skipped_steps != old.opt_state.skipped_steps
             model_state = _where(scale_skipped, old.model_state, model_state)
         metrics |= self.chain_metrics(opt_state)
         if config.skip_not_finite and not config.local_steps:
             # Checks the gradients, not the updated state, so that the update can be done in place.
             taken = all_finite((loss, gradients))
-            # A step that the loss scale skipped has changed only the scale, which must fall.
+            # If the loss scale skipped the step, keep the new state: only the scale was reduced.
             params, opt_state, model_state = _where(
                 taken | scale_skipped,
                 (params, opt_state, model_state),
@@ -366,30 +396,30 @@ class StepProgram:
             )
             metrics["skipped"] = 1.0 - taken.astype(jnp.float32)
         opt_state = send_to_host(opt_state, layout.opt_shardings)
-        number = old.step + 1
-        model_state = with_step_number(strip_weak_type(model_state), number)
-        state = TrainState(number, params, opt_state, model_state, old.key)
+        next_step = old.step + 1
+        model_state = with_step_number(strip_weak_type(model_state), next_step)
+        state = TrainState(next_step, params, opt_state, model_state, old.key)
         return state, self.learning_rate_metrics(opt_state) | {"loss": loss, **metrics}
 
     def learning_rate_metrics(self, opt_state: PyTree) -> Metrics:
-        """The learning rates in the form of the loss's metrics, if the step reports them."""
+        """Returns the learning rates, shaped like the loss's metrics, if diagnostics are on."""
         config = self.config
         if not config.diagnostics:
             return {}
 
-        def as_metric(rate: jax.Array, own: bool) -> jax.Array:
+        def as_metric(rate: jax.Array, per_worker: bool) -> jax.Array:
             if not config.local_steps:
-                return jnp.mean(rate, axis=0) if own else rate
-            rate = rate if own else jnp.broadcast_to(rate, (config.num_workers, *rate.shape))
+                return jnp.mean(rate, axis=0) if per_worker else rate
+            rate = rate if per_worker else jnp.broadcast_to(rate, (config.num_workers, *rate.shape))
             return self.constrain(rate, PartitionSpec(config.workers))
 
         flags = get_learning_rates(self.layout.flags.opt_state)
         return jax.tree.map(as_metric, get_learning_rates(opt_state), flags)
 
     def chain_metrics(self, opt_state: PyTree) -> Metrics:
-        """The metrics in the chain's state; means over the workers, unless the steps are local."""
+        """Returns the optimizer state's metrics, averaged over workers unless steps are local."""
         return jax.tree.map(
-            lambda x, own: jnp.mean(x, axis=0) if own and not self.config.local_steps else x,
+            lambda x, flag: jnp.mean(x, axis=0) if flag and not self.config.local_steps else x,
             get_chain_metrics(opt_state),
             self.layout.metric_flags,
         )
@@ -399,7 +429,7 @@ class StepProgram:
 
 
 class GradientReportingProgram(StepProgram):
-    """The same step, which also returns the workers' mean gradients, as the metric ``KEY``."""
+    """A step that also returns the workers' mean gradients, as the metric ``KEY``."""
 
     KEY = "jdml.gradients"
 
@@ -411,10 +441,10 @@ class GradientReportingProgram(StepProgram):
 
 
 def make_step_keys(state: TrainState, num_workers: int) -> tuple[jax.Array, jax.Array]:
-    """A random key for each worker's loss, and one for the chain."""
+    """Returns an array with a random key for each worker's loss, and a key for the Optax chain."""
     workers_key, update_key = jax.random.split(jax.random.fold_in(state.key, state.step))
-    numbers = jnp.arange(num_workers)
-    return jax.vmap(lambda i: jax.random.fold_in(workers_key, i))(numbers), update_key
+    indices = jnp.arange(num_workers)
+    return jax.vmap(lambda i: jax.random.fold_in(workers_key, i))(indices), update_key
 
 
 def _finite_or(new: jax.Array, old: jax.Array) -> jax.Array:

@@ -1,9 +1,10 @@
-"""Predicts the steps in which a method exchanges, before they are dispatched.
+"""Predicts in which future steps the workers will communicate, before these steps are dispatched.
 
-A method decides on the devices whether to exchange, in a named branch
-(:func:`jdml.communicate.branch.choose`). The decision usually depends only on step counters. This
-module scans the Optax chain over the next steps, and removes all that the branch indices do not
-need. For local SGD, this is what remains::
+A distributed training method such as local SGD communicates only in some steps (*rounds*). It
+decides this on the devices, in a named conditional (:func:`jdml.communicate.branch.choose`), but
+the training loop needs to know in advance. The decision usually depends only on step counters. This
+module scans the Optax chain over the next steps, and eliminates all code that the branch indices
+do not need. For local SGD, this is what remains::
 
     for _ in range(HORIZON):
         steps += 1
@@ -49,7 +50,7 @@ class RoundForecast:
     counter_indices: tuple[int, ...]
 
     def __call__(self, state: TrainState) -> np.ndarray:
-        """For each of the next ``HORIZON`` calls, whether it takes one of the branches."""
+        """Returns, for each of the next ``HORIZON`` calls, whether it takes a watched branch."""
         return np.asarray(call_on_auto_axes(self.program, self.mesh, self.counters(state)))
 
     def counters(self, state: TrainState) -> list[np.ndarray]:
@@ -82,8 +83,10 @@ def make_forecast(
     traced = call_on_auto_axes(jax.make_jaxpr(scan), program.mesh, state, gradients, loss)
     jaxpr, is_used = dce_jaxpr(traced.jaxpr, [True])
 
-    of_state = jax.tree.map(_may_be_counter, layout.abstract, layout.flags)
-    may_be_counter = jax.tree.leaves(of_state) + [False] * len(jax.tree.leaves((gradients, loss)))
+    counter_flags = jax.tree.map(_may_be_counter, layout.abstract, layout.flags)
+    may_be_counter = jax.tree.leaves(counter_flags) + [False] * len(
+        jax.tree.leaves((gradients, loss))
+    )
     used = tuple(index for index, flag in enumerate(is_used) if flag)
     if not all(may_be_counter[index] for index in used):
         return None
@@ -106,7 +109,7 @@ def _takes_branch(
     gradients: PyTree,
     loss: jax.Array,
 ) -> jax.Array:
-    """Applies the chain repeatedly to the same gradients; says which calls take a branch."""
+    """Applies the chain repeatedly to the same gradients; returns which calls take a branch."""
     flags, per_worker = program.layout.flags, jax.tree.map(lambda _: True, gradients)
 
     def update(state: TrainState, _: Any) -> tuple[TrainState, jax.Array]:

@@ -5,9 +5,9 @@ An axis is in use if one of these holds:
 - it is a worker axis or one of ``batch_axes``;
 - a leaf of the state is sharded over it;
 - the traced loss names it in a sharding constraint, in a spec of a ``shard_map``, or in a
-  collective or ``axis_index`` inside one (as a pipeline stage does to select its part).
+  collective or ``axis_index`` inside one (as a pipeline stage does to select its layers).
 
-The chain's update is not considered, because an exchange over an axis that shards nothing has no
+The optimizer update is not considered, because an exchange over an axis that shards nothing has no
 benefit.
 """
 
@@ -24,7 +24,7 @@ from jdml.tracing.walk import get_name_stack, walk_equations
 
 
 def loss_equations(jaxpr: ClosedJaxpr) -> Iterator[JaxprEqn]:
-    """All equations of a traced step, at any depth, except those of the chain's update."""
+    """Yields all equations of a traced step, at any depth, except the optimizer update's."""
     return walk_equations(jaxpr, skip=lambda equation: UPDATE_SCOPE in get_name_stack(equation))
 
 
@@ -32,10 +32,10 @@ def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: Clo
     """Warns of each of these axes that no constraint, spec or collective of the loss names."""
     for axis in find_unreferenced_axes(axes, loss_equations(jaxpr)):
         if caller == "Trainer":  # which has no batch_axes
-            about = "Its devices do the same work; give them to 'data' or 'fsdp', or pass specs=."
+            advice = "Its devices do the same work; give them to 'data' or 'fsdp', or pass specs=."
         else:
-            about = explain_unused_axis(mesh, axis, f"batch_axes=({axis!r},)")
+            advice = explain_unused_axis(mesh, axis, f"batch_axes=({axis!r},)")
         warn_once_per_job(
             f"{caller}: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-            f"no samples, no parameter, no constraint in the loss. {about}"
+            f"no samples, no parameter, no constraint in the loss. {advice}"
         )

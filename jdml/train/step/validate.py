@@ -1,4 +1,9 @@
-"""Checks the arguments of ``make_step`` before anything is compiled."""
+"""Checks the arguments of ``make_step`` before anything is compiled, and explains JAX's errors.
+
+The ``check_*`` functions raise ``ValueError`` with a suggested fix. The ``explain_*`` context
+managers translate obscure tracing errors from the loss or the Optax chain into such messages. A
+*worker* is one position on the worker mesh axis, that is, one data-parallel replica.
+"""
 
 import contextlib
 import math
@@ -30,7 +35,7 @@ WorkerAxis = str | tuple[str, ...]
 def normalize_axes(
     workers: WorkerAxis | None, batch_axes: Sequence[str]
 ) -> tuple[WorkerAxis, tuple[str, ...]]:
-    """These arguments in one form: a single worker axis is a string, and none is ``()``."""
+    """Returns ``(workers, batch_axes)``, with one worker axis as a string and none as ``()``."""
     if isinstance(batch_axes, str):
         raise ValueError(
             f"make_step: batch_axes={batch_axes!r} is a string; write ({batch_axes!r},)."
@@ -75,7 +80,7 @@ def check_axes(mesh: Mesh, workers: WorkerAxis, batch_axes: Sequence[str], zero:
 
 
 def reject_local_steps(option: str) -> NoReturn:
-    """Refuses an option with which the workers communicate in every step."""
+    """Raises ``ValueError`` for combining ``local_steps`` with an option that always syncs."""
     raise ValueError(
         f"step: local_steps=True does not work with {option}, or leave out local_steps."
     )
@@ -84,8 +89,8 @@ def reject_local_steps(option: str) -> NoReturn:
 def check_exchange_state(state: Any, params: PyTree) -> None:
     """Checks that the state of ``in_backward`` is that of ``mean_gradients`` with a codec."""
     if isinstance(state, MeanGradientsState):
-        kept = jax.tree.structure(state.residual)
-        if kept in (jax.tree.structure(()), jax.tree.structure(filter_trainable(params))):
+        structure = jax.tree.structure(state.residual)
+        if structure in (jax.tree.structure(()), jax.tree.structure(filter_trainable(params))):
             return
     raise ValueError(
         "make_step: in_backward supports only mean_gradients(...) with a codec, with or without "
@@ -116,9 +121,9 @@ def check_params(params: PyTree) -> None:
         if dtype is None or jnp.issubdtype(dtype, jnp.complexfloating):
             raise ValueError(
                 f"init: params leaf {path!r} is {type(x).__name__} of dtype {dtype}; expected an "
-                "array that is not complex. Floats are trained, integers and keys stay unchanged. "
-                "Pass values that the loss itself updates as model_state. Of an Equinox model, "
-                "pass the first result of eqx.partition(model, eqx.is_array)."
+                "array that is not complex. Floats are trained, integers and keys stay "
+                "unchanged. Pass values that the loss itself updates as model_state. For an "
+                "Equinox model, pass the first result of eqx.partition(model, eqx.is_array)."
             )
     if not any(jnp.issubdtype(x.dtype, jnp.floating) for _, x in named):
         path, x = named[0]
@@ -130,11 +135,11 @@ def check_params(params: PyTree) -> None:
     boxes = leaves_with_paths(params, is_leaf=lambda x: isinstance(x, nnx.Variable))
     for path, box in boxes:
         is_state = isinstance(box, nnx.BatchStat | nnx.RngCount) or path.startswith("batch_stats/")
-        if is_state and jax.tree.leaves(box):  # a frozen one has no leaf here
+        if is_state and jax.tree.leaves(box):  # a frozen variable has no leaf here
             warn_once_per_job(
-                f"init: params has {path!r}, but the step drops what the model writes there: batch "
-                "statistics stay behind, and dropout repeats its mask. Split them off with "
-                "nnx.split(model, nnx.Param, ...), and pass them as model_state."
+                f"init: params has {path!r}, but the step drops what the model writes there: "
+                "batch statistics are never updated, and dropout repeats its mask. Split them "
+                "off with nnx.split(model, nnx.Param, ...), and pass them as model_state."
             )
             return
 
@@ -236,7 +241,7 @@ def explain_axis_errors(workers: WorkerAxis) -> Iterator[None]:
 
 
 def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: WorkerAxis) -> PyTree:
-    """The specs in the structure of ``params``, after checking that none uses a worker axis.
+    """Returns one spec per parameter, after checking that none uses a worker axis.
 
     The specs may have any form that :func:`jdml.sharding.shard` takes.
     """
@@ -245,11 +250,11 @@ def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: WorkerAxis) 
     except ValueError as error:
         if not holds_modules(params):
             raise
-        # The paths of a module's leaves lack a submodule named "value", as attention has one.
+        # The leaf paths of an NNX module omit any submodule named "value", such as attention's.
         remedy = "Pass the state of nnx.split(model) as params, and merge it in loss_fn."
         raise ValueError(f"{error}. {remedy}") from None
-    found = [spec or PartitionSpec() for spec in given]
-    for (path, x), spec in zip(leaves_with_paths(params), found, strict=True):
+    leaf_specs = [spec or PartitionSpec() for spec in given]
+    for (path, x), spec in zip(leaves_with_paths(params), leaf_specs, strict=True):
         where = f"step: params leaf {path!r}"
         for dim, entry in enumerate(spec):
             if shared := [axis for axis in entry_to_axes(entry) if axis in entry_to_axes(workers)]:
@@ -259,7 +264,7 @@ def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: WorkerAxis) 
                     "(make_mesh({'data': ..., 'fsdp': ...}))."
                 )
         fit_spec(where, x.shape, spec, mesh)
-    return jax.tree.unflatten(jax.tree.structure(params), found)
+    return jax.tree.unflatten(jax.tree.structure(params), leaf_specs)
 
 
 def check_loss(loss: Any, metrics: Any) -> PyTree:
@@ -315,9 +320,9 @@ def check_batch(
     batch_axes: tuple[str, ...],
     sample_dims: Sequence[int | None] | None = None,
 ) -> None:
-    """Checks that workers, micro-batches and inner batch axes divide the samples of every leaf.
+    """Checks that every leaf splits evenly over the workers, micro-batches and ``batch_axes``.
 
-    ``sample_dims`` has their dim for each leaf, or None for a shared leaf; by default it is dim 0.
+    ``sample_dims`` has each leaf's batch dim (0 by default), or None for a leaf without one.
     """
     num_workers, inner = count_shards(workers, mesh), count_shards(batch_axes, mesh)
     divisor = num_workers * accumulate * inner
@@ -339,15 +344,15 @@ def check_batch(
         shape = jnp.shape(x)
         if dim is not None and (not shape or shape[dim] % divisor or not shape[dim]):
             size = shape[dim] if shape else "none (a scalar)"
-            other = (
+            alternative = (
                 "another accumulate="
                 if accumulate > 1
                 else f"fewer {'workers' if workers else 'devices'}"
             )
-            up = math.ceil((shape[dim] if shape else 1) / divisor) * divisor or divisor
+            next_multiple = math.ceil((shape[dim] if shape else 1) / divisor) * divisor or divisor
             raise ValueError(
                 f"step: batch leaf {path!r} has shape {shape}; its dim {dim} ({size}) is not a "
-                f"positive multiple of {divisor} = {' × '.join(factors) or 'one device'}. Use {up} "
-                f"samples, or {other}; for a leaf that all "
-                "samples share, give None in sample_dims."
+                f"positive multiple of {divisor} = {' × '.join(factors) or 'one device'}. Use "
+                f"{next_multiple} samples, or {alternative}; for a leaf that all samples share, "
+                "give None in sample_dims."
             )

@@ -1,4 +1,10 @@
-"""What workers that share a loss send each other: for their Optax chain, and for the loss."""
+"""Measures how many bytes the loss and the optimizer each send between workers.
+
+When the workers (data-parallel replicas) compute one shared loss on the global batch, the loss
+itself may communicate, for example to gather embeddings for a contrastive loss. A compression codec
+in the Optax chain does not apply to that traffic. This module reads both amounts from the compiled
+step, and logs a message if the loss cancels much of the codec's savings.
+"""
 
 import logging
 from typing import NamedTuple
@@ -14,7 +20,7 @@ from jdml.sharding.programs.resharding import find_source_locations
 from jdml.train.step.config import StepConfig
 
 MIN_REPORTED_BYTES = 2**20
-"""A loss that sends less than this in a step, as for BatchNorm's statistics, gets no line."""
+"""Less traffic per step than this, such as BatchNorm's statistics, is not reported."""
 
 _log = logging.getLogger("jdml.train")
 
@@ -22,12 +28,14 @@ _log = logging.getLogger("jdml.train")
 class WorkerTraffic(NamedTuple):
     """The bytes that a device sends to other workers in a step.
 
-    An all-reduce that the compiler has merged from both sides counts for one of them.
+    If XLA merges an all-reduce of the loss with one of the chain, it is attributed to only one
+    side.
 
     Attributes:
-      of_chain: Those of the Optax chain, with all its branches.
-      of_loss: All others: statistics, metrics, samples, and gradients that are summed exactly.
-      largest: ``file:line`` of the largest exchange of the loss, if it has any.
+      chain_bytes: The bytes sent by the Optax chain, summed over all its conditional branches.
+      loss_bytes: All other bytes: statistics, metrics, examples, and gradients that the loss sums
+        without compression.
+      largest_location: ``file:line`` of the loss's largest collective; empty if there is none.
     """
 
     chain_bytes: int
@@ -36,24 +44,32 @@ class WorkerTraffic(NamedTuple):
 
 
 def measure_worker_traffic(compiled: jax.stages.Compiled, config: StepConfig) -> WorkerTraffic:
-    """Reads the bytes from a compiled step with ``term_axes``."""
-    found = collectives(compiled, config.mesh)
-    listed = [x for x in found if set(x.axes or ()) & set(config.partial_axes)]
+    """Counts the bytes of a compiled step's collectives over ``config.partial_axes``."""
+    all_collectives = collectives(compiled, config.mesh)
+    between_workers = [x for x in all_collectives if set(x.axes or ()) & set(config.partial_axes)]
     pairs = zip(
-        listed, find_source_locations(get_text(compiled), [x.name for x in listed]), strict=True
+        between_workers,
+        find_source_locations(get_text(compiled), [x.name for x in between_workers]),
+        strict=True,
     )
-    of_loss = [(total_bytes([x]), line) for x, (line, name) in pairs if UPDATE_SCOPE not in name]
-    sent = sum(size for size, _ in of_loss)
-    return WorkerTraffic(total_bytes(listed) - sent, sent, max(of_loss, default=(0, ""))[1])
+    loss_collectives = [
+        (total_bytes([x]), line) for x, (line, name) in pairs if UPDATE_SCOPE not in name
+    ]
+    loss_bytes = sum(size for size, _ in loss_collectives)
+    return WorkerTraffic(
+        total_bytes(between_workers) - loss_bytes,
+        loss_bytes,
+        max(loss_collectives, default=(0, ""))[1],
+    )
 
 
 def log_heavy_loss_traffic(compiled: jax.stages.Compiled, config: StepConfig) -> None:
-    """Logs a line if the loss takes away much of what a codec would save."""
-    of_chain, of_loss, largest = measure_worker_traffic(compiled, config)
-    if of_loss > max(of_chain / 2, MIN_REPORTED_BYTES):
+    """Logs a message if the loss sends more than half as many bytes as the optimizer."""
+    chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, config)
+    if loss_bytes > max(chain_bytes / 2, MIN_REPORTED_BYTES):
         log_once_per_job(
             _log,
-            f"In each step the loss sends {format_bytes(of_loss)} between the workers, with no "
-            f"codec, and the optimizer {format_bytes(of_chain)}. The largest part is at {largest}. "
-            "loss_per_part=True avoids that, but gives each worker a loss of its own.",
+            f"In each step the loss sends {format_bytes(loss_bytes)} between the workers, with no "
+            f"codec, and the optimizer {format_bytes(chain_bytes)}. The largest part is at "
+            f"{largest}. loss_per_part=True avoids that, but gives each worker a separate loss.",
         )

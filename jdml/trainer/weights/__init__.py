@@ -1,1 +1,1 @@
-"""Weights apart from training: the first ones, their names, exports, and loading."""
+"""Initializes, names, loads and exports a model's weights."""

@@ -1,4 +1,4 @@
-"""Converts weights between dtypes, and notices values that the new dtype cannot hold."""
+"""Converts weights between dtypes when they are loaded or exported, and detects overflow."""
 
 from collections.abc import Collection
 from typing import Any
@@ -11,7 +11,7 @@ from jdml.runtime.warn import warn
 
 
 def convert_dtype(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
-    """The values in ``dtype``, and whether a float has overflowed or an integer has changed."""
+    """Returns the values in ``dtype``, and whether a float overflowed or an integer changed."""
     if values.dtype == dtype:
         return values, False
     with np.errstate(over="ignore", invalid="ignore"):
@@ -24,12 +24,12 @@ def convert_dtype(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool
 
 
 def may_overflow(old: Any, new: Any) -> bool:
-    """Whether both dtypes are floats, and ``new`` has the smaller range."""
+    """Checks whether both dtypes are floats, and ``new`` has the smaller range."""
     return _are_floats(old, new) and float(jnp.finfo(new).max) < float(jnp.finfo(old).max)
 
 
 def is_lossless(old: Any, new: Any) -> bool:
-    """Whether the dtype ``new`` holds every value of ``old``."""
+    """Checks whether the dtype ``new`` can represent every value of the dtype ``old``."""
     if not _are_floats(old, new):
         return np.can_cast(old, new)
     return jnp.finfo(old).nmant <= jnp.finfo(new).nmant and not may_overflow(old, new)
@@ -40,7 +40,7 @@ def _are_floats(*dtypes: Any) -> bool:
 
 
 def warn_of_overflow(caller: str, names: Collection[str], remedy: str) -> None:
-    """Warns if there are any ``names``, each with the dtype in which it has overflowed."""
+    """Warns of the tensors in ``names``, if any, each given as ``"name (target dtype)"``."""
     if names:
         warn(
             f"{caller}: the conversion overflows for {abridged(sorted(names), 3)}, so some values "

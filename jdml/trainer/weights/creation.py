@@ -1,8 +1,16 @@
-"""Runs a model's traced function in parts, so that equal layers share their compiled programs.
+"""Creates a model's initial weights in shards, compiling each distinct initializer only once.
 
-One program for the whole model would compile a random generator for each weight, which takes as
-long as compiling the step. Here the keys are computed first, without ``jit``. The other equations
-then fall into parts that exchange nothing, usually one for each weight.
+A single program for the entire model would compile a random number generator for every weight,
+which takes as long as compiling the training step. ``create_arrays`` instead takes the jaxpr of the
+model's constructor and first computes the random keys, without ``jit``. The other equations then
+form independent components, usually one per weight. Identical components share a program::
+
+    before: jit(lambda: [normal(k, shape) for k in split(key, 32)])()
+    after:  f = jit(lambda k: normal(k, shape));  [f(k) for k in split(key, 32)]
+
+Each weight is still computed by the same operations from the same key. The remaining weights are
+created by one program. So is the entire model if the jaxpr has effects, an Explicit mesh is active,
+or the keys cannot be computed separately from the weights.
 """
 
 import collections
@@ -25,11 +33,11 @@ from jdml.tracing.signature import is_prng_key, program_signature
 from jdml.tracing.walk import Atom, get_dtype, get_shape, open_jaxpr
 
 _MIN_COPIES = 4
-"""A part with fewer copies is compiled with the rest of the model."""
+"""An initializer that occurs fewer times is compiled with the rest of the model."""
 
 
 class _Initializer(NamedTuple):
-    """Equations, and the variable of each array that they create, by its path."""
+    """Equations that create some weights, and the output variable for each weight's path."""
 
     equations: list[JaxprEqn]
     results: dict[str, Atom]
@@ -49,15 +57,18 @@ def create_arrays(
     specs: Mapping[str, PartitionSpec],
     compiler_options: dict[str, Any] | None,
 ) -> dict[str, jax.Array]:
-    """The results of a jaxpr without arguments; ``specs`` has their paths, in their order."""
+    """Evaluates a jaxpr without inputs, and returns its sharded outputs by path.
+
+    ``specs`` maps each output's path to its spec, in the order of the jaxpr's outputs.
+    """
     results = dict(zip(specs, open_jaxpr(jaxpr).outvars, strict=True))
-    values, rest, made = get_constants(jaxpr), _Initializer(jaxpr.eqns, results), {}
-    of_keys, groups = _find_repeated_initializers(rest, specs)
+    values, rest, arrays = get_constants(jaxpr), _Initializer(jaxpr.eqns, results), {}
+    key_equations, groups = _find_repeated_initializers(rest, specs)
     if groups and not jaxpr.effects and not is_explicit_mesh_set():
-        run_equations(of_keys, values)
+        run_equations(key_equations, values)
         options = local_autotuning_options(mesh) | (compiler_options or {})
-        made = _create_repeated(groups, values, mesh, specs, options)
-        results = {path: x for path, x in results.items() if path not in made}
+        arrays = _create_repeated(groups, values, mesh, specs, options)
+        results = {path: x for path, x in results.items() if path not in arrays}
         rest = _Initializer(
             find_needed_equations(jaxpr.eqns, results.values(), known=values), results
         )
@@ -66,44 +77,49 @@ def create_arrays(
         return dict(zip(results, rest.create(arguments), strict=True))
 
     if results:
-        own_specs, inputs = {x: specs[x] for x in results}, read_values(values, rest.inputs)
-        made |= init(create, mesh, own_specs, inputs, compiler_options=compiler_options)
-    return made
+        rest_specs, inputs = {x: specs[x] for x in results}, read_values(values, rest.inputs)
+        arrays |= init(create, mesh, rest_specs, inputs, compiler_options=compiler_options)
+    return arrays
 
 
 def _find_repeated_initializers(
     model: _Initializer, specs: Mapping[str, PartitionSpec]
 ) -> tuple[list[JaxprEqn], list[list[_Initializer]]]:
-    """The equations that compute keys, and the groups of equal parts that draw numbers."""
+    """Returns the equations that compute random keys, and the groups of identical initializers."""
     live = find_needed_equations(model.equations, model.results.values())
-    keys = {x for one in live for x in one.outvars if is_prng_key(x.aval)}
-    of_keys = find_needed_equations(live, keys)
-    known = {x for equation in of_keys for x in equation.outvars}
-    # A jitted call or a scan may return weights with its keys, and those must be created in shards.
+    keys = {x for eqn in live for x in eqn.outvars if is_prng_key(x.aval)}
+    key_equations = find_needed_equations(live, keys)
+    known = {x for equation in key_equations for x in equation.outvars}
+    # A jitted call or a scan may return weights along with keys. Running it eagerly would create
+    # these weights unsharded, so give up.
     if not all(is_prng_key(x.aval) or get_dtype(x) == np.uint32 or not get_shape(x) for x in known):
         return [], []
     groups: dict[Hashable, list[_Initializer]] = collections.defaultdict(list)
-    for part in _split_into_components(
+    for component in _split_into_components(
         find_needed_equations(live, model.results.values(), known), model.results
     ):
-        if part.inputs and known.issuperset(part.inputs):
-            program = program_signature(part.inputs, part.equations, part.results.values())
-            groups[program, *(specs[path] for path in part.results)].append(part)
-    return of_keys, [group for group in groups.values() if len(group) >= _MIN_COPIES]
+        if component.inputs and known.issuperset(component.inputs):
+            program = program_signature(
+                component.inputs, component.equations, component.results.values()
+            )
+            groups[program, *(specs[path] for path in component.results)].append(component)
+    return key_equations, [group for group in groups.values() if len(group) >= _MIN_COPIES]
 
 
 def _split_into_components(
     equations: Sequence[JaxprEqn], results: Mapping[str, Atom]
 ) -> list[_Initializer]:
-    """The connected components of the equations' data flow."""
-    makers = {x: equation for equation in equations for x in equation.outvars}
-    links = ((one, makers.get(x, one)) for one in equations for x in filter_variables(one.invars))
-    parts = [_Initializer(group, {}) for group in find_components(equations, links)]
-    owners = {equation: part for part in parts for equation in part.equations}
+    """Returns the connected components of the equations' dataflow graph."""
+    producers = {x: equation for equation in equations for x in equation.outvars}
+    links = (
+        (eqn, producers.get(x, eqn)) for eqn in equations for x in filter_variables(eqn.invars)
+    )
+    components = [_Initializer(group, {}) for group in find_components(equations, links)]
+    owners = {equation: component for component in components for equation in component.equations}
     for path, x in results.items():
-        if not isinstance(x, Literal) and x in makers:
-            owners[makers[x]].results[path] = x
-    return parts
+        if not isinstance(x, Literal) and x in producers:
+            owners[producers[x]].results[path] = x
+    return components
 
 
 def _create_repeated(
@@ -113,13 +129,16 @@ def _create_repeated(
     specs: Mapping[str, PartitionSpec],
     compiler_options: dict[str, Any] | None,
 ) -> dict[str, jax.Array]:
-    """Compiles the first part of each group, and runs it with the keys of each."""
-    made: dict[str, jax.Array] = {}
+    """Compiles one initializer per group, and runs it with the keys of every member."""
+    created: dict[str, jax.Array] = {}
     for group in groups:
-        placed = shardings([specs[path] for path in group[0].results], mesh)
-        program = jax.jit(group[0].create, out_shardings=placed, compiler_options=compiler_options)
-        for part in group:
-            # On CPUs, programs that run at once can take the threads that their collectives need.
-            arrays = jax.block_until_ready(program(read_values(values, part.inputs)))
-            made.update(zip(part.results, arrays, strict=True))
-    return sync_across_hosts("Trainer", made, mesh)
+        out_shardings = shardings([specs[path] for path in group[0].results], mesh)
+        program = jax.jit(
+            group[0].create, out_shardings=out_shardings, compiler_options=compiler_options
+        )
+        for member in group:
+            # Wait for each program. On CPUs, concurrent programs can occupy the threads that their
+            # collectives need.
+            arrays = jax.block_until_ready(program(read_values(values, member.inputs)))
+            created.update(zip(member.results, arrays, strict=True))
+    return sync_across_hosts("Trainer", created, mesh)

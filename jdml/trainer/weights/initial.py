@@ -1,4 +1,8 @@
-"""The weights with which training starts: their shapes now, their arrays when they are needed."""
+"""A model's initial weights, whose shapes are known at once and whose arrays are created lazily.
+
+The ``Trainer`` and ``jdml.load`` need the shapes first, to choose shardings. The arrays are then
+created directly in their shards, so that the model never has to fit on one device.
+"""
 
 import inspect
 import itertools
@@ -30,20 +34,21 @@ from jdml.trainer.weights.creation import create_arrays
 
 
 class InitialWeights:
-    """The first argument of ``Trainer``.
+    """The model, or the function that creates it, as passed to ``Trainer``.
 
-    A function is traced once, and its program later creates the arrays in shards. Arrays that it
-    only passes on, such as pretrained ones, are placed like those of a given model.
+    A function is traced once, and its jaxpr later creates the arrays in shards. Concrete arrays
+    that the function merely returns, such as pretrained weights, are copied to the mesh like the
+    arrays of an existing model.
 
     Args:
       model: A function without arguments that creates the model, or the model.
-      say: Shows a line.
-      caller: The name with which errors begin.
+      log: Receives messages for the user.
+      caller: The prefix of error messages.
 
     Attributes:
-      form: Makes a model from parameters and state.
+      form: The model's structure, which rebuilds a model from parameters and state.
       shapes: ``(parameters, state)`` as ``ShapeDtypeStruct``s.
-      given: The arrays that are not traced, by their numbers among the leaves of ``shapes``.
+      given: The concrete (untraced) arrays, keyed by their leaf indices in ``shapes``.
     """
 
     def __init__(self, model: Any, log: Callable[[str], None], caller: str = "Trainer") -> None:
@@ -62,22 +67,23 @@ class InitialWeights:
             ):
                 self._jaxpr = jax.make_jaxpr(lambda: self._record_model(model()))()
         except Exception as error:
-            # It may read values, or change an Rngs from outside. A real fault is raised again here.
+            # The function may need concrete values, or mutate an outer Rngs. If it has a real bug,
+            # the eager call raises the error again.
             self.create_unsharded(f"cannot be traced ({type(error).__name__})")
 
     def create_unsharded(self, reason: str) -> None:
-        """Calls the model's function without tracing it; ``reason`` says what the function does."""
+        """Calls the model's function eagerly, and logs ``reason`` as the explanation."""
         if self._create is not None:
             with nnx.use_eager_sharding(False), no_mesh():
                 self._record_model(self._create())
             self._jaxpr = None
             self._log(
-                f"the model's function {reason}, so the model was created whole, and is sharded "
-                "afterwards"
+                f"the model's function {reason}, so the model was created unsharded, and is "
+                "sharded afterwards"
             )
 
     def _record_model(self, model: Any) -> list[jax.Array]:
-        """Notes the model's form, shapes and given arrays; returns the traced ones."""
+        """Records the model's structure, shapes and concrete arrays; returns its tracers."""
         _reject_keras(model, self._caller)
         self.form, params, state = split_model(model)
         leaves = jax.tree.leaves((params, state))
@@ -95,11 +101,11 @@ class InitialWeights:
     def place(
         self, mesh: Mesh, specs: PyTree, compiler_options: dict[str, Any] | None = None
     ) -> tuple[PyTree, PyTree]:
-        """``(parameters, state)`` on the mesh."""
+        """Returns ``(parameters, state)`` as arrays on the mesh."""
         structure = jax.tree.structure(self.shapes)
-        numbers = range(len(jax.tree.leaves(self.shapes)))
+        indices = range(len(jax.tree.leaves(self.shapes)))
         return jax.tree.unflatten(
-            structure, self.place_leaves(mesh, specs, numbers, compiler_options)
+            structure, self.place_leaves(mesh, specs, indices, compiler_options)
         )
 
     def place_leaves(
@@ -109,13 +115,13 @@ class InitialWeights:
         indices: Sequence[int],
         compiler_options: dict[str, Any] | None = None,
     ) -> list[jax.Array]:
-        """The leaves of :meth:`place` with these ascending numbers; no others are computed."""
+        """Creates only the leaves of :meth:`place` at ``indices``, which must be ascending."""
         params, state = self.shapes
-        # Arrays go by their paths, so that a line about seeds that differ between hosts names them.
+        # Key the arrays by path, so that a message about differing seeds between hosts names them.
         paths = [path for path, _ in leaves_with_paths({"model": params, "state": state})]
         if len(set(paths)) < len(paths):  # as with a key that has a slash in it
-            paths = [f"{path} ({number})" for number, path in enumerate(paths)]
-        spec_of = dict(zip(paths, flatten_specs(self.shapes, specs, mesh), strict=True))
+            paths = [f"{path} ({index})" for index, path in enumerate(paths)]
+        spec_by_path = dict(zip(paths, flatten_specs(self.shapes, specs, mesh), strict=True))
         given = {paths[i]: self.given[i] for i in indices if i in self.given}
         if any(isinstance(x, jax.ShapeDtypeStruct) for x in given.values()):
             raise ValueError(
@@ -126,11 +132,11 @@ class InitialWeights:
         check_same_types(self._caller, shapes, mesh)  # before their initializer is compiled
         placed = {
             path: restore_axis_types(
-                put_local_shards(x, NamedSharding(with_auto_axes(mesh), spec_of[path])), mesh
+                put_local_shards(x, NamedSharding(with_auto_axes(mesh), spec_by_path[path])), mesh
             )
             for path, x in sync_across_hosts(self._caller, given, mesh).items()
         }
-        if traced := {paths[i]: spec_of[paths[i]] for i in indices if i not in self.given}:
+        if traced := {paths[i]: spec_by_path[paths[i]] for i in indices if i not in self.given}:
             wanted = [path in traced for i, path in enumerate(paths) if i not in self.given]
             assert self._jaxpr is not None
             placed |= create_arrays(
@@ -139,29 +145,29 @@ class InitialWeights:
         return [placed[paths[i]] for i in indices]
 
     def digests(self) -> dict[str, str]:
-        """The digest of the model's function, for a checkpoint; none unless it makes all arrays."""
+        """Returns the function's fingerprint for checkpoints, provided it creates all arrays."""
         return {"initializer": fingerprint(self._jaxpr)} if self._jaxpr and not self.given else {}
 
     @property
     def on_devices(self) -> list[jax.Array]:
-        """The given arrays that are JAX's."""
+        """The concrete arrays that are ``jax.Array``s."""
         return [x for x in self.given.values() if isinstance(x, jax.Array)]
 
     def release(self) -> None:
-        """Lets go of the given arrays; :meth:`place` cannot be called afterwards."""
+        """Releases the concrete arrays; :meth:`place` cannot be called afterwards."""
         self.given, self._jaxpr, self._create = {}, None, None
 
 
 def flatten_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> list[PartitionSpec]:
-    """The parameters' specs, checked, and then those of the state, which is replicated."""
+    """Returns a validated spec for each leaf of ``(parameters, state)``; state is replicated."""
     params, state = shapes
     pairs = zip(leaves_with_paths(params), jax.tree.leaves(specs), strict=True)
-    of_params = [fit_spec(path, x.shape, spec, mesh, "error", []) for (path, x), spec in pairs]
-    return of_params + [PartitionSpec()] * len(jax.tree.leaves(state))
+    param_specs = [fit_spec(path, x.shape, spec, mesh, "error", []) for (path, x), spec in pairs]
+    return param_specs + [PartitionSpec()] * len(jax.tree.leaves(state))
 
 
 def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
-    """The part of a jaxpr without arguments that computes some of its results."""
+    """Reduces a jaxpr without inputs to the equations that the ``wanted`` outputs need."""
     if all(wanted):
         return jaxpr
     results = list(itertools.compress(open_jaxpr(jaxpr).outvars, wanted))
@@ -173,13 +179,13 @@ def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
 
 
 def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
-    """The shape and dtype that JAX gives this array; float64 is usually float32."""
+    """Returns the shape and dtype that the array has in JAX; float64 usually becomes float32."""
     dtype = jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
     return jax.ShapeDtypeStruct(x.shape, dtype)
 
 
 def _is_model_factory(model: Any, caller: str) -> bool:
-    """Whether the argument creates a model; modules with weights can be called too."""
+    """Checks whether ``model`` is a function that creates a model, and not a callable module."""
     if isinstance(model, flax.linen.Module):
         raise ValueError(
             f"{caller}: the Linen module {type(model).__name__} has no weights; pass lambda: "
@@ -201,7 +207,7 @@ def _is_model_factory(model: Any, caller: str) -> bool:
 def _reject_keras(model: Any, caller: str) -> None:
     if (keras := sys.modules.get("keras")) and isinstance(model, keras.layers.Layer):
         raise ValueError(
-            f"{caller}: the Keras model {type(model).__name__} is no pytree; pass the values of "
-            "its variables as {'params': trainable, 'state': others}, and call its stateless_call "
-            "in loss_fn (see docs/how-to.md)."
+            f"{caller}: the Keras model {type(model).__name__} is not a pytree; pass the values "
+            "of its variables as {'params': trainable, 'state': others}, and call its "
+            "stateless_call in loss_fn (see docs/how-to.md)."
         )

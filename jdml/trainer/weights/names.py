@@ -14,14 +14,14 @@ _VALUE_KEY = jax.tree_util.GetAttrKey("value")
 
 
 class NamedLeaf(NamedTuple):
-    """An array of a model.
+    """The names and the role of one array of a model.
 
     Attributes:
-      keys: The keys that lead to it, which may have slashes of their own.
-      aliases: Its other names, if it is tied.
-      path: Its path in a checkpoint, below ``params`` or the model's state.
-      is_param: Whether it is a parameter.
-      is_random: Whether it is a random key, or the counter of a stream of keys.
+      keys: The pytree keys that lead to the array. A key may itself contain slashes.
+      aliases: The other names of a tied weight.
+      path: The path in a checkpoint, relative to ``params`` or the model state.
+      is_param: Whether the array is a parameter, as opposed to state.
+      is_random: Whether the array is a random key, or the counter of an NNX random stream.
     """
 
     keys: tuple[str, ...]
@@ -32,12 +32,12 @@ class NamedLeaf(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Its name in a file."""
+        """The array's name in a weight file."""
         return _join_keys(self.keys)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Its name and its aliases."""
+        """The name, followed by the aliases."""
         return self.name, *self.aliases
 
 
@@ -53,9 +53,10 @@ def name_leaves(
     for tree, is_param in ((params, True), (state, False)):
         nodes = jax.tree.leaves(tree, is_leaf=_is_rng_state)
         for (path, x), node in zip(jax.tree.leaves_with_path(tree), nodes, strict=True):
-            # Only the last ``value`` is that of a variable or a box.
-            own = path[:-1] if len(path) > 1 and path[-1] == _VALUE_KEY else path
-            keys = tuple(jax.tree_util.keystr((key,), simple=True) for key in own)
+            # Strip only a final ``.value``, which belongs to a Flax variable or box. An earlier one
+            # names a submodule.
+            unboxed = path[:-1] if len(path) > 1 and path[-1] == _VALUE_KEY else path
+            keys = tuple(jax.tree_util.keystr((key,), simple=True) for key in unboxed)
             is_random = _is_rng_state(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
             aliases = _find_aliases(_join_keys(keys), shared)
             leaves.append(NamedLeaf(keys, aliases, path_str(path), is_param, is_random))
@@ -74,8 +75,9 @@ def _is_rng_state(x: Any) -> bool:
 
 
 def _find_aliases(name: str, shared: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    """Returns a weight's other names; each group in ``shared`` has the paths of one object."""
     names = [name]
-    # Inner ties come first, because a shared module repeats those inside it.
+    # Expand the deepest groups first, because a shared module repeats the aliases inside it.
     for first, *others in sorted(shared, key=lambda paths: -paths[0].count("/")):
         inside = [x.removeprefix(first) for x in names if f"{x}/".startswith(f"{first}/")]
         names += [other + rest for other in others for rest in inside]

@@ -1,4 +1,8 @@
-"""The arguments that translate a source's names and layouts to a model's, and back."""
+"""Validates and applies the ``rename``, ``skip``, ``transpose`` and ``reshape`` arguments.
+
+``load`` uses them to translate the tensor names and layouts of a *source* (a weight file or
+checkpoint) to a model's. ``export(like=...)`` uses the same arguments for the reverse direction.
+"""
 
 import dataclasses
 import math
@@ -17,7 +21,7 @@ Transpose = str | Sequence[str] | Mapping[str, Sequence[int]]
 
 @dataclasses.dataclass(frozen=True)
 class TensorTranslation:
-    """How the tensors of a source become a model's arrays; see :func:`jdml.load`."""
+    """The options that map a source's tensors to a model's arrays; see :func:`jdml.load`."""
 
     rename: Rename | None
     skip: NameSelector | None
@@ -46,15 +50,15 @@ class TensorTranslation:
             check_used(self.caller, option, getattr(self, option), names, hint)
 
     def translate_name(self, name: str) -> str | None:
-        """The model's name for a tensor; None leaves it out."""
+        """Returns the model's name for a tensor of the source, or None to leave the tensor out."""
         return apply_rename(self.caller, self.rename, name)
 
     def skips(self, names: Sequence[str]) -> bool:
-        """Whether ``skip`` selects any of a weight's names."""
+        """Checks whether ``skip`` selects any of a weight's names."""
         return selects(self.skip, names)
 
     def get_order(self, name: str, ndim: int) -> tuple[int, ...]:
-        """The argument of ``np.transpose`` for the tensor with this name in the model."""
+        """Returns the ``np.transpose`` permutation for the tensor that the model calls ``name``."""
         for pattern in _get_patterns(self.transpose):
             if re.search(pattern, name):
                 if isinstance(self.transpose, Mapping):
@@ -63,13 +67,16 @@ class TensorTranslation:
         return tuple(range(ndim))
 
     def specifies_order(self, name: str) -> bool:
-        """Whether ``transpose`` selects this name, if only to keep the order of its dims."""
+        """Checks whether ``transpose`` selects this name, even if with the identity permutation."""
         return selects(_get_patterns(self.transpose), [name])
 
     def find_layout(
         self, old: str, shape: tuple[int, ...], name: str, wanted: tuple[int, ...]
     ) -> Stored | None:
-        """How the tensor ``old`` stores the model's array ``name``; None if it does not fit."""
+        """Returns the layout in which the source's tensor ``old`` stores the array ``name``.
+
+        The result is None if the options do not turn the tensor's ``shape`` into ``wanted``.
+        """
         order = self.get_order(name, len(shape))
         return find_stored_layout(
             old, shape, order, wanted, may_split=selects(self.reshape, [name])
@@ -77,12 +84,15 @@ class TensorTranslation:
 
 
 def order_from_pytorch(ndim: int) -> tuple[int, ...]:
-    """From ``[out, in, *window]`` to ``[*window, in, out]``; a vector stays as it is."""
+    """Returns the permutation from ``[out, in, *window]`` to ``[*window, in, out]``.
+
+    For vectors and scalars, it is the identity.
+    """
     return (*range(2, ndim), 1, 0) if ndim > 1 else tuple(range(ndim))
 
 
 def is_square(shape: Sequence[int]) -> bool:
-    """Whether it is that of a matrix which fits whether or not it is transposed."""
+    """Checks for a square matrix, whose shape does not reveal whether it is transposed."""
     return len(shape) == 2 and shape[0] == shape[1] > 1
 
 
@@ -93,25 +103,31 @@ def find_stored_layout(
     wanted: tuple[int, ...],
     may_split: bool,
 ) -> Stored | None:
-    """How to transpose a tensor and split its dims to get the wanted shape; None if it fails."""
+    """Returns the layout that turns ``shape`` into ``wanted``, or None if there is none.
+
+    The tensor is transposed by ``order``. If ``may_split`` is set, each dim may then be split into
+    consecutive dims of ``wanted``, as from ``[in, out]`` to ``[in, heads, head_dim]``.
+    """
     if len(order) != len(shape):
         return None
     if tuple(shape[dim] for dim in order) == wanted:
         return Stored(name, shape, order)
     if not may_split:
         return None
-    left, parts = list(wanted), [list[int]() for _ in shape]
+    remaining, factors = list(wanted), [list[int]() for _ in shape]
     for dim in order:
-        while left and (math.prod(parts[dim]) < shape[dim] or left[0] == 1):
-            parts[dim].append(left.pop(0))
-    if left or tuple(map(math.prod, parts)) != shape:
+        while remaining and (math.prod(factors[dim]) < shape[dim] or remaining[0] == 1):
+            factors[dim].append(remaining.pop(0))
+    if remaining or tuple(map(math.prod, factors)) != shape:
         return None
-    places = [sum(map(len, parts[:dim])) + n for dim in order for n in range(len(parts[dim]))]
-    return Stored(name, tuple(map(tuple, parts)), tuple(places))
+    split_order = [
+        sum(map(len, factors[:dim])) + n for dim in order for n in range(len(factors[dim]))
+    ]
+    return Stored(name, tuple(map(tuple, factors)), tuple(split_order))
 
 
 def apply_rename(caller: str, rename: Rename | None, name: str) -> str | None:
-    """The name after a table of patterns, or after a function."""
+    """Applies ``rename``, a function or ``{pattern: replacement}``, to a name."""
     if not callable(rename):
         return apply_substitutions(rename or {}, name)
     if not isinstance(new := rename(name), str | None):
@@ -120,14 +136,14 @@ def apply_rename(caller: str, rename: Rename | None, name: str) -> str | None:
 
 
 def apply_substitutions(table: Mapping[str, str], name: str) -> str:
-    """The name after each ``{pattern: replacement}``, in order."""
+    """Applies each ``{pattern: replacement}`` to the name, in order."""
     for pattern, replacement in table.items():
         name = re.sub(pattern, replacement, name)
     return name
 
 
 def selects(selection: NameSelector | None, names: Collection[str]) -> bool:
-    """Whether a pattern or the function selects any of the names."""
+    """Checks whether the patterns or the predicate select any of the names."""
     if callable(selection):
         return any(map(selection, names))
     return any(re.search(pattern, name) for pattern in _get_patterns(selection) for name in names)
@@ -142,7 +158,7 @@ def check_rename(caller: str, option: str, given: Any) -> None:
 
 
 def check_names(caller: str, option: str, given: Any) -> None:
-    """Raises ``ValueError`` unless the argument is None or :data:`Names`."""
+    """Raises ``ValueError`` unless the argument is None or a :data:`NameSelector`."""
     if not (isinstance(given, str | list | tuple | None) or callable(given)):
         refuse(caller, option, given, "a pattern such as 'head|pool', a list, or a function")
     _check_patterns(caller, option, given)
@@ -153,8 +169,8 @@ def check_used(caller: str, option: str, given: Any, names: Sequence[str], hint:
     for pattern in _get_patterns(given):
         if not selects(pattern, names):
             raise ValueError(
-                f"{caller}: {option}={pattern!r} matches no weight; {suggest_nearest_names(pattern, names)}, "
-                f"and a whole name is {names[0]!r}.{hint}"
+                f"{caller}: {option}={pattern!r} matches no weight; "
+                f"{suggest_nearest_names(pattern, names)}, and a whole name is {names[0]!r}.{hint}"
             )
 
 

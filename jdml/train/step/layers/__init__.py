@@ -1,1 +1,1 @@
-"""Steps that treat the layers of a stack one by one: in the backward pass, or on their stages."""
+"""Special handling of stacked layers: updates in the backward pass, and pipeline stacks."""

@@ -1,9 +1,19 @@
-"""A scan over layers whose backward pass uses up each layer's gradient instead of storing it.
+"""A scan over layers whose backward pass consumes each layer's gradient instead of storing it.
 
-JAX's backward pass of a scan stacks the gradients of all layers. This one carries the stacked
-parameters, and other arrays such as moments and residuals, and overwrites their rows one layer at a
-time. A backward rule can only return cotangents, so the new arrays are returned as the cotangents
-of the old ones.
+JAX's backward pass of a scan stacks the gradients of all layers. This scan instead carries the
+stacked parameters and related arrays, such as optimizer moments, through the backward loop, and
+overwrites one layer's slice per iteration::
+
+    pending = backward(last)
+    for i in reversed(range(last)):
+        new = consumer.update_layer(arrays, pending, i + 1)  # can overlap with the next line
+        pending = backward(i)
+        arrays[i + 1] = new
+    arrays[0] = consumer.update_layer(arrays, pending, 0)
+
+A ``custom_vjp`` rule can only return cotangents, so the new arrays are returned as the cotangents
+of the old ones. ``in_backward.py`` uses this to overlap the gradient exchange with the backward
+pass.
 """
 
 from collections.abc import Callable
@@ -17,17 +27,17 @@ from jdml.sharding.layer_scan import LayerFn, plain_scan
 from jdml.train.step.frozen import filter_trainable, merge_trainable
 
 IndexedLeaves = dict[int, jax.Array]
-"""Leaves of the training state, by their position in it."""
+"""Leaves of the training state, keyed by their indices in the flattened state."""
 
 
 class GradientConsumer(NamedTuple):
-    """What the backward pass does with the gradients of a stack of layers.
+    """Callbacks with which the backward pass processes the gradients of stacked layers.
 
     Attributes:
       begin: Called once if the backward pass is traced; returns the stacked arrays to overwrite.
-      rows: ``(these arrays, a layer's gradients, its number) -> their new rows for this layer``.
-      params: ``these arrays -> stacked parameters``. If the parameters are among them, the backward
-        pass must read them there, or XLA would keep a copy of the old ones.
+      update_layer: ``(arrays, one layer's gradients, layer index) -> new slices of the arrays``.
+      get_params: ``arrays -> stacked parameters``. If the parameters are being overwritten, the
+        backward pass must read them from ``arrays``, or XLA would keep a copy of the old ones.
     """
 
     begin: Callable[[], IndexedLeaves]
@@ -36,7 +46,7 @@ class GradientConsumer(NamedTuple):
 
 
 def get_layer(tree: PyTree, index: jax.Array | int) -> PyTree:
-    """One layer's part of stacked arrays."""
+    """Returns one layer's slice of each stacked array."""
     return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, index, keepdims=False), tree)
 
 
@@ -49,16 +59,16 @@ def consuming_scan(
     xs: PyTree,
     unroll: int,
 ) -> tuple[PyTree, PyTree]:
-    """``scan_layers``, whose backward pass consumes the gradient of layer l + 1 during layer l.
+    """Runs ``scan_layers``, consuming layer l + 1's gradient during layer l's backward pass.
 
     Args:
-      consumer: Computes the new rows.
-      outlets: Differentiated arrays, whose cotangents are the overwritten arrays.
+      consumer: Computes each layer's new slices from its gradients.
+      outlets: Dummy inputs. Differentiating with respect to them yields the overwritten arrays.
       layer, carry, params, xs, unroll: As for ``scan_layers``; ``params`` get no cotangents.
     """
     num_layers = len(jax.tree.leaves(params)[0])
-    # Tracing finds the other arrays that a layer uses. A function with its own derivative must
-    # receive them as arguments.
+    # Tracing finds the arrays that the layer closes over (`shared` below), which a custom_vjp
+    # function must receive as arguments.
     traced, shapes = jax.make_jaxpr(layer, return_shape=True)(carry, *get_layer((params, xs), 0))
 
     def apply(shared: PyTree, *args: PyTree) -> PyTree:
@@ -74,73 +84,78 @@ def consuming_scan(
     def forward(
         shared: PyTree, carry: PyTree, params: PyTree, xs: PyTree, _: IndexedLeaves
     ) -> PyTree:
-        def one(carry: PyTree, own: PyTree, x: PyTree) -> PyTree:
-            (carry, y), pullback = _vjp_of_floats(apply, (shared, carry, own, x))
-            return carry, (y, _strip_inputs(pullback, (shared, own, x)))
+        def loop_body(carry: PyTree, weights: PyTree, x: PyTree) -> PyTree:
+            (carry, y), pullback = _vjp_of_floats(apply, (shared, carry, weights, x))
+            return carry, (y, _strip_inputs(pullback, (shared, weights, x)))
 
-        carry, (ys, stored) = plain_scan(one, carry, params, xs, unroll)
+        carry, (ys, stored) = plain_scan(loop_body, carry, params, xs, unroll)
         return (carry, ys), (shared, xs, stored)
 
-    def backward(kept: PyTree, cotangents: PyTree) -> PyTree:
-        shared, xs, stored = kept
-        of_carry, of_ys = filter_trainable(cotangents)
+    def backward(saved: PyTree, cotangents: PyTree) -> PyTree:
+        shared, xs, stored = saved
+        d_carry, d_ys = filter_trainable(cotangents)
 
-        def differentiate(number: jax.Array | int, arrays: IndexedLeaves, so_far: PyTree) -> PyTree:
-            of_shared, of_carry, of_xs = so_far
-            # XLA's GPU compiler merges kernels that read the same array. If this read became part
-            # of the update of the previous layer, all products would wait for its exchange. For the
-            # same reason the loop computes the layer's number, and does not read it from an array.
+        def differentiate(
+            index: jax.Array | int, arrays: IndexedLeaves, accumulated: PyTree
+        ) -> PyTree:
+            d_shared, d_carry, d_xs = accumulated
+            # XLA's GPU compiler fuses kernels that read the same array. If this read were fused
+            # with the previous layer's update, all matmuls would wait for that layer's exchange.
+            # For the same reason, the loop computes the layer index instead of reading it from an
+            # array.
             params = jax.lax.optimization_barrier(consumer.get_params(arrays))
-            own, x, residuals, of_y = get_layer((params, xs, stored, of_ys), number)
-            pullback = _restore_inputs(residuals, (shared, own, x))
-            ((more, of_carry, gradients, of_x),) = pullback((of_carry, of_y))
-            of_shared = jax.tree.map(jnp.add, of_shared, more)
-            return gradients, (of_shared, of_carry, _set_layer(of_xs, of_x, number))
+            weights, x, residuals, d_y = get_layer((params, xs, stored, d_ys), index)
+            pullback = _restore_inputs(residuals, (shared, weights, x))
+            ((d_shared_here, d_carry, gradients, d_x),) = pullback((d_carry, d_y))
+            d_shared = jax.tree.map(jnp.add, d_shared, d_shared_here)
+            return gradients, (d_shared, d_carry, _set_layer(d_xs, d_x, index))
 
-        def one(turn: jax.Array, state: PyTree) -> PyTree:
-            arrays, waiting, so_far = state
-            number = num_layers - 2 - turn
-            rows = consumer.update_layer(arrays, waiting, number + 1)
-            found = differentiate(number, arrays, so_far)
-            # XLA writes in place only if all reading comes first.
-            rows, found = jax.lax.optimization_barrier((rows, found))
-            return _set_layer(arrays, rows, number + 1), *found
+        def loop_body(iteration: jax.Array, state: PyTree) -> PyTree:
+            arrays, pending, accumulated = state
+            index = num_layers - 2 - iteration
+            slices = consumer.update_layer(arrays, pending, index + 1)
+            backward_results = differentiate(index, arrays, accumulated)
+            # XLA updates an array in place only if all reads precede the write.
+            slices, backward_results = jax.lax.optimization_barrier((slices, backward_results))
+            return _set_layer(arrays, slices, index + 1), *backward_results
 
         arrays = consumer.begin()
-        of_shared, of_xs = jax.tree.map(jnp.zeros_like, filter_trainable((shared, xs)))
-        last = differentiate(num_layers - 1, arrays, (of_shared, of_carry, of_xs))
-        arrays, waiting, (of_shared, of_carry, of_xs) = jax.lax.fori_loop(
-            0, num_layers - 1, one, (arrays, *last), unroll=unroll
+        d_shared, d_xs = jax.tree.map(jnp.zeros_like, filter_trainable((shared, xs)))
+        last = differentiate(num_layers - 1, arrays, (d_shared, d_carry, d_xs))
+        arrays, pending, (d_shared, d_carry, d_xs) = jax.lax.fori_loop(
+            0, num_layers - 1, loop_body, (arrays, *last), unroll=unroll
         )
-        rows = jax.lax.optimization_barrier(consumer.update_layer(arrays, waiting, jnp.int32(0)))
-        return of_shared, of_carry, None, of_xs, _set_layer(arrays, rows, 0)
+        slices = jax.lax.optimization_barrier(consumer.update_layer(arrays, pending, jnp.int32(0)))
+        return d_shared, d_carry, None, d_xs, _set_layer(arrays, slices, 0)
 
     scan.defvjp(forward, backward)
     return scan([jnp.asarray(x) for x in traced.consts], carry, params, xs, outlets)
 
 
 def _vjp_of_floats(f: Callable[..., PyTree], args: tuple[PyTree, ...]) -> tuple[PyTree, Any]:
-    """``jax.vjp`` whose cotangents are None for integers and keys."""
+    """Calls ``jax.vjp``, using None as the cotangent of integers and keys."""
 
-    def of_floats(floats: PyTree) -> tuple[PyTree, PyTree]:
+    def float_fn(floats: PyTree) -> tuple[PyTree, PyTree]:
         results = f(*merge_trainable(floats, args))
         return filter_trainable(results), results
 
-    _, pullback, results = jax.vjp(of_floats, filter_trainable(args), has_aux=True)
+    _, pullback, results = jax.vjp(float_fn, filter_trainable(args), has_aux=True)
     return results, pullback
 
 
 @jax.tree_util.register_static
 class _InputReference(int):
-    """Stands for the input with this position, which need not be stored for the backward pass."""
+    """The index of an input, which replaces a residual that is identical to that input."""
 
 
 def _strip_inputs(pullback: PyTree, inputs: PyTree) -> PyTree:
-    places = {id(x): _InputReference(n) for n, x in enumerate(jax.tree.leaves(inputs))}
-    return jax.tree.map(lambda x: places.get(id(x), x), pullback)
+    """Replaces inputs among a pullback's residuals by references, so they are not stored twice."""
+    references = {id(x): _InputReference(n) for n, x in enumerate(jax.tree.leaves(inputs))}
+    return jax.tree.map(lambda x: references.get(id(x), x), pullback)
 
 
 def _restore_inputs(pullback: PyTree, inputs: PyTree) -> PyTree:
+    """Undoes :func:`_strip_inputs`."""
     leaves = jax.tree.leaves(inputs)
     return jax.tree.map(
         lambda x: leaves[x] if isinstance(x, _InputReference) else x,
@@ -151,5 +166,5 @@ def _restore_inputs(pullback: PyTree, inputs: PyTree) -> PyTree:
 
 def _set_layer(tree: PyTree, slices: PyTree, index: jax.Array | int) -> PyTree:
     return jax.tree.map(
-        lambda x, row: jax.lax.dynamic_update_index_in_dim(x, row, index, 0), tree, slices
+        lambda x, new: jax.lax.dynamic_update_index_in_dim(x, new, index, 0), tree, slices
     )

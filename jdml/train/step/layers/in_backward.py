@@ -1,12 +1,21 @@
 """Exchanges each layer's gradient during the backward pass, and applies it there if possible.
 
-The backward pass scans the layers from the last to the first (``backward_scan.py``). While it
-computes the gradient of layer l, the gradient of layer l + 1 is compressed, exchanged and
-decompressed; neither depends on the other. If the optimizer works element by element
-(``layer_update.py``), it then updates layer l + 1, so that the gradients of all layers are never
-stored. The gradients of the first layer, the embedding, the norm and the head are exchanged after
-the pass. The state has the same form as with an exchange after the pass, so checkpoints work with
-both.
+This implements ``make_step(in_backward=mean_gradients(...))``. To *exchange* gradients is to
+average them over the workers (data-parallel replicas), possibly with compression. A *residual* is
+the compression error that error feedback carries over to the next step. For three layers::
+
+    before: backward 2, backward 1, backward 0, exchange all, update all
+    after:  backward 2
+            backward 1, alongside exchange and update of layer 2
+            backward 0, alongside exchange and update of layer 1
+            exchange and update of layer 0, the embedding, the norm and the head
+
+``backward_scan.py`` has the loop. Layers are updated early only if the optimizer is elementwise
+(``layer_update.py``); the gradients of all layers are then never stored at once. The state has the
+same structure as in an ordinary step, so checkpoints work with both.
+
+Scanned parameters that the loss uses more than once are exchanged after the backward pass, with a
+warning. A loss that does not call ``scan_layers`` raises ``ValueError``.
 """
 
 import functools
@@ -56,7 +65,7 @@ class BackwardResult(NamedTuple):
 
     Attributes:
       means: Mean gradients; zeros for layers that are already updated.
-      updated: New leaves of ``(params, optimiser's state)`` for these layers, by position.
+      updated: New leaves of ``(params, optimizer state)`` for these layers, by position.
       state: The new state of the exchange.
     """
 
@@ -68,7 +77,7 @@ class BackwardResult(NamedTuple):
 class InBackwardProgram(StepProgram):
     """A step whose workers return the mean gradients, and may already have updated the layers.
 
-    The chain's state is a pair: that of the exchange, and that of the rest (``after``).
+    ``opt_state`` is the pair ``(state of the exchange, state of the rest of the chain)``.
     """
 
     def __init__(self, config: StepConfig) -> None:
@@ -78,22 +87,28 @@ class InBackwardProgram(StepProgram):
                 f"make_step: in_backward={config.in_backward!r}; expected the result of "
                 "mean_gradients, and the rest of the chain as tx."
             )
-        others = {
+        conflicts = {
             "accumulate": config.accumulate > 1,
             "zero": config.zero > 0,
             "frozen": config.frozen is not None,
             "a pipeline": config.is_pipeline,
         }
-        if used := [name for name, is_used in others.items() if is_used]:
+        if used := [name for name, is_used in conflicts.items() if is_used]:
             raise ValueError(
                 f"make_step: in_backward does not work with {used[0]}, because the backward pass "
                 f"exchanges the gradients of each layer once. Leave {used[0]} out, or put the "
                 "exchange into tx."
             )
         workers = entry_to_axes(config.workers)
-        longer = [axis for axis, n in config.mesh.shape.items() if n > 1 and axis not in workers]
-        if longer or config.mapping == "vmap":
-            what = f"mesh axes {longer} in addition to the workers'" if longer else "mapping='vmap'"
+        other_axes = [
+            axis for axis, n in config.mesh.shape.items() if n > 1 and axis not in workers
+        ]
+        if other_axes or config.mapping == "vmap":
+            what = (
+                f"mesh axes {other_axes} in addition to the workers'"
+                if other_axes
+                else "mapping='vmap'"
+            )
             raise ValueError(
                 f"make_step: in_backward does not work with {what}, because it needs a region that "
                 "is manual over the whole mesh. Put the exchange into tx."
@@ -104,44 +119,47 @@ class InBackwardProgram(StepProgram):
     ) -> tuple[TrainState, Metrics]:
         config, layout = self.config, self.layout
         if not can_update_slices_in_place(config.mesh):
-            return super().step(state, batch)  # its chain begins with the exchange
+            return super().step(state, batch)  # exchanges after the backward pass instead
         params_flags, (exchange_flags, opt_flags) = (
             layout.flags.params,
             layout.flags.opt_state,
         )
         keys, update_key = make_step_keys(state, self.config.num_workers)
         update = functools.partial(self.chain.update, tx=self.chain.after_backward)
-        early = self._may_update_in_backward(state, update)
-        several = config.num_workers > 1
-        exchange = config.in_backward if several else None
-        weigh_over = config.workers if several else None
+        updates_early = self._may_update_in_backward(state, update)
+        has_peers = config.num_workers > 1
+        exchange = config.in_backward if has_peers else None
+        weighting_axis = config.workers if has_peers else None
 
-        def of_worker(given: PyTree, *args: Any) -> GradientResult:
-            key = args[
-                -1
-            ].key  # of the step, as ``SharedInputs`` brings it into the workers' region
+        def on_worker(inputs: PyTree, *args: Any) -> GradientResult:
+            key = args[-1].key  # SharedInputs carries the step's key into the shard_map
             backward = _BackwardPass(
-                given, config.loss_fn, exchange, update if early else None, key
+                inputs, config.loss_fn, exchange, update if updates_early else None, key
             )
-            cotangents, *others = self.loss.make_gradient_fn(backward.loss, weigh_over)(
+            cotangents, *others = self.loss.make_gradient_fn(backward.loss, weighting_axis)(
                 backward.old_leaves, *args
             )
             return backward.finish(cotangents), *others
 
         flags = (
-            (params_flags, opt_flags if early else (), exchange_flags),
+            (params_flags, opt_flags if updates_early else (), exchange_flags),
             layout.flags.model_state,
         )
-        own = (BackwardResult(means=False, updated=False, state=exchange_flags), True, True, True)
+        out_flags = (
+            BackwardResult(means=False, updated=False, state=exchange_flags),
+            True,
+            True,
+            True,
+        )
         residual = fetch_from_host(state.opt_state[0], layout.opt_shardings[0])
-        given = (state.params, state.opt_state[1] if early else (), residual)
-        first, shared = state._replace(params=given), SharedInputs(None, key=update_key)
+        inputs = (state.params, state.opt_state[1] if updates_early else (), residual)
+        input_state, shared = state._replace(params=inputs), SharedInputs(None, key=update_key)
         exchanged, losses, metrics, model_state = run_on_workers(
             config,
-            of_worker,
-            self._make_worker_arguments(config, first, batch, keys, shared),
+            on_worker,
+            self._make_worker_arguments(config, input_state, batch, keys, shared),
             flags,
-            own,
+            out_flags,
         )
         loss, metrics, _ = average_worker_metrics(losses, metrics)
         means = jax.tree.map(self.constrain, exchanged.means, self._gradient_specs(state))
@@ -154,7 +172,7 @@ class InBackwardProgram(StepProgram):
                 (params_flags, opt_flags),
                 updated=(1, 2),
             )
-        # The layers that the backward pass has updated keep its results.
+        # For layers that the backward pass has already updated, use the values computed there.
         leaves, treedef = jax.tree.flatten((params, opt_state))
         leaves = [exchanged.updated.get(n, x) for n, x in enumerate(leaves)]
         params, opt_state = jax.tree.unflatten(treedef, leaves)
@@ -163,25 +181,29 @@ class InBackwardProgram(StepProgram):
         return self._finish_step(old, new, means, loss, metrics)
 
     def _may_update_in_backward(self, state: TrainState, update: Callable[..., Any]) -> bool:
-        """Whether all workers apply every step alike, on the devices, without communicating."""
+        """Checks whether the optimizer may be applied to layers during the backward pass.
+
+        The update must be equal on all workers, never be skipped, keep its state in device memory,
+        and use no collectives.
+        """
         differ = any(jax.tree.leaves((self.layout.flags.params, self.layout.flags.opt_state[1])))
         if differ or self.config.skip_not_finite or self.config.optimizer_memory != "device":
             return False
         gradients = filter_trainable(unwrap_lookahead(state.params))
         try:
             jax.eval_shape(update, gradients, state.params, state.opt_state[1], 0.0, state.key)
-        except (NameError, ValueError):  # it works in the worker region, so it needs the axis
+        except (NameError, ValueError):  # the update needs the worker axis, so it communicates
             return False
         return True
 
 
 def can_update_slices_in_place(mesh: Mesh) -> bool:
-    """False for JAX 0.10 on CPUs, which would copy the arrays of all layers for each layer."""
+    """Returns False for JAX 0.10 on CPUs, which would copy the full stack to update each layer."""
     return jax.__version_info__ >= (0, 11) or platform(mesh) != "cpu"
 
 
 class _BackwardPass:
-    """One trace of the loss and its backward pass. Leaves are named by their position in the state.
+    """One trace of the loss and its backward pass. Leaves are keyed by their indices in the state.
 
     The loss is differentiated with respect to all leaves, because the scans return new parameters,
     moments and residuals as cotangents.
@@ -204,7 +226,7 @@ class _BackwardPass:
         leaves, treedef = jax.tree.flatten(state)
         self.old_leaves: IndexedLeaves = dict(enumerate(leaves))
         self._loss_fn, self._exchange, self._update, self._key = loss_fn, exchange, update, key
-        # Trees of positions.
+        # These trees have the structure of the state, with each leaf replaced by its position.
         self._params, self._opt_state, self._exchange_state = jax.tree.unflatten(
             treedef, self.old_leaves
         )
@@ -214,11 +236,11 @@ class _BackwardPass:
         self._trained = jax.tree.leaves(self._gradients)
         residuals = jax.tree.leaves(self._exchange_state)
         self._residual_positions = dict(zip(self._trained, residuals, strict=bool(residuals)))
-        # The stacks that the backward pass has reached, and the leaves that it has updated.
+        # Maps each stack that the backward pass has reached to the leaves that it updated.
         self._reached: dict[StackLeaves, tuple[int, ...]] = {}
 
     def loss(self, leaves: IndexedLeaves, *args: Any) -> Any:
-        """The loss, whose scans over layers exchange gradients."""
+        """Computes the loss with layer scans that exchange gradients in their backward pass."""
         stacks = self._find_stacks(args)
 
         def scan(stack: StackLeaves, *scan_args: Any) -> PyTree:
@@ -250,7 +272,7 @@ class _BackwardPass:
 
         def choose(layer: LayerFn, carry: PyTree, params: PyTree, *more: Any) -> PyTree:
             stack = tuple(positions.get(id(x)) for x in jax.tree.leaves(params))
-            # Inside a loop or a vmap a scan runs several times, with a part of the gradient each.
+            # Inside a loop or a vmap, the scan runs several times and sees only partial gradients.
             if not stack or None in stack or get_opaque_trace_state() != trace:
                 return plain_scan(layer, carry, params, *more)
             return scan(stack, layer, carry, params, *more)
@@ -259,7 +281,7 @@ class _BackwardPass:
             return self._loss_fn(unwrap_lookahead(_fill_tree(self._params, leaves)), *args)
 
     def _find_stacks(self, args: tuple[Any, ...]) -> set[StackLeaves]:
-        """The stacks whose whole gradient comes from one scan."""
+        """Returns the stacks that the loss uses in exactly one scan, and nowhere else."""
         scanned: list[StackLeaves] = []
 
         def scan(
@@ -291,7 +313,7 @@ class _BackwardPass:
     def _make_consumer(
         self, stack: StackLeaves, treedef: Any
     ) -> tuple[list[int], GradientConsumer]:
-        """The positions that the backward pass of a stack writes, and how it computes them."""
+        """Returns the positions that a stack's backward pass writes, and the callbacks for it."""
         optimizer = self._make_layer_update(stack)
         updated = () if optimizer is None else optimizer.written
         residuals = [self._residual_positions[n] for n in stack if n in self._residual_positions]
@@ -302,28 +324,33 @@ class _BackwardPass:
             means = {} if updated else {n: jnp.zeros_like(self.old_leaves[n]) for n in stack}
             return means | {n: self.old_leaves[n] for n in (*updated, *residuals)}
 
-        def rows(arrays: IndexedLeaves, gradients: PyTree, number: jax.Array) -> IndexedLeaves:
+        def update_layer(
+            arrays: IndexedLeaves, gradients: PyTree, index: jax.Array
+        ) -> IndexedLeaves:
             # On TPU only one all-to-all can be in progress, so a layer's gradients share one.
-            wire = Wire(jax.random.fold_in(key, number), bucket_elements=_WHOLE_LAYER)
-            own = dict(zip(stack, jax.tree.leaves(gradients), strict=True))
-            means, left = self._exchange_gradients(own, get_layer(arrays, number), wire)
-            return left | (
-                means if optimizer is None else optimizer.update_layer(arrays, means, number)
+            wire = Wire(jax.random.fold_in(key, index), bucket_elements=_WHOLE_LAYER)
+            layer_gradients = dict(zip(stack, jax.tree.leaves(gradients), strict=True))
+            means, new_residuals = self._exchange_gradients(
+                layer_gradients, get_layer(arrays, index), wire
+            )
+            return new_residuals | (
+                means if optimizer is None else optimizer.update_layer(arrays, means, index)
             )
 
-        def params(arrays: IndexedLeaves) -> PyTree:
+        def get_params(arrays: IndexedLeaves) -> PyTree:
             return treedef.unflatten(
                 arrays[n] if n in updated else self.old_leaves[n] for n in stack
             )
 
-        return [*(updated or stack), *residuals], GradientConsumer(begin, rows, params)
+        return [*(updated or stack), *residuals], GradientConsumer(begin, update_layer, get_params)
 
     def _make_layer_update(self, stack: StackLeaves) -> LayerUpdate | None:
+        """Returns the optimizer update for single layers of a stack, or None if there is none."""
         if (update := self._update) is None:
             return None
         trees = (self._params, self._opt_state)
 
-        def of_leaves(
+        def update_leaves(
             state: IndexedLeaves, gradients: IndexedLeaves, loss: jax.Array
         ) -> IndexedLeaves:
             new = update(
@@ -332,24 +359,29 @@ class _BackwardPass:
             return dict(enumerate(jax.tree.leaves(new)))
 
         state = {n: self.old_leaves[n] for n in jax.tree.leaves(trees)}
-        found = LayerUpdate(of_leaves, state, self._trained, stack)
-        return found if found.written else None
+        layer_update = LayerUpdate(update_leaves, state, self._trained, stack)
+        return layer_update if layer_update.written else None
 
     def _exchange_gradients(
         self, gradients: IndexedLeaves, state: IndexedLeaves, wire: Wire
     ) -> tuple[IndexedLeaves, IndexedLeaves]:
-        """The means of gradients, and the new values of their residuals in ``state``."""
-        places = [self._residual_positions[n] for n in gradients if n in self._residual_positions]
+        """Returns the mean gradients, and the new values of their residuals in ``state``."""
+        positions = [
+            self._residual_positions[n] for n in gradients if n in self._residual_positions
+        ]
         if self._exchange is None or not gradients:
             # A single worker compresses nothing, but a checkpoint may have left it a residual.
-            owed = {n: state[place] for n, place in zip(gradients, places, strict=False)}
-            means = {n: (g + owed.get(n, 0)).astype(g.dtype) for n, g in gradients.items()}
-            return means, {n: jnp.zeros_like(state[n]) for n in places}
-        before = MeanGradientsState(tuple(state[n] for n in places))
+            leftover = {
+                n: state[position] for n, position in zip(gradients, positions, strict=False)
+            }
+            means = {n: (g + leftover.get(n, 0)).astype(g.dtype) for n, g in gradients.items()}
+            return means, {n: jnp.zeros_like(state[n]) for n in positions}
+        before = MeanGradientsState(tuple(state[n] for n in positions))
         means, after = self._exchange.update(tuple(gradients.values()), before, None, wire=wire)
-        residuals = dict(zip(places, after.residual, strict=True))
+        residuals = dict(zip(positions, after.residual, strict=True))
         return dict(zip(gradients, means, strict=True)), residuals
 
 
 def _fill_tree(positions: PyTree, leaves: IndexedLeaves) -> PyTree:
+    """Replaces each position in a pytree by the leaf at that position."""
     return jax.tree.map(leaves.__getitem__, positions)

@@ -1,9 +1,18 @@
-"""Applies an optimizer to one of several stacked layers, if its result allows this.
+"""Applies an elementwise optimizer to a single layer of stacked parameters.
 
-SGD, Adam, weight decay and clipping by value treat each element separately. Clipping by a norm,
-LAMB, Adafactor and Muon do not. An Optax transformation does not tell which kind it is, so its
-update of all parameters is traced, and the traced operations are repeated for one row. Masks,
-schedules and constants that depend on shapes are therefore those of the whole update.
+``in_backward.py`` uses this to update a layer as soon as its gradient is known. SGD, Adam, weight
+decay and clipping by value are elementwise. Clipping by norm, LAMB, Adafactor and Muon are not.
+Optax does not expose this property, so the update of all parameters is traced, and the jaxpr is
+replayed on one layer's slices::
+
+    traced:   m = 0.9 * m + g;          w = w - lr * m
+    replayed: m_i = 0.9 * m[i] + g_i;   w_i = w[i] - lr * m_i
+
+Masks, schedules and shape-dependent constants are therefore the same as in the full update.
+
+Only elementwise primitives, broadcasts of scalars, and calls are replayed. The output of any other
+primitive is unknown. If an updated leaf depends on an unknown value, ``LayerUpdate.written`` is
+empty, and the caller updates the stack after the backward pass.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,11 +28,16 @@ from jdml.tracing.walk import AnyJaxpr, get_bodies, get_shape
 from jdml.train.step.layers.backward_scan import IndexedLeaves, get_layer
 
 UpdateFn = Callable[[IndexedLeaves, IndexedLeaves, jax.Array], IndexedLeaves]
-"""``(state, gradients, loss) -> state``; a gradient has the position of its parameter."""
+"""``(state, gradients, loss) -> state``; each gradient is keyed by its parameter's leaf index."""
 
 
 class _LayerValue(NamedTuple):
-    """A scalar, a row of a stacked array, or None if it cannot be computed from one layer."""
+    """The value of a jaxpr variable for one layer.
+
+    Attributes:
+      array: A scalar or one layer's slice; None if it cannot be computed from a single layer.
+      uses_gradient: Whether the value depends on the gradients of the stack.
+    """
 
     array: Any
     uses_gradient: bool = False
@@ -36,7 +50,7 @@ class LayerUpdate:
       update: The update of all parameters.
       state: Parameters and the optimizer's state before the step.
       trained: Positions of all parameters that have gradients.
-      stack: Positions of those that belong to the stack of layers.
+      stack: Positions of the parameters that belong to the stack of layers.
 
     Attributes:
       written: Positions of the leaves that depend on the gradients of the stack; ``()`` if one of
@@ -49,45 +63,48 @@ class LayerUpdate:
         self._state, self._trained = state, sorted(trained)
         self._num_layers = len(state[stack[0]])
         self._traced = jax.make_jaxpr(update)(state, {n: state[n] for n in trained}, jnp.zeros(()))
-        rows = jax.eval_shape(
+        slices = jax.eval_shape(
             lambda: self.update_layer({}, get_layer({n: state[n] for n in stack}, 0), 0)
         )
         # The new leaves leave the backward pass as cotangents, which must be floats.
-        possible = all(
+        is_supported = all(
             x is not None and jnp.issubdtype(x.dtype, jnp.floating) and x.dtype == state[n].dtype
-            for n, x in rows.items()
+            for n, x in slices.items()
         )
-        self.written = tuple(rows) if possible else ()
+        self.written = tuple(slices) if is_supported else ()
 
     def update_layer(
         self, stacked: IndexedLeaves, gradients: IndexedLeaves, index: jax.Array | int
     ) -> IndexedLeaves:
-        """New rows of the written leaves, whose current values are in ``stacked``."""
-        places = sorted(self._state)
-        args = [self._slice_input(stacked.get(n, self._state[n]), index) for n in places]
+        """Returns layer ``index`` of the updated leaves, whose old values are in ``stacked``."""
+        positions = sorted(self._state)
+        args = [self._slice_input(stacked.get(n, self._state[n]), index) for n in positions]
         args += [_LayerValue(gradients.get(n), n in gradients) for n in self._trained]
         results = self._evaluate(self._traced, [*args, _LayerValue(None)], index)
-        return {n: x.array for n, x in zip(places, results, strict=True) if x.uses_gradient}
+        return {n: x.array for n, x in zip(positions, results, strict=True) if x.uses_gradient}
 
-    def _slice_input(self, x: Any, number: jax.Array | int) -> _LayerValue:
+    def _slice_input(self, x: Any, index: jax.Array | int) -> _LayerValue:
         if jnp.ndim(x) == 0:
             return _LayerValue(x)
-        return _LayerValue(get_layer(x, number) if len(x) == self._num_layers else None)
+        return _LayerValue(get_layer(x, index) if len(x) == self._num_layers else None)
 
     def _evaluate(
-        self, traced: AnyJaxpr, args: list[_LayerValue], number: jax.Array | int
+        self, traced: AnyJaxpr, args: list[_LayerValue], index: jax.Array | int
     ) -> list[_LayerValue]:
         def rule(equation: JaxprEqn, inputs: list[_LayerValue]) -> list[_LayerValue]:
             if get_op_kind(equation) is OpKind.CALL:
-                return self._evaluate(get_bodies(equation)[0].jaxpr, inputs, number)
-            row = self._apply_to_slices(equation, [x.array for x in inputs])
-            return [_LayerValue(row, any(x.uses_gradient for x in inputs))] * len(equation.outvars)
+                return self._evaluate(get_bodies(equation)[0].jaxpr, inputs, index)
+            output = self._apply_to_slices(equation, [x.array for x in inputs])
+            return [_LayerValue(output, any(x.uses_gradient for x in inputs))] * len(
+                equation.outvars
+            )
 
-        return interpret(traced, args, rule, lambda constant: self._slice_input(constant, number))
+        return interpret(traced, args, rule, lambda constant: self._slice_input(constant, index))
 
     def _apply_to_slices(self, equation: JaxprEqn, slices: list[Any]) -> Any:
+        """Returns the equation's output for one layer, or None if it is unknown."""
         name = equation.primitive.name
-        if any(row is None for row in slices):
+        if any(x is None for x in slices):
             return None
         if name == "broadcast_in_dim" and not get_shape(equation.invars[0]):
             shape = equation.params["shape"]

@@ -1,11 +1,19 @@
-"""Evaluates a step that was traced for separate layers on stacks of these layers.
+"""Evaluates a training step that was traced for separate layers on stacks of these layers.
 
-The step keeps its meaning, whatever its optimizer does, because each traced operation keeps its
-own. An operation on the arrays of one layer is mapped over the stacks that hold them. The other
-layers usually ask for the same operation, and find its result. So a decay mask sees the model's own
-paths and ranks, and LAMB or Muon work layer by layer, but nothing leaves its stage. Only an
-operation that combines several layers takes their rows out of the stacks, as the scalars of a
-global norm do.
+A pipeline stores the corresponding weights of all layers in one array (a *stack*) that is sharded
+over the stages, but the optimizer expects one array per layer. ``StateStacker`` therefore traces
+the step with separate layers, and this interpreter replays the jaxpr. An operation on one layer is
+vmapped over the entire stack and memoized, so the other layers usually reuse its result::
+
+    traced:    w0 = w0 - lr * g0;  w1 = w1 - lr * g1
+    evaluated: W = vmap(sub)(W, vmap(mul)(lr, G))
+
+Each traced operation keeps its meaning, so this works for any optimizer: a weight decay mask sees
+the model's original paths and ranks, and LAMB or Muon act per layer. No data leaves its stage.
+
+The fallback is to slice the layers out of their stacks. It applies to operations that combine
+several layers (such as the scalar sums of a global norm), to ``shard_map``, to opaque primitives,
+and to operations with effects.
 """
 
 import dataclasses
@@ -27,7 +35,7 @@ from jdml.tracing.walk import get_bodies, get_shape
 
 
 class LayerSlice(NamedTuple):
-    """The value of one layer in an array ``[chunks, stages, layers of a part, ...]``."""
+    """A lazy reference to one layer of an array ``[chunks, stages, layers per chunk, ...]``."""
 
     array: jax.Array
     stack: StackedWeight
@@ -35,7 +43,7 @@ class LayerSlice(NamedTuple):
 
 
 class StackInterpreter:
-    """Evaluates jaxprs on arrays and rows.
+    """A jaxpr interpreter whose values are arrays or ``LayerSlice``s.
 
     Args:
       stacks: The stacks of parameters that stay stacked, and whose gradients therefore do too.
@@ -45,41 +53,43 @@ class StackInterpreter:
         self._stacks = stacks
         # An entry keeps its operands alive, so that their ids stay unique.
         self._cache: dict[Hashable, tuple[Any, list[Any]]] = {}
+        # The arrays that were sliced out of stacks, or computed from such arrays, by id.
         self._unstacked: dict[int, Any] = {}
         self._signatures: dict[int, Hashable] = {}
 
     def evaluate(self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
-        """The jaxpr's results, each an array or a ``StackRow``."""
+        """Returns the jaxpr's outputs, each an array or a ``LayerSlice``."""
         return interpret(jaxpr, arguments, self._apply, lambda constant: constant)
 
     def to_stack(self, stack: StackedWeight, values: Sequence[Any]) -> jax.Array:
-        """The stack with these values for its layers, and zeros as padding."""
-        division = stack.division
+        """Builds a stacked array from one value per layer, with zeros as padding."""
+        assignment = stack.division
         if not all(
-            isinstance(x, LayerSlice) and (x.stack.division, x.layer) == (division, layer)
+            isinstance(x, LayerSlice) and (x.stack.division, x.layer) == (assignment, layer)
             for layer, x in enumerate(values)
         ):
             return stack.join(*map(self.to_array, values))
         arrays = {id(x.array): x.array for x in values}
-        if len(arrays) == 1 and division.equal:
+        if len(arrays) == 1 and assignment.equal:
             return values[0].array
-        # Layers have taken different operations, as with a learning rate for each.
+        # Select each layer from its array. The arrays differ if the layers went through different
+        # operations, as with per-layer learning rates.
         result = jnp.zeros_like(values[0].array)
         for array in arrays.values():
-            mask = division.arrange(np.array([x.array is array for x in values]))
+            mask = assignment.arrange(np.array([x.array is array for x in values]))
             result = jnp.where(mask.reshape(mask.shape + (1,) * (array.ndim - 3)), array, result)
         return result
 
     def to_array(self, value: Any) -> Any:
-        """The value as an array, outside of any stack."""
+        """Slices a ``LayerSlice`` out of its stack; returns any other value unchanged."""
         if not isinstance(value, LayerSlice):
             return value
         array, stack, layer = value
         is_like_weight = array.ndim - 3 == len(stack.unstacked_spec) and 1 not in array.shape[3:]
         stack = stack if is_like_weight else dataclasses.replace(stack, unstacked_spec=P())
-        row = self._memoize("split", [array], lambda: stack.split(array))[layer]
-        self._unstacked[id(row)] = row
-        return row
+        sliced = self._memoize("split", [array], lambda: stack.split(array))[layer]
+        self._unstacked[id(sliced)] = sliced
+        return sliced
 
     def _apply(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         kind = get_op_kind(equation)
@@ -92,10 +102,10 @@ class StackInterpreter:
             return [first.array if is_stored else self.to_stack(stack, operands)]
         if equation.primitive is unstack_p and (stack := equation.params["stack"]) in self._stacks:
             return [LayerSlice(operands[0], stack, i) for i in range(stack.division.num_layers)]
-        rows = [x for x in operands if isinstance(x, LayerSlice)]
-        if not rows:
+        slices = [x for x in operands if isinstance(x, LayerSlice)]
+        if not slices:
             return self._apply_to_arrays(equation, operands)
-        if name_of(equation) == "sharding_constraint":  # its spec is that of a spread array
+        if name_of(equation) == "sharding_constraint":  # its spec applies only to unstacked layers
             return operands
         if kind is OpKind.CALL:  # the step has been differentiated, so a call is just its body
             return self.evaluate(get_bodies(equation)[0].jaxpr, operands)
@@ -107,21 +117,25 @@ class StackInterpreter:
             branches = [self.evaluate(x, operands[1:]) for x in equation.params["branches"]]
             cases = zip(equation.outvars, *branches, strict=True)
             return [self._select(operands[0], result.aval, values) for result, *values in cases]
-        is_one_layer = len({(x.stack.division, x.layer) for x in rows}) == 1
-        # A sum over all layers goes on outside the stacks, once it has left them.
+        is_one_layer = len({(x.stack.division, x.layer) for x in slices}) == 1
+        # Once a scalar sum over the layers has left the stacks, it continues outside them.
         is_scalar = not any(map(get_shape, equation.outvars))
-        is_pooled = is_scalar and any(id(x) in self._unstacked for x in operands)
+        extends_reduction = is_scalar and any(id(x) in self._unstacked for x in operands)
         if (
             not is_one_layer
-            or is_pooled
+            or extends_reduction
             or kind in (OpKind.SHARD_MAP, OpKind.OPAQUE)
             or equation.effects
         ):
             return self._apply_to_arrays(equation, [self.to_array(x) for x in operands])
-        return self._apply_to_stacks(equation, operands, rows[0])
+        return self._apply_to_stacks(equation, operands, slices[0])
 
     def _apply_to_arrays(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-        """Equal operations get the same arrays, so that layers which use them are seen as equal."""
+        """Evaluates an equation on ordinary arrays, with memoization.
+
+        Identical equations return the same objects, so the per-layer operations that consume them
+        get identical cache keys too.
+        """
         if get_op_kind(equation) is OpKind.SHARD_MAP or equation.effects:
             return bind(equation, operands)
         results = self._memoize(
@@ -134,6 +148,7 @@ class StackInterpreter:
     def _apply_to_stacks(
         self, equation: JaxprEqn, operands: list[Any], like: LayerSlice
     ) -> list[LayerSlice]:
+        """Vmaps an equation over full stacks, and returns the slices for the layer of ``like``."""
         in_axes = tuple(0 if isinstance(x, LayerSlice) else None for x in operands)
         arrays = [x.array if isinstance(x, LayerSlice) else x for x in operands]
 
@@ -147,6 +162,7 @@ class StackInterpreter:
         return [like._replace(array=x) for x in results]
 
     def _select(self, index: Any, aval: Any, cases: Sequence[Any]) -> Any:
+        """Picks one of the outputs of a ``cond``'s branches, all of which were evaluated."""
         (selected,) = self.evaluate(
             _make_select_jaxpr(jax.typeof(index), aval, len(cases)), [index, *cases]
         )

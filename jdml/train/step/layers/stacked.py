@@ -1,8 +1,9 @@
-"""A second form of the training state, in which a pipeline's layers stay on their stages.
+"""A stacked form of the training state, in which a pipeline's layers stay on their stages.
 
-In its usual form the state has the model's own tree, and a step first sends each layer of a Python
-loop to its stage (``jdml.partition.pipeline.stacked_weights``). A training loop converts the state once
-instead, and converts it back for whatever reads it: a checkpoint, an evaluation, the user.
+Normally the state has the model's pytree structure, with separate arrays for each layer of a Python
+loop. Every step must then stack these arrays and send each layer to its pipeline stage
+(``jdml.partition.pipeline.stacked_weights``). To avoid this, a training loop converts the state to
+a ``StackedState`` once, and converts it back only for checkpoints, evaluation, or the user.
 """
 
 import collections
@@ -39,7 +40,7 @@ AnyState = TrainState | StackedState
 
 
 def get_unstacked_part(state: AnyState) -> TrainState:
-    """The state, as far as it has its usual form."""
+    """Returns the state as a ``TrainState``, with None for any leaves that are in stacks."""
     return state.rest if isinstance(state, StackedState) else state
 
 
@@ -51,15 +52,15 @@ class _StackGroup(NamedTuple):
 
 
 class StateStacker:
-    """Converts states and steps between the two forms.
+    """A converter of states and step functions between the ordinary and the stacked form.
 
     Args:
       abstract: The shapes and shardings of the state.
       stacks: The parameters that the loss stacks.
 
     Attributes:
-      kept: Those stacks that stay stacked. In the others, a weight occurs twice or is frozen, or
-        the layers have different optimizers.
+      persistent_stacks: The stacks that stay stacked between steps. A stack is excluded if one of
+        its weights occurs twice or is frozen, or if its layers have different optimizers.
     """
 
     def __init__(self, abstract: TrainState, stacks: Sequence[StackedWeight]) -> None:
@@ -69,17 +70,26 @@ class StateStacker:
         self.persistent_stacks: set[StackedWeight] = set()
         self._groups: list[_StackGroup] = []
         for stack in stacks:
-            found = [mirrors.get(path, {}) for path in stack.paths]
-            kinds = [{name: self._leaves[i] for name, i in x.items()} for x in found]
-            if all(uses[x] == 1 for x in stack.paths) and all(x and x == kinds[0] for x in kinds):
+            layer_positions = [mirrors.get(path, {}) for path in stack.paths]
+            layer_types = [
+                {name: self._leaves[i] for name, i in x.items()} for x in layer_positions
+            ]
+            if all(uses[x] == 1 for x in stack.paths) and all(
+                x and x == layer_types[0] for x in layer_types
+            ):
                 self.persistent_stacks.add(stack)
-                for name, leaf in kinds[0].items():
-                    own = dataclasses.replace(stack, unstacked_spec=leaf.sharding.spec, paths=())
-                    self._groups.append(_StackGroup(own, [x[name] for x in found]))
+                for name, leaf in layer_types[0].items():
+                    leaf_stack = dataclasses.replace(
+                        stack, unstacked_spec=leaf.sharding.spec, paths=()
+                    )
+                    self._groups.append(_StackGroup(leaf_stack, [x[name] for x in layer_positions]))
         self._in_stacks = {i for group in self._groups for i in group.positions}
 
     def stack(self, state: TrainState) -> StackedState:
-        """Converts arrays or shapes. Arrays are deleted, so that only one stack exists twice."""
+        """Converts a state of arrays or shapes to the stacked form.
+
+        Input arrays are deleted as they are stacked, so at most one stack is in memory twice.
+        """
 
         def join(stack: StackedWeight, layers: list[Any]) -> Any:
             sharding = NamedSharding(stack.mesh, stack.spec)
@@ -91,7 +101,7 @@ class StateStacker:
         return self._join_leaves(jax.tree.leaves(state), join)
 
     def unstack(self, state: StackedState) -> TrainState:
-        """The inverse of :meth:`stack`, which also deletes what it has converted."""
+        """Undoes :meth:`stack`, deleting each stack after it is converted."""
 
         def split(stack: StackedWeight, array: jax.Array) -> list[jax.Array]:
             sharding = NamedSharding(stack.mesh, stack.unstacked_spec)
@@ -102,23 +112,24 @@ class StateStacker:
         return jax.tree.unflatten(self._structure, self._split_stacks(state, split))
 
     def stacked_step(self, step: Callable[..., tuple[TrainState, Any]]) -> Callable[..., Any]:
-        """The same function for a stacked state."""
+        """Returns an equivalent step function that takes and returns a ``StackedState``."""
 
-        def rows_of(stack: StackedWeight, array: jax.Array) -> list[LayerSlice]:
+        def to_slices(stack: StackedWeight, array: jax.Array) -> list[LayerSlice]:
             return [LayerSlice(array, stack, layer) for layer in range(stack.division.num_layers)]
 
         def stacked_step(state: StackedState, *arguments: PyTree) -> tuple[StackedState, Any]:
-            usual = jax.tree.unflatten(self._structure, self._leaves)
-            traced, shapes = jax.make_jaxpr(step, return_shape=True)(usual, *arguments)
-            rows = StackInterpreter(self.persistent_stacks)
-            inputs = [*self._split_stacks(state, rows_of), *jax.tree.leaves(arguments)]
-            outputs = rows.evaluate(traced, inputs)
+            abstract = jax.tree.unflatten(self._structure, self._leaves)
+            traced, shapes = jax.make_jaxpr(step, return_shape=True)(abstract, *arguments)
+            interpreter = StackInterpreter(self.persistent_stacks)
+            inputs = [*self._split_stacks(state, to_slices), *jax.tree.leaves(arguments)]
+            outputs = interpreter.evaluate(traced, inputs)
             outputs = [
-                x if i in self._in_stacks else rows.to_array(x) for i, x in enumerate(outputs)
+                x if i in self._in_stacks else interpreter.to_array(x)
+                for i, x in enumerate(outputs)
             ]
             new, metrics = outputs[: len(self._leaves)], outputs[len(self._leaves) :]
             metrics = jax.tree.unflatten(jax.tree.structure(shapes[1]), metrics)
-            return self._join_leaves(new, rows.to_stack), metrics
+            return self._join_leaves(new, interpreter.to_stack), metrics
 
         return stacked_step
 
@@ -140,9 +151,10 @@ class StateStacker:
 
 
 def make_stacker(program: StepProgram) -> StateStacker | None:
-    """The stacked form of a prepared step, if it has one."""
+    """Returns the converter for a prepared step, or None if no layers can stay stacked."""
     config = program.config
-    # Workers run in a shard_map and accumulation in a scan, which take the layers one by one.
+    # Workers run in a shard_map and gradient accumulation in a scan. Both take each layer as a
+    # separate operand, so the layers could not stay stacked.
     is_plain = not config.workers and config.accumulate == 1 and config.optimizer_memory == "device"
     if not (is_plain and isinstance(config.loss_fn, StagedLoss)):
         return None
@@ -153,15 +165,20 @@ def make_stacker(program: StepProgram) -> StateStacker | None:
 
 
 def _find_mirroring_leaves(state: TrainState) -> dict[str, dict[str, int]]:
-    """For each parameter, the leaves whose paths end in its own: their positions, by prefix."""
-    found: dict[str, dict[str, int]] = {path: {} for path, _ in leaves_with_paths(state.params)}
+    """Finds the state leaves that correspond to each parameter, such as its Adam moments.
+
+    Returns:
+      ``{parameter path: {prefix: leaf index}}`` for all leaves at ``prefix/parameter path``,
+      including the parameter itself.
+    """
+    mirrors: dict[str, dict[str, int]] = {path: {} for path, _ in leaves_with_paths(state.params)}
     for position, (path, _) in enumerate(leaves_with_paths(state)):
         names = path.split("/")
         for start in range(1, len(names)):
-            if (suffix := "/".join(names[start:])) in found:
-                found[suffix]["/".join(names[:start])] = position
+            if (suffix := "/".join(names[start:])) in mirrors:
+                mirrors[suffix]["/".join(names[:start])] = position
                 break
-    return found
+    return mirrors
 
 
 @functools.lru_cache(maxsize=256)

@@ -1,4 +1,8 @@
-"""Divides the global batch among workers, micro-batches and the devices of each worker."""
+"""Splits the global batch among workers, micro-batches and the devices of each worker.
+
+A *worker* is one data-parallel replica, which may span several devices (``batch_axes``). These
+functions run inside the jitted training step, before the loss is called.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -14,41 +18,47 @@ from jdml.train.step.validate import check_batch
 
 
 def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
-    """Reshapes ``[batch, ...]`` to ``[workers, (accumulate,) batch per worker, ...]``.
+    """Reshapes ``[batch, ...]`` to ``[workers, (accumulate,) examples, ...]`` and shards it.
 
-    Samples that lie in another dim stay there, and every part gets the whole of a shared leaf.
-    Only the first shape of a batch is warned of; a later one is mostly the short end of an epoch.
+    If a leaf's batch dim is not dim 0, it keeps its position after the new leading dims. A leaf
+    without a batch dim is broadcast to every worker and micro-batch.
+
+    Args:
+      config: The step's configuration.
+      batch: The global batch.
+      is_first: Whether to warn if the batch cannot be sharded. Only the first batch shape should
+        warn, because a later shape is usually the short last batch of an epoch.
     """
     mesh, workers, accumulate = config.mesh, config.workers, config.accumulate
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     leaves, treedef = jax.tree.flatten(jax.tree.map(jnp.asarray, batch))
     if not workers and accumulate == 1:
-        whole = _shard_global_batch(leaves, dims, mesh, config.batch_axes, is_first)
-        return jax.tree.unflatten(treedef, [x[None] for x in whole])
+        sharded = _shard_global_batch(leaves, dims, mesh, config.batch_axes, is_first)
+        return jax.tree.unflatten(treedef, [x[None] for x in sharded])
     axes = config.batch_axes
-    # As in one program without micro-batches, devices that cannot share the samples repeat them.
+    # Replicate a micro-batch that cannot be sharded evenly, as _shard_global_batch does.
     if config.must_be_exact and not workers:
-        rows = batch_size_gcd(batch, config.sample_dims) // accumulate
-        axes = () if rows % count_shards(axes, mesh) else axes
+        micro_batch_size = batch_size_gcd(batch, config.sample_dims) // accumulate
+        axes = () if micro_batch_size % count_shards(axes, mesh) else axes
     check_batch(batch, mesh, workers, accumulate, axes, dims)
-    parts = (config.num_workers,) if accumulate == 1 else (config.num_workers, accumulate)
+    leading = (config.num_workers,) if accumulate == 1 else (config.num_workers, accumulate)
 
     def split(x: jax.Array, dim: int | None) -> jax.Array:
         if dim is None:
-            x = jnp.broadcast_to(x, (*parts, *x.shape))
+            x = jnp.broadcast_to(x, (*leading, *x.shape))
         else:
             # Micro-batch i takes every accumulate-th sample, so that no sample changes its device.
             size = x.shape[dim] // (config.num_workers * accumulate)
-            x = x.reshape(*x.shape[:dim], parts[0], size, *parts[1:], *x.shape[dim + 1 :])
-            x = jnp.moveaxis(x, (dim, dim + 2)[: len(parts)], range(len(parts)))
-        within = sample_spec(dim, axes or None)
-        return _constrain(x, mesh, PartitionSpec(workers, *[None] * len(parts[1:]), *within))
+            x = x.reshape(*x.shape[:dim], leading[0], size, *leading[1:], *x.shape[dim + 1 :])
+            x = jnp.moveaxis(x, (dim, dim + 2)[: len(leading)], range(len(leading)))
+        inner_spec = sample_spec(dim, axes or None)
+        return _constrain(x, mesh, PartitionSpec(workers, *[None] * len(leading[1:]), *inner_spec))
 
     return jax.tree.unflatten(treedef, map(split, leaves, dims))
 
 
 def join_micro_batches(config: StepConfig, micro_batches: PyTree) -> PyTree:
-    """One worker's batch, from the micro-batches that :func:`split_batch` has made of it."""
+    """Reassembles one worker's batch from the micro-batches of :func:`split_batch`."""
     first = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), micro_batches)
     leaves, treedef = jax.tree.flatten(micro_batches)
     pairs = zip(leaves, resolve_sample_dims("step", first, config.sample_dims), strict=True)
@@ -60,22 +70,23 @@ def join_micro_batches(config: StepConfig, micro_batches: PyTree) -> PyTree:
 def _shard_global_batch(
     leaves: list[jax.Array], dims: list[int | None], mesh: Mesh, axes: tuple[str, ...], warns: bool
 ) -> list[jax.Array]:
-    """The batch of one program, which is not cut: a leaf is sharded if the axes divide its samples.
+    """Shards each leaf whose batch dim is divisible by the number of devices on ``axes``.
 
-    Its leaves may therefore have any shapes, as the nodes and edges of a graph do.
+    This is for steps without workers and micro-batches. Nothing has to be split, so the leaves may
+    have any shapes, as the nodes and edges of a graph do.
     """
     if not leaves:
         raise ValueError("step: the batch has no leaves.")
-    parts = count_shards(axes, mesh)
+    num_shards = count_shards(axes, mesh)
 
     def is_divisible(x: jax.Array, dim: int | None) -> bool:
-        return dim is not None and x.shape[dim] % parts == 0
+        return dim is not None and x.shape[dim] % num_shards == 0
 
-    if warns and parts > 1 and not any(map(is_divisible, leaves, dims)):
+    if warns and num_shards > 1 and not any(map(is_divisible, leaves, dims)):
         warn_once_per_job(
-            f"step: the {parts} devices on axes {axes} divide dim {dims[0] or 0} of no leaf of the "
-            f"batch, whose first has shape {leaves[0].shape}. The result is right, but devices "
-            f"repeat each other's work; use a multiple of {parts} samples."
+            f"step: the {num_shards} devices on axes {axes} divide dim {dims[0] or 0} of no leaf "
+            f"of the batch, whose first has shape {leaves[0].shape}. The result is right, but "
+            f"devices repeat each other's work; use a multiple of {num_shards} samples."
         )
     return [
         _constrain(x, mesh, sample_spec(dim, axes or None)) if is_divisible(x, dim) else x

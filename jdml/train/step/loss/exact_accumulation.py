@@ -1,7 +1,13 @@
-"""Accumulates gradients with the result of the whole batch (``jdml.partition.accumulation``).
+"""Plans gradient accumulation that gives the same result as the unsplit batch.
 
-The loss is differentiated first and cut afterwards. The proofs therefore cover the backward pass as
-it will run, with custom derivatives and recomputation.
+Averaging the gradients of micro-batches is wrong for a loss that is not a plain mean over examples.
+With ``make_step(whole_batch=True)``, the loss is instead differentiated on the full batch, and
+``jdml.partition.accumulation`` splits the resulting jaxpr into loops over micro-batches. That
+package has an example. Because differentiation comes first, its analysis covers the backward pass
+as it will run, including custom derivatives and rematerialization.
+
+If no exact split exists, the ``CutReport`` gives the reason, and ``WorkerLoss`` falls back to
+averaging or raises an error.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,13 +34,15 @@ def plan_accumulation(
     axis_names: Sequence[str] = (),
     frozen: FrozenSelector | None = None,
 ) -> CutReport:
-    """What ``make_step(accumulate=count, whole_batch=True)`` does with a loss; it only traces.
+    """Reports how ``make_step(accumulate=count, whole_batch=True)`` would split a loss.
+
+    The loss is only traced, not compiled or run.
 
     Args:
       loss: ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``.
       params: All parameters; shapes suffice, as for the other arguments.
       model_state: The model's state.
-      batch: The batch of one worker, or the whole batch if there are no workers.
+      batch: The batch of one worker, or the global batch if there are no workers.
       sample_dims, frozen: As for ``make_step``.
       count: The number of micro-batches.
       axis_names: Axes that the loss may use in collectives.
@@ -61,11 +69,15 @@ def trace_and_split_gradients(
     count: int,
     axis_names: Sequence[str] = (),
 ) -> tuple[TracedCall, LossSplit]:
-    """Traces ``gradients(weights, batch, key, scale)``, and cuts the trace."""
+    """Traces ``gradients(weights, batch, key, scale)``, and splits it into micro-batches."""
     traced, weights = trace_call(gradients, *arguments, axis_names=axis_names), arguments[0]
+    # Count the jaxpr's outputs that belong to the first result, the gradients.
     marker = object()
-    found = jax.tree.leaves(traced.rebuild([marker] * len(traced.jaxpr.out_avals))[0])
-    num_weights, num_gradients = len(jax.tree.leaves(weights)), sum(x is marker for x in found)
+    gradient_leaves = jax.tree.leaves(traced.rebuild([marker] * len(traced.jaxpr.out_avals))[0])
+    num_weights, num_gradients = (
+        len(jax.tree.leaves(weights)),
+        sum(x is marker for x in gradient_leaves),
+    )
     return traced, find_cheapest_split(
         BatchFlow(traced.jaxpr, num_weights, sample_dims, count, num_gradients)
     )

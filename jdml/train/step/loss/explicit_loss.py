@@ -1,8 +1,16 @@
-"""Runs a loss that was written for Explicit axes on each worker.
+"""Runs a loss that was written for Explicit mesh axes on each worker.
 
-Such a loss shards its batch over the worker axis (``out_sharding=P("data", "model")``), but a
-worker cannot name this axis. So the loss and its gradient are traced on the user's mesh, and the
-trace is evaluated on the worker. There each requested layout becomes a constraint on the Auto axes.
+Such a loss may shard its batch over the worker (data-parallel) axis. But the step maps the loss
+over that axis, so the loss cannot name it. The loss and its gradient are therefore traced on the
+user's Explicit mesh, and the jaxpr is replayed on the worker with Auto axes. Each requested
+sharding becomes a constraint without the mapped axes::
+
+    before: y = dot(x, w, out_sharding=P("data", "model"))
+    after:  y = with_sharding_constraint(dot(x, w), P(None, "model"))
+
+Only shardings change, not the computation. A dim that cannot be sharded evenly is replicated. A
+loss that also calls ``shard_map`` raises ``ValueError``. ``WorkerLoss.call_loss`` uses this module
+after tracing on Auto axes has failed.
 """
 
 import functools
@@ -45,15 +53,15 @@ def call_explicit_loss(
     mapped: tuple[str, ...],
     use_workarounds: bool,
 ) -> GradientResult:
-    """``gradients(weights, batch, key, scale)`` on one worker, traced with Explicit axes.
+    """Calls ``gradients(weights, batch, key, scale)`` on one worker, traced with Explicit axes.
 
     Args:
       config: The step's configuration.
       gradients: Differentiates the loss.
       arguments: Its arguments.
-      specs: Those of the weights.
+      specs: The partition specs of the weights.
       mapped: The axes that a surrounding ``vmap`` maps over, besides the workers'.
-      guards: Whether to replace the operations that XLA may partition wrongly.
+      use_workarounds: Whether to replace the operations that XLA may partition wrongly.
     """
     if config.in_backward is not None:
         raise ValueError(
@@ -61,15 +69,16 @@ def call_explicit_loss(
             "Put the exchange first in the chain: optax.chain(mean_gradients(...), tx)."
         )
     weights, batch, *others = arguments
-    whole = jax.tree.map(lambda _: P(), arguments)
+    replicated = jax.tree.map(lambda _: P(), arguments)
     structure: Any = jax.tree.structure(batch)
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     layouts = [
-        (specs, structure.unflatten(sample_spec(dim, *spec) for dim in dims), *whole[2:])
+        (specs, structure.unflatten(sample_spec(dim, *spec) for dim in dims), *replicated[2:])
         for spec in candidate_batch_specs(config.all_batch_axes)
     ]
-    # Without any layout, nothing is ambiguous in a loss with only Explicit constants.
-    layouts.append(whole)
+    # As a last resort, replicate all arguments. If only the loss's constants have Explicit axes, no
+    # output sharding is then ambiguous.
+    layouts.append(replicated)
     hidden = frozenset((*entry_to_axes(config.workers), *mapped))
 
     def on_worker(weights: LossWeights, batch: PyTree) -> GradientResult:
@@ -78,9 +87,9 @@ def call_explicit_loss(
 
     if not use_workarounds or config.is_pipeline:
         return on_worker(weights, batch)
-    where: dict[str, Any] = {"mesh": config.mesh, "batch_axes": config.batch_axes}
+    mesh_args: dict[str, Any] = {"mesh": config.mesh, "batch_axes": config.batch_axes}
     return call_with_workarounds(
-        on_worker, weights, batch, specs=jax.tree.leaves(specs), sample_dims=dims, **where
+        on_worker, weights, batch, specs=jax.tree.leaves(specs), sample_dims=dims, **mesh_args
     )
 
 
@@ -91,12 +100,12 @@ def _call_on_worker(
     mesh: Mesh,
     hidden: frozenset[str],
 ) -> PyTree:
-    """``function(*args)`` on one worker, for a function that needs Explicit axes.
+    """Calls ``function(*args)`` on one worker, for a function that needs Explicit axes.
 
     Args:
       function: Computes the loss and its gradient.
       args: Its arguments on one worker.
-      layouts: Specs of the arguments, the best first.
+      layouts: Candidate specs for the arguments. The first candidate that traces is used.
       mesh: The mesh with the user's Explicit axes.
       hidden: Axes that are mapped over, and that constraints leave out.
     """
@@ -108,13 +117,13 @@ def _call_on_worker(
             args,
             specs,
         )
-        # JAX changes the size of the current mesh only by way of the empty one.
+        # JAX can switch to a mesh of another size only by going through the empty mesh.
         use = jax.sharding.use_abstract_mesh
         with use(_NO_MESH), use(abstract_mesh):
             return jax.make_jaxpr(function, return_shape=True)(*shapes)
 
-    # The whole mesh comes first, because constants in the loss lie on it. But its axes need not
-    # divide the batch of one worker.
+    # Try the full mesh first, because the loss's constants are placed on it. One worker's batch may
+    # not be divisible by its axes, so also try a mesh in which the mapped axes have size 1.
     sizes = tuple(1 if axis in hidden else size for axis, size in mesh.shape.items())
     meshes = mesh.abstract_mesh, mesh.abstract_mesh.update(axis_sizes=sizes)
     traced, results = try_layouts(trace, itertools.product(meshes, layouts))
@@ -123,19 +132,19 @@ def _call_on_worker(
 
 
 def _evaluate(traced: AnyJaxpr, mesh: Mesh, hidden: frozenset[str], *args: Any) -> list[Any]:
-    """Evaluates a jaxpr, closed or not, without the layouts in its types."""
+    """Evaluates an open or closed jaxpr on Auto axes, turning shardings into constraints."""
 
-    def of_constant(x: Any) -> Any:
+    def convert_constant(x: Any) -> Any:
         if not has_explicit_axes(x):
             return x
         with jax.core.eval_context(), jax.sharding.use_abstract_mesh(_NO_MESH):
             return convert_axis_types(x)
 
-    def converted(param: Any) -> Any:
+    def convert_param(param: Any) -> Any:
         if isinstance(param, NamedSharding):
             return None
         if type(param) is tuple:  # the branches of a cond
-            return tuple(map(converted, param))
+            return tuple(map(convert_param, param))
         if not hasattr(param, "eqns"):
             return param
         shapes = [_to_abstract(v.aval) for v in open_jaxpr(param).invars]
@@ -149,19 +158,20 @@ def _evaluate(traced: AnyJaxpr, mesh: Mesh, hidden: frozenset[str], *args: Any) 
                 "step: the loss needs Explicit axes and calls shard_map, which do not work "
                 "together on a worker. Use jit_step, or Auto axes in the loss."
             )
-        # Nothing differentiates a call again, but a checkpoint still keeps XLA from sharing work.
+        # Calls can be inlined, because the jaxpr is already differentiated. jax.checkpoint must
+        # stay, because it prevents XLA from optimizing the rematerialization away.
         if kind is OpKind.CALL and not is_checkpoint(equation):
             return _evaluate(get_bodies(equation)[0].jaxpr, mesh, hidden, *inputs)
         if equation.primitive.name in ("reshard", "sharding_constraint"):
             spec = (params.get("dst_sharding") or params["sharding"]).spec
             return [_constrain(inputs[0], spec, mesh, hidden)]
-        outputs = bind(equation, inputs, {name: converted(x) for name, x in params.items()})
-        asked = params.get("out_sharding")
-        if isinstance(asked, NamedSharding) and any(asked.spec.partitions):
-            return [_constrain(x, asked.spec, mesh, hidden) for x in outputs]
+        outputs = bind(equation, inputs, {name: convert_param(x) for name, x in params.items()})
+        requested = params.get("out_sharding")
+        if isinstance(requested, NamedSharding) and any(requested.spec.partitions):
+            return [_constrain(x, requested.spec, mesh, hidden) for x in outputs]
         return outputs
 
-    return interpret(traced, args, rule, of_constant)
+    return interpret(traced, args, rule, convert_constant)
 
 
 def _constrain(x: jax.Array, spec: P, mesh: Mesh, hidden: frozenset[str]) -> jax.Array:

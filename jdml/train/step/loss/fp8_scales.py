@@ -1,6 +1,7 @@
-"""The scales of Linen's fp8 layers, whose new values the backward pass returns as their gradients.
+"""Reads and replaces the scaling factors of Flax Linen's fp8 layers in the model state.
 
-``flax.training.train_state.TrainState`` overwrites them with these, and so does a step.
+These layers return the new values of their scales as the scales' gradients. Like
+``flax.training.train_state.TrainState``, a jdml step overwrites each scale with its gradient.
 """
 
 from typing import Any
@@ -13,13 +14,13 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 
 
 def get_fp8_scales(model_state: PyTree) -> dict[str, Any]:
-    """The scales and their histories in a model's state, by their paths."""
+    """Returns the fp8 scales and amax histories in the model state, keyed by path."""
     named = leaves_with_paths(model_state)
     return {path: x for path, x in named if OVERWRITE_WITH_GRADIENT in path.split("/")}
 
 
 def with_fp8_scales(model_state: PyTree, scales: dict[str, Any]) -> PyTree:
-    """The state with other values of its scales."""
+    """Returns the model state with the leaves at the paths in ``scales`` replaced."""
     if not scales:
         return model_state
     return jax.tree.map_with_path(lambda path, x: scales.get(path_str(path), x), model_state)

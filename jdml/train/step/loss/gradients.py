@@ -1,4 +1,9 @@
-"""Differentiates the loss on one micro-batch, and averages the results of several."""
+"""Differentiates the loss on one micro-batch, and averages the results of several.
+
+This is the innermost part of a training step, which ``WorkerLoss`` runs on each worker
+(data-parallel replica). A loss may attach a *count* to its metrics (``with_count``): the number of
+examples or tokens that it averaged over. Micro-batches are then weighted by their counts.
+"""
 
 import dataclasses
 from collections.abc import Callable
@@ -25,10 +30,11 @@ WorkerGradientFn = Callable[..., GradientResult]
 class SharedInputs(NamedTuple):
     """Arguments that are equal on all workers and are not differentiated.
 
-    ``scale`` multiplies the loss before differentiation, but not the returned loss; None means 1.
-    ``frozen`` are parameters that are not trained. ``key`` is the random key of the step, for
-    random numbers that must be equal on all workers. A private step reads ``num_parts``
-    micro-batches; None means all.
+    Attributes:
+      scale: Multiplies the loss before differentiation, but not the returned loss; None means 1.
+      frozen: The parameters that are not trained.
+      key: The step's random key, for random numbers that must be equal on all workers.
+      num_micro_batches: The number of micro-batches that a DP-SGD step reads; None means all.
     """
 
     scale: jax.Array | None
@@ -38,7 +44,7 @@ class SharedInputs(NamedTuple):
 
 
 class LossWeights(NamedTuple):
-    """The arrays of a model that its loss reads; or their specs."""
+    """The model's arrays that the loss reads, or their partition specs."""
 
     params: PyTree
     frozen: tuple[Any, ...]
@@ -47,14 +53,15 @@ class LossWeights(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class DifferentiatedLoss:
-    """``(weights, batch, key, scale) -> Gradients``, as on one device.
+    """A function ``(weights, batch, key, scale) -> GradientResult``, written as for one device.
 
     Attributes:
       loss_fn: The loss function given to ``make_step``.
-      join: Merges trained and frozen parameters into those of ``loss_fn``.
-      takes_state: Whether ``loss_fn`` takes and returns the model's state.
-      weigh_over: A manual axis. The gradients of a loss with a count are then multiplied by the
-        worker's share already in the backward pass (``jdml.train.step.loss.worker_weighting``).
+      join: Merges trained and frozen parameters into the tree that ``loss_fn`` expects.
+      takes_state: Whether ``loss_fn`` takes and returns the model state.
+      weighting_axis: A manual mesh axis, or None. If given, a loss with a count is multiplied by
+        ``count / mean count`` over this axis, so that its gradients are already weighted during the
+        backward pass (see ``worker_weighting.py``).
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
@@ -79,11 +86,11 @@ class DifferentiatedLoss:
         key: jax.Array,
         scale: jax.Array | None,
     ) -> tuple[jax.Array, Any]:
-        """The objective; ``variables`` replace those of the weights that get a gradient."""
+        """Returns ``(scaled loss, aux)``; ``variables`` replace the differentiated ``weights``."""
         trained, fp8_scales = variables
         params = self.join(merge_trainable(trained, weights.params), weights.frozen)
         model_state = with_fp8_scales(weights.model_state, fp8_scales)
-        # New containers, because NNX lets only the trace that created a variable change it.
+        # Copy the containers, because NNX lets only the trace that created a variable change it.
         model_state, batch = jax.tree.map(lambda x: x, (model_state, batch))
         results = self.loss_fn(params, *[model_state] * self.takes_state, batch, key)
         if hasattr(results, "shape"):
@@ -96,9 +103,9 @@ class DifferentiatedLoss:
             metrics, model_state = metrics
         metrics, count = split_count(metrics)
         metrics = check_loss(loss, metrics)
-        # In float32, because the scale may exceed the range of the loss's dtype.
+        # Scale in float32, because the scale may exceed the range of the loss's dtype.
         scaled = loss if scale is None else loss.astype(jnp.float32) * scale
-        # A count that is known while tracing is equal in all parts, whose plain mean is right.
+        # A static count is equal for all workers and micro-batches, so a plain mean is correct.
         if isinstance(count, jax.core.Tracer):
             count = jax.lax.stop_gradient(jnp.asarray(count, jnp.float32))
             metrics = with_count(metrics, count)
@@ -116,28 +123,33 @@ def average_micro_batches(
     key: jax.Array,
     shared: SharedInputs,
 ) -> GradientResult:
-    """The mean of the results for ``parts``, whose leaves have a leading dim of ``accumulate``.
+    """Averages ``gradient_fn`` over ``micro_batches``, whose leaves are ``[accumulate, ...]``.
 
     Each micro-batch gets the model state that the previous one has returned.
     """
 
-    def terms_of(model_state: PyTree, part: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
-        """Gradients, loss and metrics of a micro-batch, times its count if any; the count."""
-        gradients, loss, metrics, model_state = gradient_fn(params, model_state, part, key, shared)
+    def compute_weighted(
+        model_state: PyTree, batch: PyTree, key: jax.Array
+    ) -> tuple[PyTree, PyTree]:
+        """Returns ``((count * (gradients, loss, metrics), count), model_state)``.
+
+        If the loss has no count, ``count`` is None and the results are not weighted.
+        """
+        gradients, loss, metrics, model_state = gradient_fn(params, model_state, batch, key, shared)
         metrics, count = split_count(metrics)
         means = (gradients, loss, metrics)
         return (means if count is None else multiply_by_weight(means, count), count), model_state
 
     def micro_step(carry: PyTree, x: PyTree) -> tuple[PyTree, None]:
         totals, model_state = carry
-        part, number = x
-        terms, model_state = terms_of(model_state, part, jax.random.fold_in(key, number))
-        totals = jax.tree.map(lambda total, x: total + x.astype(total.dtype), totals, terms)
+        batch, index = x
+        weighted, model_state = compute_weighted(model_state, batch, jax.random.fold_in(key, index))
+        totals = jax.tree.map(lambda total, x: total + x.astype(total.dtype), totals, weighted)
         return (totals, model_state), None
 
     first = jax.tree.map(lambda x: x[0], micro_batches)
-    shapes, _ = jax.eval_shape(terms_of, model_state, first, key)
-    # The sums are in float32 at least.
+    shapes, _ = jax.eval_shape(compute_weighted, model_state, first, key)
+    # Accumulate in at least float32.
     zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, jnp.promote_types(s.dtype, "f4")), shapes)
     ((totals, count), model_state), _ = jax.lax.scan(
         micro_step, (zeros, model_state), (micro_batches, jnp.arange(accumulate))
@@ -153,16 +165,16 @@ def average_micro_batches(
 
 
 def mix_into_keys(key: jax.Array, tree: PyTree) -> PyTree:
-    """The tree with every random key in it combined with ``key``."""
+    """Folds random bits drawn from ``key`` into every random key in the tree."""
     return fold_into_keys(jax.random.bits(key, dtype=jnp.uint32), tree)
 
 
 def fold_into_keys(number: jax.Array | int, tree: PyTree) -> PyTree:
-    """The tree with this number folded into every random key in it."""
+    """Folds ``number`` into every random key in the tree."""
 
-    def mixed(x: Any) -> Any:
+    def fold(x: Any) -> Any:
         if not jnp.issubdtype(jnp.result_type(x), jax.dtypes.prng_key):
             return x
         return jax.vmap(lambda k: jax.random.fold_in(k, number))(x.reshape(-1)).reshape(x.shape)
 
-    return jax.tree.map(mixed, tree)
+    return jax.tree.map(fold, tree)

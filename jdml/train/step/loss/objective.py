@@ -1,4 +1,14 @@
-"""Warns if a step would train another objective than one device does, or several models."""
+"""Warns if a distributed step would not optimize the same objective as a single device.
+
+Workers (data-parallel replicas) and micro-batches each compute the loss on a slice of the batch,
+and the results are averaged. That is correct for ``mean(f(x))``, but not for a loss that *mixes*
+examples, such as ``mean(f(x - mean(x)))``, BatchNorm or a contrastive loss. A masked mean is
+correct only if the loss also returns its denominator (the *count*, see ``with_count``).
+``WorkerLoss`` calls ``check_objective`` once to find such cases in the traced loss.
+
+``warn_of_separate_models`` detects another mistake: an optimizer that never communicates, so that
+every worker trains a different model.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -38,19 +48,20 @@ def check_objective(
     traced: TracedCall | None,
     micro_batches: int,
 ) -> None:
-    """Warns if the parts of the batch change the objective.
+    """Warns if splitting the batch among workers and micro-batches changes the objective.
 
     Args:
       config: The step's configuration.
-      layout: The layout of its state.
-      loss: Gives the gradients.
-      arguments: Its arguments for one micro-batch of one worker.
-      traced: Its trace for these; None for a pipeline.
-      micro_batches: The number of a worker's parts that are averaged.
+      layout: The layout of the training state.
+      loss: Computes the loss and its gradients.
+      arguments: The arguments of ``loss`` for one micro-batch of one worker.
+      traced: The trace of ``loss`` for these arguments; None for a pipeline.
+      micro_batches: The number of micro-batches that each worker averages.
     """
     (trained, frozen, state), batch, *others = arguments
     key = jax.random.key(0)
-    # Workers with models of their own are meant to follow their own samples.
+    # Workers whose parameters differ, as in local SGD, are meant to optimize their local loss. The
+    # strict comparison applies only to workers with equal parameters, and to micro-batches.
     if config.wants_whole_batch and (layout.traced.lockstep.axes or micro_batches > 1):
         _warn_of_differences(
             config, (layout.join(trained, frozen), state, batch, key), micro_batches
@@ -58,35 +69,35 @@ def check_objective(
         return
     dims = resolve_sample_dims("step", batch, config.sample_dims)
 
-    def of_params(params: PyTree, batch: PyTree) -> PyTree:
+    def loss_to_trace(params: PyTree, batch: PyTree) -> PyTree:
         if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
             plain = config.loss_fn.without_stages(layout.join(*params), state, batch, key)
             return None, *plain, None
         return loss(LossWeights(params[0], params[1], state), batch, *others)
 
     if traced is not None:
-        # The model's state lies between the parameters and the batch, and has no samples.
-        of_state = [None] * len(jax.tree.leaves(state))
+        # The model state comes between the parameters and the batch, and has no batch dim.
+        state_dims = [None] * len(jax.tree.leaves(state))
         graph = build_graph_from_call(
-            traced, len(jax.tree.leaves((trained, frozen))), [*of_state, *dims]
+            traced, len(jax.tree.leaves((trained, frozen))), [*state_dims, *dims]
         )
         if any(samples.count > 1 for samples in graph.example_layouts.values()):
             _warn_if_mixed(config, layout, graph, traced.rebuild(graph.results), micro_batches)
             return
-    if twice := _trace_doubled_batch(of_params, (trained, frozen), batch, dims):
-        results = twice.rebuild(twice.graph.results)
-        _warn_if_mixed(config, layout, twice.graph, results, micro_batches)
+    if doubled := _trace_doubled_batch(loss_to_trace, (trained, frozen), batch, dims):
+        results = doubled.rebuild(doubled.graph.results)
+        _warn_if_mixed(config, layout, doubled.graph, results, micro_batches)
 
 
 def _warn_of_differences(
     config: StepConfig, arguments: Sequence[PyTree], micro_batches: int
 ) -> None:
-    """Names all that averaging changes in the loss, the metrics and the model's state.
+    """Warns of every output (loss, metric or model state) that averaging changes.
 
     Args:
       config: The step's configuration.
-      arguments: All parameters, the model's state, a part of the batch, and a key.
-      micro_batches: The number of a worker's parts that are averaged.
+      arguments: All parameters, the model's state, one micro-batch, and a key.
+      micro_batches: The number of micro-batches that each worker averages.
     """
 
     def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> PyTree:
@@ -98,20 +109,23 @@ def _warn_of_differences(
         return value, (metrics, None)
 
     workers = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
-    parts = (
+    setup = (
         AveragingSetup(workers)
         if micro_batches == 1
         else AveragingSetup(is_sequential=config.accumulate > 1)
     )
     dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
-    if found := select_for_report(find_differences(loss, arguments, dims, parts)):
-        _warn(config, found, micro_batches)
+    if differences := select_for_report(find_differences(loss, arguments, dims, setup)):
+        _warn(config, differences, micro_batches)
 
 
 def _trace_doubled_batch(
     function: Callable[..., PyTree], params: PyTree, batch: PyTree, dims: Sequence[int | None]
 ) -> TracedGraph | None:
-    """The trace for twice as many samples, because a single one shows no mixing."""
+    """Traces with twice the batch size, because a batch of one example cannot reveal mixing.
+
+    Returns None, with a warning, if the loss fails on that size.
+    """
     leaves, structure = jax.tree.flatten(batch)
 
     def doubled(x: jax.Array, dim: int | None) -> jax.Array:
@@ -124,8 +138,8 @@ def _trace_doubled_batch(
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         warn_once_per_job(
             f"step: the loss fails on twice as many samples ({reason}), so it was not checked "
-            "whether the parts of the batch give the objective of one device. Take sizes from the "
-            "batch's shape, or pass loss_per_part=True."
+            "whether splitting the batch preserves the objective of one device. Take sizes from "
+            "the batch's shape, or pass loss_per_part=True."
         )
         return None
 
@@ -137,21 +151,23 @@ def _warn_if_mixed(
     results: PyTree,
     micro_batches: int,
 ) -> None:
+    """Warns if the loss value, which is ``results[1]`` in ``graph``, mixes examples."""
     _, loss, metrics, _ = results
     if not isinstance(loss, GraphArray):  # a constant
         return
-    # Workers get contiguous parts, and can exchange statistics. Micro-batches do neither.
-    spanning = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
+    # Workers get contiguous slices of the batch, and can share statistics through collectives.
+    # Neither holds for micro-batches.
+    worker_axes = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
     mixing = find_mixing(
         graph,
         loss,
-        worker_axes=spanning if micro_batches == 1 else (),
+        worker_axes=worker_axes if micro_batches == 1 else (),
         is_contiguous=micro_batches == 1,
     )
     if mixing is None:
         return
     has_count = isinstance(split_count(metrics)[1], GraphArray)
-    # Workers with models of their own follow their own samples, with or without a count.
+    # Workers whose parameters differ optimize their local loss, so a count makes no difference.
     count_matters = bool(layout.traced.lockstep.axes) or micro_batches > 1
     if mixing.kind is SampleMixingKind.COUNT and (has_count or not count_matters):
         return
@@ -162,14 +178,14 @@ def _warn(
     config: StepConfig, differences: Sequence[AveragingDifference], micro_batches: int
 ) -> None:
     first, *others = differences
-    cuts = {"workers": config.num_workers, "micro-batches": micro_batches}
-    parts = " × ".join(f"{number} {name}" for name, number in cuts.items() if number > 1)
+    splits = {"workers": config.num_workers, "micro-batches": micro_batches}
+    parts = " × ".join(f"{number} {name}" for name, number in splits.items() if number > 1)
     effect = "train the objective" if first.path == "loss" else "return the value"
     also = f"Likewise, {'; '.join(map(str, others))}. " if others else ""
     warn_once_per_job(
         f"{first}, but {parts} each compute it on their own part of the batch, so the step does "
-        f"not {effect} of one device. {_describe_remedy(config, first, micro_batches)} {also}If each part "
-        "is meant to have a loss of its own, pass loss_per_part=True."
+        f"not {effect} of one device. {_describe_remedy(config, first, micro_batches)} {also}If a "
+        "separate loss for each part is intended, pass loss_per_part=True."
     )
 
 
@@ -189,7 +205,7 @@ def _describe_remedy(
             "run one program on the whole batch, as jdml.Trainer does by default for a plain "
             "optimizer or mean_gradients"
         )
-        if not config.whole_batch:  # a Trainer's new runs always have it
+        if not config.whole_batch:  # new Trainer runs always set it, so this is likely make_step
             changes[-1] += f", or make_step(workers=None, batch_axes={config.all_batch_axes})"
     remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
     if (
@@ -218,14 +234,14 @@ def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None
         if get_op_kind(equation) is OpKind.COLLECTIVE
         for axis in get_named_axes(equation)
     }
-    silent = [
+    idle_axes = [
         a for a in entry_to_axes(config.workers) if config.mesh.shape[a] > 1 and a not in exchanged
     ]
-    if silent:
+    if idle_axes:
         warn_once_per_job(
-            f"The optimizer exchanges nothing over the workers' axis {silent[0]!r}, so its "
-            f"{config.mesh.shape[silent[0]]} workers train separate models, and their mean is no "
-            f"trained model. Use optax.chain(jdml.aggregate.mean_gradients({config.workers!r}), "
-            "optimizer). If separate models are meant, as in an ensemble, pass "
-            "separate_models=True."
+            f"The optimizer exchanges nothing over the workers' axis {idle_axes[0]!r}, so its "
+            f"{config.mesh.shape[idle_axes[0]]} workers train separate models, and their mean is "
+            "not a trained model. Use "
+            f"optax.chain(jdml.aggregate.mean_gradients({config.workers!r}), optimizer). If "
+            "separate models are intended, as in an ensemble, pass separate_models=True."
         )

@@ -1,7 +1,8 @@
-"""Keeps what a loss writes to its parameters, as an NNX model may.
+"""Preserves in-place changes that a loss makes to its parameters, as an NNX model may do.
 
-The optimizer then updates the written values, as ``nnx.Optimizer`` does. The changes travel with
-the metrics, which every rewrite of a loss passes on.
+The loss wrapper calls ``with_writes`` to store the changes among the metrics, because every
+transformation of a loss forwards its metrics. The training step calls ``apply_writes`` before the
+optimizer, which then updates the modified values, as ``nnx.Optimizer`` does.
 """
 
 from collections.abc import Collection
@@ -20,8 +21,8 @@ _WRITES_KEY = "jdml.writes"
 def with_writes(
     metrics: dict[str, Any], old: PyTree, new: PyTree, paths: Collection[str]
 ) -> dict[str, Any]:
-    """The metrics with the changes from ``old`` to ``new`` of the parameters with these paths."""
-    # Changes and not values, because the metrics of a batch that counts nothing are 0.
+    """Adds ``new - old`` for the parameters at ``paths`` to the metrics, under a reserved key."""
+    # Store differences instead of values, because a fully masked batch has all its metrics zeroed.
     pairs = zip(leaves_with_paths(old), jax.tree.leaves(new), strict=True)
     changes = {path: _upcast(y) - _upcast(x) for (path, x), y in pairs if path in paths}
     return {**metrics, _WRITES_KEY: jax.lax.stop_gradient(changes)}
@@ -30,21 +31,22 @@ def with_writes(
 def apply_writes(
     params: PyTree, per_worker: PyTree, metrics: dict[str, Any]
 ) -> tuple[PyTree, dict[str, Any]]:
-    """The parameters with the changes in the workers' metrics, and the metrics without them.
+    """Returns the parameters with the stored changes added, and the metrics without them.
 
-    A parameter that all workers share gets the mean of their changes.
+    The changes have a leading dim with one entry per worker (data-parallel replica). ``per_worker``
+    is True for the parameters that have this dim too. All others get the mean of the changes.
     """
     if _WRITES_KEY not in metrics:
         return params, metrics
 
-    def changed(path: Any, x: jax.Array, is_own: bool) -> jax.Array:
+    def apply_change(path: Any, x: jax.Array, has_worker_dim: bool) -> jax.Array:
         if (change := metrics[_WRITES_KEY].get(path_str(path))) is None:
             return x
-        change = change if is_own else mean_over_dim_0(change)
+        change = change if has_worker_dim else mean_over_dim_0(change)
         return (x.astype(change.dtype) + change).astype(x.dtype)
 
     others = {name: x for name, x in metrics.items() if name != _WRITES_KEY}
-    return jax.tree.map_with_path(changed, params, per_worker), others
+    return jax.tree.map_with_path(apply_change, params, per_worker), others
 
 
 def _upcast(x: jax.Array) -> jax.Array:

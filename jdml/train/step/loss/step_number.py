@@ -1,7 +1,9 @@
-"""Tells a loss the step's number, as an entry of the model's state, which every rewrite passes on.
+"""Passes the current step number to the loss, as an entry of the model state.
 
-The entry is no counter. It is copied from ``state.step`` wherever the model's state is read, so it
-also follows skipped steps and the jumps of a hook or an island.
+The model state is used because every transformation of a loss forwards it. The entry is never
+incremented. It is copied from ``state.step`` whenever the model state is read, so it stays correct
+after skipped steps, and when a hook or an island (an independently running group of workers)
+changes ``state.step``.
 """
 
 import jax
@@ -13,7 +15,7 @@ STEP = "jdml.step"
 
 
 def with_step_number(model_state: PyTree, number: jax.Array) -> PyTree:
-    """The model's state with this number, if it has the entry; that may have a worker dim."""
+    """Sets the ``STEP`` entry, if there is one, broadcasting over any leading worker dim."""
     if not (isinstance(model_state, dict) and STEP in model_state):
         return model_state
     return model_state | {STEP: jnp.broadcast_to(jnp.copy(number), model_state[STEP].shape)}

@@ -1,4 +1,17 @@
-"""Calls the loss on one worker: with its rules, its kind of mesh axes, and constraints."""
+"""Builds the function that computes one worker's gradients from the user's loss.
+
+A *worker* is one data-parallel replica, which may span several devices. ``StepProgram`` calls
+``WorkerLoss.make_gradient_fn``, which wraps the differentiated loss in these layers, from the
+outside in:
+
+1. Deferred reductions keep gradients as partial (unreduced) sums, so that they are reduced once
+   after all micro-batches, or by the Optax chain.
+2. Gradient accumulation either splits the full batch's computation exactly, or averages a separate
+   loss per micro-batch.
+3. ``call_loss`` traces on Auto mesh axes, and retries on Explicit axes if the loss needs them.
+4. Activations get sharding constraints, and a one-time check warns if splitting the batch changes
+   the objective.
+"""
 
 import contextlib
 import copy
@@ -60,14 +73,14 @@ class InexactMicroBatchesError(ValueError):
 
 
 class WorkerLoss:
-    """Differentiates a loss for a state of this layout.
+    """A builder of per-worker gradient functions, for one configuration and state layout.
 
     Attributes:
-      activations: Constrains the activations, and checks the traffic of the compiled step.
+      activations: Constrains the activations, and checks the compiled step's communication volume.
       needs_explicit: Whether a trace has shown that the loss needs Explicit axes.
-      cut: What the last trace with ``whole_batch`` has made of ``accumulate``.
-      exact_gradients: With ``term_axes``, the paths of the parameters whose gradients the last
-        trace has summed over the workers exactly, wholly or in part.
+      split_report: Describes how the last trace with ``whole_batch`` was split into micro-batches.
+      exact_gradients: With ``config.partial_axes``, the paths of the parameters whose gradients the
+        last trace summed over the workers without compression, fully or in part.
     """
 
     def __init__(self, config: StepConfig, layout: StateLayout) -> None:
@@ -89,13 +102,13 @@ class WorkerLoss:
         )
 
     def _find_deferred_reductions(self) -> DeferredReductions:
-        """The axes along which gradients stay terms until all micro-batches have run."""
+        """Returns the axes along which gradients stay unreduced until after all micro-batches."""
         config, count = self.config, self.config.accumulate
         if config.partial_axes:
             axes = tuple(axis for axis in config.partial_axes if config.mesh.shape[axis] > 1)
             return DeferredReductions(axes, are_workers=True, micro_batches=count)
         has_loop = (count > 1 or config.is_pipeline) and config.constrain_activations
-        # A term is as large as the gradient, which zero=2 is meant to shard.
+        # A partial gradient has the size of the full gradient, which would defeat zero=2.
         if not has_loop or config.zero >= 2 or config.privacy is not None:
             return DeferredReductions()
         layout = StepLayout(jax.tree.leaves(self._specs), config.mesh, config.batch_axes)
@@ -104,15 +117,16 @@ class WorkerLoss:
     def make_gradient_fn(
         self, loss_fn: Callable[..., Any], weighting_axis: WorkerAxis | None = None
     ) -> WorkerGradientFn:
-        """The function that differentiates ``loss_fn`` on all micro-batches of one worker.
+        """Returns the function that differentiates ``loss_fn`` on one worker's micro-batches.
 
-        With ``term_axes``, each gradient has a leading dim of terms, one for each worker, and
-        the metrics hold the terms of themselves and of the loss (``with_terms``).
+        With ``config.partial_axes``, the function runs once on the global batch. Each gradient then
+        has a leading dim with one partial gradient per worker, and the metrics include partial sums
+        of the loss and the metrics (``with_partial_metrics``).
         """
         gradients, mesh = self._make_accumulating_fn(loss_fn, weighting_axis), self.config.mesh
         axes = self._deferred.axes
 
-        def with_later_sums(
+        def with_deferred_sums(
             params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, shared: SharedInputs
         ) -> GradientResult:
             def function(others: PyTree, batch: PyTree) -> GradientResult:
@@ -122,19 +136,27 @@ class WorkerLoss:
             if not self._deferred.are_workers:
                 return call_with_deferred_reductions(function, others, batch, axes, mesh)
             if not axes:  # a single worker
-                whole, *results = function(others, batch)
-                return jax.tree.map(lambda x: x[None], whole), *results
+                full, *results = function(others, batch)
+                return jax.tree.map(lambda x: x[None], full), *results
             select = select_small_metrics if self.config.piggybacks_metrics else lambda _: {}
-            found = call_for_partial_gradients(function, others, batch, axes, mesh, select)
-            self.exact_gradients = tuple(x for x, flag in leaves_with_paths(found.is_exact) if flag)
-            loss, metrics, state = found.others
-            return found.partials, loss, with_partial_metrics(metrics, found.other_partials), state
+            result = call_for_partial_gradients(function, others, batch, axes, mesh, select)
+            self.exact_gradients = tuple(
+                x for x, flag in leaves_with_paths(result.is_exact) if flag
+            )
+            loss, metrics, state = result.others
+            return (
+                result.partials,
+                loss,
+                with_partial_metrics(metrics, result.other_partials),
+                state,
+            )
 
-        return with_later_sums if axes or self._deferred.are_workers else gradients
+        return with_deferred_sums if axes or self._deferred.are_workers else gradients
 
     def _make_accumulating_fn(
         self, loss_fn: Callable[..., Any], weighting_axis: WorkerAxis | None
     ) -> WorkerGradientFn:
+        """Returns a gradient function that uses either exact or averaged accumulation."""
         config, count = self.config, self.config.accumulate
         loss_fn = self.place_pipeline(loss_fn) if isinstance(loss_fn, StagedLoss) else loss_fn
         loss = DifferentiatedLoss(
@@ -144,18 +166,20 @@ class WorkerLoss:
             return self._make_averaging_fn(loss, count)
         if not isinstance(loss_fn, StagedLoss):
             return functools.partial(self._accumulate_exactly, loss)
-        if (in_rounds := loss_fn.in_rounds(count)) is None:
+        if (accumulating_pipeline := loss_fn.in_rounds(count)) is None:
             return self._make_averaging_fn(loss, count)
-        of_batch = self._make_averaging_fn(dataclasses.replace(loss, loss_fn=in_rounds), 1)
-        return lambda params, model_state, parts, *others: of_batch(
-            params, model_state, join_micro_batches(config, parts), *others
+        full_batch_fn = self._make_averaging_fn(
+            dataclasses.replace(loss, loss_fn=accumulating_pipeline), 1
+        )
+        return lambda params, model_state, micro_batches, *others: full_batch_fn(
+            params, model_state, join_micro_batches(config, micro_batches), *others
         )
 
     def _make_averaging_fn(self, loss: DifferentiatedLoss, count: int) -> WorkerGradientFn:
-        """Gives each of ``count`` micro-batches a loss of its own."""
+        """Returns a gradient function that averages the losses of ``count`` micro-batches."""
         constrained = functools.partial(self._check_and_constrain, loss, count)
-        of_part = functools.partial(self.call_loss, constrained, use_workarounds=True)
-        return of_part if count == 1 else functools.partial(average_micro_batches, of_part, count)
+        single = functools.partial(self.call_loss, constrained, use_workarounds=True)
+        return single if count == 1 else functools.partial(average_micro_batches, single, count)
 
     def call_loss(
         self,
@@ -169,10 +193,10 @@ class WorkerLoss:
         mapped: tuple[str, ...] = (),
         use_workarounds: bool = False,
     ) -> GradientResult:
-        """Calls a ``DifferentiatedLoss`` on one micro-batch, with the kind of axes that it needs.
+        """Calls a ``DifferentiatedLoss`` on one micro-batch, on Auto or Explicit mesh axes.
 
-        Only tracing shows whether a loss needs Explicit axes; ``mapped`` and ``guards`` are for
-        ``call_explicit_loss``.
+        Only a failed trace shows that a loss needs Explicit axes. ``mapped`` and
+        ``use_workarounds`` are then passed to ``call_explicit_loss``.
         """
         config, results = self.config, None
         if config.num_workers > 1:  # so that dropout differs between workers
@@ -196,16 +220,15 @@ class WorkerLoss:
         return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jnp.asarray(x), results)
 
     def with_first_worker_keys(self, new: PyTree, old: PyTree, first_key: jax.Array) -> PyTree:
-        """The workers' ``new`` model states, with the random keys of the first worker's.
+        """Returns the model states ``new``, with all random keys replaced by worker 0's.
 
-        The mean of the states would send these to all. Each worker derives them from its ``old``
-        ones, as :meth:`call_loss` does with ``first_key``, so the loss must not change them.
+        Averaging the model states would broadcast these keys. To avoid that communication, each
+        worker derives them from the ``old`` state and worker 0's ``first_key``, as
+        :meth:`call_loss` does. The loss itself must therefore not change the keys.
         """
-        count, is_cut = (
-            self.config.accumulate,
-            self.split_report is not None and self.split_report.is_exact,
-        )
-        if count == 1 or is_cut:
+        count = self.config.accumulate
+        is_split_exactly = self.split_report is not None and self.split_report.is_exact
+        if count == 1 or is_split_exactly:
             old = mix_into_keys(first_key, old)
         else:
             for number in range(count):
@@ -219,7 +242,7 @@ class WorkerLoss:
         *arguments: PyTree,
         constrains: bool = True,
     ) -> GradientResult:
-        """``loss(*arguments)``; the check of the objective and the constraints share one trace."""
+        """Calls ``loss``, checking its objective and constraining its activations in one trace."""
         config = self.config
         if isinstance(config.loss_fn, StagedLoss) and not config.loss_fn.whole_batch:
             micro_batches *= config.loss_fn.micro_batches
@@ -249,12 +272,12 @@ class WorkerLoss:
         key: jax.Array,
         shared: SharedInputs,
     ) -> GradientResult:
-        """Differentiates the loss of the whole batch, and cuts that trace into micro-batches."""
+        """Differentiates the loss on the full batch, and splits the jaxpr into micro-batches."""
         config, count = self.config, self.config.accumulate
         batch = join_micro_batches(config, micro_batches)
 
-        # The constraints and the guard come after the cut.
-        def whole(
+        # Sharding constraints and XLA workarounds are applied after the split.
+        def full_batch_fn(
             weights: LossWeights, batch: PyTree, key: jax.Array, scale: Any
         ) -> GradientResult:
             params, frozen, model_state = weights
@@ -264,14 +287,14 @@ class WorkerLoss:
 
         weights = LossWeights(unwrap_lookahead(params), shared.frozen, model_state)
         dims = resolve_sample_dims("step", batch, config.sample_dims)
-        traced, cut = trace_and_split_gradients(
-            whole, (weights, batch, key, shared.scale), dims, count
+        traced, split = trace_and_split_gradients(
+            full_batch_fn, (weights, batch, key, shared.scale), dims, count
         )
-        self.split_report = cut.report
-        if not cut.report.is_exact and config.must_be_exact:
-            raise InexactMicroBatchesError(count, cut.report.reason)
-        if not cut.report.is_exact:
-            with _explain_micro_batch_errors(count, cut.report.reason):
+        self.split_report = split.report
+        if not split.report.is_exact and config.must_be_exact:
+            raise InexactMicroBatchesError(count, split.report.reason)
+        if not split.report.is_exact:
+            with _explain_micro_batch_errors(count, split.report.reason):
                 return self._make_averaging_fn(loss, count)(
                     params, model_state, micro_batches, key, shared
                 )
@@ -279,37 +302,43 @@ class WorkerLoss:
             checked = functools.partial(self._check_and_constrain, loss, 1, constrains=False)
             check = functools.partial(self.call_loss, checked)
             jax.eval_shape(check, params, model_state, batch, key, shared)
-        return jax.tree.map(jnp.asarray, traced.rebuild(self._run_split(cut, traced.inputs)))
+        return jax.tree.map(jnp.asarray, traced.rebuild(self._run_split(split, traced.inputs)))
 
-    def _run_split(self, cut: LossSplit, arguments: list[Any]) -> list[Any]:
-        def through(activations: ActivationPass) -> ShardedCall:
+    def _run_split(self, split: LossSplit, arguments: list[Any]) -> list[Any]:
+        """Evaluates a split loss, with sharding constraints on its activations."""
+
+        def make_call(activations: ActivationPass) -> ShardedCall:
             return lambda function, weights, samples, dims: activations.call(
                 function, weights, samples, specs=jax.tree.leaves(self._specs), sample_dims=dims
             )
 
-        # The step's traffic is compared with what the last trunk needs, and not the tail.
-        once = through(copy.copy(self.activations))
-        run = functools.partial(run_split_loss, cut, arguments, through(self.activations), once)
+        # The pass remembers the expected communication of its last call, which must be the
+        # per-example body. Code outside the loop, such as the loss's epilogue, therefore uses a
+        # copy.
+        call_outside_loop = make_call(copy.copy(self.activations))
+        run = functools.partial(
+            run_split_loss, split, arguments, make_call(self.activations), call_outside_loop
+        )
         return run() if self.config.rules is None else call_in_mesh(run, self.config.mesh)
 
     def place_pipeline(self, pipeline: StagedLoss) -> StagedLoss:
-        """The pipeline with this step's layout, because it constrains its activations itself."""
+        """Passes this step's shardings to a pipeline, which constrains its activations itself."""
         config, specs = self.config, self.layout.join(self._specs.params, self._specs.frozen)
         has_rules = config.rules is not None
-        within = IntraStageLayout(
+        stage_layout = IntraStageLayout(
             specs, config.batch_axes, has_rules, config.constrain_activations, self._deferred.axes
         )
-        return pipeline.placed(within)
+        return pipeline.placed(stage_layout)
 
 
 @contextlib.contextmanager
 def _explain_micro_batch_errors(count: int, reason: str) -> Iterator[None]:
-    """Explains the error of a loss that has been traced for the whole batch, but not for a part."""
+    """Explains the error of a loss that traces on the full batch, but fails on a micro-batch."""
     try:
         yield
     except (TypeError, ValueError, AssertionError) as error:
         raise ValueError(
-            f"step: each of the {count} micro-batches of accumulate= needs a loss of its own, "
+            f"step: each of the {count} micro-batches of accumulate= needs a separate loss, "
             f"because {reason}; but the loss fails on so few samples: {describe_error(error)}. "
             "Leave out accumulate=, or take the loss's sizes from the shape of its batch."
         ) from error

@@ -1,9 +1,12 @@
-"""Weighs the workers of a step by how much their losses counted (``with_count``).
+"""Weights each worker's gradients and metrics by its number of examples or tokens.
 
-Aggregators take the plain mean of K workers' gradients. Multiplied by its share ``K c_k / sum c``,
-the gradient of worker k enters that mean as it would enter the gradient of the whole batch, so no
-aggregator or codec needs to know the counts. Workers whose models differ, as between the rounds of
-local SGD, each keep the gradient of their own mean.
+A loss reports that number, its *count*, through ``with_count``. Gradient aggregators take the plain
+mean over the K workers (data-parallel replicas). The step therefore first multiplies the gradient
+of worker k by its *share* ``K * count[k] / sum(count)``. The plain mean then equals the gradient of
+the global batch, and no aggregator or compression codec needs to know the counts.
+
+This applies only to workers in *lockstep*, whose parameters stay equal. Workers whose models
+differ, as between the rounds of local SGD, keep the gradient of their local mean loss.
 """
 
 import math
@@ -19,7 +22,7 @@ from jdml.sharding.counts import divide_by_count, multiply_by_weight, split_coun
 
 
 class LockstepWorkers(NamedTuple):
-    """Which workers take the same steps.
+    """The groups of workers whose parameters stay equal after every step.
 
     Attributes:
       axes: The worker axes along which parameters stay equal; empty if all workers differ.
@@ -34,12 +37,12 @@ class LockstepWorkers(NamedTuple):
     def weight_gradients(
         self, gradients: PyTree, shares: jax.Array, are_counts: bool
     ) -> tuple[PyTree, jax.Array]:
-        """The gradients times each worker's share among those in lockstep, and these shares.
+        """Returns the weighted gradients, and each worker's share within its lockstep group.
 
         Args:
-          gradients: Leaves [workers, ...].
-          shares: [workers], the shares among all workers.
-          counts: Whether ``shares`` are the counts themselves. They are then summed only along
+          gradients: Leaves of shape ``[workers, ...]``.
+          shares: ``[workers]``, the shares among all workers.
+          are_counts: Whether ``shares`` holds raw counts instead. They are then summed only along
             ``axes``, which must not be empty.
         """
         if are_counts or math.prod(self.sizes[axis] for axis in self.axes) < len(shares):
@@ -57,7 +60,7 @@ class LockstepWorkers(NamedTuple):
 def average_worker_metrics(
     losses: jax.Array, metrics: PyTree
 ) -> tuple[jax.Array, PyTree, jax.Array | None]:
-    """Loss and metrics of the whole batch, and the workers' shares, or None without counts.
+    """Returns the global batch's loss and metrics, and the workers' shares (None without counts).
 
     Args:
       losses: [workers].
@@ -67,7 +70,7 @@ def average_worker_metrics(
     if counts is None:
         loss, metrics = _reduce_over_workers(jnp.mean, (losses, metrics))
         return loss, metrics, None
-    # The counts travel in the all-reduce of the loss, so that a step has no further collective.
+    # Sum the counts in the same all-reduce as the loss, which saves a collective.
     total, loss = jnp.sum(jnp.stack([counts, multiply_by_weight(losses, counts)], axis=1), axis=0)
     sums = _reduce_over_workers(jnp.sum, multiply_by_weight(metrics, counts))
     loss, metrics, shares = divide_by_count((loss, sums, counts * len(counts)), total)
@@ -77,7 +80,8 @@ def average_worker_metrics(
 def _reduce_over_workers(reduce: Callable[..., jax.Array], tree: PyTree) -> PyTree:
     """Reduces dim 0 of each leaf.
 
-    Between CPU processes each array takes its own round trips, so f32 scalars share one array.
+    Between CPU processes, every array costs separate round trips, so the float32 scalar metrics are
+    stacked and reduced together.
     """
     leaves, treedef = jax.tree.flatten(tree)
     scalars = {i: x for i, x in enumerate(leaves) if x.ndim == 1 and x.dtype == jnp.float32}

@@ -1,4 +1,9 @@
-"""Computes the gradients on all workers in parallel."""
+"""Computes the gradients on all workers in parallel, using ``vmap`` or ``shard_map``.
+
+A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Arrays that
+differ between workers have a leading *worker dim*. The training step calls ``run_on_workers`` to
+get each worker's unreduced gradients, which it then passes to the Optax chain.
+"""
 
 import contextlib
 import functools
@@ -34,28 +39,30 @@ def run_on_workers(
     Args:
       config: The step's configuration.
       gradients: The function of one worker.
-      arguments: Its five arguments. Batch and keys have a leading worker dim.
+      arguments: ``(params, model_state, batch, keys, shared)``. Batch and keys have a worker dim.
       flags: For parameters and model state, True for each leaf that has a leading worker dim.
-      own: A prefix tree of ``Gradients``, False for results that are equal on all workers and are
-        returned without a worker dim. Not for ``mapping="vmap"``.
+      out_flags: A prefix tree of the result, False for outputs that are equal on all workers and
+        are returned without a worker dim. Not supported with ``mapping="vmap"``.
       mapped: Further axes that ``gradients`` maps over, and that the loss's rules leave out.
     """
     with use_worker_rules(config, mapped), explain_axis_errors(config.workers):
         if config.num_workers > 1:
             return _map_over_workers(config, gradients, flags, out_flags)(*arguments)
-        arguments, found = _remove_worker_dim(config, arguments, flags), None
+        arguments, results = _remove_worker_dim(config, arguments, flags), None
         with contextlib.suppress(NameError):  # the loss names the workers' axis
-            found = gradients(*arguments)
-        found = found or _call_with_axis_names(entry_to_axes(config.workers), gradients, arguments)
-    of_params, loss, metrics, model_state = found
-    metrics, _ = split_count(metrics)  # no other worker is weighed against this one
-    return _add_worker_dim((of_params, loss, metrics, model_state), out_flags)
+            results = gradients(*arguments)
+        results = results or _call_with_axis_names(
+            entry_to_axes(config.workers), gradients, arguments
+        )
+    grads, loss, metrics, model_state = results
+    metrics, _ = split_count(metrics)  # a single worker needs no weighting
+    return _add_worker_dim((grads, loss, metrics, model_state), out_flags)
 
 
 def use_worker_rules(
     config: StepConfig, mapped: tuple[str, ...] = ()
 ) -> contextlib.AbstractContextManager[None]:
-    """The rules for ``constrain`` in the loss, without the workers' and other mapped axes."""
+    """Activates the logical axis rules for the loss, hiding the worker axes and ``mapped``."""
     if config.rules is None:
         return contextlib.nullcontext()
     return use_rules(config.mesh, config.rules, hide=(*entry_to_axes(config.workers), *mapped))
@@ -64,19 +71,20 @@ def use_worker_rules(
 def _map_over_workers(
     config: StepConfig, gradients: WorkerGradientFn, flags: tuple[PyTree, PyTree], out_flags: PyTree
 ) -> Callable[..., GradientResult]:
-    """``gradients``, mapped over several workers.
+    """Returns ``gradients`` mapped over several workers.
 
     Both mappings leave the other mesh axes automatic and give the same numbers:
 
     - ``"vmap"`` with ``spmd_axis_name`` compiles for every mesh and topology tried, with the help
-      of ``jdml.sharding.xla_workarounds``. The worker dim, of size 1 on each device, costs jax 0.10's CPU
-      compiler about 12 % of a transformer's step in transposes (0.12: nothing).
+      of ``jdml.sharding.xla_workarounds``. On CPUs with JAX 0.10, the worker dim (of size 1 on each
+      device) causes transposes that cost about 12 % of a transformer's step; with 0.12 it is free.
     - ``"shard_map"``, manual over the worker axis, has no such dim. But XLA's partitioner aborts if
       the loss gathers from an embedding table sharded over its vocabulary while two more axes are
       automatic.
 
-    The default is ``"vmap"``, and ``"shard_map"`` for a loss that only it can trace, unless two
-    more axes are automatic. CPUs that are all workers always use ``"shard_map"``, for its speed.
+    The default is ``"vmap"``. If that cannot trace the loss and at most one other axis is larger
+    than 1, ``"shard_map"`` is the fallback. On CPUs with one device per worker, the default is
+    ``"shard_map"``, which is faster there.
     """
     mesh, axis = config.region
 
@@ -92,43 +100,43 @@ def _map_over_workers(
         on_worker,
         mesh=mesh,
         in_specs=(*in_specs, P(axis), P(axis), P()),
-        out_specs=jax.tree.map(lambda is_own: P(axis) if is_own else P(), out_flags),
+        out_specs=jax.tree.map(lambda per_worker: P(axis) if per_worker else P(), out_flags),
         axis_names=set(entry_to_axes(axis)),
         check_vma=False,
     )
     if config.mapping is not None:
         return by_vmap if config.mapping == "vmap" else by_shard_map
-    others = [
+    other_axes = [
         name for name, size in mesh.shape.items() if name not in entry_to_axes(axis) and size > 1
     ]
-    if not others and platform(mesh) == "cpu":
+    if not other_axes and platform(mesh) == "cpu":
         return by_shard_map
-    return by_vmap if len(others) > 1 else _with_fallback(by_vmap, by_shard_map)
+    return by_vmap if len(other_axes) > 1 else _with_fallback(by_vmap, by_shard_map)
 
 
 def _remove_worker_dim(
     config: StepConfig, arguments: tuple[PyTree, ...], flags: tuple[PyTree, PyTree]
 ) -> tuple[PyTree, ...]:
-    """The arguments on one worker, where the worker dim has size 1."""
+    """Removes the worker dim, which must have size 1, from one worker's arguments."""
     params, model_state, batch, keys, shared = arguments
     weights = config.region.unstack((params, model_state), flags)
     return *weights, jax.tree.map(lambda x: x[0], batch), keys[0], shared
 
 
 def _add_worker_dim(results: GradientResult, out_flags: PyTree) -> GradientResult:
-    def stacked(is_own: bool, tree: PyTree) -> PyTree:
-        return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), tree) if is_own else tree
+    def expand(flag: bool, tree: PyTree) -> PyTree:
+        return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), tree) if flag else tree
 
-    return jax.tree.map(stacked, out_flags, results)
+    return jax.tree.map(expand, out_flags, results)
 
 
 def _with_fallback(first: Callable[..., Any], second: Callable[..., Any]) -> Callable[..., Any]:
-    """Calls ``second`` only if ``first`` fails. If both do, the error is that of ``first``."""
+    """Returns a function that tries ``first``, then ``second``, then raises the first error."""
 
     def call(*args: PyTree) -> PyTree:
         try:
             return first(*args)
-        except Exception:  # what vmap cannot map raises errors of many classes
+        except Exception:  # vmap raises many different error types for unsupported code
             with contextlib.suppress(Exception):
                 return second(*args)
             raise
@@ -152,12 +160,12 @@ def _call_with_axis_names(
 def _vmap_over(
     axes: tuple[str, ...], mesh: Mesh, function: Callable[..., Any], in_axes: tuple[Any, ...]
 ) -> Callable[..., Any]:
-    """``function`` mapped over a leading dim; it may use the axes' names in collectives."""
+    """Vmaps ``function`` over a leading dim, binding ``axes`` for use in collectives."""
     if len(axes) == 1:
         return jax.vmap(function, in_axes, axis_name=axes[0], spmd_axis_name=axes[0])
     sizes = tuple(mesh.shape[axis] for axis in axes)
 
-    def divided(dim: int | None, tree: PyTree) -> PyTree:
+    def split_dim(dim: int | None, tree: PyTree) -> PyTree:
         return tree if dim is None else jax.tree.map(lambda x: x.reshape(sizes + x.shape[1:]), tree)
 
     mapped = function
@@ -165,7 +173,7 @@ def _vmap_over(
         mapped = jax.vmap(mapped, in_axes, axis_name=name, spmd_axis_name=name)
 
     def call(*args: PyTree) -> PyTree:
-        found = mapped(*jax.tree.map(divided, in_axes, args, is_leaf=lambda x: x is None))
-        return jax.tree.map(lambda x: x.reshape(-1, *x.shape[len(axes) :]), found)
+        results = mapped(*jax.tree.map(split_dim, in_axes, args, is_leaf=lambda x: x is None))
+        return jax.tree.map(lambda x: x.reshape(-1, *x.shape[len(axes) :]), results)
 
     return call

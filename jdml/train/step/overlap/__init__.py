@@ -1,15 +1,21 @@
-"""Orders a traced step so that the exchange of the gradients overlaps the backward pass.
+"""Reorders a traced step so that the gradient exchange overlaps with the backward pass on GPUs.
 
-XLA's scheduler for GPUs works from the end of a program, and places the collectives last that
-depend on the most other collectives. Thus all all-reduces follow all of FSDP's reduce-scatters, and
-all all-gathers of a codec follow all its all-to-alls. No matmul is then left to run beside them.
+XLA's GPU scheduler works backwards from the end of a program, and schedules last the collectives
+that depend on the most other collectives. All all-reduces therefore follow all of FSDP's
+reduce-scatters, and all all-gathers of a compression codec follow all of its all-to-alls. No matmul
+is left to overlap with them. This pass splits the backward pass into *rounds*, each of which
+computes a few gradients, and separates the rounds with optimization barriers (``|``)::
+
+    before: grad3, grad2, grad1, psum(grad3), psum(grad2), psum(grad1)
+    after:  grad3, grad2, psum(grad3) | grad1, psum(grad2), psum(grad1)
+
+The arithmetic, the gradient buckets and the random keys do not change. A step with side effects,
+such as prints or callbacks, keeps its order.
 
 Reading order:
 
-1. ``backward`` divides the backward pass into rounds, each of which computes a few gradients.
-2. ``exchanges`` gives each collective of the Optax chain the round after that of its operands.
-3. ``joined`` lets the small collectives of a round share one.
-4. ``barriers`` keeps a round from beginning before the exchanges of the previous one have ended.
-
-The arithmetic, the buckets and the random keys do not change.
+1. ``backward`` assigns the gradients to rounds.
+2. ``exchanges`` assigns each collective of the Optax chain to the round after its operands'.
+3. ``combining`` merges the small collectives of a round.
+4. ``barriers`` makes each round wait for the collectives of the previous round.
 """

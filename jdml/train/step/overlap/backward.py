@@ -1,4 +1,13 @@
-"""Divides the backward pass of a traced step into rounds."""
+"""Groups the gradients of a traced step into rounds, in the order in which they are computed.
+
+A *round* is a stretch of the backward pass that computes a few large gradients. ``barriers.py``
+schedules the collectives for one round's gradients to overlap with the next round's matmuls. For
+example, if large gradients are computed in the order ``w3, w2, w1`` and ``per_round=2``, then
+``w3`` and ``w2`` form round 0, and ``w1`` forms round 1.
+
+Only equations with matmuls or scatters determine the order. All other primitives, known or not,
+just pass on the dependencies of their inputs.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,20 +20,22 @@ from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.walk import get_size
 
 LARGE = 1 << 18
-"""A gradient with fewer elements is not worth a barrier, and fills no round."""
+"""Gradients with fewer elements are not worth a barrier, and do not count toward a round."""
 
 
 class BackwardRounds:
-    """The rounds in which some equations compute the gradients.
+    """An assignment of gradients to rounds of the backward pass.
 
     Args:
-      equations: All that comes before the Optax chain.
-      results: The operands of the chain.
-      per_round: The number of large gradients in a round; more if one equation computes them.
+      equations: All equations that precede the Optax chain.
+      results: The inputs of the Optax chain, which include the gradients.
+      per_round: The number of large gradients per round. A round gets more if a single equation
+        computes several of them.
 
     Attributes:
-      ready: The round of each result that needs a matmul.
-      gates: For each round, the matmuls of its large gradients, each with the operand to delay.
+      ready: The round of each result that depends on a matmul or a scatter.
+      gates: For each round, a map from the equations that compute its large gradients to the
+        operand that a barrier must delay in order to hold each of them back.
     """
 
     def __init__(self, equations: Sequence[JaxprEqn], results: list[Var], per_round: int) -> None:
@@ -36,14 +47,14 @@ class BackwardRounds:
         num_large = 0
         for result in sorted((x for x in results if x in latest), key=latest.__getitem__):
             if get_size(result) >= LARGE:
-                maker = heavy[latest[result]]
-                if num_large >= per_round and maker not in self.gates[-1]:
+                producer = heavy[latest[result]]
+                if num_large >= per_round and producer not in self.gates[-1]:
                     self.gates.append({})
                     num_large = 0
-                # Of the operands, the cotangent is computed last. A weight would be the wrong one:
-                # behind a barrier, FSDP would gather it again.
-                cotangent = max(filter_variables(maker.invars), key=lambda x: latest.get(x, -1))
-                self.gates[-1][maker] = cotangent
+                # Delay the cotangent, which is the operand that is computed last. Delaying a weight
+                # instead would make FSDP all-gather it again after the barrier.
+                cotangent = max(filter_variables(producer.invars), key=lambda x: latest.get(x, -1))
+                self.gates[-1][producer] = cotangent
                 num_large += 1
             self.ready[result] = len(self.gates) - 1
 
@@ -51,11 +62,11 @@ class BackwardRounds:
 def _find_latest_dependencies(
     heavy: list[JaxprEqn], equations: Sequence[JaxprEqn]
 ) -> dict[Any, int]:
-    """For each variable, the place in ``heavy`` of the last equation that it depends on."""
-    places = {equation: place for place, equation in enumerate(heavy)}
+    """Maps each variable to the index of the last equation in ``heavy`` that it depends on."""
+    indices = {equation: index for index, equation in enumerate(heavy)}
     latest: dict[Any, int] = {}
     for equation in equations:
         needed = [latest[x] for x in filter_variables(equation.invars) if x in latest]
-        if (place := places.get(equation, max(needed, default=None))) is not None:
-            latest.update(dict.fromkeys(equation.outvars, place))
+        if (index := indices.get(equation, max(needed, default=None))) is not None:
+            latest.update(dict.fromkeys(equation.outvars, index))
     return latest

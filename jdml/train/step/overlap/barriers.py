@@ -1,4 +1,14 @@
-"""Runs a traced step again, with a barrier before each round of its backward pass."""
+"""Inserts optimization barriers so that gradient collectives overlap with the backward pass.
+
+XLA's GPU scheduler would otherwise run all these collectives at the end of the step. ``JittedStep``
+wraps the step in ``with_barriers``, which traces it and replays the jaxpr in *rounds* that each
+compute a few gradients. The collectives for round n's gradients run during round n + 1, and a
+barrier keeps round n + 2 from starting before they finish. The values do not change. The package's
+docstring has an example.
+
+If the step has *workers*, the collectives are explicit in the Optax chain. Otherwise XLA inserts
+them, so the barriers are applied to the reduced gradients.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -28,10 +38,10 @@ GRADIENTS_PER_ROUND = 3
 
 
 def wants_barriers(program: StepProgram, options: Mapping[str, Any]) -> bool:
-    """Whether the step exchanges gradients over ``data``, and the scheduler can overlap that."""
+    """Checks whether the step reduces gradients over replicas in a way that XLA can overlap."""
     config = program.config
     has_replicas = config.num_workers > 1 or config.mesh.shape.get("data", 1) > 1
-    # These sum their gradients over parts of the batch, and exchange them afterwards.
+    # These steps accumulate gradients in a loop, and exchange them only afterwards.
     is_looped = config.accumulate > 1 or config.is_pipeline or config.privacy is not None
     weights_differ = any(jax.tree.leaves(program.layout.flags.params))
     exchanges_otherwise = weights_differ or config.in_backward is not None
@@ -40,7 +50,7 @@ def wants_barriers(program: StepProgram, options: Mapping[str, Any]) -> bool:
 
 
 def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[..., Any]:
-    """The same step, with barriers; it must trace its Optax chain inside ``UPDATE_SCOPE``."""
+    """Returns an equivalent step with barriers. The Optax chain must be in ``UPDATE_SCOPE``."""
 
     def step(*arguments: Any) -> Any:
         traced = trace_call(unordered, *arguments)
@@ -56,6 +66,7 @@ def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[
 
 
 def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_workers: bool) -> None:
+    """Evaluates the equations into ``values``, with a barrier between consecutive rounds."""
     chain = [x for x in equations if UPDATE_SCOPE in get_name_stack(x)]
     operands = collect_inputs(chain)
     before = find_needed_equations(equations, operands)
@@ -64,27 +75,34 @@ def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_worke
         backward = BackwardRounds(before, operands, GRADIENTS_PER_ROUND)
         rounds = ExchangeRounds(chain, backward.ready, last=len(backward.gates) - 1)
         chain = rounds.equations
-        ending = {number: collect_outputs(found) for number, found in rounds.exchanges.items()}
+        due_by_round = {
+            index: collect_outputs(collectives) for index, collectives in rounds.exchanges.items()
+        }
     else:
         backward = BackwardRounds(before, operands, per_round=1)
-        ending = _schedule_compiler_reductions(backward, before)
+        due_by_round = _schedule_compiler_reductions(backward, before)
     pending = PendingEquations([*before, *chain, *(x for x in equations if x not in placed)])
     delayed: dict[JaxprEqn, dict[Var, Any]] = {}
 
     def behind_barrier(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
-        """Only the gradients wait, so that the cotangents' matmuls can run beside an exchange."""
-        if (own := delayed.get(equation)) is None:
+        """Evaluates a gradient's matmul with its delayed operand; returns None for the rest.
+
+        Only weight gradients wait, so matmuls for activation cotangents can overlap a collective.
+        """
+        if (replacements := delayed.get(equation)) is None:
             return None
         pairs = zip(equation.invars, operands, strict=True)
-        return bind(equation, [own.get(x, y) if isinstance(x, Var) else y for x, y in pairs])
+        return bind(
+            equation, [replacements.get(x, y) if isinstance(x, Var) else y for x, y in pairs]
+        )
 
     for previous, gates in enumerate(backward.gates[1:]):
-        if ended := ending.get(previous):
-            run_equations(pending.take([*ended, *gates.values()]), values, behind_barrier)
-            held = read_values(values, ended), read_values(values, gates.values())
+        if due := due_by_round.get(previous):
+            run_equations(pending.take([*due, *gates.values()]), values, behind_barrier)
+            held = read_values(values, due), read_values(values, gates.values())
             passed, cotangents = jax.lax.optimization_barrier(held)
-            # XLA drops an operand of a barrier unless the program goes on with its result.
-            values.update(zip(ended, passed, strict=True))
+            # XLA drops an operand of a barrier unless the program uses the corresponding output.
+            values.update(zip(due, passed, strict=True))
             for (equation, gate), cotangent in zip(gates.items(), cotangents, strict=True):
                 delayed[equation] = {gate: cotangent}
     run_equations(pending.remaining(), values, behind_barrier)
@@ -93,17 +111,19 @@ def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_worke
 def _schedule_compiler_reductions(
     backward: BackwardRounds, before: list[JaxprEqn]
 ) -> dict[int, list[Var]]:
-    """The gradients by the round in which XLA's own collectives shall sum them."""
-    makers = {x: equation for equation in before for x in equation.outvars}
-    ending: dict[int, list[Var]] = {}
-    for gradient, number in backward.ready.items():
+    """Groups the large gradients by the round in which XLA's collectives should reduce them."""
+    producers = {x: equation for equation in before for x in equation.outvars}
+    due_by_round: dict[int, list[Var]] = {}
+    for gradient, index in backward.ready.items():
         if get_size(gradient) >= LARGE:
-            ending.setdefault(number + 1, []).append(_find_narrowest_source(gradient, makers))
-    return ending
+            due_by_round.setdefault(index + 1, []).append(
+                _find_narrowest_source(gradient, producers)
+            )
+    return due_by_round
 
 
 def _find_narrowest_source(gradient: Var, producers: dict[Var, JaxprEqn]) -> Var:
-    """A gradient in its 16 bits, if it has them, because a barrier stores what passes it."""
+    """Returns the gradient before any upcast, because a barrier materializes its operands."""
     narrowest = x = gradient
     while x in producers and len(operands := filter_variables(producers[x].invars)) == 1:
         (x,) = operands

@@ -1,7 +1,15 @@
-"""Lets small collectives of one kind share a single one.
+"""Combines small, independent collectives of the same kind into one.
 
-XLA's scheduler keeps one collective in flight, so each needs a matmul of its own to run beside.
-XLA combines no all-to-alls, and would combine the others across rounds.
+XLA's GPU scheduler keeps only one collective in flight, so each collective needs a separate matmul
+to overlap with. XLA's combiner does not help: it ignores all-to-alls, and would merge other
+collectives across the stretches of the backward pass (*rounds*) that should stay separate.
+``exchanges.py`` therefore combines the collectives of each round itself::
+
+    before: a = psum(x);  b = psum(y)
+    after:  a, b = split(psum(concatenate([x, y])))
+
+The results are the same. Sums, and tiled all-gathers and all-to-alls along dim 0, can be combined.
+Any other equation is evaluated unchanged.
 """
 
 import collections
@@ -18,19 +26,19 @@ from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import get_aval, get_dtype, get_shape, get_size
 
 COMBINE_THRESHOLD_BYTES = 1 << 23
-"""An operand of at least this size is sent alone, because joining it would only copy it."""
+"""Operands of at least this size are sent separately, because combining would only add a copy."""
 
 _DIM_PARAMS = {
     "all_to_all": ("split_axis", "concat_axis"),
     "all_gather_invariant": ("all_gather_dimension",),
 }
-"""The collectives that move rows, and their parameters that name the dim of the rows."""
+"""For each collective that moves data along a dim, the parameters that specify this dim."""
 
 
 def run_combined(equations: Sequence[JaxprEqn], values: Environment) -> None:
     """Evaluates equations that do not depend on each other, and adds their results to ``values``.
 
-    No mesh axis may be automatic, or joining the operands could gather them.
+    No mesh axis may be automatic, or concatenating the operands could gather them.
     """
     groups: dict[Hashable, list[JaxprEqn]] = collections.defaultdict(list)
     for equation in equations:
@@ -40,17 +48,19 @@ def run_combined(equations: Sequence[JaxprEqn], values: Environment) -> None:
             run_equations(group, values)
             continue
         num_rows = _num_rows(group[0])
-        rows = [x.reshape(num_rows, -1) for one in group for x in read_values(values, one.invars)]
+        rows = [
+            x.reshape(num_rows, -1) for member in group for x in read_values(values, member.invars)
+        ]
         (result,) = bind(group[0], [jnp.concatenate(rows, axis=1)])
-        borders = list(itertools.accumulate(x.shape[1] for x in rows[:-1]))
-        for variable, part in zip(
-            collect_outputs(group), jnp.split(result, borders, axis=1), strict=True
+        offsets = list(itertools.accumulate(x.shape[1] for x in rows[:-1]))
+        for variable, columns in zip(
+            collect_outputs(group), jnp.split(result, offsets, axis=1), strict=True
         ):
-            values[variable] = part.reshape(get_shape(variable))
+            values[variable] = columns.reshape(get_shape(variable))
 
 
 def _get_group_key(equation: JaxprEqn) -> Hashable:
-    """Equal for the equations that can be joined."""
+    """Returns a key that is equal for equations that can be combined, and unique otherwise."""
     name, params = name_of(equation), equation.params
     moves_rows = (
         name in _DIM_PARAMS and params["tiled"] and not any(params[x] for x in _DIM_PARAMS[name])

@@ -1,8 +1,17 @@
-"""Cuts the ``shard_map`` of the Optax chain into parts that can run at different times.
+"""Splits the Optax chain's ``shard_map`` into segments that can run at different times.
 
-A ``shard_map`` takes all gradients before it returns anything, so none of its collectives can be
-ordered before a matmul of the backward pass. Its parts run the same operations. An array that one
-part hands to another stays on its device.
+A ``shard_map`` (called a *region* here) takes all gradients before it returns anything, so none of
+its collectives can be ordered before a matmul of the backward pass. ``barriers.py`` divides the
+backward pass into *rounds* that each compute a few gradients, and uses this module to get one
+``shard_map`` per round::
+
+    before: w1, w2 = shard_map(update(psum(g1), psum(g2)))
+    after:  s2     = shard_map(psum(g2))             # can start as soon as g2 is ready
+            w1, w2 = shard_map(update(psum(g1), s2))
+
+The segments run the same operations, and an array that passes between two segments stays on its
+device. A region is left intact if it has ``check_vma=False``, or no collective that can finish
+before the last round.
 """
 
 import collections
@@ -35,7 +44,7 @@ from jdml.train.step.overlap.combining import run_combined
 
 
 class _RoundSegment(NamedTuple):
-    """What a region does for one round; no exchange of a round needs another."""
+    """A region's independent collectives for one round, and the equations for their inputs."""
 
     preparation: list[JaxprEqn]
     exchanges: list[JaxprEqn]
@@ -46,16 +55,17 @@ class _RoundSegment(NamedTuple):
 
 
 class ExchangeRounds:
-    """Equations whose regions are cut so that each collective ends a round after its operands.
+    """A schedule in which each collective finishes one round after its operands are ready.
 
     Args:
-      equations: Those of the chain, or of a region's body.
-      ready: The round at whose end a variable is known, unless it is known from the start.
-      last: The last round. The collectives that reach it stay with all the rest.
+      equations: The equations of the Optax chain, or of a region's body.
+      ready: The round in which each variable is computed. Other variables are available from the
+        start.
+      last: The index of the last round. Collectives due in or after it are not split off.
 
     Attributes:
-      equations: They compute the same variables.
-      exchanges: For each earlier round, the collectives and the parts of regions that end in it.
+      equations: Equivalent equations, with each region replaced by its segments.
+      exchanges: For each round before the last, the collectives and segments that finish in it.
     """
 
     def __init__(self, equations: Sequence[JaxprEqn], ready: dict[Var, int], last: int) -> None:
@@ -63,7 +73,7 @@ class ExchangeRounds:
         self.equations: list[JaxprEqn] = []
         self.exchanges: dict[int, list[JaxprEqn]] = collections.defaultdict(list)
         for equation in equations:
-            # Without check_vma, the types do not say which arrays differ between devices.
+            # Without check_vma, the types do not show which arrays differ between devices.
             if get_op_kind(equation) is OpKind.SHARD_MAP and equation.params["check_vma"]:
                 self._add_region(equation)
             else:
@@ -89,10 +99,12 @@ class ExchangeRounds:
         if not inner.exchanges:
             self._add_unsplit(equation)
             return
-        parts = inner.split_into_segments()
-        function = functools.partial(_run_in_segments, equation, body, list(parts.values()))
-        for number, part in zip(parts, trace_replacement(function, equation), strict=True):
-            self._add(part, number, is_exchange=True)
+        segments = inner.split_into_segments()
+        function = functools.partial(_run_in_segments, equation, body, list(segments.values()))
+        for round_index, segment in zip(
+            segments, trace_replacement(function, equation), strict=True
+        ):
+            self._add(segment, round_index, is_exchange=True)
 
     def _add(self, equation: JaxprEqn, number: int, is_exchange: bool) -> None:
         self.equations.append(equation)
@@ -101,53 +113,55 @@ class ExchangeRounds:
             self.exchanges[number].append(equation)
 
     def split_into_segments(self) -> dict[int, _RoundSegment]:
-        """The equations by the first round whose exchanges need them; the last has the rest."""
-        parts, pending = {}, PendingEquations(self.equations)
-        for number, exchanges in sorted(self.exchanges.items()):
+        """Groups the equations by the first round that needs them; the last round gets the rest."""
+        segments, pending = {}, PendingEquations(self.equations)
+        for index, exchanges in sorted(self.exchanges.items()):
             needed = pending.take(collect_outputs(exchanges))
-            parts[number] = _RoundSegment([x for x in needed if x not in exchanges], exchanges)
-        return parts | {self._last: _RoundSegment(pending.remaining(), [])}
+            segments[index] = _RoundSegment([x for x in needed if x not in exchanges], exchanges)
+        return segments | {self._last: _RoundSegment(pending.remaining(), [])}
 
 
 def _run_in_segments(
     region: JaxprEqn, body: InlinedJaxpr, segments: list[_RoundSegment], *operands: Any
 ) -> list[Any]:
-    """The region's results, from one ``shard_map`` for each part of its body."""
+    """Computes the region's outputs, with one ``shard_map`` per segment of its body."""
     params, axes = region.params, region.params["newly_manual_axes"]
     in_specs = dict(zip(body.inputs, params["in_specs"], strict=True))
-    outside = dict(zip(body.inputs, operands, strict=True))
-    handed_on = {x for part in segments for x in collect_inputs(part.equations)} | set(body.outputs)
+    outer_values = dict(zip(body.inputs, operands, strict=True))
+    live = {x for segment in segments for x in collect_inputs(segment.equations)} | set(
+        body.outputs
+    )
 
-    def spec_of(x: Var) -> PartitionSpec:
-        """An array between two parts has a leading dim for the devices on which it differs."""
+    def get_spec(x: Var) -> PartitionSpec:
+        """Returns a variable's spec; intermediates get a leading dim for their varying axes."""
         if x in in_specs:
             return in_specs[x]
         return PartitionSpec(tuple(sorted(varying_axes(get_aval(x)) & axes)) or None)
 
-    def run_part(part: _RoundSegment, results: list[Var], is_last: bool) -> list[Any]:
-        taken = [x for x in collect_inputs(part.equations, results) if x not in body.constants]
+    def run_segment(segment: _RoundSegment, results: list[Var], is_last: bool) -> list[Any]:
+        inputs = [x for x in collect_inputs(segment.equations, results) if x not in body.constants]
 
         def on_device(*arrays: Any) -> list[Any]:
             values: Environment = dict(body.constants)
-            for x, array in zip(taken, arrays, strict=True):
+            for x, array in zip(inputs, arrays, strict=True):
                 values[x] = array if x in in_specs else jax.lax.squeeze(array, (0,))
-            run_equations(part.preparation, values)
+            run_equations(segment.preparation, values)
             if jax.sharding.get_abstract_mesh().are_all_axes_manual:
-                run_combined(part.exchanges, values)
+                run_combined(segment.exchanges, values)
             else:
-                run_equations(part.exchanges, values)
-            found = read_values(values, results)
-            return found if is_last else [jax.lax.expand_dims(x, (0,)) for x in found]
+                run_equations(segment.exchanges, values)
+            outputs = read_values(values, results)
+            return outputs if is_last else [jax.lax.expand_dims(x, (0,)) for x in outputs]
 
         return jax.shard_map(
             on_device,
             mesh=params["mesh"],
-            in_specs=tuple(map(spec_of, taken)),
-            out_specs=list(params["out_specs"] if is_last else map(spec_of, results)),
+            in_specs=tuple(map(get_spec, inputs)),
+            out_specs=list(params["out_specs"] if is_last else map(get_spec, results)),
             axis_names=axes,
-        )(*read_values(outside, taken))
+        )(*read_values(outer_values, inputs))
 
-    for part in segments[:-1]:
-        results = [x for x in collect_outputs(part.equations) if x in handed_on]
-        outside.update(zip(results, run_part(part, results, is_last=False), strict=True))
-    return run_part(segments[-1], body.outputs, is_last=True)
+    for segment in segments[:-1]:
+        results = [x for x in collect_outputs(segment.equations) if x in live]
+        outer_values.update(zip(results, run_segment(segment, results, is_last=False), strict=True))
+    return run_segment(segments[-1], body.outputs, is_last=True)

@@ -1,6 +1,9 @@
-"""Writes a model to a ``safetensors`` file, which programs without jdml read. Reading order:
+"""Writes a model to a ``safetensors`` file that can be read without jdml.
 
-- ``export``: one export, under the model's own names or like a source;
-- ``like``: which array or tensor goes under each of a source's names, the inverse of a load;
+Reading order:
+
+- ``export``: the entry point, whose arguments are in ``options``;
+- ``source_format``: writes the weights with the names, layouts and dtypes of a pretrained source,
+  which is the inverse of loading it;
 - ``folder``: the other files of the folder, such as the source's configuration.
 """

@@ -1,4 +1,9 @@
-"""One export, under the model's own names or like a source. Every process makes the same calls."""
+"""Implements ``Trainer.export``, which writes a model's weights to a ``safetensors`` file.
+
+By default, tensors are named after their paths in the model. With ``like=``, the file instead gets
+the names, layouts and dtypes of a *source*, usually the pretrained weights that were loaded, so
+that the source's library can read it. Every process must make the same calls.
+"""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -39,11 +44,18 @@ def export_weights(
     is_void: bool,
     log: Callable[[str], None],
 ) -> Path:
-    """Writes all of ``(parameters, state)`` but random streams; returns the file.
+    """Writes all weights except the random number state, and returns the path of the file.
 
-    In the metadata, ``jdml.stages.1`` has the ``stage_layers`` for which the user's own pipeline
-    has arranged the weights, and ``jdml.guarantee.1`` marks weights that have lost the guarantee
-    of a private run (``is_void``).
+    Args:
+      form: The model's structure, including its tied weights and LoRA adapters.
+      weights: ``(parameters, state)``.
+      path: A ``.safetensors`` file, or a folder.
+      options: The user's arguments.
+      stage_layers: The layer counts for which a user-defined pipeline has arranged the weights, if
+        any. They are stored in the metadata as ``jdml.stages.1``.
+      is_void: Whether the weights have lost their differential privacy guarantee. This is marked in
+        the metadata as ``jdml.guarantee.1``.
+      log: Receives messages for the user.
     """
     file = path if path.suffix == ".safetensors" else path / ONE_FILE
     leaves = name_leaves("export", *weights, form.shared)
@@ -62,12 +74,12 @@ def export_weights(
                 "names; pass like= for a folder that transformers reads"
             )
     else:
-        for line in _export_like(form, weights, leaves, path, file, options, metadata):
-            log(line)
+        for message in _export_like(form, weights, leaves, path, file, options, metadata):
+            log(message)
     if is_replaced:
         log(f"the export has replaced {file}")
-    if line := run_on_rank0(lambda: set_index_aside(file)):
-        log(line)
+    if message := run_on_rank0(lambda: set_index_aside(file)):
+        log(message)
     return file
 
 
@@ -77,11 +89,11 @@ def _get_arrays_by_name(leaves: Sequence[NamedLeaf], weights: PyTree) -> dict[st
 
 
 def _make_model_metadata(form: ModelStructure, leaves: Sequence[NamedLeaf]) -> dict[str, str]:
-    """What the names of the tensors do not say about the model.
+    """Returns the file metadata for the facts about the model that tensor names cannot express.
 
-    The other names of a tied weight are mapped to the stored one, as by
-    ``safetensors.torch.save_model``. ``jdml.keys.1`` has the keys of each name that cannot be split
-    at its slashes, and ``jdml.adapters.1`` the rank and alpha of adapters.
+    Each alias of a tied weight maps to the stored name, as in ``safetensors.torch.save_model``.
+    ``jdml.keys.1`` lists the pytree keys of each name whose keys contain slashes themselves, and
+    ``jdml.adapters.1`` has the rank and alpha of the LoRA adapters.
     """
     metadata = {alias: x.name for x in leaves if not x.is_random for alias in x.aliases}
     if keys := {x.name: x.keys for x in leaves if any("/" in key for key in x.keys)}:
@@ -100,20 +112,21 @@ def _export_like(
     options: ExportOptions,
     metadata: Mapping[str, str],
 ) -> list[str]:
-    """Writes the weights in the form of ``options.like``; returns lines on what was written."""
+    """Writes the weights in the format of ``options.like``, and returns messages for the user."""
 
-    def matched() -> tuple[SliceableSource, TensorMatch]:
+    def open_and_match() -> tuple[SliceableSource, TensorMatch]:
         assert options.like is not None
         source = open_source("export", options.like, leaves)
         if not isinstance(source, SliceableSource):
             raise ValueError(
-                f"export: like= is {source.description}, which belongs to a run; give the safetensors "
-                "or the name on the hub from which that run began, or leave out like=."
+                f"export: like= is {source.description}, which belongs to a run; give the "
+                "safetensors or the name on the hub from which that run was started, or leave "
+                "out like=."
             )
-        likes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(weights)]
-        return source, TensorMatch(source, options.translation, leaves, likes, widens_state=False)
+        targets = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(weights)]
+        return source, TensorMatch(source, options.translation, leaves, targets, widens_state=False)
 
-    source, match = raising_in_all(matched, "opening weights")
+    source, match = raising_in_all(open_and_match, "opening weights")
     run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
     arrays, merges = (
@@ -122,32 +135,40 @@ def _export_like(
     )
     if merges:
         arrays = _merge_adapters(form, weights, arrays)
-    like = SourceFormatExport(source, match, leaves, arrays, options)
+    export = SourceFormatExport(source, match, leaves, arrays, options)
     files: dict[str, bytes] = {}
     run_on_rank0(lambda: files.update(read_config_files(path, source.folder, options.config)))
-    for doubt in (*match.get_layout_warnings(form.merge(*weights)), *like.get_layout_warnings()):
-        warn_once_per_job(f"export: {doubt}")
-    lines = like.get_messages() + run_on_rank0(like.get_duplicate_messages)
-    write_safetensors(file, like.tensors(), like.metadata() | dict(metadata))
+    for warning in (
+        *match.get_layout_warnings(form.merge(*weights)),
+        *export.get_layout_warnings(),
+    ):
+        warn_once_per_job(f"export: {warning}")
+    messages = export.get_messages() + run_on_rank0(export.get_duplicate_messages)
+    write_safetensors(file, export.tensors(), export.metadata() | dict(metadata))
     copied = run_on_rank0(lambda: write_files(path, files))
     remedy = "Load the source in a wider dtype, and export like that."
-    warn_of_overflow("export", run_on_rank0(lambda: sorted(like.overflowed)), remedy)
-    line = f"exported {like.formatted_count} to {file}, like {source.description}"
-    line += ", with the adapters merged" * merges + f"; copied {', '.join(copied)}" * bool(copied)
-    return [line, *lines]
+    warn_of_overflow("export", run_on_rank0(lambda: sorted(export.overflowed)), remedy)
+    summary = f"exported {export.formatted_count} to {file}, like {source.description}"
+    summary += ", with the adapters merged" * merges + f"; copied {', '.join(copied)}" * bool(
+        copied
+    )
+    return [summary, *messages]
 
 
 def _merge_adapters(
     form: ModelStructure, weights: tuple[PyTree, PyTree], arrays: Mapping[str, jax.Array]
 ) -> dict[str, jax.Array]:
-    """The arrays by name for a source without adapters, whose readers would ignore them."""
+    """Returns the arrays by name, with the LoRA adapters merged into their base weights.
+
+    This is needed if the source has no adapters, because its readers would ignore them.
+    """
     merged_form, *merged = split_model(merge_lora(form.merge(*weights)))
-    found = _get_arrays_by_name(
+    merged_arrays = _get_arrays_by_name(
         name_leaves("export", merged[0], merged[1], merged_form.shared), merged
     )
-    if untied := sorted(found.keys() - arrays.keys()):
+    if untied := sorted(merged_arrays.keys() - arrays.keys()):
         raise ValueError(
             f"export: merging the adapters unties {untied[0]}. Create a Trainer for "
             "merge_lora(trainer.model), and export that."
         )
-    return found
+    return merged_arrays

@@ -1,4 +1,8 @@
-"""The files beside an export's weights. Only process 0 calls these functions."""
+"""Manages the files next to exported weights: configuration, tokenizer and shard index.
+
+The *source* is the pretrained model given to ``Trainer.export(like=...)``, whose configuration and
+tokenizer are copied into the export. Only process 0 calls these functions.
+"""
 
 import json
 import os
@@ -14,7 +18,7 @@ from jdml.trainer.weights.loading.files import SliceableSource
 from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, read_json
 
 _VOCABULARIES = ("vocab.txt", "spiece.model", "sentencepiece.bpe.model", "normalizer.json")
-"""Files of tokenizers that no decoder has."""
+"""Tokenizer files that ``read_companions`` omits, because decoder models do not use them."""
 
 
 def check_keeps_originals(path: Path, file: Path, source: SliceableSource | None) -> None:
@@ -41,10 +45,16 @@ def _resolve_path(path: Path | epath.Path) -> str:
 def read_config_files(
     path: Path, source: epath.Path | None, changes: Mapping[str, Any] | None
 ) -> dict[str, bytes]:
-    """The source's configuration and tokenizer, by file name; none if ``path`` is a file.
+    """Returns the contents of the source's configuration and tokenizer files, by file name.
+
+    Args:
+      path: The export's destination. If it is a single file, nothing is returned.
+      source: The source's folder, if it has one.
+      changes: Fields to override in ``config.json``.
 
     Raises:
-      ValueError: there is no configuration for the ``changes``, or the folder has another's.
+      ValueError: ``changes`` is given but there is no configuration, or copying would overwrite a
+        different file in a folder that holds no model.
     """
     files = {}
     if source is not None and path.suffix != ".safetensors":
@@ -77,7 +87,10 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> list[str]:
 
 
 def set_index_aside(file: Path) -> str | None:
-    """Renames the index of older shards, which readers would prefer to ``file``; says so."""
+    """Renames a stale shard index, which readers would prefer to ``file``.
+
+    Returns a message for the user, or None if nothing was renamed.
+    """
     index = file.parent / INDEX
     if file.name != ONE_FILE or not index.exists():
         return None

@@ -18,7 +18,16 @@ from jdml.trainer.weights.translation import (
 
 @dataclasses.dataclass(frozen=True)
 class ExportOptions:
-    """The source that an export is to be like, if any, and how it differs from the model."""
+    """The validated options for exporting a model in the format of a pretrained source.
+
+    Attributes:
+      like: The source whose names, layouts and dtypes to use. If None, the model's names are used,
+        and the options below must not be set.
+      translation: The arguments with which the source is loaded, which the export inverts.
+      new_names: Renames the model's weights that the source lacks.
+      drop: Selects tensors to leave out of the file.
+      config: Fields to override in the copy of the source's ``config.json``.
+    """
 
     like: SourceLocation | None
     translation: TensorTranslation

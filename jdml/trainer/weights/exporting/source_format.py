@@ -1,8 +1,11 @@
-"""The inverse of a load: a model's arrays under a source's names, in its layouts and dtypes.
+"""Converts a model's arrays back to the names, layouts and dtypes of a pretrained checkpoint.
+
+This implements ``Trainer.export(like=source)``, the inverse of loading that *source*. Below, a
+*tensor* is an entry of the source or of the exported file, and an *array* is a leaf of the model.
 
 | the weight is | the export has |
 |---|---|
-| in the model and in the source | the model's values, also if the load has skipped it |
+| in the model and in the source | the model's values, even if loading skipped it |
 | only in the source | the source's values |
 | only in the model | the model's values and dtype, under the name that ``new_names`` gives |
 """
@@ -38,7 +41,7 @@ _NUM_COMPARED_VALUES = 4096  # values that are compared to find a duplicate
 
 
 class _ModelTensor(NamedTuple):
-    """An array of the model, and the tensor that is to store it."""
+    """A model array with its name in the model, and the layout and dtype to write it in."""
 
     name: str
     array: jax.Array
@@ -47,10 +50,10 @@ class _ModelTensor(NamedTuple):
 
 
 class SourceFormatExport:
-    """Decides what goes under each name of the file. Every process makes the same calls.
+    """The contents of an export in a source's format. Every process must make the same calls.
 
     Args:
-      source, match, leaves: The source, and how a load would assign it to the model's leaves.
+      source, match, leaves: The source, the assignment of its tensors to leaves, and these leaves.
       arrays: The model's arrays by name; a leaf without one is left out.
       options: The arguments of the export.
 
@@ -75,7 +78,7 @@ class SourceFormatExport:
         self.overflowed: set[str] = set()
         present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
         pairs = [(leaf, *x) for n, leaf in present.items() for x in match.matches[n].items()]
-        # A weight that has a tensor's own name comes before one that has a further name of it.
+        # Handle arrays that match a tensor's primary name before arrays that match an alias.
         pairs.sort(key=lambda pair: options.translation.translate_name(pair[1]) != pair[2])
         for leaf, old, name in pairs:
             self._add_known(old, name, arrays[leaf.name])
@@ -90,17 +93,18 @@ class SourceFormatExport:
         self._copied = [name for name in self._names if name not in self._from_model]
         if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
             raise ValueError(
-                f"export: jdml cannot copy {abridged(unknown, 3)} from {source.description}, because the "
-                "dtype is unknown; leave that out with drop=."
+                f"export: jdml cannot copy {abridged(unknown, 3)} from {source.description}, "
+                "because the dtype is unknown; leave that out with drop=."
             )
 
     def _get_model_name(self, name: str) -> str:
         return self._from_model[name].name
 
     def _add_known(self, old: str, name: str, x: jax.Array) -> None:
-        """Adds an array for which the source has the tensor ``old``."""
+        """Adds the model's array ``name``, which corresponds to the source's tensor ``old``."""
         translation, info = self._options.translation, self._source.tensors[old]
-        # Only a skipped weight, such as a head for other classes, can have another shape or kind.
+        # Only a weight that loading skipped, such as a new classifier head, can differ from the
+        # source in shape or dtype category.
         stored = translation.find_layout(old, info.shape, name, x.shape) or self._new_layout(
             name, x
         )
@@ -128,25 +132,25 @@ class SourceFormatExport:
         for name, new in names.items():
             if new in self._from_model:
                 raise ValueError(
-                    f"export: both {self._get_model_name(new)} and {name} would be written as {new}; "
-                    f"give {name} another name with new_names=."
+                    f"export: both {self._get_model_name(new)} and {name} would be written as "
+                    f"{new}; give {name} another name with new_names=."
                 )
             if new is not None:
                 x = arrays[name]
                 self._from_model[new] = _ModelTensor(name, x, self._new_layout(name, x), x.dtype)
 
     def _new_layout(self, name: str, x: jax.Array) -> Stored:
-        """The layout from which ``transpose`` leads to the array; no dims are merged."""
+        """Returns the layout that undoes the ``transpose`` option, without merging any dims."""
         order = self._options.translation.get_order(name, x.ndim)
         if len(order) != x.ndim:
             raise ValueError(
-                f"export: transpose= has the axes {order} for {name}, which is {list(x.shape)} and "
-                "fits no tensor of the source; give it axes of its own."
+                f"export: transpose= has the axes {order} for {name}, which is {list(x.shape)} "
+                "and fits no tensor of the source; give it a separate entry."
             )
         return Stored(name, tuple(x.shape[dim] for dim in np.argsort(order)), order)
 
     def tensors(self) -> dict[str, Tensor]:
-        """The tensors of the file, whose values are fetched while they are written."""
+        """Returns the tensors of the file, whose values are fetched lazily during writing."""
         tensors = {}
         for name in self._names:
             entry = self._from_model.get(name)
@@ -157,11 +161,14 @@ class SourceFormatExport:
             else:
                 dtype = storable(name, entry.dtype)
                 tensors[name] = Tensor(entry.stored.shape, dtype, self._convert(name, entry))
-        # Wide dtypes come first, so that each tensor is aligned for readers that map the file.
+        # Wide dtypes come first, so that each tensor is aligned for readers that use mmap.
         return dict(sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize))
 
     def _is_only_rounded(self, name: str, entry: _ModelTensor) -> bool:
-        """Whether the array is the source's tensor, of which a narrower dtype has lost bits."""
+        """Checks whether the array equals the source's tensor rounded to a narrower dtype.
+
+        Such an unchanged weight is copied from the source, which preserves its full precision.
+        """
         x, info = entry.array, self._source.tensors.get(name)
         if info is None or entry.stored.name != name or info.shape != entry.stored.shape:
             return False
@@ -172,9 +179,9 @@ class SourceFormatExport:
         sharding = x.sharding
         if isinstance(sharding, NamedSharding):  # on the devices, even if x is offloaded
             sharding = NamedSharding(with_auto_axes(sharding.mesh), sharding.spec)
-        like = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+        target = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
         with jax.set_mesh(None):
-            [loaded] = self._source.read([TensorRequest(entry.stored, like)])
+            [loaded] = self._source.read([TensorRequest(entry.stored, target)])
         return _are_equal(loaded, x)
 
     def _copy(self, name: str, dtype: np.dtype) -> Iterator[np.ndarray]:
@@ -192,37 +199,37 @@ class SourceFormatExport:
             yield values
 
     def metadata(self) -> dict[str, str]:
-        """The source's metadata, without the ties that no longer hold."""
+        """Returns the source's metadata, without the aliases of weights that are no longer tied."""
         source, names = self._source, set(self._names)
         broken = {x for x, old in source.aliases.items() if x in names or old not in names}
         kept = {key: text for key, text in source.metadata.items() if key not in broken}
-        return {"format": "pt"} | kept  # transformers 4 refuses a file without a format
+        return {"format": "pt"} | kept  # transformers 4 rejects a file without a format
 
     @property
     def formatted_count(self) -> str:
-        """The number of tensors, in words."""
+        """The number of tensors for use in a message, such as ``"3 tensors"``."""
         return f"{len(self._names)} tensor{'s' * (len(self._names) != 1)}"
 
     def get_messages(self) -> list[str]:
-        """Messages that name all tensors that are not simply the loaded ones."""
-        unnamed = [name for name in self._new if name == self._get_model_name(name)]
+        """Returns messages that list the copied, replaced, new, untied and resized tensors."""
+        not_renamed = [name for name in self._new if name == self._get_model_name(name)]
         groups = {
             "copied from the source, because the model lacks them": self._copied,
             "skipped by load, and written with the model's values": self._replaced,
-            "new, under the model's names (see new_names= and drop=)": unnamed,
-            "new, under the given names": [name for name in self._new if name not in unnamed],
+            "new, under the model's names (see new_names= and drop=)": not_renamed,
+            "new, under the given names": [name for name in self._new if name not in not_renamed],
             "tied in the source, but no longer equal and written apart": self._untied,
         }
-        lines, written = [], set(self._names)
-        for what, group in groups.items():
+        messages, written = [], set(self._names)
+        for heading, group in groups.items():
             if shown := [self._format_with_shape(name) for name in group if name in written]:
-                lines.append(f"{what}: {abridged(shown, 4)}")
+                messages.append(f"{heading}: {abridged(shown, 4)}")
         if (resized := self._find_resized()) and self._source.folder and not self._options.config:
-            lines.append(f"the shape of {abridged(resized, 4)} has changed; see config=")
-        return lines
+            messages.append(f"the shape of {abridged(resized, 4)} has changed; see config=")
+        return messages
 
     def get_layout_warnings(self) -> list[str]:
-        """Warnings of a resized matrix, such as a new head, that seems to lie the other way."""
+        """Returns warnings for resized matrices, such as a new head, that look transposed."""
         return [
             f"{name} is written as {list(new)}, but the source has {list(old)}. If only one of its "
             f"sizes has changed, check whether transpose= selects {self._get_model_name(name)}."
@@ -231,42 +238,48 @@ class SourceFormatExport:
         ]
 
     def _find_resized(self) -> dict[str, tuple[tuple[int, ...], tuple[int, ...]]]:
-        """The old and the new shape of each tensor that is written with another shape."""
+        """Returns ``(source shape, exported shape)`` for each tensor whose shape has changed."""
         tensors = self._source.tensors
         known = (x for x in self._names if x in tensors and x in self._from_model)
         shapes = {x: (tensors[x].shape, self._from_model[x].stored.shape) for x in known}
         return {name: (old, new) for name, (old, new) in shapes.items() if old != new}
 
     def _format_with_shape(self, name: str) -> str:
-        """The shape shows whether ``transpose`` has reached a head that the source lacks."""
+        """Appends the shape, so that users can see whether a new tensor was transposed."""
         entry = self._from_model.get(name)
         return name if entry is None else f"{name} {list(entry.stored.shape)}"
 
     def get_duplicate_messages(self) -> list[str]:
-        """Messages on copied matrices that the source seems to tie to one of the model's."""
-        tensors, lines = self._source.tensors, []
+        """Returns messages about copied matrices that seem to be tied to a loaded matrix."""
+        tensors, messages = self._source.tensors, []
         loaded = [name for name in self._from_model if name in tensors and name not in self._new]
         for name in (x for x in self._copied if len(tensors[x].shape) == 2):
-            # A tied table is the only one of its shape, unlike the kernels of skipped layers.
+            # Hardly any other tensor has the shape of a tied embedding table, whereas the kernels
+            # of skipped layers share their shapes with many.
             same = [other for other in loaded if tensors[other] == tensors[name]]
             if 0 < len(same) <= 2 and (
                 twins := [x for x in same if self._have_equal_prefix(x, name)]
             ):
-                lines.append(
-                    f"{name} begins like {twins[0]} in the source, but is copied without the "
-                    "training; if the two are tied, leave it out with drop="
+                messages.append(
+                    f"{name} begins like {twins[0]} in the source, but is copied with its "
+                    "untrained values; if the two are tied, leave it out with drop="
                 )
-        return lines
+        return messages
 
     def _have_equal_prefix(self, first: str, second: str) -> bool:
         size = math.prod(self._source.tensors[first].shape)
         index = (slice(0, min(size, _NUM_COMPARED_VALUES)),)
-        one, other = (self._source.read_slice(x, (size,), index) for x in (first, second))
-        return np.array_equal(one, other)
+        first_values, second_values = (
+            self._source.read_slice(x, (size,), index) for x in (first, second)
+        )
+        return np.array_equal(first_values, second_values)
 
 
 def _find_unused_pattern(new_names: Rename, names: Mapping[str, str | None]) -> str | None:
-    """The first pattern that matches no name, quoted; "" for a function that changes none."""
+    """Returns the ``repr`` of the first pattern that matches no name, or None if all match.
+
+    If ``new_names`` is a function that changes no name, the result is the empty string.
+    """
     if callable(new_names):
         return "" if all(name == new for name, new in names.items()) else None
     current = list(names)

@@ -1,9 +1,11 @@
-"""Reads weights from runs and files into a model's shards. Reading order:
+"""Loads weights from checkpoints and files directly into a model's shards.
 
-- ``source``: what a source offers; ``files`` and ``runs`` are the two kinds, and ``opening``
-  chooses one;
-- ``frozen``: the loaded frozen weights that a run keeps beside its checkpoints;
-- ``matching``: which tensor fills which array, and what does not fit; ``doubts``: what fits, but
-  is probably wrong;
-- ``loader``: one load, for a ``Trainer`` or for ``jdml.load``, which is in ``model``.
+Reading order:
+
+- ``source``: the interface of a weight source. ``files`` and ``runs`` implement it, and ``opening``
+  chooses the implementation.
+- ``frozen``: saves loaded frozen weights next to a run's checkpoints.
+- ``matching``: assigns the source's tensors to the model's arrays, and reports mismatches.
+- ``transpose_checks``: warns of kernels that have the right shape, but probably the wrong layout.
+- ``loader``: performs a load, for ``Trainer.load`` or for ``jdml.load``, which is in ``model``.
 """

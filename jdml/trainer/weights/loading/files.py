@@ -1,4 +1,8 @@
-"""Weights in ``safetensors`` files, or in a dict of arrays."""
+"""Reads weights from ``safetensors`` files, or from a dict of arrays.
+
+Both sources can read any slice of a tensor, so each process reads only the shards of its devices.
+``open_source`` creates them for ``load`` and for ``export(like=...)``.
+"""
 
 import abc
 import functools
@@ -24,15 +28,16 @@ from jdml.weight_files import safetensors
 from jdml.weight_files.folder import INDEX, ONE_FILE, PYTORCH_SUFFIXES, Place, weight_files
 
 STAGE_LAYERS = "jdml.stages.1"
+"""The metadata key for the layer counts for which a pipeline has arranged the weights."""
 
 
 class SliceableSource(WeightSource):
-    """A source of which the host can read any slice.
+    """A weight source from which the host can read any slice of a tensor.
 
     Attributes:
-      metadata: The texts in the headers of its files.
-      folder: The folder in which its configuration would be.
-      files: The files of its tensors.
+      metadata: The merged metadata from the headers of its files.
+      folder: The folder in which to look for its configuration, if any.
+      files: The files that hold its tensors.
     """
 
     metadata: Mapping[str, str] = {}
@@ -45,7 +50,7 @@ class SliceableSource(WeightSource):
 
     @abc.abstractmethod
     def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
-        """A part of a tensor, after reshaping it."""
+        """Returns ``tensor.reshape(shape)[index]`` for the tensor ``name``."""
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         def read_one(request: TensorRequest) -> jax.Array:
@@ -61,8 +66,8 @@ class SliceableSource(WeightSource):
         values, overflows = convert_dtype(self.read_slice(name, shape, index), dtype)
         if overflows and not jnp.issubdtype(dtype, jnp.inexact):
             raise ValueError(
-                f"{self._caller}: {name!r} in {self.description} has values outside the model's {dtype}; "
-                "give the model a wider dtype."
+                f"{self._caller}: {name!r} in {self.description} has values outside the model's "
+                f"{dtype}; give the model a wider dtype."
             )
         if overflows:
             self.overflowed.add(f"{name} ({dtype})")
@@ -70,7 +75,7 @@ class SliceableSource(WeightSource):
 
 
 class SafetensorsSource(SliceableSource):
-    """The tensors of some files, or of folders with such files."""
+    """The tensors in one or more ``safetensors`` files, or in folders of such files."""
 
     def __init__(self, caller: str, paths: Sequence[Path]) -> None:
         super().__init__(caller)
@@ -105,7 +110,7 @@ class SafetensorsSource(SliceableSource):
 
 
 class DictSource(SliceableSource):
-    """Arrays that every process has."""
+    """A flat dict of arrays, of which every process has a full copy."""
 
     description = "the given dict"
 
@@ -116,7 +121,7 @@ class DictSource(SliceableSource):
             if not isinstance(name, str) or not isinstance(x, np.ndarray | np.generic | jax.Array):
                 raise ValueError(
                     f"{caller}: the dict has a {type(x).__name__} under {name!r}; expected a flat "
-                    "dict from names, such as 'head/kernel', to arrays of NumPy."
+                    "dict from names, such as 'head/kernel', to NumPy arrays."
                 )
         self.tensors = {name: TensorInfo(x.shape, x.dtype) for name, x in self._arrays.items()}
 
@@ -125,12 +130,13 @@ class DictSource(SliceableSource):
 
 
 def _find_weight_files(caller: str, path: epath.Path) -> list[epath.Path]:
+    """Returns the weight files for a path to a file, a shard index or a folder."""
     if not path.is_dir():
         _reject_pytorch_pickles(caller, [path])
         return weight_files(path.parent) if path.name == INDEX else [path]
     if (path / INDEX).exists() or (path / ONE_FILE).exists():
         files, single = weight_files(path), path / ONE_FILE
-        # Up to 0.5, an export left the index of older shards in place.
+        # Exports by jdml 0.5 and earlier left a stale shard index in place, which hides them.
         is_hidden = single not in files and single.exists()
         if is_hidden and safetensors.read_metadata(single).get("format") == "flax":
             raise ValueError(

@@ -1,8 +1,9 @@
-"""The frozen weights that ``Trainer.load`` has read, which a run saves once, in ``frozen/``.
+"""Saves and restores the frozen weights that ``Trainer.load`` has read.
 
-Checkpoints hold only the digests of frozen weights, because the Trainer's first argument gives them
-again. It does not give loaded ones. ``frozen/`` is a folder of checkpoints too; its numbers count
-the sets of weights that the run has had.
+Regular checkpoints store only digests of the frozen weights, because the model that is passed to
+the ``Trainer`` provides them again on resuming. That does not hold for loaded weights, so a run
+saves those once, in its ``frozen/`` folder. This folder has the usual checkpoint format, but its
+step numbers count the different sets of frozen weights that the run has used.
 """
 
 from collections.abc import Collection, Mapping
@@ -24,21 +25,21 @@ Digests = Mapping[str, int]
 
 
 class SavedStep(NamedTuple):
-    """A step in a folder of checkpoints."""
+    """One checkpoint in a folder of checkpoints; ``record`` is its JSON metadata."""
 
     folder: Path
     record: Json
 
     @classmethod
     def open(cls, folder: Path, step: int) -> Self:
-        """Reads its record; raises ``OSError`` if that is damaged."""
+        """Reads the checkpoint's metadata; raises ``OSError`` if it is damaged."""
         try:
             return cls(folder, reading.read_record(folder, step))
         except ValueError as reason:
             raise _make_damage_error(folder, step, reason) from None
 
     def read(self, wanted: dict[str, Any]) -> dict[str, jax.Array]:
-        """Some of its arrays; raises ``OSError`` if they are not as they were saved."""
+        """Reads the arrays in ``{path: abstract array}``; raises ``OSError`` if any is damaged."""
         step, digests = self.record["step"], self.record["digests"]
         path = folders.arrays_path(folders.absolute(self.folder), step)
         try:
@@ -52,7 +53,10 @@ def _make_damage_error(folder: Path, step: int, reason: Exception) -> OSError:
 
 
 def find(run: Path, record: Json) -> SavedStep | None:
-    """The saved frozen weights that belong to a checkpoint; without a record, the newest."""
+    """Returns the saved frozen weights whose digests match a checkpoint's ``record``, or None.
+
+    If ``record`` is empty, the newest saved weights are returned.
+    """
     folder, used = run / "frozen", record.get("inputs", {}).get("frozen", {})
     for number in reversed(folders.complete_steps(folder)):
         saved = SavedStep.open(folder, number)
@@ -74,21 +78,21 @@ def save(run: Path, params: PyTree, loaded: Digests) -> None:
 
 
 def select(params: PyTree, paths: Collection[str]) -> dict[str, jax.Array]:
-    """The parameters that have these paths in a checkpoint."""
+    """Returns the parameters with the given checkpoint paths, keyed by path."""
     return {path: x for path, x in by_path({"params": params}).items() if path in paths}
 
 
 def restore(saved: SavedStep, params: PyTree) -> PyTree:
-    """The parameters with the saved ones in their places.
+    """Returns ``params`` with the saved frozen weights filled in.
 
     Raises:
       ValueError: the model lacks one of them, or has it in another shape or dtype.
     """
-    own = select(params, saved.record["leaves"])
-    if differences := leaf_differences(saved.record["leaves"], get_leaf_infos(own)):
+    targets = select(params, saved.record["leaves"])
+    if differences := leaf_differences(saved.record["leaves"], get_leaf_infos(targets)):
         raise ValueError(
-            f"Trainer: {saved.folder} belongs to another model:{format_list(differences)}\nUse load() "
-            "to take over some of its weights, and train in another folder."
+            f"Trainer: {saved.folder} belongs to another model:{format_list(differences)}\nUse "
+            "load() to take over some of its weights, and train in another folder."
         )
-    arrays = by_path({"params": params}) | saved.read(own)
+    arrays = by_path({"params": params}) | saved.read(targets)
     return jax.tree.unflatten(jax.tree.structure(params), arrays.values())

@@ -1,4 +1,9 @@
-"""One load: opens the source, matches it with the model, and reads the shards of this process."""
+"""Opens a weight source, matches its tensors to a model, and reads this process's shards.
+
+``jdml.load`` and ``Trainer.load`` share this code. A *source* is a training run's checkpoint, a set
+of ``safetensors`` files, or a dict of arrays. Creating a ``WeightLoader`` checks all names and
+shapes, and ``WeightLoader.read`` then reads the values.
+"""
 
 import dataclasses
 import math
@@ -41,17 +46,17 @@ class LoadOptions:
 
 
 class WeightLoader:
-    """Opens a source, matches it with a model, and reads it. Every process makes the same calls.
+    """A source that has been matched to a model. Every process must make the same calls.
 
     Args:
-      options: What to load.
-      form, shapes: The model, and its ``(parameters, state)``.
-      mesh, specs: Where the parameters go; the state is replicated.
+      options: The source, and the translation of its names and layouts.
+      form, shapes: The model's structure, and the shapes of its ``(parameters, state)``.
+      mesh, specs: The sharding of the parameters; the state is replicated.
       widens_state: As for :class:`TensorMatch`.
 
     Attributes:
       source: The opened source.
-      loaded_params: The paths in a checkpoint of the parameters that are read.
+      loaded_params: The checkpoint paths (``params/...``) of the parameters that are read.
     """
 
     def __init__(
@@ -65,89 +70,105 @@ class WeightLoader:
     ) -> None:
         self._mesh, self._structure = mesh, jax.tree.structure(shapes)
         leaves = self._leaves = name_leaves("load", *shapes, form.shared)
-        likes = [
+        targets = [
             jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(with_auto_axes(mesh), s))
             for x, s in zip(
                 jax.tree.leaves(shapes), flatten_specs(shapes, specs, mesh), strict=True
             )
         ]
 
-        def matched() -> tuple[WeightSource, TensorMatch]:
+        def open_and_match() -> tuple[WeightSource, TensorMatch]:
             source = open_source("load", options.source, leaves, options.step, options.ema)
             _check_adapters(source, form, options.translation)
-            return source, TensorMatch(source, options.translation, leaves, likes, widens_state)
+            return source, TensorMatch(source, options.translation, leaves, targets, widens_state)
 
-        self.source, self._match = raising_in_all(matched, "opening weights")
+        self.source, self._match = raising_in_all(open_and_match, "opening weights")
         requests = self._match.requests
         tensors = {leaves[i].name: f"{x.stored.name} {x.stored.places}" for i, x in requests}
-        # Each host may have its own copy of a file, but a run that goes on gets new steps.
+        # File paths may differ between hosts, so they are not compared. Checkpoints are, because a
+        # run that is still training may save a new step while the hosts open it.
         run = self.source.description if isinstance(self.source, CheckpointSource) else None
         agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
-        for doubt in self._match.get_layout_warnings(form.merge(*shapes)):
-            warn_once_per_job(f"load: {doubt}")
+        for warning in self._match.get_layout_warnings(form.merge(*shapes)):
+            warn_once_per_job(f"load: {warning}")
 
     def read(self, get_existing: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
-        """Reads ``(parameters, state)``; ``present`` maps the other leaves' indices to arrays."""
-        numbers, requests = zip(*self._match.requests, strict=True)
-        kept = sorted(set(range(len(self._leaves))) - set(numbers))
-        arrays = dict(zip(kept, get_existing(kept), strict=True))
+        """Reads and returns ``(parameters, state)``.
+
+        ``get_existing`` receives the indices of the leaves that are not loaded, and returns their
+        arrays.
+        """
+        indices, requests = zip(*self._match.requests, strict=True)
+        not_loaded = sorted(set(range(len(self._leaves))) - set(indices))
+        arrays = dict(zip(not_loaded, get_existing(not_loaded), strict=True))
         self._check_frozen(arrays)
         set_status("loading weights", rare=True)
         with jax.set_mesh(None):
-            read = self.source.read(requests)
-        overflowed = {x for own in all_gather(sorted(self.source.overflowed)) for x in own}
+            loaded = self.source.read(requests)
+        overflowed = {x for names in all_gather(sorted(self.source.overflowed)) for x in names}
         warn_of_overflow("load", overflowed, "Give the model a wider dtype.")
-        for number, x in zip(numbers, restore_axis_types(read, self._mesh), strict=True):
-            if number in arrays:
-                self._check_tied(self._leaves[number], arrays[number], x)
-            arrays[number] = x
+        for index, x in zip(indices, restore_axis_types(loaded, self._mesh), strict=True):
+            if index in arrays:
+                self._check_tied(self._leaves[index], arrays[index], x)
+            arrays[index] = x
         return jax.tree.unflatten(self._structure, [arrays[i] for i in sorted(arrays)])
 
     def _check_frozen(self, arrays: Mapping[int, jax.Array]) -> None:
+        """Checks the model's frozen weights against the digests that the checkpoint recorded."""
         expected, leaves = self._match.digests, self._leaves
-        found = digest_inputs({leaves[i].name: arrays[i] for i in expected})
-        if other := [leaves[i].name for i, x in expected.items() if found[leaves[i].name] != x]:
+        actual = digest_inputs({leaves[i].name: arrays[i] for i in expected})
+        if differing := [
+            leaves[i].name for i, x in expected.items() if actual[leaves[i].name] != x
+        ]:
             raise ValueError(
-                f"load: {self.source.description} does not hold the frozen weights {abridged(other, 3)}"
-                ", and was trained with other values than the model has. First load the weights "
-                "with which that run began. Or skip= them to keep the model's, as for random ones "
-                "that another device or version of JAX rounds differently."
+                f"load: {self.source.description} does not hold the frozen weights "
+                f"{abridged(differing, 3)}, and was trained with other values than the model has. "
+                "First load the weights with which that run was started. Or skip= them to keep "
+                "the model's, as for random ones that another device or version of JAX rounds "
+                "differently."
             )
 
     def _check_tied(self, leaf: NamedLeaf, first: jax.Array, second: jax.Array) -> None:
+        """Checks that two tensors that were read for the same tied weight are equal."""
         if len(set(digest_inputs({"first": first, "second": second}).values())) > 1:
             raise ValueError(
-                f"load: the model ties {leaf.name} to {abridged(leaf.aliases, 3)}, but they differ "
-                f"in {self.source.description}. Untie them, or let rename= return None for all but one."
+                f"load: the model ties {leaf.name} to {abridged(leaf.aliases, 3)}, but they "
+                f"differ in {self.source.description}. Untie them, or let rename= return None for "
+                "all but one."
             )
 
     def get_messages(self) -> list[str]:
-        """Messages that say which arrays were loaded, converted or skipped."""
+        """Returns messages that report which arrays were loaded, converted or skipped."""
         source, requests = self.source, dict(self._match.requests).values()
-        line = f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.description}"
+        summary = (
+            f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.description}"
+        )
         dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.target.dtype)) for x in requests}
-        line += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)
+        summary += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)
         if self._match.skipped:
-            line += f"; skipped {abridged(self._match.skipped, 4)}"
-        return [line, *source.notes]
+            summary += f"; skipped {abridged(self._match.skipped, 4)}"
+        return [summary, *source.notes]
 
 
 def _check_adapters(
     source: WeightSource, form: ModelStructure, translation: TensorTranslation
 ) -> None:
-    """Checks that the model's adapters have the source's scales, which no array holds."""
+    """Checks that model and source agree on each LoRA scale, ``alpha / rank``.
+
+    The scale is not stored in any array, so matching the tensors would not reveal a difference.
+    """
     scales = {
         f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()
     }
-    for path, about in source.adapters.items():
-        saved = about["alpha"] / about["rank"]
+    for path, adapter in source.adapters.items():
+        saved = adapter["alpha"] / adapter["rank"]
         name = translation.translate_name(f"{path}/lora/a".lstrip("/"))
         if name is None or translation.skips([name]):
             continue
         if not scales or (name in scales and not math.isclose(scales[name], saved)):
             raise ValueError(
-                f"load: {source.description} holds adapters of rank {about['rank']} with alpha "
-                f"{about['alpha']:g}, but the model has {'others' if scales else 'none'}. Give "
+                f"load: {source.description} holds adapters of rank {adapter['rank']} with alpha "
+                f"{adapter['alpha']:g}, but the model has {'others' if scales else 'none'}. Give "
                 "add_lora these values, or use jdml.models.load_adapters."
             )

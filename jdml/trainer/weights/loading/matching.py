@@ -1,4 +1,10 @@
-"""Finds the tensor for each array of a model, and reports all mismatches; it reads no values."""
+"""Matches the tensors of a weight source to the arrays of a model, without reading any values.
+
+A *source* is a checkpoint, a set of ``safetensors`` files, or a dict. Loading and exporting both
+use ``TensorMatch`` to apply the user's ``rename``, ``skip``, ``transpose`` and ``reshape`` options.
+All mismatches are reported in one error, which also proposes arguments that would fix them. In this
+module, ``old`` is a tensor's name in the source, and ``name`` is its name after renaming.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -24,17 +30,19 @@ _REMEDIES = {
 
 
 class TensorMatch:
-    """Assigns a source's tensors to a model's arrays, which are known by their leaf indices.
+    """An assignment of a source's tensors to a model's arrays, which are identified by leaf index.
 
     Args:
-      source, translation: The tensors, and how to use them.
-      leaves, likes: The model's arrays, and their shapes, dtypes and shardings.
-      widens_state: Whether state may take a wider kind of dtype, as it may in a step.
+      source, translation: The tensors, and the user's options for their names and layouts.
+      leaves, targets: The names of the model's arrays, and their shapes, dtypes and shardings.
+      widens_state: Whether non-parameter state may be promoted to the source's dtype, such as from
+        int to float, as can happen in a training step.
 
     Attributes:
-      found: For each array, the tensors that have one of its names, each with that name.
-      requests: What to read. A tied weight has a request for each of its names in the source.
-      digests: For the frozen weights that a run does not hold, the digests that they must have.
+      matches: For each leaf, ``{name in the source: name in the model}`` of its tensors.
+      requests: ``(leaf index, request)`` for each tensor to read. A tied weight has a request for
+        each of its names in the source.
+      digests: The expected digest, by leaf index, of each frozen weight that a checkpoint omits.
       skipped: The names of the arrays that keep their values.
 
     Raises:
@@ -55,67 +63,72 @@ class TensorMatch:
         self.matches: list[dict[str, str]] = []
         self.digests: dict[int, int] = {}
         self.skipped: list[str] = []
-        offered = self._rename_source_tensors()
-        translation.check_used([*(x for leaf in leaves for x in leaf.names), *offered])
+        source_names = self._rename_source_tensors()
+        translation.check_used([*(x for leaf in leaves for x in leaf.names), *source_names])
         used: set[str] = set()
-        for number, (leaf, like) in enumerate(zip(leaves, targets, strict=True)):
-            # Of several names for one tensor, the first counts.
-            found = {offered[name]: name for name in reversed(leaf.names) if name in offered}
-            used |= found.keys()
-            self.matches.append(found)
+        for index, (leaf, target) in enumerate(zip(leaves, targets, strict=True)):
+            # If several of the leaf's names refer to the same tensor, the first name wins.
+            matches = {
+                source_names[name]: name for name in reversed(leaf.names) if name in source_names
+            }
+            used |= matches.keys()
+            self.matches.append(matches)
             if leaf.is_random:
                 continue
-            if translation.skips(leaf.names) or (translation.missing_ok and not found):
+            if translation.skips(leaf.names) or (translation.missing_ok and not matches):
                 self.skipped.append(leaf.name)
-            elif not found:
+            elif not matches:
                 self._mismatches["missing"].append(leaf.name)
             else:
-                for old, name in found.items():
-                    self._add(number, leaf, like, old, name)
-        used |= {old for name, old in offered.items() if translation.skips([name])}
+                for old, name in matches.items():
+                    self._add(index, leaf, target, old, name)
+        used |= {old for name, old in source_names.items() if translation.skips([name])}
         self._mismatches["unused"] = [
-            _format_name(old, x) for x, old in offered.items() if old not in used
+            _format_name(old, x) for x, old in source_names.items() if old not in used
         ]
         self._raise_on_mismatches(leaves, targets)
 
     def get_layout_warnings(self, model: Any) -> list[str]:
-        """Warnings about kernels that fit in a wrong layout; the model may hold only shapes."""
-        requests = {self.matches[number][x.stored.name]: x for number, x in self.requests}
+        """Returns warnings about kernels whose layout looks wrong; ``model`` may be abstract."""
+        requests = {self.matches[index][x.stored.name]: x for index, x in self.requests}
         return find_layout_warnings(requests, self._translation, model)
 
     def _rename_source_tensors(self) -> dict[str, str]:
         """Maps each tensor's name after ``rename`` to its name in the source."""
-        offered: dict[str, str] = {}
+        source_names: dict[str, str] = {}
         for old in self._source.tensors:
             name = self._translation.translate_name(old)
-            if name is not None and offered.setdefault(name, old) != old:
-                self._mismatches["named twice"].append(f"{name} (from {offered[name]} and {old})")
+            if name is not None and source_names.setdefault(name, old) != old:
+                self._mismatches["named twice"].append(
+                    f"{name} (from {source_names[name]} and {old})"
+                )
         for alias, old in self._source.aliases.items():
             if (name := self._translation.translate_name(alias)) is not None:
-                offered.setdefault(name, old)
-        return offered
+                source_names.setdefault(name, old)
+        return source_names
 
     def _add(
         self, number: int, leaf: NamedLeaf, like: jax.ShapeDtypeStruct, old: str, name: str
     ) -> None:
+        """Records a request, an expected digest or a mismatch for the leaf at index ``number``."""
         tensor = self._source.tensors[old]
         order = self._translation.get_order(name, len(tensor.shape))
         if (stored := self._translation.find_layout(old, tensor.shape, name, like.shape)) is None:
-            turned = (
+            transpose_note = (
                 ""
                 if order == tuple(range(len(tensor.shape)))
                 else f" before transposing by {order}"
             )
             self._mismatches["misshapen"].append(
-                f"{_format_name(old, name)} is {list(tensor.shape)}{turned}, and {list(like.shape)} in "
-                "the model"
+                f"{_format_name(old, name)} is {list(tensor.shape)}{transpose_note}, and "
+                f"{list(like.shape)} in the model"
             )
         elif tensor.digest is not None:
             self.digests[number] = tensor.digest
         elif (dtype := self._choose_dtype(tensor, leaf, like.dtype)) is None:
-            own = "of an unknown dtype" if tensor.dtype is None else tensor.dtype
+            source_dtype = "of an unknown dtype" if tensor.dtype is None else tensor.dtype
             self._mismatches["of another kind"].append(
-                f"{_format_name(old, name)} is {own}, and {like.dtype} in the model"
+                f"{_format_name(old, name)} is {source_dtype}, and {like.dtype} in the model"
             )
         else:
             self.requests.append((number, TensorRequest(stored, like.update(dtype=dtype))))
@@ -123,6 +136,7 @@ class TensorMatch:
     def _choose_dtype(
         self, tensor: TensorInfo, leaf: NamedLeaf, model_dtype: np.dtype
     ) -> np.dtype | None:
+        """Returns the dtype in which to load a tensor, or None if it cannot be converted."""
         if tensor.dtype is None:
             return None
         if get_dtype_category(tensor.dtype) == get_dtype_category(model_dtype):
@@ -136,20 +150,20 @@ class TensorMatch:
     def _raise_on_mismatches(
         self, leaves: Sequence[NamedLeaf], targets: Sequence[jax.ShapeDtypeStruct]
     ) -> None:
-        faults = {kind: names for kind, names in self._mismatches.items() if names}
+        mismatches = {kind: names for kind, names in self._mismatches.items() if names}
         lines = [
             f"  {len(names)} {kind} ({_REMEDIES[kind]}): {abridged(names, _NUM_SHOWN, '; ')}"
-            for kind, names in faults.items()
+            for kind, names in mismatches.items()
         ]
-        if faults.keys() & {"missing", "unused", "misshapen"}:
+        if mismatches.keys() & {"missing", "unused", "misshapen"}:
             from jdml.trainer.weights.proposal.advice import (
                 format_advice,  # which imports SciPy's solvers
             )
 
-            # A few names on one side, such as those of a new head, need no list of all others.
+            # Do not list all tensors if only a few are unmatched on one side, as for a new head.
             counts = [len(self._mismatches[kind]) for kind in ("missing", "unused")]
-            lists_sides = all(counts) or max(counts) > _NUM_SHOWN
-            lines += format_advice(self._source, self._translation, leaves, targets, lists_sides)
+            list_tensors = all(counts) or max(counts) > _NUM_SHOWN
+            lines += format_advice(self._source, self._translation, leaves, targets, list_tensors)
         caller, where = self._translation.caller, self._source.description
         if lines:
             raise ValueError("\n".join([f"{caller}: {where} does not fit the model:", *lines]))
@@ -158,7 +172,7 @@ class TensorMatch:
 
 
 def get_dtype_category(dtype: np.dtype) -> int:
-    """0 for booleans, 1 for integers, 2 for floats and 3 for complex numbers."""
+    """Returns 0 for booleans, 1 for integers, 2 for floats and 3 for complex numbers."""
     return sum(jnp.issubdtype(dtype, x) for x in (jnp.number, jnp.inexact, jnp.complexfloating))
 
 

@@ -1,4 +1,4 @@
-"""``jdml.load``: a model with stored weights, without a loss, an optimizer or a batch."""
+"""Implements ``jdml.load``, which loads a model without needing a loss, optimizer or batch."""
 
 import functools
 import os
@@ -42,15 +42,15 @@ def load(
     specs: PyTree = None,
     console: Console | None = None,
 ) -> Any:
-    """Your model with the weights of a run, an export, or any ``safetensors`` files.
+    """Returns your model with the weights of a run, an export, or any ``safetensors`` files.
 
-    Weights go by names such as ``layers/0/kernel``, and get the model's dtypes. A pattern is a
+    Weights have names such as ``layers/0/kernel``, and get the model's dtypes. A pattern is a
     regular expression that is searched for in a name. The model keeps its own random streams and
     its mode, so call an NNX model's ``eval()`` before you predict. Every process of a job makes the
     same call, and reads only its own shards.
 
-    If the names do not fit, the error shows both sides, and proposes ``rename``, ``transpose``,
-    ``reshape`` and ``skip``. :meth:`Trainer.export` takes the same arguments for the way back.
+    If the names do not match, the error lists them all, and proposes ``rename``, ``transpose``,
+    ``reshape`` and ``skip``. :meth:`Trainer.export` takes the same arguments to convert back.
 
     Examples:
       >>> import numpy as np, jdml
@@ -69,7 +69,7 @@ def load(
       source: A run's folder, or its ``best``; a ``safetensors`` file, or a folder or a list of
         them; each on a disk or in a bucket. Or ``"owner/name"`` on the Hugging Face Hub, or a dict
         from names to arrays.
-      step: Of a run: ``"last"``, which is the default, ``"best"``, or the number of a kept step.
+      step: For a run: ``"last"``, which is the default, ``"best"``, or the number of a saved step.
       rename: A function from a tensor's name to the model's, or to None to leave the tensor out;
         or ``{pattern: replacement}``, applied in order by ``re.sub``. The following arguments see
         the new names.
@@ -105,22 +105,24 @@ def load(
     if mesh is None and specs is not None:
         raise ValueError("load: specs= name the axes of a mesh; give mesh= too.")
     initialize()
-    say = MonitorSettings(name="jdml", console=console or default_console()).log
-    initial = InitialWeights(create, say, "load")
+    log = MonitorSettings(name="jdml", console=console or default_console()).log
+    initial = InitialWeights(create, log, "load")
     if mesh is None:
-        used, specs = _choose_default_layout(initial, say)
+        target_mesh, specs = _choose_default_layout(initial, log)
     else:
-        used = mesh if isinstance(mesh, Mesh) else resolve_mesh(mesh, None)
-        specs = _resolve_specs(used, initial.shapes[0], specs)
-    loader = WeightLoader(options, initial.form, initial.shapes, used, specs, widens_state=True)
-    leaves, structure = jax.tree.flatten(
-        loader.read(functools.partial(initial.place_leaves, used, specs))
+        target_mesh = mesh if isinstance(mesh, Mesh) else resolve_mesh(mesh, None)
+        specs = _resolve_specs(target_mesh, initial.shapes[0], specs)
+    loader = WeightLoader(
+        options, initial.form, initial.shapes, target_mesh, specs, widens_state=True
     )
-    if mesh is None and used.size == 1:
-        for number, x in enumerate(leaves):  # in place, so that the model is never there twice
-            leaves[number] = _to_uncommitted(x)
-    for line in loader.get_messages():
-        say(line)
+    leaves, structure = jax.tree.flatten(
+        loader.read(functools.partial(initial.place_leaves, target_mesh, specs))
+    )
+    if mesh is None and target_mesh.size == 1:
+        for index, x in enumerate(leaves):  # in place, so the model is never in memory twice
+            leaves[index] = _to_uncommitted(x)
+    for message in loader.get_messages():
+        log(message)
     inherit_guarantee(loader.source.is_void).warn_if_void("load", 0)
     return initial.form.merge(*jax.tree.unflatten(structure, leaves))
 
@@ -128,6 +130,7 @@ def load(
 def _choose_default_layout(
     initial: InitialWeights, log: Callable[[str], None]
 ) -> tuple[Mesh, PyTree]:
+    """Returns ``(mesh, specs)`` for a load without ``mesh=``, as :func:`load` describes."""
     params, devices = initial.shapes[0], jax.devices()
     for x in initial.on_devices:
         if isinstance(x.sharding, NamedSharding) and x.sharding.num_devices > 1:
@@ -136,8 +139,8 @@ def _choose_default_layout(
             return mesh, [
                 y.sharding.spec if is_on_mesh(y, mesh) else PartitionSpec() for y in given
             ]
-    if not (around := jax.sharding.get_mesh()).empty:
-        return around, _make_fsdp_specs(around, params)
+    if not (active_mesh := jax.sharding.get_mesh()).empty:
+        return active_mesh, _make_fsdp_specs(active_mesh, params)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(initial.shapes))
     if jax.process_count() == 1 and size <= get_memory_budget(devices[:1]).usable:
         devices = devices[:1]
@@ -148,6 +151,7 @@ def _choose_default_layout(
 
 
 def _resolve_specs(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
+    """Converts the user's ``specs`` (a pytree, ``Rules`` or None) to one spec per parameter."""
     if isinstance(specs, sharding.Rules):
         specs = sharding.specs(params, mesh, specs)
     elif specs is None:
@@ -168,7 +172,7 @@ def _make_fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
 
 
 def _to_uncommitted(x: jax.Array) -> jax.Array:
-    """The array without a mesh, so that JAX moves it to wherever it is used, as a new model's."""
+    """Returns an uncommitted copy, which JAX moves wherever it is used, like a new array."""
     if is_key(x):
         bits = _to_uncommitted(jax.random.key_data(x))
         return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x))

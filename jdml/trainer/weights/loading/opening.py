@@ -1,4 +1,8 @@
-"""Opens what a user names as a source: a run, files, a model on a hub, or a dict."""
+"""Turns the user's ``source`` argument of ``load`` or ``export`` into a ``WeightSource``.
+
+The argument may be a training run's folder, ``safetensors`` files, the name of a model on the
+Hugging Face Hub, or a dict of arrays.
+"""
 
 import contextlib
 import os
@@ -21,8 +25,15 @@ def open_source(
     step: StepChoice = None,
     ema: bool | None = None,
 ) -> WeightSource:
-    """The source, of which no value is read yet; ``step`` and ``ema`` choose within a run."""
-    # Importing the Trainer does not import the pretrained models, whose readers these use.
+    """Opens a source without reading any tensor values.
+
+    Args:
+      caller: The prefix of error messages.
+      given: The location that the user passed.
+      leaves: The model's leaves, which translate checkpoint paths to weight names.
+      step, ema: Select a run's checkpoint and its moving average; only valid for runs.
+    """
+    # This import is lazy, so that importing the Trainer does not import the pretrained models.
     from jdml.trainer.weights.loading.files import DictSource, SafetensorsSource
 
     expects_run = step is not None or ema is not None
@@ -42,14 +53,14 @@ def open_source(
             source.description = given
     if expects_run:
         raise ValueError(
-            f"{caller}: step= and ema= choose among the weights of a run, but {source.description} is "
-            "none; leave them out."
+            f"{caller}: step= and ema= choose among the weights of a run, but "
+            f"{source.description} is not a run; leave them out."
         )
     return source
 
 
 def _is_hub_name(given: Any) -> bool:
-    """Whether it reads like ``owner/name``, and not like a mistyped path."""
+    """Checks whether ``given`` looks like ``owner/name``, and not like a mistyped path."""
     from jdml.weight_files.hub import hub_name
 
     if not isinstance(given, str) or given.endswith(".safetensors") or hub_name(given) is None:

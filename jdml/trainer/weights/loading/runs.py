@@ -1,4 +1,10 @@
-"""The model in a checkpoint of a run, as ``Trainer.export`` would have written it at that step."""
+"""Reads the trained model from a training run's checkpoint, for ``load``.
+
+The result is what ``Trainer.export`` would have written at that step. A checkpoint holds the raw
+training state, so this module averages the copies of different workers (data-parallel replicas),
+substitutes the exponential moving average (EMA) if there is one, and adds the separately saved
+frozen weights. A checkpoint's *record* is its JSON metadata.
+"""
 
 import functools
 import math
@@ -30,38 +36,41 @@ from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, Weigh
 
 StepChoice = int | Literal["best", "last"] | None
 
-_EMA_STEPS_PATH = "model_state/steps"  # of a moving average that warms up
+_EMA_STEPS_PATH = "model_state/steps"  # the step counter of an EMA with warmup
 _MAX_READS, _MIN_READ_BYTES = 32, 64 * 2**20
-"""A model is read in about ``_MAX_READS`` parts of at least ``_MIN_READ`` bytes. The host holds a
-whole part, because stored chunks may cross shards, and a device holds all workers' copies of it."""
+"""A model is read in about ``_MAX_READS`` groups of at least ``_MIN_READ_BYTES`` each, to limit
+memory use. The host holds an entire group, because stored chunks may cross shard boundaries, and a
+device holds all workers' copies of its shards."""
 
 
 def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
-    """A checkpoint of a run, of its ``best`` or ``checkpoints``, or a step's own folder.
+    """Returns the requested checkpoint, or None if ``path`` contains no checkpoints.
+
+    ``path`` may be a run's folder, its ``best`` or ``checkpoints`` subfolder, or a step's folder.
 
     Raises:
       FileNotFoundError: the path has checkpoints, but not this one.
     """
     if path.name.isdecimal() and int(path.name) in folders.complete_steps(path.parent):
-        found = [(path.parent, int(path.name))]
+        available = [(path.parent, int(path.name))]
     else:
-        places = (path / "best", path / "checkpoints", path)
-        found = [(x, n) for x in places if x.is_dir() for n in folders.complete_steps(x)]
-    if not found:
+        candidates = (path / "best", path / "checkpoints", path)
+        available = [(x, n) for x in candidates if x.is_dir() for n in folders.complete_steps(x)]
+    if not available:
         return None
     if step == "best":
-        fitting = [(folder, n) for folder, n in found if folder.name == "best"]
+        matching = [(folder, n) for folder, n in available if folder.name == "best"]
     else:
-        fitting = [(folder, n) for folder, n in found if step in (None, "last", n)]
-    if not fitting:
+        matching = [(folder, n) for folder, n in available if step in (None, "last", n)]
+    if not matching:
         what = "best model, which fit(best=) keeps" if step == "best" else f"step {step}"
-        steps = sorted({n for _, n in found})
+        steps = sorted({n for _, n in available})
         raise FileNotFoundError(f"load: {path} has no {what}; its steps are {steps}.")
-    return SavedStep.open(*fitting[-1])
+    return SavedStep.open(*matching[-1])
 
 
 class _WeightPaths(NamedTuple):
-    """Where a checkpoint has a weight, and its moving average if that is to be used."""
+    """The checkpoint paths of a weight and, if it is to be used, of its moving average."""
 
     value: str
     average: str | None = None
@@ -73,18 +82,21 @@ class CheckpointSource(WeightSource):
     Args:
       saved: The checkpoint.
       ema: Whether to take the moving average; by default if there is one.
-      names: For a path in a checkpoint, the name that an export has for it.
+      names: Maps paths in a checkpoint to the weight names that exports use.
     """
 
     def __init__(self, saved: SavedStep, ema: bool | None, names: Mapping[str, str]) -> None:
         run, record = folders.absolute(saved.folder).parent, saved.record
         leaves = record["leaves"]
         self.description = f"step {record['step']} in {saved.folder}"
-        # The record of a best model does not describe the run.
-        of_run = record if "step" in leaves else newest_record(run / "checkpoints")
-        self._saved, self._frozen, self._names = saved, frozen.find(run, of_run), names
+        # A checkpoint in best/ holds only the model, so use the newest full checkpoint's record.
+        run_record = record if "step" in leaves else newest_record(run / "checkpoints")
+        self._saved, self._frozen, self._names = saved, frozen.find(run, run_record), names
         self._leaf_types = leaves | (self._frozen.record["leaves"] if self._frozen else {})
-        self._per_worker, self._decay = _find_per_worker_paths(saved), (of_run | record).get("ema")
+        self._per_worker, self._decay = (
+            _find_per_worker_paths(saved),
+            (run_record | record).get("ema"),
+        )
 
         self.overflowed = set()
         self.adapters = record.get("adapters", {})
@@ -101,7 +113,7 @@ class CheckpointSource(WeightSource):
         elif ema:
             raise ValueError(f"load: {self.description} has no moving average; leave out ema=.")
         else:
-            # With a loss that takes `step`, the number lies beside the state of the model.
+            # If the loss takes `step`, the model's state is nested next to the step number.
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
             values, averages = values | self._get_paths_under(state), {}
         if not self._get_paths_under(
@@ -126,7 +138,7 @@ class CheckpointSource(WeightSource):
             name: _WeightPaths(path, averages.get(name)) for name, path in values.items()
         }
 
-        inputs, self.tensors = of_run.get("inputs", {}), {}
+        inputs, self.tensors = run_record.get("inputs", {}), {}
         for path, (shape, _) in inputs.get("frozen_sums", {}).items():
             digest = inputs["frozen"][path]
             self.tensors[self._get_name(path, "params")] = TensorInfo(tuple(shape), None, digest)
@@ -138,13 +150,13 @@ class CheckpointSource(WeightSource):
             self.tensors[name] = TensorInfo(tuple(shape[path in self._per_worker :]), dtype)
 
     def _get_weight_paths(self) -> list[str]:
-        """The paths of all arrays but random keys."""
+        """Returns the paths of all arrays except random keys."""
         return [
             path for path, kind in self._leaf_types.items() if not kind["dtype"].startswith("key<")
         ]
 
     def _get_paths_under(self, top: str) -> dict[str, str]:
-        """The paths below ``top`` by their names."""
+        """Returns ``{weight name: checkpoint path}`` for the arrays under the prefix ``top``."""
         return {
             self._get_name(x, top): x
             for x in self._get_weight_paths()
@@ -156,7 +168,7 @@ class CheckpointSource(WeightSource):
         return self._names.get(inner, inner)
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
-        return [x for part in _group_requests(requests) for x in self._read_group(part)]
+        return [x for group in _group_requests(requests) for x in self._read_group(group)]
 
     def _read_group(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         wanted: dict[str, jax.ShapeDtypeStruct] = {}
@@ -169,47 +181,49 @@ class CheckpointSource(WeightSource):
                     _EMA_STEPS_PATH, sharding.update(spec=PartitionSpec())
                 )
         for saved in filter(None, (self._saved, self._frozen)):
-            if own := {path: x for path, x in wanted.items() if path in saved.record["leaves"]}:
-                arrays |= saved.read(own)
+            if available := {
+                path: x for path, x in wanted.items() if path in saved.record["leaves"]
+            }:
+                arrays |= saved.read(available)
         shardings = [request.target.sharding for request in requests]
-        everywhere = NamedSharding(shardings[0].mesh, PartitionSpec())
+        replicated = NamedSharding(shardings[0].mesh, PartitionSpec())
         convert = functools.partial(self._convert, requests)
-        results, overflows = jax.jit(convert, out_shardings=(shardings, everywhere))(arrays)
+        results, overflows = jax.jit(convert, out_shardings=(shardings, replicated))(arrays)
         self.overflowed |= {name for name, flag in jax.device_get(overflows).items() if flag}
         return jax.block_until_ready(results)
 
     def _make_abstract_leaf(self, path: str, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
         if path in self._per_worker:
             sharding = sharding.update(spec=PartitionSpec(None, *sharding.spec))
-        kind = self._leaf_types[path]
-        return jax.ShapeDtypeStruct(kind["shape"], jnp.dtype(kind["dtype"]), sharding=sharding)
+        info = self._leaf_types[path]
+        return jax.ShapeDtypeStruct(info["shape"], jnp.dtype(info["dtype"]), sharding=sharding)
 
     def _convert(
         self, requests: Sequence[TensorRequest], arrays: dict[str, jax.Array]
     ) -> tuple[list[jax.Array], dict[str, jax.Array]]:
-        """The requested arrays, and for those that may overflow, whether they do."""
+        """Returns the requested arrays, and an overflow flag for each narrowing conversion."""
         arrays = {p: mean_over_dim_0(x) if p in self._per_worker else x for p, x in arrays.items()}
         results, overflows = [], {}
-        for stored, like in requests:
+        for stored, target in requests:
             value, average = self._paths[stored.name]
             x = arrays[average or value]
             if average and self._decay:
                 x = _update_average(x, arrays[value], self._decay, arrays.get(_EMA_STEPS_PATH))
-            results.append(x.reshape(stored.split).transpose(stored.places).astype(like.dtype))
-            if may_overflow(x.dtype, like.dtype):
+            results.append(x.reshape(stored.split).transpose(stored.places).astype(target.dtype))
+            if may_overflow(x.dtype, target.dtype):
                 # XLA may skip a conversion whose result is widened again, so the input is tested.
-                too_large = jnp.isfinite(x) & (abs(x) > float(jnp.finfo(like.dtype).max))
-                overflows[f"{stored.name} ({like.dtype})"] = too_large.any()
+                too_large = jnp.isfinite(x) & (abs(x) > float(jnp.finfo(target.dtype).max))
+                overflows[f"{stored.name} ({target.dtype})"] = too_large.any()
         return results, overflows
 
 
 def _find_per_worker_paths(saved: SavedStep) -> frozenset[str]:
-    """The paths of the leaves that have a worker dim; a best model has none."""
+    """Returns the paths of the leaves with a leading dim of workers; a best model has none."""
     record = saved.record
     paths = get_per_worker_paths(record) if "step" in record["leaves"] else frozenset()
     if not paths or "per_worker" in record.get("inputs", {}):
         return paths
-    # Up to 0.4 only the saved shardings tell.
+    # For checkpoints of jdml 0.4 and earlier, infer this from the saved shardings.
     axes = orbax.find_per_worker_candidates(
         folders.arrays_path(folders.absolute(saved.folder), record["step"])
     )
@@ -220,16 +234,18 @@ def _update_average(
     average: jax.Array, x: jax.Array, decay: float, steps: jax.Array | None
 ) -> jax.Array:
     """Adds the saved step's weights to the saved average, which lags one step behind."""
-    one, none = (
+    single_leaf, no_leaves = (
         FrozenSplit(jax.tree.structure(x), (False,)),
         FrozenSplit(jax.tree.structure(()), ()),
     )
     state = {"model": (), "average": average, "statistics": (), "steps": steps}
-    return MovingAverage(decay, one, none, warms_up=steps is not None).current_average(x, state)[0]
+    return MovingAverage(decay, single_leaf, no_leaves, warms_up=steps is not None).current_average(
+        x, state
+    )[0]
 
 
 def _get_stored_sharding(request: TensorRequest) -> NamedSharding:
-    """The request's sharding for the tensor, before its dims are split and transposed."""
+    """Returns the requested sharding in terms of the stored dims, before reshape and transpose."""
     sharding: Any = request.target.sharding
     entries = dict(zip(request.stored.places, sharding.spec, strict=False))
     spec, start = [], 0
@@ -243,10 +259,11 @@ def _get_stored_sharding(request: TensorRequest) -> NamedSharding:
 
 
 def _group_requests(requests: Sequence[TensorRequest]) -> Iterator[Sequence[TensorRequest]]:
+    """Yields consecutive groups of requests, each of which is read at once."""
     sizes = [math.prod(x.target.shape) * x.target.dtype.itemsize for x in requests]
-    enough, start, total = max(_MIN_READ_BYTES, sum(sizes) // _MAX_READS), 0, 0
+    group_bytes, start, total = max(_MIN_READ_BYTES, sum(sizes) // _MAX_READS), 0, 0
     for stop, size in enumerate(sizes, 1):
         total += size
-        if total >= enough or stop == len(sizes):
+        if total >= group_bytes or stop == len(sizes):
             yield requests[start:stop]
             start, total = stop, 0

@@ -1,4 +1,7 @@
-"""What a source of weights offers: a list of its tensors, and their values in any sharding."""
+"""The interface of a weight source: a list of tensors, whose values can be read in any sharding.
+
+``files.py`` implements it for ``safetensors`` files and dicts, and ``runs.py`` for checkpoints.
+"""
 
 import abc
 from collections.abc import Mapping, Sequence
@@ -11,7 +14,7 @@ from jdml.models.stored import Stored
 
 
 class TensorInfo(NamedTuple):
-    """A weight of a source.
+    """The description of one tensor in a source.
 
     Attributes:
       shape: Its shape.
@@ -32,17 +35,18 @@ class TensorRequest(NamedTuple):
 
 
 class WeightSource(abc.ABC):
-    """Weights by name; opening a source reads none of them.
+    """A collection of named tensors. Opening a source reads none of their values.
 
     Attributes:
-      where: Names the source in messages.
-      tensors: Its weights.
-      aliases: For each further name of a tied weight, the name in ``tensors``.
-      adapters: The ``rank`` and ``alpha`` of each layer that has an adapter, if they are known.
-      stage_layers: The layers of each part, if a user's own pipeline has arranged the weights.
-      is_void: Whether the weights have lost the guarantee of a private run.
+      description: Identifies the source in messages.
+      tensors: The shape and dtype of each tensor, by name.
+      aliases: Maps each additional name of a tied weight to its name in ``tensors``.
+      adapters: The ``rank`` and ``alpha`` of each layer with a LoRA adapter, if they are known.
+      stage_layers: The number of layers in each stage (or chunk of a stage), if a user-defined
+        pipeline has arranged the weights.
+      is_void: Whether the weights have lost their differential privacy guarantee.
       notes: Messages for the user, such as that the weights are moving averages.
-      overflowed: The tensors whose conversion has overflowed in this process, with the new dtype.
+      overflowed: ``"name (dtype)"`` for each tensor whose conversion overflowed in this process.
     """
 
     description: str
@@ -56,4 +60,4 @@ class WeightSource(abc.ABC):
 
     @abc.abstractmethod
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
-        """An array for each request. Every process calls it, and reads its own shards."""
+        """Returns an array for each request. Every process calls it, and reads its local shards."""

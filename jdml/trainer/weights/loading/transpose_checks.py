@@ -1,4 +1,9 @@
-"""Finds kernels whose shapes fit, but whose layout is probably wrong."""
+"""Finds kernels that have the right shape for the model, but probably the wrong layout.
+
+Shape checks miss two mistakes in loading or exporting PyTorch weights: a square kernel that the
+user's ``transpose=`` patterns leave out, and an ``nnx.ConvTranspose`` that was created without
+``transpose_kernel=True``. ``TensorMatch`` calls this module to warn of both.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,10 +18,10 @@ from jdml.trainer.weights.translation import TensorTranslation, is_square
 def find_layout_warnings(
     requests: Mapping[str, TensorRequest], translation: TensorTranslation, model: Any
 ) -> list[str]:
-    """The texts of warnings; ``requests`` go by the names that ``transpose`` has seen."""
+    """Returns the warning messages. ``requests`` is keyed by the weights' names in the model."""
     transposed = {name for name, x in requests.items() if _is_transposed(x)}
-    # A square embedding table is no kernel, and the last part of its name shows that.
-    endings, doubts = {_get_last_component(name) for name in transposed}, []
+    # Check only names that end like a transposed one, which excludes square embedding tables.
+    endings, warnings = {_get_last_component(name) for name in transposed}, []
     if square := [
         name
         for name, x in requests.items()
@@ -24,20 +29,20 @@ def find_layout_warnings(
         and is_square(x.stored.shape)
         and not translation.specifies_order(name)
     ]:
-        doubts.append(
+        warnings.append(
             f"other kernels are transposed, but these square ones are not: {abridged(square, 3)}. "
             "They fit either way. Add them to transpose=, or confirm their order with "
             "transpose={pattern: (0, 1), ...}."
         )
-    # Explicit axes may belong to a kernel that the user has flipped.
+    # A user who spells out the permutations may also have flipped the kernel already.
     if not isinstance(translation.transpose, Mapping) and (
         unflipped := sorted(transposed & _find_unflipped_kernels(model))
     ):
-        doubts.append(
+        warnings.append(
             f"PyTorch's layout is wrong for {abridged(unflipped, 3)}, although the shape fits. "
             "Create that ConvTranspose with transpose_kernel=True."
         )
-    return doubts
+    return warnings
 
 
 def _is_transposed(request: TensorRequest) -> bool:
@@ -49,6 +54,7 @@ def _get_last_component(name: str) -> str:
 
 
 def _find_unflipped_kernels(model: Any) -> set[str]:
+    """Returns the kernel names of all ``ConvTranspose`` layers with ``transpose_kernel=False``."""
     if not isinstance(model, nnx.Module):
         return set()
     return {

@@ -1,12 +1,14 @@
-"""Proposes the arguments of a load whose names do not fit. Only the user applies them.
+"""Proposes arguments for ``load`` when a source's tensor names do not match the model's.
+
+The proposal appears in the error message, and is never applied automatically.
 
 Reading order:
 
-- ``modules``: the tensors of one layer, and the families that repeat over a model's depth;
-- ``words``: what the names of two modules have in common;
-- ``pairing``: which module of the source is which of the model, and which pairs are in doubt;
-- ``layouts``: which tensors are transposed or split;
-- ``patterns``: regular expressions for these pairs;
-- ``arguments``: the whole proposal;
-- ``advice``: its text in an error, after the ``listing`` of both sides.
+- ``modules``: groups tensors into modules, and modules that repeat across layers into families;
+- ``words``: extracts comparable words from module names;
+- ``pairing``: pairs the source's modules with the model's, and marks ambiguous pairs;
+- ``layouts``: infers which tensors must be transposed;
+- ``patterns``: builds regular expressions for the pairs;
+- ``arguments``: assembles the proposal;
+- ``advice`` and ``listing``: format the proposal and the tensor names for the error message.
 """

@@ -1,4 +1,9 @@
-"""The part of a load's error that shows both sides, and the arguments that are ready to paste."""
+"""Formats the advice in the error that ``load`` raises if the weights do not match the model.
+
+The advice lists the tensors of the source (the file or checkpoint being loaded) and of the model.
+It then shows ``rename``, ``transpose``, ``reshape`` and ``skip`` arguments as Python code that is
+ready to paste, with a comment on each uncertain line.
+"""
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,13 +29,20 @@ def format_advice(
     targets: Sequence[jax.ShapeDtypeStruct],
     list_tensors: bool,
 ) -> list[str]:
-    """Lines for the error of a source that does not fit the model's ``leaves``."""
+    """Returns the lines to append to the error message.
+
+    Args:
+      source: The weights being loaded.
+      given: The arguments that the user has already passed.
+      leaves, targets: The names of the model's arrays, and their shapes and dtypes.
+      list_tensors: Whether to list all tensors of the source and the model before the proposal.
+    """
     arrays = [(leaf, x) for leaf, x in zip(leaves, targets, strict=True) if not leaf.is_random]
     model = TensorCatalog(
         {name: _make_tensor_type(x.shape, x.dtype) for leaf, x in arrays for name in leaf.names},
         [leaf.names for leaf, _ in arrays],
     )
-    # Exports up to 0.5 hold the counters of random streams, which a load passes over.
+    # Exports by jdml 0.5 and earlier contain random stream counters, which loading ignores.
     counters = {name for leaf in leaves if leaf.is_random for name in leaf.names}
     weights = {
         name: [name] for name in source.tensors if given.translate_name(name) not in counters
@@ -39,8 +51,8 @@ def format_advice(
         weights.get(name, []).append(alias)
     types = {
         x: _make_tensor_type(*source.tensors[name][:2])
-        for name, own in weights.items()
-        for x in own
+        for name, names in weights.items()
+        for x in names
     }
     stored = TensorCatalog(types, list(weights.values()))
 
@@ -64,10 +76,11 @@ def _make_tensor_type(shape: tuple[int, ...], dtype: np.dtype | None) -> TensorT
 
 
 def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
-    """Python's keyword arguments, line by line."""
+    """Yields the proposal as lines of Python keyword arguments."""
     if proposal.rules is None:
         entries = (
-            f"{_format_literal(x.source_name)}: {_format_literal(x.model_name)},{_format_comment([x])}"
+            f"{_format_literal(x.source_name)}: "
+            f"{_format_literal(x.model_name)},{_format_comment([x])}"
             for x in proposal.pairs
         )
         yield from ("rename={", *_indent(entries), "}.get,")
@@ -77,16 +90,16 @@ def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
             for pattern, replacement, pairs in proposal.rules
         )
         yield from ("rename={", *_indent(entries), "},")
-    doubt = f"  # check the order of {abridged(proposal.uncertain, 3)}" * bool(proposal.uncertain)
+    comment = f"  # check the order of {abridged(proposal.uncertain, 3)}" * bool(proposal.uncertain)
     if isinstance(proposal.transpose, dict):
         orders = ", ".join(
             f"{_format_literal(x)}: {order}" for x, order in proposal.transpose.items()
         )
-        yield f"transpose={{{orders}}},{doubt}"
+        yield f"transpose={{{orders}}},{comment}"
     elif proposal.transpose:
-        yield f"transpose={_format_literal('|'.join(proposal.transpose))},{doubt}"
-    elif doubt:
-        yield f"transpose=None,{doubt}"
+        yield f"transpose={_format_literal('|'.join(proposal.transpose))},{comment}"
+    elif comment:
+        yield f"transpose=None,{comment}"
     if proposal.reshape:
         yield f"reshape={_format_literal('|'.join(proposal.reshape))},"
     skipped = [f"{_format_literal(x)},  # only in the source: not read" for x in proposal.unused]
@@ -98,13 +111,14 @@ def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
 
 
 def _format_comment(pairs: Sequence[TensorPair]) -> str:
-    if rivals := [pair.alternative for pair in pairs if pair.alternative is not None]:
-        return f"  # tie with {rivals[0]}"
+    """Returns a trailing comment if any pair is ambiguous or based only on shapes."""
+    if alternatives := [pair.alternative for pair in pairs if pair.alternative is not None]:
+        return f"  # tie with {alternatives[0]}"
     return "  # by size alone" * any(pair.is_by_size for pair in pairs)
 
 
 def _format_literal(text: str) -> str:
-    """The text in Python, as a raw string if it has a backslash."""
+    """Returns a Python string literal for ``text``, preferring a raw string for backslashes."""
     if "\\" in text and '"' not in text and text.isprintable() and not text.endswith("\\"):
         return f'r"{text}"'
     return json.dumps(text, ensure_ascii=False)

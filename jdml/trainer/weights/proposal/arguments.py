@@ -1,4 +1,10 @@
-"""The arguments of ``load`` that would fill a model from a source, as data."""
+"""Infers the ``rename``, ``transpose``, ``reshape`` and ``skip`` arguments for a failed ``load``.
+
+``propose_arguments`` pairs the tensors of the source (the file or checkpoint being loaded) with the
+model's arrays, infers their layouts, and condenses the result into regular expressions.
+``advice.py`` formats it for the error message. In this module, ``old`` is a name in the source, and
+``new`` a name in the model.
+"""
 
 import collections
 from collections.abc import Mapping, Sequence
@@ -21,21 +27,26 @@ from jdml.trainer.weights.translation import (
 
 
 class TensorCatalog(NamedTuple):
-    """The tensors of a source or a model under all their names, and the names of each weight."""
+    """The tensors of a source or a model.
+
+    Attributes:
+      types: The type of each tensor, under each of its names.
+      weights: The names of each distinct weight; a tied weight has several.
+    """
 
     types: TensorTypes
     weights: Sequence[Sequence[str]]
 
 
 class LoadProposal(NamedTuple):
-    """The arguments. All patterns but those of ``rules`` are for the names after renaming.
+    """Proposed arguments for ``load``. Except in ``rules``, patterns match the renamed names.
 
     Attributes:
-      pairs: The tensors that are loaded.
-      rules: The table for ``rename``. It is empty if the user's own serves, and None if only a
-        lookup of each name does.
-      transpose: Patterns for PyTorch's kernels; or the axes for each pattern.
-      doubtful: The arrays whose order is in doubt.
+      pairs: The tensors that would be loaded, with their names in the model.
+      rules: The entries of ``rename``. Empty if the user's ``rename`` already works, and None if no
+        patterns were found, so that every name must be listed.
+      transpose: Patterns for kernels in PyTorch's layout, or a permutation for each pattern.
+      uncertain: The names of the arrays for which it is unclear whether to transpose them.
       reshape: Patterns for the tensors whose dims are split.
       unused: Patterns for the tensors that only the source has.
       missing: Patterns for the arrays that only the model has.
@@ -53,20 +64,30 @@ class LoadProposal(NamedTuple):
 def propose_arguments(
     source: TensorCatalog, model: TensorCatalog, given: TensorTranslation
 ) -> LoadProposal | None:
-    """Completes what the user has ``given``; None if no tensor fits any array."""
+    """Completes the user's ``given`` arguments; returns None if no tensor matches any array."""
     names = {old: given.translate_name(old) for old in source.types}
-    olds = {x: source.types[x] for x, new in names.items() if new and not given.skips([new])}
-    news = {
+    source_types = {
+        x: source.types[x] for x, new in names.items() if new and not given.skips([new])
+    }
+    model_types = {
         x: model.types[x] for weight in model.weights if not given.skips(weight) for x in weight
     }
-    # Of several tensors that get one name, the first keeps it.
-    holders = {new: old for old in reversed(olds) if (new := names[old]) in news}
-    pairs = pair_tensors(olds, news, {old: new for new, old in holders.items() if new})
+    # If several tensors are renamed to the same name, the first one wins.
+    already_matched = {
+        new: old for old in reversed(source_types) if (new := names[old]) in model_types
+    }
+    pairs = pair_tensors(
+        source_types, model_types, {old: new for new, old in already_matched.items() if new}
+    )
 
-    layouts = infer_layouts({pair.source_name: pair.model_name for pair in pairs}, olds, news)
+    layouts = infer_layouts(
+        {pair.source_name: pair.model_name for pair in pairs}, source_types, model_types
+    )
     for old, new, *_ in pairs:
-        shape = olds[old].shape
-        if given.specifies_order(new) and given.find_layout(old, shape, new, news[new].shape):
+        shape = source_types[old].shape
+        if given.specifies_order(new) and given.find_layout(
+            old, shape, new, model_types[new].shape
+        ):
             layouts[old] = TensorLayout(given.get_order(new, len(shape)))
     if not (pairs := [pair for pair in pairs if pair.source_name in layouts]):
         return None
@@ -84,17 +105,18 @@ def propose_arguments(
 
     unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
     missing = [weight[0] for weight in model.weights if weight[0] not in filled]
-    split = {
+    reshaped = {
         new
         for old, new in targets.items()
-        if tuple(olds[old].shape[dim] for dim in layouts[old].order) != news[new].shape
+        if tuple(source_types[old].shape[dim] for dim in layouts[old].order)
+        != model_types[new].shape
     }
     return LoadProposal(
         pairs,
         rules,
-        _propose_transpose(targets, layouts, olds),
+        _propose_transpose(targets, layouts, source_types),
         [new for old, new in targets.items() if layouts[old].is_uncertain],
-        make_selection_patterns(split, filled - split),
+        make_selection_patterns(reshaped, filled - reshaped),
         make_selection_patterns(
             {x for x in unused if x and x not in missing}, filled, with_prefixes=True
         ),
@@ -105,13 +127,13 @@ def propose_arguments(
 def _propose_transpose(
     targets: Mapping[str, str], layouts: Mapping[str, TensorLayout], source: TensorTypes
 ) -> list[str] | dict[str, DimOrder]:
-    """Patterns for the transposed tensors, with axes if PyTorch's order does not serve all."""
+    """Returns patterns for the transposed tensors, with permutations unless all are PyTorch's."""
     orders = {new: layouts[old].order for old, new in targets.items()}
-    turned = {name for name, order in orders.items() if list(order) != sorted(order)}
-    endings = {split_name(name).ending for name in turned}
-    # ``load`` warns of a square kernel among transposed ones, unless it is told its order.
+    transposed = {name for name, order in orders.items() if list(order) != sorted(order)}
+    endings = {split_name(name).ending for name in transposed}
+    # ``load`` warns of a square kernel among transposed ones, unless its order is specified.
     square = {new for old, new in targets.items() if is_square(source[old].shape)}
-    chosen = turned | {name for name in square if split_name(name).ending in endings}
+    chosen = transposed | {name for name in square if split_name(name).ending in endings}
     if all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen):
         return make_selection_patterns(chosen, orders.keys() - chosen)
     groups = collections.defaultdict(set)
@@ -126,7 +148,7 @@ def _propose_transpose(
 def _is_valid_renaming(
     names: Mapping[str, str | None], targets: Mapping[str, str], filled: set[str]
 ) -> bool:
-    """Whether the paired tensors get their targets, and no other gets in their way."""
+    """Checks that ``names`` maps paired tensors to their targets, and that no others collide."""
     others = [name for old, name in names.items() if old not in targets and name is not None]
-    are_apart = len(set(others)) == len(others) and filled.isdisjoint(others)
-    return are_apart and all(names[old] == new for old, new in targets.items())
+    are_distinct = len(set(others)) == len(others) and filled.isdisjoint(others)
+    return are_distinct and all(names[old] == new for old, new in targets.items())

@@ -1,4 +1,7 @@
-"""All names and shapes of a source or a model, in a line for each family of modules."""
+"""Formats a compact list of tensor names and shapes, for the error message of a failed ``load``.
+
+Modules that differ only in the numbers in their paths, such as repeated layers, share one line.
+"""
 
 import collections
 import math
@@ -14,7 +17,7 @@ from jdml.trainer.weights.proposal.modules import (
 
 
 def format_listing(types: TensorTypes) -> list[str]:
-    """Lines such as ``layer.{0-5}.query.weight [8, 8], bias [8]``."""
+    """Returns sorted lines such as ``layer.{0-5}.query.weight [8, 8], bias [8]``."""
     tensors = collections.defaultdict(list)
     for name in sorted(types, key=lambda name: (-len(types[name].shape), name)):
         ending = split_name(name).ending
@@ -33,7 +36,11 @@ def _natural_sort_key(line: str) -> str:
 
 
 def _collapse_paths(paths: Sequence[str]) -> Iterator[str]:
-    """Paths with sets of numbers, of which every combination exists."""
+    """Merges paths that differ only in their numbers into forms like ``layer.{0-5}.fc{1-2}``.
+
+    Paths are merged only if every combination of the numbers exists. Otherwise they are split by
+    the first number that varies, and each group is merged separately.
+    """
     columns = [sorted(set(x)) for x in zip(*map(get_numbers, paths), strict=True)]
     if math.prod(map(len, columns)) <= len(paths):
         texts = iter(columns)
@@ -45,6 +52,7 @@ def _collapse_paths(paths: Sequence[str]) -> Iterator[str]:
 
 
 def _format_number_set(values: Sequence[int]) -> str | None:
+    """Formats sorted numbers as ``{0-5}`` or ``{0,2,4}``; returns None for a single number."""
     if len(values) == 1:
         return None
     is_range = values[-1] - values[0] == len(values) - 1

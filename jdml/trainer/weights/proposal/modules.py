@@ -1,4 +1,11 @@
-"""Groups tensors into modules, and modules into families that differ only in their numbers."""
+"""Groups tensor names into modules, and repeated modules into families.
+
+To propose a renaming for a failed ``load``, jdml compares the structure of the weight file with the
+structure of the model. ``layer.0.norm.weight`` and ``layer.0.norm.bias`` form the *module*
+``layer.0.norm``. A tensor's *role* is the framework-independent meaning of its last name component:
+``gamma`` and ``scale`` both have the role ``weight``. Modules that differ only in their numbers,
+such as ``layer.0.norm`` and ``layer.1.norm``, form a *family*.
+"""
 
 import collections
 import re
@@ -7,7 +14,7 @@ from typing import NamedTuple
 
 NUMBER = re.compile(r"\d+")
 COLLECTION = re.compile(r"^(params|batch_stats)/")
-"""Linen keeps the tensors of one module below several collections."""
+"""The prefix of a Flax Linen collection. One module can have tensors in several collections."""
 
 _ROLES = {
     **dict.fromkeys(("weight", "kernel", "embedding", "scale", "gamma", "w"), "weight"),
@@ -25,11 +32,11 @@ class TensorType(NamedTuple):
 
 
 TensorTypes = Mapping[str, TensorType]
-"""The tensors of one side, by name."""
+"""The tensors of a weight file or of a model, by name."""
 
 
 class NameParts(NamedTuple):
-    """A name without its collection, such as ``layer.0.norm``, ``.`` and ``weight``."""
+    """A split name without its collection, such as ``("layer.0.norm", ".", "weight")``."""
 
     path: str
     separator: str
@@ -37,42 +44,42 @@ class NameParts(NamedTuple):
 
 
 class TensorModule(NamedTuple):
-    """A layer, with the name of its tensor for each role; any other tensor is a module alone."""
+    """A layer's path and ``{role: tensor name}``. A tensor without a role is its own module."""
 
     path: str
     tensors: dict[str, str]
 
 
 ModuleFamily = tuple[TensorModule, ...]
-"""Modules that differ only in their first numbers, in the order of these."""
+"""Modules whose paths differ only in their leading numbers, sorted by these numbers."""
 
 
 def split_name(name: str) -> NameParts:
     """Splits a name at its last dot or slash."""
     name = COLLECTION.sub("", name)
-    cut = max(name.rfind("."), name.rfind("/"))
-    return NameParts(name[: max(cut, 0)], name[cut] if cut >= 0 else "", name[cut + 1 :])
+    index = max(name.rfind("."), name.rfind("/"))
+    return NameParts(name[: max(index, 0)], name[index] if index >= 0 else "", name[index + 1 :])
 
 
 def has_role(name: str) -> bool:
-    """Whether the name ends like a weight, a bias or a statistic of a standard layer."""
+    """Checks whether the name ends like a weight, a bias or a statistic of a standard layer."""
     return split_name(name).ending in _ROLES
 
 
 def get_template(path: str) -> str:
-    """The path with ``#`` for each number."""
+    """Returns the path with each number replaced by ``#``."""
     return NUMBER.sub("#", path)
 
 
 def get_numbers(path: str) -> tuple[int, ...]:
-    """The numbers in a path."""
+    """Returns the numbers in a path, from left to right."""
     return tuple(map(int, NUMBER.findall(path)))
 
 
 def group_into_modules(names: Collection[str]) -> list[TensorModule]:
-    """The modules to which the tensors belong."""
+    """Groups tensor names by the module that they belong to."""
     layers: dict[str, dict[str, str]] = {}
-    alone = []
+    standalone = []
     for name in names:
         path, _, ending = split_name(name)
         # In Haiku, b is the bias of w. Elsewhere it may be anything, such as a factor of LoRA.
@@ -80,27 +87,30 @@ def group_into_modules(names: Collection[str]) -> list[TensorModule]:
         if is_standard and _ROLES[ending] not in layers.get(path, ()):
             layers.setdefault(path, {})[_ROLES[ending]] = name
         else:
-            alone.append(TensorModule(COLLECTION.sub("", name), {"weight": name}))
-    return [TensorModule(*layer) for layer in layers.items()] + alone
+            standalone.append(TensorModule(COLLECTION.sub("", name), {"weight": name}))
+    return [TensorModule(*layer) for layer in layers.items()] + standalone
 
 
 def find_families(modules: Sequence[TensorModule]) -> list[ModuleFamily]:
-    """All families, also those within larger ones.
+    """Returns all families, including families that are subsets of larger ones.
 
     A name does not show which of its numbers count layers. So ``layer.0.fc1`` is in the families
-    ``layer.#.fc#`` and ``layer.#.fc1``, and it is a family alone.
+    ``layer.#.fc#`` and ``layer.#.fc1``, and also forms a family by itself.
     """
     groups = collections.defaultdict(list)
     for index, module in sorted(enumerate(modules), key=lambda x: get_numbers(x[1].path)):
         numbers = get_numbers(module.path)
-        for num_folded in range(len(numbers) + 1):
-            groups[get_template(module.path), numbers[num_folded:]].append(index)
+        for num_varying in range(len(numbers) + 1):
+            groups[get_template(module.path), numbers[num_varying:]].append(index)
     distinct = dict.fromkeys(map(tuple, groups.values()))
     return [tuple(modules[index] for index in group) for group in distinct]
 
 
 def get_numbering(family: ModuleFamily) -> tuple[tuple[int, ...], ...]:
-    """For each number that varies in a family, its rank in each member."""
+    """Returns the rank of each member's number, for each number that varies within the family.
+
+    For example, ``fc1, fc2`` and ``Dense_0, Dense_1`` both give ``((0, 1),)``.
+    """
     columns = zip(*(get_numbers(module.path) for module in family), strict=True)
     return tuple(_to_ranks(column) for column in columns if len(set(column)) > 1)
 

@@ -1,8 +1,13 @@
-"""Pairs the modules of a source with those of a model, by layer numbers, sizes and words.
+"""Guesses which tensors of a weight file correspond to which arrays of a model.
 
-Two families can be a pair if their members fit one by one. The largest families go first, so that
-all layers get the same answer. Among families of one size, the assignment with the most evidence
-wins. A pair is a tie if an assignment without it has as much evidence.
+This is part of proposing arguments for a failed ``load``. A *module* is the set of tensors of one
+layer, and a *family* is a set of modules that differ only in their numbers, such as
+``layer.#.query``. Below, ``old`` refers to the source (the file), and ``new`` to the model.
+
+Two families can be paired if the shapes of their members match one by one. The largest families are
+paired first, so that all layers are treated consistently. Among families of one size, each possible
+pair gets a score from its shapes and the words shared by its names, and a linear assignment
+maximizes the total. A pair is ambiguous (a *tie*) if an assignment without it has the same total.
 """
 
 import collections
@@ -28,20 +33,20 @@ from jdml.trainer.weights.proposal.modules import (
 from jdml.trainer.weights.proposal.words import NameAnalyzer, NameFeatures
 
 _MAX_CANDIDATES = 100_000
-"""More pairs of families are not compared, because finding their ties would take minutes."""
-_TIE_BREAK_WEIGHT = 1e-4  # the weight of a hint, which must never add up to a piece of evidence
+"""The most pairs of families to compare at once; finding ties among more would take minutes."""
+_TIE_BREAK_WEIGHT = 1e-4  # small enough that tie-breakers never add up to a full point
 
 _ModuleSignature = tuple[tuple[str, str, TensorType], ...]
-"""The role, ending and type of each tensor of a module."""
+"""The role (such as weight or bias), last name component and type of each tensor of a module."""
 
 
 class TensorPair(NamedTuple):
-    """A tensor of the source, and the model's array for it.
+    """A tensor of the source, and the model's array that it should be loaded into.
 
     Attributes:
-      old, new: Their names.
-      rival: In a tie, the other module that could take the place of one of them.
-      is_by_size: Whether nothing but their sizes speaks for the pair.
+      source_name, model_name: Their names.
+      alternative: In a tie, another module that would match equally well.
+      is_by_size: Whether only the shapes support the pair, because the names share no word.
     """
 
     source_name: str
@@ -51,7 +56,7 @@ class TensorPair(NamedTuple):
 
 
 class _CandidateFamilies(NamedTuple):
-    """Families of one size, and the evidence from their shapes; 0 where two do not fit."""
+    """Families of one size, and a ``[source, model]`` matrix of shape scores (0 for no match)."""
 
     source_families: list[ModuleFamily]
     model_families: list[ModuleFamily]
@@ -61,40 +66,54 @@ class _CandidateFamilies(NamedTuple):
 def pair_tensors(
     source: TensorTypes, model: TensorTypes, given: Mapping[str, str]
 ) -> list[TensorPair]:
-    """Pairs as many tensors as it can. The ``given`` pairs stay, even if their shapes differ."""
-    olds, news = group_into_modules(source), group_into_modules(model)
-    of_source, of_model = NameAnalyzer(olds, news), NameAnalyzer(news, olds)
+    """Pairs as many tensors as possible.
+
+    ``given`` maps source names to model names. These pairs are kept even if their shapes differ.
+    """
+    source_modules, model_modules = group_into_modules(source), group_into_modules(model)
+    source_analyzer, model_analyzer = (
+        NameAnalyzer(source_modules, model_modules),
+        NameAnalyzer(model_modules, source_modules),
+    )
     pairs = {old: TensorPair(old, new) for old, new in given.items()}
     taken = set(given.values())
 
     def add(
-        old: TensorModule, new: TensorModule, rival: str | None = None, is_by_size: bool = False
+        old: TensorModule,
+        new: TensorModule,
+        alternative: str | None = None,
+        is_by_size: bool = False,
     ) -> None:
         for role, name in old.tensors.items():
             if role in new.tensors and name not in pairs and new.tensors[role] not in taken:
-                pairs[name] = TensorPair(name, new.tensors[role], rival, is_by_size)
+                pairs[name] = TensorPair(name, new.tensors[role], alternative, is_by_size)
                 taken.add(new.tensors[role])
 
-    owners = {name: module for module in news for name in module.tensors.values()}
-    for module in olds:
+    owners = {name: module for module in model_modules for name in module.tensors.values()}
+    for module in source_modules:
         for name in given.keys() & module.tensors.values():
             add(module, owners[given[name]])
     while True:
-        olds = [x for x in olds if pairs.keys().isdisjoint(x.tensors.values())]
-        news = [x for x in news if taken.isdisjoint(x.tensors.values())]
-        if (found := next(_find_candidates(olds, news, source, model), None)) is None:
+        source_modules = [x for x in source_modules if pairs.keys().isdisjoint(x.tensors.values())]
+        model_modules = [x for x in model_modules if taken.isdisjoint(x.tensors.values())]
+        if (
+            candidates := next(_find_candidates(source_modules, model_modules, source, model), None)
+        ) is None:
             return list(pairs.values())
         words = (
-            list(map(of_source.get_features, found.source_families)),
-            list(map(of_model.get_features, found.model_families)),
+            list(map(source_analyzer.get_features, candidates.source_families)),
+            list(map(model_analyzer.get_features, candidates.model_families)),
         )
-        for row, column, rival in _assign(found, *words):
+        for row, column, alternative in _assign(candidates, *words):
             has_no_word = words[0][row].distinctive.isdisjoint(words[1][column].distinctive)
             for old, new in zip(
-                found.source_families[row], found.model_families[column], strict=True
+                candidates.source_families[row], candidates.model_families[column], strict=True
             ):
                 add(
-                    old, new, rival, is_by_size=has_no_word and len(found.source_families[row]) == 1
+                    old,
+                    new,
+                    alternative,
+                    is_by_size=has_no_word and len(candidates.source_families[row]) == 1,
                 )
 
 
@@ -104,7 +123,7 @@ def _find_candidates(
     source: TensorTypes,
     model: TensorTypes,
 ) -> Iterator[_CandidateFamilies]:
-    """For each size of family, from the largest, the families that fit one of the other side."""
+    """Yields the families that match any on the other side, grouped by size, largest first."""
     by_size: dict[int, tuple[list[ModuleFamily], list[ModuleFamily]]] = collections.defaultdict(
         lambda: ([], [])
     )
@@ -114,22 +133,22 @@ def _find_candidates(
     for _, (rows, columns) in sorted(by_size.items(), reverse=True):
         if not (rows and columns):
             continue
-        of_rows, row_kinds = _index_signatures(rows, source)
-        of_columns, column_kinds = _index_signatures(columns, model)
-        by_kind = np.array(
-            [[_score_families(old, new) for new in column_kinds] for old in row_kinds]
+        row_ids, row_signatures = _index_signatures(rows, source)
+        column_ids, column_signatures = _index_signatures(columns, model)
+        by_signature = np.array(
+            [[_score_families(old, new) for new in column_signatures] for old in row_signatures]
         )
-        kept_rows = np.flatnonzero(by_kind[of_rows].any(axis=1))
-        kept_columns = np.flatnonzero(by_kind[:, of_columns].any(axis=0))
+        kept_rows = np.flatnonzero(by_signature[row_ids].any(axis=1))
+        kept_columns = np.flatnonzero(by_signature[:, column_ids].any(axis=0))
         if 0 < len(kept_rows) * len(kept_columns) <= _MAX_CANDIDATES:
-            evidence = by_kind[np.ix_(of_rows[kept_rows], of_columns[kept_columns])]
+            scores = by_signature[np.ix_(row_ids[kept_rows], column_ids[kept_columns])]
             yield _CandidateFamilies(
-                [rows[i] for i in kept_rows], [columns[i] for i in kept_columns], evidence
+                [rows[i] for i in kept_rows], [columns[i] for i in kept_columns], scores
             )
 
 
 class _FamilySignature(NamedTuple):
-    """All that decides whether a family fits another."""
+    """The properties of a family that determine whether it matches another family."""
 
     signatures: tuple[_ModuleSignature, ...]
     numbering: tuple[tuple[int, ...], ...]
@@ -138,22 +157,23 @@ class _FamilySignature(NamedTuple):
 def _index_signatures(
     families: Sequence[ModuleFamily], types: TensorTypes
 ) -> tuple[np.ndarray, list[_FamilySignature]]:
-    """For each family the index of its kind, and the distinct kinds."""
+    """Returns each family's index into the list of distinct signatures, and that list."""
 
     def signature(module: TensorModule) -> _ModuleSignature:
         return tuple((role, split_name(x).ending, types[x]) for role, x in module.tensors.items())
 
-    kinds: dict[_FamilySignature, int] = {}
-    own = (
+    indices: dict[_FamilySignature, int] = {}
+    signatures = (
         _FamilySignature(tuple(map(signature, family)), get_numbering(family))
         for family in families
     )
-    return np.array([kinds.setdefault(kind, len(kinds)) for kind in own]), list(kinds)
+    return np.array([indices.setdefault(key, len(indices)) for key in signatures]), list(indices)
 
 
 def _score_families(old: _FamilySignature, new: _FamilySignature) -> int:
-    # Stages of layers may be one list of layers on the other side, if their widths confirm it. But
-    # twelve layers with one norm are not six layers with two.
+    """Returns the lowest shape score among corresponding members; 0 means no match."""
+    # Nested numbering (stage, layer) may match a flat list of layers, but only if varying shapes
+    # confirm it. Twelve layers with one norm each must not match six layers with two.
     if old.numbering != new.numbering and len(set(old.signatures)) == 1:
         return 0
     return min(map(_score_shapes, old.signatures, new.signatures))
@@ -161,57 +181,66 @@ def _score_families(old: _FamilySignature, new: _FamilySignature) -> int:
 
 @functools.lru_cache(4096)
 def _score_shapes(old: _ModuleSignature, new: _ModuleSignature) -> int:
-    """0 if two modules do not fit; else 1, and 1 each for equal roles and for the usual layout."""
-    olds, news = ({role for role, *_ in signature} for signature in (old, new))
-    is_usual = True
-    if olds.isdisjoint(news) or ("weight" in olds) != ("weight" in news):
+    """Returns 0 if two modules do not match, and otherwise a score from 1 to 3.
+
+    Having the same roles and having the conventional layout each add one point.
+    """
+    old_roles, new_roles = ({role for role, *_ in signature} for signature in (old, new))
+    is_conventional = True
+    if old_roles.isdisjoint(new_roles) or ("weight" in old_roles) != ("weight" in new_roles):
         return 0
     for role, old_ending, old_type in old:
         for new_ending, new_type in (x[1:] for x in new if x[0] == role):
             if not (orders := find_matching_orders(old_type, new_type, new_ending)):
                 return 0
-            is_usual &= (
+            is_conventional &= (
                 get_conventional_order(old_ending, new_ending, len(old_type.shape)) in orders
             )
-    return 1 + (olds == news) + is_usual
+    return 1 + (old_roles == new_roles) + is_conventional
 
 
 def _assign(
     candidates: _CandidateFamilies, olds: Sequence[NameFeatures], news: Sequence[NameFeatures]
 ) -> Iterator[tuple[int, int, str | None]]:
-    """The row and the column of each pair, and its rival if it is a tie."""
+    """Yields ``(source index, model index, name of a tied alternative or None)`` for each pair."""
     fits = candidates.scores > 0
-    shared = np.array([[len(old.distinctive & new.distinctive) for new in news] for old in olds])
-    hints = np.array([[_score_tie_break(old, new) for new in news] for old in olds])
-    evidence = fits * (candidates.scores + shared)
-    best = _solve_assignment(evidence + fits * _TIE_BREAK_WEIGHT * hints)
-    total = sum(evidence[pair] for pair in best.items())
+    shared_words = np.array(
+        [[len(old.distinctive & new.distinctive) for new in news] for old in olds]
+    )
+    tie_breaks = np.array([[_score_tie_break(old, new) for new in news] for old in olds])
+    scores = fits * (candidates.scores + shared_words)
+    best = _solve_assignment(scores + fits * _TIE_BREAK_WEIGHT * tie_breaks)
+    total = sum(scores[pair] for pair in best.items())
     for row, column in best.items():
-        without = evidence.copy()
-        without[row, column] = 0
-        other, rival = _solve_assignment(without), None
-        if sum(evidence[pair] for pair in other.items()) == total:
-            rivals = [candidates.source_families[x] for x, y in other.items() if y == column]
-            rival = _format_family(
-                rivals[0] if rivals else candidates.model_families[other.get(row, column)]
+        without_pair = scores.copy()
+        without_pair[row, column] = 0
+        runner_up, alternative = _solve_assignment(without_pair), None
+        if sum(scores[pair] for pair in runner_up.items()) == total:
+            competitors = [
+                candidates.source_families[x] for x, y in runner_up.items() if y == column
+            ]
+            alternative = _format_family(
+                competitors[0]
+                if competitors
+                else candidates.model_families[runner_up.get(row, column)]
             )
-        yield row, column, rival
+        yield row, column, alternative
 
 
 def _score_tie_break(old: NameFeatures, new: NameFeatures) -> float:
-    """Breaks a tie in favor of the same place in the layer, and of names with few other words."""
-    unlike = len(old.distinctive ^ new.distinctive) + len(old.generic ^ new.generic)
-    return old.position_hint * new.position_hint + 1 / (1 + unlike)
+    """Returns a score that favors a similar position in the layer, and few differing words."""
+    num_different = len(old.distinctive ^ new.distinctive) + len(old.generic ^ new.generic)
+    return old.position_hint * new.position_hint + 1 / (1 + num_different)
 
 
 def _solve_assignment(scores: np.ndarray) -> dict[int, int]:
-    """The column for each row in the assignment with the largest sum, without pairs of score 0."""
+    """Returns ``{row: column}`` with the largest total score, omitting pairs that score 0."""
     rows, columns = linear_sum_assignment(scores, maximize=True)
     return {int(x): int(y) for x, y in zip(rows, columns, strict=True) if scores[x, y] > 0}
 
 
 def _format_family(family: ModuleFamily) -> str:
-    """The path of a family, with ``#`` in each part that differs between its members."""
+    """Returns the family's path, with ``#`` in each component that differs between its members."""
     first, last = (module.path.replace(".", "/").split("/") for module in (family[0], family[-1]))
     parts = (x if x == y else get_template(x) for x, y in zip(first, last, strict=True))
     return ("." if "." in family[0].path else "/").join(parts)

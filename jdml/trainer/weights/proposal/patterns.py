@@ -1,4 +1,15 @@
-"""Regular expressions that rename and select exactly the given names, with the layers folded."""
+r"""Builds compact regular expressions that rename or select given tensor names.
+
+They become the arguments that the error of a failed ``load`` proposes. Layer numbers are turned
+into capture groups, so that one rule covers all layers. For example, the pairs ``h.0.q.weight ->
+layers/0/query/kernel`` and ``h.1.q.weight -> layers/1/query/kernel`` give::
+
+    ^h\.(\d+)\.q\.  ->  layers/\1/query/
+    /weight$        ->  /kernel
+
+In this module, ``old`` is a name in the weight file, and ``new`` a name in the model. The *ending*
+of a name is its last component, and its *template* is the name with each number replaced by ``#``.
+"""
 
 import collections
 import re
@@ -18,7 +29,7 @@ from jdml.trainer.weights.translation import apply_substitutions
 
 
 class RenameRule(NamedTuple):
-    """An entry of ``rename``, and the pairs of modules that it stands for."""
+    """An entry of ``rename``, and the tensor pairs that it covers."""
 
     pattern: str
     replacement: str
@@ -26,10 +37,10 @@ class RenameRule(NamedTuple):
 
 
 def make_rename_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
-    """A rule for each family of modules, and then some for the endings of their tensors.
+    """Returns rules that rename the module paths, followed by rules for the endings.
 
-    A user can thus mend a tie by exchanging two replacements. The caller must try the rules,
-    because one may match the result of another.
+    With this separation, a user can correct two confused modules by swapping two replacements. The
+    caller must verify the rules, because one rule may match the output of another.
     """
     rules = []
     if any(COLLECTION.match(pair.source_name) for pair in pairs):
@@ -52,8 +63,11 @@ def make_rename_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
 
 
 def _make_module_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
+    """Returns rules that rename path prefixes, or full names where a prefix would be unsafe."""
     paths = {split_name(pair.source_name).path for pair in pairs}
-    parents = {path[: cut.start()] for path in paths for cut in re.finditer("[./]", path)}
+    parents = {
+        path[: separator.start()] for path in paths for separator in re.finditer("[./]", path)
+    }
     groups: dict[tuple[str, str, str], dict[tuple[str, str], list[TensorPair]]] = {}
     for pair in pairs:
         old, new = split_name(pair.source_name), split_name(pair.model_name)
@@ -79,16 +93,24 @@ def _make_module_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
 def _generalize_rules(
     group: Mapping[tuple[str, str], list[TensorPair]], end: str, targets: Mapping[str, str]
 ) -> list[RenameRule]:
-    """Rules for texts with the same templates. Numbers that both sides share become groups."""
+    """Returns rules in which the numbers that old and new names share are capture groups.
+
+    Args:
+      group: The tensor pairs for each ``(old text, new text)``; all keys have the same templates.
+      end: The suffix of each pattern: ``"$"`` for full names, and empty for prefixes.
+      targets: The new text for every old text in any group, which no rule may contradict.
+    """
     if all(old == new for old, new in group):
         return []
-    olds, news = (list(zip(*(get_numbers(x[side]) for x in group), strict=True)) for side in (0, 1))
+    old_columns, new_columns = (
+        list(zip(*(get_numbers(x[side]) for x in group), strict=True)) for side in (0, 1)
+    )
     shared = {
-        news.index(column): position
-        for position, column in enumerate(olds)
-        if len(set(column)) > 1 and column in news
+        new_columns.index(column): position
+        for position, column in enumerate(old_columns)
+        if len(set(column)) > 1 and column in new_columns
     }
-    # A group must not capture a module that has another rule; then fewer numbers are folded.
+    # If a pattern also matches a module that needs another rule, retry with fewer capture groups.
     while True:
         rules: dict[tuple[str, str], list[TensorPair]] = collections.defaultdict(list)
         for (old, new), pairs in group.items():
@@ -103,6 +125,7 @@ def _generalize_rules(
 
 
 def _is_valid_rule(pattern: str, replacement: str, targets: Mapping[str, str]) -> bool:
+    """Checks whether the rule produces the target of every text that it fully matches."""
     matches = filter(None, map(re.compile(pattern).fullmatch, targets))
     return all(match.expand(replacement) == targets[match.string] for match in matches)
 
@@ -114,7 +137,7 @@ def _replace_numbers(text: str, replacements: Mapping[int, str]) -> str:
 
 
 def _make_ending_rules(targets: Mapping[str, str]) -> Iterator[RenameRule]:
-    """Rules such as from ``weight`` to ``scale`` for the norms, and to ``kernel`` for the rest."""
+    """Yields rules for the endings, such as ``weight`` to ``scale`` for norms, else ``kernel``."""
     paths: dict[str, dict[str, list[str]]] = collections.defaultdict(dict)
     for name, target in targets.items():
         old, new = split_name(name), split_name(target)
@@ -122,10 +145,10 @@ def _make_ending_rules(targets: Mapping[str, str]) -> Iterator[RenameRule]:
     for ending, by_target in paths.items():
         changes = sorted(by_target.keys() - {ending}, key=lambda new: (new == "kernel", new))
         for changed in changes:
-            own = by_target.pop(changed)
+            selected = by_target.pop(changed)
             if others := [path for group in by_target.values() for path in group]:
                 choices = "|".join(
-                    x.removesuffix("$") for x in make_selection_patterns(own, others)
+                    x.removesuffix("$") for x in make_selection_patterns(selected, others)
                 )
                 yield RenameRule(f"({choices})/{escape_pattern(ending)}$", rf"\1/{changed}")
             else:
@@ -135,36 +158,36 @@ def _make_ending_rules(targets: Mapping[str, str]) -> Iterator[RenameRule]:
 def make_selection_patterns(
     names: Collection[str], others: Collection[str], with_prefixes: bool = False
 ) -> list[str]:
-    """Few patterns that match all the names and none of the others.
+    """Greedily finds a few patterns that together match all ``names`` and none of ``others``.
 
-    They are the names' ends, or ``with_prefixes`` also their beginnings.
+    The patterns match suffixes of the names, and also prefixes if ``with_prefixes`` is set.
     """
-    patterns, left, forbidden = [], sorted(names), "\n".join(others)
-    while left:
+    patterns, remaining, forbidden = [], sorted(names), "\n".join(others)
+    while remaining:
         allowed = [
             re.compile(pattern)
-            for pattern in _generate_patterns(left[0], with_prefixes)
+            for pattern in _generate_patterns(remaining[0], with_prefixes)
             if not (others and re.search(pattern, forbidden, re.MULTILINE))
         ]
-        best = max(allowed, key=lambda pattern: sum(1 for _ in filter(pattern.search, left)))
+        best = max(allowed, key=lambda pattern: sum(1 for _ in filter(pattern.search, remaining)))
         patterns.append(best.pattern)
-        left = [name for name in left if not best.search(name)]
+        remaining = [name for name in remaining if not best.search(name)]
     return patterns
 
 
 def _generate_patterns(name: str, with_prefixes: bool) -> Iterator[str]:
-    """Patterns for a name, of which an earlier one is preferred if two match as many names."""
-    cuts = [separator.end() for separator in re.finditer("[./]", name)]
-    prefixes = [f"^{escape_pattern(name[:cut])}" for cut in reversed(cuts)]
-    suffixes = [f"{escape_pattern(name[cut:])}$" for cut in (*reversed(cuts), 0)]
-    whole = f"^{escape_pattern(name)}$"
-    patterns = [whole, *prefixes, *reversed(suffixes)] if with_prefixes else [*suffixes, whole]
+    """Yields candidate patterns for a name, in order of preference if their coverage is equal."""
+    offsets = [separator.end() for separator in re.finditer("[./]", name)]
+    prefixes = [f"^{escape_pattern(name[:offset])}" for offset in reversed(offsets)]
+    suffixes = [f"{escape_pattern(name[offset:])}$" for offset in (*reversed(offsets), 0)]
+    exact = f"^{escape_pattern(name)}$"
+    patterns = [exact, *prefixes, *reversed(suffixes)] if with_prefixes else [*suffixes, exact]
     yield from patterns
     yield from (NUMBER.sub(r"\\d+", pattern) for pattern in patterns)
 
 
 def escape_pattern(text: str) -> str:
-    """A pattern for exactly this text, with no needless backslash."""
+    """Escapes ``text`` like ``re.escape``, but without unnecessary backslashes."""
     return re.sub(r"[.^$*+?{}\[\]\\|()]", r"\\\g<0>", text)
 
 

@@ -1,4 +1,10 @@
-"""The words in the names of modules, in one spelling for both sides."""
+"""Extracts normalized words from module names, so that two naming schemes can be compared.
+
+To propose a renaming for a failed ``load``, ``pairing.py`` scores pairs of modules from the weight
+file and the model by the words that their names share. For example, ``self_attn.q_proj`` and
+``attention/query`` both have the distinctive words ``attention`` and ``query``. A *family* is a set
+of modules whose paths differ only in their numbers.
+"""
 
 import collections
 import functools
@@ -16,7 +22,8 @@ from jdml.trainer.weights.proposal.modules import (
 
 _PHRASES = {
     r"feed_?forward": "mlp",
-    # These are the norm of the MLP and a part of the decoder, so their single words mislead.
+    # Taken word by word these would mislead: post_attention names the MLP's norm, and
+    # encoder_attention is part of the decoder.
     r"post_att[a-z]*": "postattention",
     r"(enc_dec|encoder|cross)_?att[a-z]*": "cross_attention",
 }
@@ -36,24 +43,25 @@ _SPELLINGS = {
 }
 _SYNONYMS = {word: usual for usual, words in _SPELLINGS.items() for word in words.split()}
 _GENERIC_WORDS = frozenset(("dense", "layer", "layers", "block", "blocks", "model", "self"))
-"""Words that one author writes and another omits, so they prove nothing."""
+"""Words that some authors include and others omit, so they are no evidence for a match."""
 _POSITION_HINTS = {
     **dict.fromkeys(("before", "pre", "input", "attention", "query", "gate"), -1.0),
     "key": -0.5,
     **dict.fromkeys(("after", "post", "postattention", "mlp", "output", "final"), 1.0),
 }
-"""Whether a module with this word is early or late in its layer."""
+"""The typical position in a layer of a module with this word, from -1 (early) to 1 (late)."""
 _SHORTEST_STEM = 3
 
 
 class NameFeatures(NamedTuple):
-    """What the name of a family says.
+    """The features of a family's name that are used for matching.
 
     Attributes:
-      telling: The words that are evidence for a pair. ``#0=2`` says that the first number which
-        the members share is the third of its kind, whether the names count from 0 or from 1.
-      vague: Its other words.
-      place: Negative if it seems to come early in its layer, and positive if late.
+      distinctive: The words that count as evidence for a match. Numbers that all members share are
+        included by rank, so that counting from 0 or 1 makes no difference: ``#0=2`` means that the
+        first such number is the third smallest at its position, as for ``layer.#.fc3``.
+      generic: The remaining words, which only break ties.
+      position_hint: Negative if the module seems to come early in its layer, and positive if late.
     """
 
     distinctive: frozenset[str]
@@ -62,11 +70,11 @@ class NameFeatures(NamedTuple):
 
 
 class NameAnalyzer:
-    """Reads the names of one side.
+    """An extractor of ``NameFeatures`` for one side: either the weight file or the model.
 
     Args:
       modules: The modules of this side.
-      others: Those of the other side, which may abbreviate a word, as in ``conv`` or ``embed``.
+      others: The modules of the other side, which may use abbreviations like ``conv`` or ``embed``.
     """
 
     def __init__(self, modules: Sequence[TensorModule], others: Sequence[TensorModule]) -> None:
@@ -77,26 +85,27 @@ class NameAnalyzer:
                 self._values[get_template(module.path), position].add(number)
 
     def get_features(self, family: ModuleFamily) -> NameFeatures:
-        """The words of a family, and the ranks of the numbers that all its members share."""
+        """Returns a family's words, and the ranks of the numbers that all its members share."""
         words, template = _get_words(family[0]), get_template(family[0].path)
-        place, ranks = sum(_POSITION_HINTS.get(word, 0.0) for word in words), list[str]()
+        position_hint, ranks = sum(_POSITION_HINTS.get(word, 0.0) for word in words), list[str]()
         columns = zip(*(get_numbers(module.path) for module in family), strict=True)
         for position, column in enumerate(columns):
             values = sorted(self._values[template, position])
             if len(set(column)) == 1 < len(values):
                 rank = values.index(column[0])
                 ranks.append(f"#{len(ranks)}={rank}")
-                place += 2 * rank / (len(values) - 1) - 1
-        telling = frozenset((*map(self._stem, words - _GENERIC_WORDS), *ranks))
-        return NameFeatures(telling, words & _GENERIC_WORDS, place)
+                position_hint += 2 * rank / (len(values) - 1) - 1
+        distinctive = frozenset((*map(self._stem, words - _GENERIC_WORDS), *ranks))
+        return NameFeatures(distinctive, words & _GENERIC_WORDS, position_hint)
 
     def _stem(self, word: str) -> str:
+        """Returns the shortest prefix of ``word`` that either side uses as a word."""
         stems = (word[:length] for length in range(_SHORTEST_STEM, len(word)))
         return next((stem for stem in stems if stem in self._known), word)
 
 
 def _get_words(module: TensorModule) -> frozenset[str]:
-    """The words of its path; Flax also names the kind of a layer in that of its weight."""
+    """Returns the words of a module's path, plus any layer type that a Flax weight name implies."""
     endings = {split_name(name).ending for name in module.tensors.values()} & {"scale", "embedding"}
     return _split_into_words(" ".join((get_template(module.path), *endings)))
 
