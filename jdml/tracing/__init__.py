@@ -1,16 +1,19 @@
-"""Reads and rebuilds traced programs (jaxprs). It knows no mesh.
+"""Tools for analyzing and rebuilding jaxprs, shared by jdml's compiler passes and planners.
 
-Reading order:
+Nothing here depends on the choice of a mesh. The modules, in reading order:
 
-1. ``primitives``: the table that says what each of JAX's primitives does.
-2. ``walk``, ``flow`` and ``interpret``: visiting and rebuilding a jaxpr, its data flow, and
-   evaluating it. ``origins``: where its results come from. ``signature``: which parts are equal.
-   ``custom_rules``: the passes of a custom derivative.
-3. ``graph``: the arrays of a traced function, and the classes of dims that are split together.
-4. ``operations``: what each kind of operation adds to that graph.
-5. ``samples``: which dims number the samples. ``mixing``: whether a loss mixes them.
-6. ``call`` traces a function, and ``trace`` also builds its graph.
-7. ``residuals``: what the backward pass keeps. ``repeats`` and ``blocks``: where the layers lie.
-8. ``rows``: computing a trace in parts of its rows. ``growth``: what the batch's size changes.
-9. ``positions``: the angles and positions, which must not be rounded.
+- ``primitives`` classifies JAX's primitives, and ``ragged`` describes ragged matmuls.
+- ``walk``, ``dataflow`` and ``interpret`` traverse, analyze and evaluate a jaxpr.
+- ``inlining`` and ``flat_program`` flatten nested jaxprs into one list of equations.
+- ``origins`` relates results to arguments, and ``signature`` compares equations.
+- ``custom_derivatives`` traces the rules of a ``custom_jvp`` or ``custom_vjp``.
+- ``graph`` defines a dataflow graph that groups the dims that must be sharded together.
+  ``graph_rules`` builds that graph, and ``batch_dims`` marks the dims that index examples.
+- ``call`` traces a function, ``trace`` also builds its graph, and ``trace_cache`` reuses a trace.
+- ``mixing`` and ``batch_size_dependence`` detect results that change when the batch is split.
+- ``batch_splitting`` evaluates a jaxpr one chunk of the batch at a time, with unchanged results.
+- ``residuals`` estimates what the forward pass saves for the backward pass. ``repeated_layers`` and
+  ``remat_blocks`` find the layers of a model.
+- ``precision_sensitivity`` finds positions and angles, which must not be rounded to 16 bits.
+- ``pytree_key_usage`` tests whether a function reads the keys of a pytree.
 """

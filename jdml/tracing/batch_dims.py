@@ -1,8 +1,16 @@
-"""Follows the samples from the batch through the operations that change their dim.
+"""Finds the batch dims of a dataflow graph: the dims that index the examples of the batch.
 
-The graph joins dims of one size. A model also concatenates two batches, slices or tiles one, or
-merges it with time, and its samples then lie in a dim of another size. This pass marks such dims,
-in the order of the program. A mark holds for all dims that are joined with the marked one.
+The graph already joins corresponding dims of equal size, and a mark on one dim applies to all dims
+joined with it. But a model can also concatenate, slice, tile or reshape the batch dim, which
+changes its size. This analysis follows those operations in program order, and marks each new batch
+dim with an ``ExampleLayout``: the dim cycles ``outer`` times through ``count`` examples::
+
+    x                                 # [8, 5, d]    dim 0: outer=1, count=8
+    jnp.concatenate([x, x])           # [16, 5, d]   dim 0: outer=2, count=8
+    x.swapaxes(0, 1).reshape(40, d)   # [40, d]      dim 0: outer=5, count=8
+
+An unknown primitive is assumed to preserve a batch dim if its result has the same size at the same
+position. ``jdml.tracing.trace`` runs the analysis on every graph that it builds.
 """
 
 import math
@@ -13,19 +21,22 @@ from jdml.tracing.primitives import OpKind
 
 
 def mark_batch_dims(graph: DataflowGraph, batch_dims: Iterable[DimId]) -> None:
-    """Fills ``graph.samples``, starting from these dims of the batch."""
+    """Fills in ``graph.example_layouts``, starting from the batch dims of the arguments."""
     for dim in batch_dims:
         graph.example_layouts[graph.find_root(dim)] = ExampleLayout(1, graph.sizes[dim])
     marker = _BatchDimMarker(graph)
     for node in graph.nodes:
-        if node.kind is not OpKind.ELEMENTWISE:  # which joins all of its dims
+        # The graph has already joined all dims of an elementwise operation.
+        if node.kind is not OpKind.ELEMENTWISE:
             marker.visit(node)
 
 
 class _BatchDimMarker:
+    """A visitor that propagates batch dims from the operands of a node to its results."""
+
     def __init__(self, graph: DataflowGraph) -> None:
         self.graph = graph
-        self.batch_sizes = {samples.count for samples in graph.example_layouts.values()}
+        self.batch_sizes = {layout.count for layout in graph.example_layouts.values()}
         self.weight_dims = {graph.find_root(dim) for weight in graph.weights for dim in weight.dims}
 
     def visit(self, node: GraphNode) -> None:
@@ -33,7 +44,7 @@ class _BatchDimMarker:
             self._visit_reshape(node)
         elif node.name == "concatenate":
             self._visit_concatenate(node)
-        elif node.name in ("row", "rows"):
+        elif node.name in ("row", "rows"):  # A scan slices an operand, or stacks a result.
             self._visit_scan(node)
         elif node.kind is OpKind.GATHER:
             self._visit_gather(node)
@@ -45,55 +56,62 @@ class _BatchDimMarker:
             self._visit_same_position(node, may_resize=False)
 
     def _mark(self, dim: DimId, layout: ExampleLayout) -> None:
-        # The gradient of a weight that was concatenated with the batch is a slice of the samples.
+        """Marks a dim as a batch dim, unless it is marked already or has size 1."""
+        # Never mark a dim of a weight. If the weight was concatenated with the batch, its gradient
+        # is a slice along a batch dim, but it contains no examples.
         root = self.graph.find_root(dim)
         if self.graph.sizes[dim] > 1 and root not in self.weight_dims:
             self.graph.example_layouts.setdefault(root, layout)
 
     def _get_layouts(self, array: GraphArray) -> dict[int, ExampleLayout]:
-        """The array's samples, by the position of their dim."""
-        found = {i: self.graph.get_example_layout(dim) for i, dim in enumerate(array.dims)}
-        return {i: samples for i, samples in found.items() if samples is not None}
+        """Returns the layout of each batch dim of the array, keyed by position in the shape."""
+        layouts = {i: self.graph.get_example_layout(dim) for i, dim in enumerate(array.dims)}
+        return {i: layout for i, layout in layouts.items() if layout is not None}
 
     def _visit_same_position(self, node: GraphNode, may_resize: bool) -> None:
-        """The samples keep their position. For an opaque operation this is a guess by size."""
+        """Marks the result dims that are at the same position as a batch dim of an operand.
+
+        Unless ``may_resize`` is set, the sizes must match. For an opaque operation this is a guess.
+        """
         for operand in node.operands:
-            for position, samples in self._get_layouts(operand).items():
-                period = operand.shape[position] // samples.outer
+            for position, layout in self._get_layouts(operand).items():
+                period = operand.shape[position] // layout.outer
                 for result in (x for x in node.results if position < len(x.dims)):
                     size = result.shape[position]
                     if size != operand.shape[position] and not may_resize:
                         continue
-                    if size % period == 0:  # the same samples, more or less often
-                        self._mark(result.dims[position], samples._replace(outer=size // period))
+                    if size % period == 0:  # Only the number of cycles through the batch changes.
+                        self._mark(result.dims[position], layout._replace(outer=size // period))
                     else:
-                        self._mark(result.dims[position], ExampleLayout(1, size, samples.is_major))
+                        self._mark(result.dims[position], ExampleLayout(1, size, layout.is_major))
 
     def _visit_concatenate(self, node: GraphNode) -> None:
+        """Marks the concatenated dim; joining batches of equal size adds up their ``outer``."""
         position, (result,) = node.params["dimension"], node.results
-        parts = [self._get_layouts(operand).get(position) for operand in node.operands]
-        marked = [samples for samples in parts if samples is not None]
+        layouts = [self._get_layouts(operand).get(position) for operand in node.operands]
+        marked = [layout for layout in layouts if layout is not None]
         if not marked:
             return
-        size, outer = result.shape[position], sum(samples.outer for samples in marked)
+        size, outer = result.shape[position], sum(layout.outer for layout in marked)
         period = node.operands[0].shape[position] // marked[0].outer
-        if len(marked) == len(parts) and outer * period == size:
+        if len(marked) == len(layouts) and outer * period == size:
             self._mark(result.dims[position], marked[0]._replace(outer=outer))
         else:
             self._mark(result.dims[position], ExampleLayout(1, size, marked[0].is_major))
 
     def _visit_reshape(self, node: GraphNode) -> None:
-        """Compares the ranges that samples and dims take in the index of the flattened array.
+        """Marks the result dims that overlap a batch dim of the operand.
 
-        In ``[time=5, batch=8, width]`` the samples take the range from 5 to 40. The first dim of
-        ``[40, width]`` takes that from 1 to 40, so it holds them with ``outer = 5``.
+        Each dim covers a range of the cumulative product of the shape. In ``[time=5, batch=8,
+        width]``, the batch covers 5 to 40. The first dim of ``[40, width]`` covers 1 to 40, so it
+        contains the batch with ``outer = 5``.
         """
         operand, (result,) = node.operands[0], node.results
         marked, ranges, start = self._get_layouts(operand), [], 1
         for position in node.params.get("dimensions") or range(len(operand.dims)):
-            if samples := marked.get(position):
-                first = start * samples.outer
-                ranges.append((first, first * samples.count, samples.is_major))
+            if layout := marked.get(position):
+                first = start * layout.outer
+                ranges.append((first, first * layout.count, layout.is_major))
             start *= operand.shape[position]
         for position, dim in enumerate(result.dims):
             start = math.prod(result.shape[:position])
@@ -109,7 +127,7 @@ class _BatchDimMarker:
                 self._mark(dim, ExampleLayout(overlaps[0][0] // start, count, is_major))
 
     def _visit_scan(self, node: GraphNode) -> None:
-        """A scan over groups of samples, as in ``jax.lax.map(batch_size=...)``."""
+        """Handles a scan over groups of examples, as in ``jax.lax.map(batch_size=...)``."""
         (result,) = node.results
         stacked = node.operands if node.name == "row" else node.params["stacked"]
         groups = next(filter(None, (self._get_layouts(array).get(0) for array in stacked)), None)
@@ -118,26 +136,35 @@ class _BatchDimMarker:
         if node.name == "rows":
             self._mark(result.dims[0], groups)
             return
-        for position, samples in self._get_layouts(result).items():  # the body sees only one group
-            if not samples.is_major:
+        # The body sees only one group, so the dim within the group becomes its main batch dim.
+        for position, layout in self._get_layouts(result).items():
+            if not layout.is_major:
                 root = self.graph.find_root(result.dims[position])
-                self.graph.example_layouts[root] = samples._replace(is_major=True, is_group=True)
+                self.graph.example_layouts[root] = layout._replace(is_major=True, is_group=True)
 
     def _visit_gather(self, node: GraphNode) -> None:
-        """Rows that are picked from the samples are samples, also by indices that are constants."""
+        """Marks the rows gathered from a batch dim as examples, even for constant indices."""
         operand, indices = node.operands
         indexed = node.params["dimension_numbers"].start_index_map
-        picks_samples = not self._get_layouts(operand).keys().isdisjoint(indexed)
-        if picks_samples and len(indices.dims) > 1 and not self._get_layouts(indices):
+        selects_examples = not self._get_layouts(operand).keys().isdisjoint(indexed)
+        if selects_examples and len(indices.dims) > 1 and not self._get_layouts(indices):
             self._mark(indices.dims[0], ExampleLayout(1, indices.shape[0]))
 
     def _visit_scatter(self, node: GraphNode) -> None:
-        """Sums of messages, one for each node of a graph, have the size of a leaf of the batch."""
+        """Marks the scattered dim if its size matches the batch dim of an argument.
+
+        This covers graph neural networks, which sum the messages of edges into one row per node.
+        """
         (result,), updates = node.results, node.operands[2]
         indexed = node.params["dimension_numbers"].scatter_dims_to_operand_dims
-        # Rows only: a count for each class or expert may have the batch's size by chance.
-        # So may the positions within each sample, into which the gradient of a sort is scattered.
+        # Require a scatter of entire rows, because other sizes can match by coincidence: the number
+        # of classes or experts in a histogram, or the positions within an example into which the
+        # gradient of a sort is scattered.
         is_batched = bool(node.params["dimension_numbers"].operand_batching_dims)
-        is_rows = len(indexed) == 1 and len(result.dims) > 1 and not is_batched
-        if is_rows and self._get_layouts(updates) and result.shape[indexed[0]] in self.batch_sizes:
+        scatters_rows = len(indexed) == 1 and len(result.dims) > 1 and not is_batched
+        if (
+            scatters_rows
+            and self._get_layouts(updates)
+            and result.shape[indexed[0]] in self.batch_sizes
+        ):
             self._mark(result.dims[indexed[0]], ExampleLayout(1, result.shape[indexed[0]]))

@@ -1,4 +1,11 @@
-"""Traces a function whose arguments and results may hold other things than arrays."""
+"""Traces a function whose arguments and results may contain non-array leaves.
+
+``jax.make_jaxpr`` turns every leaf into a tracer. :func:`trace_call` keeps non-array arguments and
+constant results static, so a pass can rewrite the jaxpr and still return the original pytree::
+
+    traced = trace_call(function, *arguments)
+    result = traced.rebuild(jaxpr_as_fun(traced.jaxpr)(*traced.inputs))
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -10,13 +17,13 @@ from jdml._typing import PyTree
 
 
 class TracedCall(NamedTuple):
-    """A traced call.
+    """The jaxpr of a function call, with its flat inputs and a way to rebuild its result.
 
     Attributes:
       jaxpr: The closed jaxpr.
       inputs: The leaves of the arguments that the jaxpr takes.
-      is_input: For each leaf of the arguments, whether it is one of them.
-      rebuild: Makes the function's result from the jaxpr's outputs.
+      is_input: For each leaf of the arguments, whether it is in ``inputs``.
+      rebuild: Builds the function's result pytree from the jaxpr's outputs.
     """
 
     jaxpr: ClosedJaxpr
@@ -31,18 +38,19 @@ def trace_call(
     axis_names: Sequence[str] = (),
     trace_all_leaves: bool = False,
 ) -> TracedCall:
-    """Traces ``function(*arguments)``; leaves that are no arrays stay as they are.
+    """Traces ``function(*arguments)``, treating non-array leaves as static.
 
     Args:
-      function: Any function of pytrees.
-      *arguments: Its arguments; shapes suffice.
-      axis_names: Axes that the function may use in collectives, besides those of surrounding maps.
-      traces_numbers: Whether all leaves are traced, Python's numbers too.
+      function: A function of pytrees.
+      *arguments: Its arguments. Arrays may be given as ``jax.ShapeDtypeStruct``.
+      axis_names: Axes that the function may use in collectives, in addition to those of enclosing
+        ``vmap`` or ``shard_map`` calls. They are bound with size 1.
+      trace_all_leaves: Whether to trace every leaf, including Python scalars.
     """
     leaves, structure = jax.tree.flatten(arguments)
     is_input = [trace_all_leaves or (hasattr(x, "shape") and hasattr(x, "dtype")) for x in leaves]
     inputs = [x for x, traced in zip(leaves, is_input, strict=True) if traced]
-    returned: list[Any] = []
+    result_info: list[Any] = []
 
     def flat(*tracers: Any) -> list[Any]:
         result = function(*jax.tree.unflatten(structure, replace_leaves(leaves, is_input, tracers)))
@@ -50,11 +58,11 @@ def trace_call(
         # A constant, such as a count that is known while tracing, must not become a tracer.
         is_output = [isinstance(x, jax.core.Tracer) for x in outputs]
         constants = [None if traced else x for x, traced in zip(outputs, is_output, strict=True)]
-        returned[:] = result_structure, constants, is_output
+        result_info[:] = result_structure, constants, is_output
         return [x for x, traced in zip(outputs, is_output, strict=True) if traced]
 
     def rebuild(outputs: Sequence[Any]) -> PyTree:
-        result_structure, constants, is_output = returned
+        result_structure, constants, is_output = result_info
         return result_structure.unflatten(replace_leaves(constants, is_output, outputs))
 
     jaxpr = jax.make_jaxpr(flat, axis_env=[(name, 1) for name in axis_names])(*inputs)
@@ -64,6 +72,6 @@ def trace_call(
 def replace_leaves(
     leaves: Sequence[Any], is_replaced: Sequence[bool], new: Sequence[Any]
 ) -> list[Any]:
-    """The leaves, with the ``new`` ones in turn in the place of those that are replaced."""
+    """Returns ``leaves``, with each flagged leaf replaced by the next item of ``new``."""
     remaining = iter(new)
     return [next(remaining) if flag else x for x, flag in zip(leaves, is_replaced, strict=True)]

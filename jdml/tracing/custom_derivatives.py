@@ -1,4 +1,8 @@
-"""Traces the rule of a custom derivative, which an equation holds only as a Python function."""
+"""Traces the forward and backward passes of a ``custom_jvp`` or ``custom_vjp`` call.
+
+A jaxpr stores a custom derivative rule only as a Python function. Analyses that need to inspect or
+compare the rule use this module to turn it into jaxprs.
+"""
 
 import functools
 from typing import NamedTuple
@@ -11,7 +15,13 @@ from jdml.tracing.walk import is_float
 
 
 class TracedDerivative(NamedTuple):
-    """The jaxprs from operands to results and residuals, and from these and cotangents back."""
+    """The two passes of a custom derivative, as jaxprs.
+
+    Attributes:
+      forward: Maps the call's operands to ``(*results, *residuals)``.
+      backward: Maps ``(*residuals, *cotangents)`` to the gradients of the floating-point operands.
+      num_residuals: The number of arrays that ``forward`` saves for ``backward``.
+    """
 
     forward: ClosedJaxpr
     backward: ClosedJaxpr
@@ -19,11 +29,11 @@ class TracedDerivative(NamedTuple):
 
 
 def trace_custom_derivative(call: JaxprEqn) -> TracedDerivative | None:
-    """The passes of a custom derivative, or None if its rule cannot be traced."""
+    """Returns both passes of a custom derivative, or None if its rule cannot be traced."""
     try:
         trace = jax.make_jaxpr(functools.partial(bind_with_vjp, call), return_shape=True)
-        forward, (results, pull) = trace(*(x.aval for x in call.invars))
-        backward = jax.make_jaxpr(lambda f, ys: f(ys))(pull, list(filter(is_float, results)))
-    except Exception:  # a derivative that the loss never asks for may fail in any way
+        forward, (results, pullback) = trace(*(x.aval for x in call.invars))
+        backward = jax.make_jaxpr(lambda f, ys: f(ys))(pullback, list(filter(is_float, results)))
+    except Exception:  # A rule that the loss never uses may raise anything.
         return None
     return TracedDerivative(forward, backward, len(forward.out_avals) - len(results))

@@ -1,4 +1,13 @@
-"""Data flow in a jaxpr: what depends on some variables, and what they need."""
+"""Dataflow queries on a jaxpr: dependencies, dead code elimination and label propagation.
+
+The first half of this module works on a flat list of equations. The second half is a taint
+analysis, which propagates sets of labels through nested jaxprs too::
+
+    jaxpr = jax.make_jaxpr(lambda w, x: (2 * w, x @ w))(w, x)
+    propagate_labels(jaxpr, [frozenset("w"), frozenset("x")])   # [{"w"}, {"w", "x"}]
+
+By default, every result of a primitive, known or unknown, depends on all of its operands.
+"""
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, TypeVar
@@ -10,21 +19,21 @@ from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, is_fl
 
 EquationT = TypeVar("EquationT", bound=JaxprEqn)
 
-# Among the equations of one jaxpr; a call or a loop counts as one operation.
+# Queries on a flat list of equations. A call or a loop counts as a single operation.
 
 
 def filter_variables(atoms: Iterable[Atom]) -> list[Var]:
-    """The operands or results that are no literals."""
+    """Returns the atoms that are variables, dropping the literals."""
     return [x for x in atoms if not isinstance(x, Literal)]
 
 
 def collect_outputs(equations: Iterable[JaxprEqn]) -> list[Var]:
-    """The results of all these equations, in order."""
+    """Returns the output variables of all the equations, in order."""
     return [x for equation in equations for x in equation.outvars]
 
 
 def find_dependents(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> set[Var]:
-    """These variables, and all that the equations compute from them."""
+    """Returns ``sources`` and every variable that depends on them."""
     reached = set(sources)
     for equation in equations:
         if not reached.isdisjoint(filter_variables(equation.invars)):
@@ -35,7 +44,7 @@ def find_dependents(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> se
 def find_needed_equations(
     equations: Sequence[EquationT], results: Iterable[Atom], known: Iterable[Var] = ()
 ) -> list[EquationT]:
-    """The equations, in their order, that compute ``results`` from the ``known`` variables."""
+    """Returns the equations needed to compute ``results`` from ``known``, in program order."""
     known = set(known)
     wanted = set(filter_variables(results)) - known
     needed = []
@@ -47,18 +56,23 @@ def find_needed_equations(
 
 
 def find_differentiated_variables(equations: Sequence[JaxprEqn], loss: Var) -> set[Var]:
-    """The variables by which the loss may have a gradient; ``jax.grad`` skips all others.
+    """Returns the variables that can receive a gradient from ``loss``.
 
-    The equations may be in any order.
+    ``jax.grad`` skips all other variables. The equations may be in any order.
     """
-    makers = {x: one for one in equations if name_of(one) != "stop_gradient" for x in one.outvars}
-    found, waiting = {loss}, [loss]
-    while waiting:
-        if (maker := makers.get(waiting.pop())) is not None:
-            new = {x for x in filter_variables(maker.invars) if is_float(x.aval)} - found
-            found |= new
-            waiting += new
-    return found
+    producers = {
+        x: equation
+        for equation in equations
+        if name_of(equation) != "stop_gradient"
+        for x in equation.outvars
+    }
+    reached, stack = {loss}, [loss]
+    while stack:
+        if (producer := producers.get(stack.pop())) is not None:
+            new = {x for x in filter_variables(producer.invars) if is_float(x.aval)} - reached
+            reached |= new
+            stack += new
+    return reached
 
 
 def remove_dead_code(
@@ -66,47 +80,46 @@ def remove_dead_code(
     results: Iterable[Atom],
     must_keep: Callable[[JaxprEqn], Any] = has_effects,
 ) -> list[JaxprEqn]:
-    """The equations that ``stays`` accepts, and all that they or the results need, in order."""
-    kept = list(filter(must_keep, equations))
-    live = {*kept, *find_needed_equations(equations, collect_inputs(kept, results))}
+    """Returns the equations that satisfy ``must_keep``, or that those or ``results`` depend on."""
+    required = list(filter(must_keep, equations))
+    live = {*required, *find_needed_equations(equations, collect_inputs(required, results))}
     return [x for x in equations if x in live]
 
 
 def collect_inputs(equations: Sequence[JaxprEqn], results: Iterable[Atom] = ()) -> list[Var]:
-    """The variables, in order, that these equations and results read from elsewhere."""
-    made = {x for equation in equations for x in equation.outvars}
+    """Returns the free variables of the equations and ``results``, in order of first use."""
+    defined = {x for equation in equations for x in equation.outvars}
     read = filter_variables([*(x for equation in equations for x in equation.invars), *results])
-    return list(dict.fromkeys(x for x in read if x not in made))
+    return list(dict.fromkeys(x for x in read if x not in defined))
 
 
 class PendingEquations:
-    """Equations that are taken out when they are first needed, each only once."""
+    """A pool of unscheduled equations, from which each is removed when it is first needed."""
 
     def __init__(self, equations: Sequence[JaxprEqn]) -> None:
-        self._positions = {equation: place for place, equation in enumerate(equations)}
+        self._positions = {equation: position for position, equation in enumerate(equations)}
         self._producers = {x: equation for equation in equations for x in equation.outvars}
 
     def take(self, results: Iterable[Var]) -> list[JaxprEqn]:
-        """The remaining equations that these variables need, in their order."""
-        taken, waiting = {}, list(results)
-        while waiting:
-            if (
-                maker := self._producers.get(waiting.pop())
-            ) is not None and maker in self._positions:
-                taken[maker] = self._positions.pop(maker)
-                waiting += filter_variables(maker.invars)
+        """Removes and returns the pending equations that ``results`` need, in program order."""
+        taken, stack = {}, list(results)
+        while stack:
+            producer = self._producers.get(stack.pop())
+            if producer is not None and producer in self._positions:
+                taken[producer] = self._positions.pop(producer)
+                stack += filter_variables(producer.invars)
         return sorted(taken, key=taken.__getitem__)
 
     def remaining(self) -> list[JaxprEqn]:
-        """The equations that nothing has needed so far."""
+        """Returns the equations that have not been taken yet."""
         return list(self._positions)
 
 
-# At any depth
+# Label propagation through nested jaxprs
 
 Labels = frozenset[Hashable]
 LabelRule = Callable[[JaxprEqn, list[Labels]], Sequence[Labels] | None]
-"""``rule(equation, labels of its operands)`` gives those of its results; None is the default."""
+"""A function ``(equation, operand_labels) -> result_labels``; None selects the default rule."""
 
 NO_LABELS: Labels = frozenset()
 
@@ -114,10 +127,11 @@ NO_LABELS: Labels = frozenset()
 def propagate_labels(
     jaxpr: AnyJaxpr, arguments: Sequence[Labels], rule: LabelRule | None = None
 ) -> list[Labels]:
-    """Carries labels from a jaxpr's arguments to its results, through calls, loops and branches.
+    """Propagates labels from a jaxpr's arguments to its results, including through control flow.
 
-    By default a result has the labels of all operands of its equation. ``rule`` sees every equation
-    first, and those of a loop until its carries get no more labels.
+    By default, a result gets the union of the labels of its equation's operands. ``rule`` is called
+    first on every equation and can override this. It may see the equations of a loop several times,
+    because the body is revisited until the labels of the carries stop growing.
     """
     jaxpr = open_jaxpr(jaxpr)
     known = dict(zip(jaxpr.invars, arguments, strict=True))
@@ -134,7 +148,7 @@ def propagate_labels(
 def propagate_through_equation(
     equation: JaxprEqn, operands: list[Labels], rule: LabelRule | None
 ) -> list[Labels]:
-    """:func:`follow` from an equation's operands to its results."""
+    """Returns the labels of one equation's results; see :func:`propagate_labels`."""
     if rule is not None and (results := rule(equation, operands)) is not None:
         return list(results)
     kind, params = get_op_kind(equation), equation.params
@@ -162,10 +176,11 @@ def _propagate_through_loop(
     num_carries: int,
     rule: LabelRule | None,
 ) -> list[Labels]:
-    operands, place = list(operands), slice(num_constants, num_constants + num_carries)
+    """Returns the labels of a loop's results, iterating the carries to a fixed point."""
+    operands, carry_slice = list(operands), slice(num_constants, num_constants + num_carries)
     while True:
         results = propagate_labels(body, operands, rule)
-        carries = [old | new for old, new in zip(operands[place], results, strict=False)]
-        if carries == operands[place]:
+        carries = [old | new for old, new in zip(operands[carry_slice], results, strict=False)]
+        if carries == operands[carry_slice]:
             return carries + results[num_carries:]
-        operands[place] = carries
+        operands[carry_slice] = carries

@@ -1,4 +1,17 @@
-"""A traced loss as one list of equations, without calls and without scans over layers."""
+"""Flattens a traced loss into one list of instructions, with scans over layers unrolled.
+
+``jdml.rewrite.stages`` splits this list into pipeline stages. After flattening, a model looks the
+same whether it applies its layers in a Python loop or in a scan::
+
+    # Before
+    y, _ = scan(lambda x, w: (jit(layer)(x, w), None), x, ws)
+    # After, with the equations of each layer inlined
+    y = layer(layer(x, ws[0]), ws[1])
+
+The values are unchanged. A ``jax.checkpoint`` that takes weights is inlined too, and its
+instructions record the policy. Any other equation, such as a ``cond``, a custom derivative or an
+unknown primitive, remains a single instruction.
+"""
 
 import dataclasses
 import functools
@@ -24,20 +37,20 @@ from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, get_s
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class CheckpointCall:
-    """One call of ``jax.checkpoint``."""
+    """One inlined call of ``jax.checkpoint``, compared by identity."""
 
     policy: Any
 
 
 @dataclasses.dataclass(eq=False)
 class FlatInstruction(JaxprEqn):
-    """An equation with variables of its own.
+    """A copy of an equation with fresh variables, so that a body can be inlined several times.
 
     Attributes:
-      equation: Gives the primitive, its parameters and the line of source.
-      invars, outvars: Variables, and never literals.
-      checkpoint: The outermost checkpoint around it.
-      iteration: The outermost unrolled scan around it, by number, and the iteration.
+      equation: The original equation, which provides the primitive, parameters and source info.
+      invars, outvars: The operands and results. They are never literals.
+      checkpoint: The outermost inlined checkpoint that contained the equation, if any.
+      iteration: ``(scan id, iteration index)`` if the equation comes from an unrolled scan.
     """
 
     equation: JaxprEqn
@@ -51,14 +64,19 @@ class FlatInstruction(JaxprEqn):
 
 
 class FlatProgram:
-    """The instructions of a jaxpr whose arguments are weights, samples, or neither.
+    """A flattened jaxpr that tracks which variables depend on the weights and on the batch.
+
+    Args:
+      jaxpr: The traced loss.
+      is_weight: For each argument, whether it is a weight.
+      is_sample: For each argument, whether it contains examples of the batch.
 
     Attributes:
-      instructions: All of them, in order.
+      instructions: The instructions, in program order.
       inputs, outputs: The variables of the arguments and of the results.
-      constants: The value of each constant. Every use of a literal is a constant of its own.
-      makers: The instruction that computes each variable.
-      from_weights, from_samples: The variables that depend on these arguments.
+      constants: The value of each constant. Every use of a literal becomes a separate constant.
+      producers: The instruction that computes each variable.
+      from_weights, from_batch: The variables that depend on the weights, and on the batch.
     """
 
     def __init__(
@@ -73,27 +91,33 @@ class FlatProgram:
         self.outputs = self._inline(jaxpr, self.inputs, None, None)
 
     def append_call(self, function: Callable[..., Any], *operands: Var) -> list[Var]:
-        """Appends the instructions of a function of these variables; returns its results."""
+        """Traces ``function(*operands)``, appends its instructions, and returns its results."""
         return self._inline(jax.make_jaxpr(function)(*(x.aval for x in operands)), operands)
 
     def match_indexing(self, variable: Var) -> tuple[Var, int] | None:
-        """``(array, index)`` if the variable is ``array[index]``."""
-        if (maker := self.producers.get(variable)) is None:
+        """Returns ``(array, index)`` if the variable is ``array[index]``, and otherwise None."""
+        if (producer := self.producers.get(variable)) is None:
             return None
-        if name_of(maker) == "unstack" and maker.params["axis"] == 0:
-            return maker.invars[0], maker.outvars.index(variable)
-        cut = self.producers.get(maker.invars[0]) if name_of(maker) == "squeeze" else None
-        if cut is None or name_of(cut) not in ("slice", "split"):
+        if name_of(producer) == "unstack" and producer.params["axis"] == 0:
+            return producer.invars[0], producer.outvars.index(variable)
+        slicing = self.producers.get(producer.invars[0]) if name_of(producer) == "squeeze" else None
+        if slicing is None or name_of(slicing) not in ("slice", "split"):
             return None
-        array = cut.invars[0]
-        if get_shape(array)[1:] != get_shape(variable) or tuple(maker.params["dimensions"]) != (0,):
+        array = slicing.invars[0]
+        if get_shape(array)[1:] != get_shape(variable) or tuple(producer.params["dimensions"]) != (
+            0,
+        ):
             return None
-        if name_of(cut) == "slice":
-            return array, int(cut.params["start_indices"][0])
-        return array, int(sum(cut.params["sizes"][: cut.outvars.index(maker.invars[0])]))
+        if name_of(slicing) == "slice":
+            return array, int(slicing.params["start_indices"][0])
+        return array, int(sum(slicing.params["sizes"][: slicing.outvars.index(producer.invars[0])]))
 
     def find_nonlinear_rules(self, instruction: FlatInstruction) -> list[NonlinearRule]:
-        """The custom derivatives in an instruction that need the whole gradient of a weight."""
+        """Returns the instruction's custom derivatives that may be nonlinear in a weight gradient.
+
+        Such a rule, for example gradient clipping, cannot be applied to each micro-batch
+        separately.
+        """
         labels = [
             (FROM_WEIGHTS if x in self.from_weights else NO_LABELS)
             | (FROM_BATCH if x in self.from_batch else NO_LABELS)
@@ -103,9 +127,9 @@ class FlatProgram:
 
     @functools.cached_property
     def nonlinear_rule_results(self) -> set[Var]:
-        """The results of the instructions that have such a rule, and read no samples."""
-        of_weights = (x for x in self.instructions if self.from_batch.isdisjoint(x.invars))
-        return set(collect_outputs(x for x in of_weights if self.find_nonlinear_rules(x)))
+        """The results of batch-independent instructions that have a nonlinear custom derivative."""
+        without_batch = (x for x in self.instructions if self.from_batch.isdisjoint(x.invars))
+        return set(collect_outputs(x for x in without_batch if self.find_nonlinear_rules(x)))
 
     def _inline(
         self,
@@ -114,16 +138,18 @@ class FlatProgram:
         checkpoint: CheckpointCall | None = None,
         iteration: tuple[int, int] | None = None,
     ) -> list[Var]:
-        own = dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
-        own |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
+        """Appends the instructions of ``jaxpr(*arguments)``, and returns its results."""
+        var_map = dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
+        var_map |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
 
-        def renamed(atoms: Sequence[Atom]) -> list[Var]:
+        def substitute(atoms: Sequence[Atom]) -> list[Var]:
             return [
-                self._add_constant(x, x.val) if isinstance(x, Literal) else own[x] for x in atoms
+                self._add_constant(x, x.val) if isinstance(x, Literal) else var_map[x]
+                for x in atoms
             ]
 
         for equation in jaxpr.eqns:
-            operands = renamed(equation.invars)
+            operands = substitute(equation.invars)
             if is_plain_call(equation):
                 results = self._inline(
                     get_bodies(equation)[0].jaxpr, operands, checkpoint, iteration
@@ -138,8 +164,8 @@ class FlatProgram:
             else:
                 results = [Var(x.aval) for x in equation.outvars]
                 self._append(FlatInstruction(equation, operands, results, checkpoint, iteration))
-            own.update(zip(equation.outvars, results, strict=True))
-        return renamed(open_jaxpr(jaxpr).outvars)
+            var_map.update(zip(equation.outvars, results, strict=True))
+        return substitute(open_jaxpr(jaxpr).outvars)
 
     def _add_constant(self, atom: Atom, value: Any) -> Var:
         variable = Var(atom.aval)
@@ -154,10 +180,11 @@ class FlatProgram:
                 reached.update(instruction.outvars)
 
     def has_weight(self, operands: Sequence[Var]) -> bool:
-        """Whether any of the variables is computed from weights, and not from samples."""
+        """Checks whether any operand depends on the weights but not on the batch."""
         return any(x in self.from_weights and x not in self.from_batch for x in operands)
 
     def _is_layer_scan(self, equation: JaxprEqn, operands: Sequence[Var]) -> bool:
+        """Checks whether the equation scans over stacked weights and contains a matmul."""
         if get_op_kind(equation) is not OpKind.SCAN or not num_matmuls(equation):
             return False
         return self.has_weight(operands[sum(get_scan_counts(equation)) :])
@@ -165,20 +192,21 @@ class FlatProgram:
     def _unroll(
         self, scan: JaxprEqn, operands: list[Var], checkpoint: CheckpointCall | None
     ) -> list[Var]:
+        """Inlines the body of a scan once per iteration, and returns the scan's results."""
         num_constants, num_carries = get_scan_counts(scan)
         constants, rest = operands[:num_constants], operands[num_constants:]
         carries, stacked = rest[:num_carries], rest[num_carries:]
-        number, indices = len(self.instructions), range(scan.params["length"])
-        rows = [
+        scan_id, indices = len(self.instructions), range(scan.params["length"])
+        slices = [
             self.append_call(functools.partial(_index_arrays, index), *stacked) for index in indices
         ]
         results = {}
         for index in reversed(indices) if scan.params["reverse"] else indices:
-            arguments = [*constants, *carries, *rows[index]]
-            outputs = self._inline(scan.params["jaxpr"], arguments, checkpoint, (number, index))
+            arguments = [*constants, *carries, *slices[index]]
+            outputs = self._inline(scan.params["jaxpr"], arguments, checkpoint, (scan_id, index))
             carries, results[index] = outputs[:num_carries], outputs[num_carries:]
-        columns = zip(*(results[index] for index in indices), strict=True)
-        return [*carries, *(self.append_call(lambda *xs: jnp.stack(xs), *xs)[0] for xs in columns)]
+        to_stack = zip(*(results[index] for index in indices), strict=True)
+        return [*carries, *(self.append_call(lambda *xs: jnp.stack(xs), *xs)[0] for xs in to_stack)]
 
 
 def _index_arrays(index: int, *arrays: jax.Array) -> list[jax.Array]:

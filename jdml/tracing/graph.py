@@ -1,9 +1,18 @@
-"""The arrays of a traced function, the data flow between them, and the classes of their dims.
+"""The dataflow graph of a traced function, with the groups of dims that are sharded together.
 
-Two dims are in one class if splitting one over devices splits the other without communication, as
-for the operands of an addition. The batch is one class. The heads of an attention layer are
-another, from the query's kernel to that of the output, and so are the hidden units of an MLP. The
-classes are found by union-find, as in PartIR (Alabed et al., 2024).
+Automatic sharding and the planners use this graph to compare layouts without compiling them. Two
+dims are in the same *dimension group* if sharding one shards the other without communication, as
+for the operands of an addition. An MLP has four groups, named b, d, f and e here::
+
+    h = relu(x @ w1)   # x: [b, d], w1: [d, f], h: [b, f]
+    y = h @ w2         # w2: [f, e], y: [b, e]
+
+Likewise, the heads of an attention layer form one group, from the query kernel to the output
+kernel. The groups are found by union-find, as in PartIR (Alabed et al., 2024). An unknown primitive
+joins no dims.
+
+This module defines the data structures. ``jdml.tracing.trace`` builds a graph, using the
+per-primitive rules in ``jdml.tracing.graph_rules``.
 """
 
 import collections
@@ -22,12 +31,12 @@ from jdml.tracing.ragged import RaggedMatmul
 from jdml.tracing.walk import describe_location
 
 DimId = int
-"""The number of one dim of one array. A class has the number of one of its dims."""
+"""The unique id of one dim of one array. A dimension group has the id of one of its members."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class GraphArray:
-    """A value of the traced function."""
+    """An abstract array of the traced function, with an id for each dim. Compared by identity."""
 
     dims: tuple[DimId, ...]
     shape: tuple[int, ...]
@@ -40,23 +49,27 @@ class GraphArray:
 
     @property
     def num_bytes(self) -> int:
-        """Bytes of the whole array."""
+        """The size of the unsharded array in bytes."""
         return self.size * getattr(self.dtype, "itemsize", 0)
 
 
 class GraphNode(NamedTuple):
-    """An operation in the data flow.
+    """An operation in the dataflow graph.
 
-    Calls, loops and branches have no node. The operations of their bodies do, and nodes of the kind
-    ``ANNOTATION`` connect these with the outside: ``"link"`` passes an array on, ``"row"`` takes
-    the row of a scan's stacked operand, ``"rows"`` stacks a result, and ``"carry"`` passes an array
-    to the next iteration. The last two have the scan's stacked operands in ``params["stacked"]``.
-    A link into or out of a ``shard_map`` has its ``params["spec"]``.
+    Calls, loops and branches have no node. Instead, the operations in their bodies do, and
+    synthetic nodes of kind ``ANNOTATION`` connect a body with its surroundings. Their names are:
+
+    - ``"link"``: forwards an array. At a ``shard_map`` boundary, ``params["spec"]`` is its spec.
+    - ``"row"``: takes one iteration's slice of a stacked operand of a scan.
+    - ``"rows"``: stacks a per-iteration result of a scan.
+    - ``"carry"``: passes an array to the next iteration.
+
+    The last two list the scan's stacked operands in ``params["stacked"]``.
 
     Attributes:
-      kind, name, params: Those of its primitive.
-      operands, results: Its arrays.
-      equations: The calls and loops around it, the outermost first, and its own equation.
+      kind, name, params: The kind, name and parameters of the primitive.
+      operands, results: The input and output arrays.
+      equations: The enclosing calls and loops, outermost first, followed by the node's equation.
     """
 
     kind: OpKind
@@ -73,16 +86,17 @@ class GraphNode(NamedTuple):
 
 
 class ExampleLayout(NamedTuple):
-    """Where the samples lie in a dim, whose size is ``outer × count × inner``.
+    """The arrangement of the examples within a batch dim of size ``outer × count × inner``.
 
-    The dim ``[time × batch]`` of a time-major array has ``outer = time``, two concatenated batches
-    have ``outer = 2``, and the tokens ``[batch × time]`` have ``outer = 1`` and ``inner = time``.
+    A flattened ``[time × batch]`` dim has ``outer = time``, and two concatenated batches have
+    ``outer = 2``. A flattened ``[batch × time]`` dim has ``outer = 1`` and ``inner = time``.
 
     Attributes:
-      outer: How often the dim runs through the samples.
-      count: How many samples it distinguishes.
-      is_major: False for the second dim of ``[groups, samples of a group]``.
-      is_group: Whether it is such a dim, but a scan runs over the groups; it is then major too.
+      outer: The number of times that the dim cycles through the examples.
+      count: The number of distinct examples along the dim.
+      is_major: False for the second dim of a batch reshaped to ``[groups, group_size]``.
+      is_group: True for that second dim if a scan runs over the groups. The dim then also counts as
+        major, because the body sees only one group.
     """
 
     outer: int
@@ -92,17 +106,18 @@ class ExampleLayout(NamedTuple):
 
 
 class MatmulOp(NamedTuple):
-    """A matrix product, a convolution, or a look-up in a table or its transpose.
+    """A matmul-like operation: a matmul, a convolution, or an embedding lookup or its gradient.
 
     Attributes:
       kind: ``"dot"``, ``"convolution"`` or ``"lookup"``.
-      operands: The arrays that it combines, by their position in the equation.
-      result: Its result.
-      flops: Operations of all repetitions; 0 for a look-up.
-      repeats: How often the loops around it run it.
-      whole: Dims of its operands along which XLA cannot divide it: the rows of JAX's ragged
-        matmul.
-      ragged: The groups of a ragged matmul, whose ``flops`` are those that its rows need.
+      operands: The two arrays that it combines, keyed by operand position in the equation.
+      result: The output array.
+      flops: The total FLOPs of all repeats; 0 for a lookup. A ragged matmul counts one kernel per
+        row.
+      repeats: The number of times that the enclosing loops run the operation.
+      unshardable_dims: Operand dims along which XLA cannot partition the operation, namely the rows
+        of ``jax.lax.ragged_dot``.
+      ragged: The group structure, if this is a ragged matmul.
     """
 
     kind: str
@@ -120,7 +135,14 @@ class MatmulOp(NamedTuple):
 
 
 class ImpliedCollective(NamedTuple):
-    """An array that devices sum (all-reduce) or gather, ``repeats`` times, if ``dim`` is split."""
+    """A collective that becomes necessary if a dim is sharded.
+
+    Attributes:
+      dim: The dim whose sharding causes the collective.
+      array: The array that is communicated.
+      repeats: The number of times that the enclosing loops run the collective.
+      is_sum: True for an all-reduce, False for an all-gather.
+    """
 
     dim: DimId
     array: GraphArray
@@ -129,14 +151,21 @@ class ImpliedCollective(NamedTuple):
 
 
 class SliceOp(NamedTuple):
-    """An operation between an array and parts of it: a slice, a split, or their transposes."""
+    """A ``slice`` or ``split``, or one of their transposes, ``pad`` and ``concatenate``."""
 
     operands: Sequence[GraphArray]
     results: Sequence[GraphArray]
 
 
 class ScanOp(NamedTuple):
-    """A scan: the operands and results that every turn has whole, and its stacked operands."""
+    """A scan.
+
+    Attributes:
+      operands: The constants and the initial carries.
+      results: The final carries.
+      stacked: The operands that are scanned over.
+      length: The number of iterations.
+    """
 
     operands: Sequence[GraphArray]
     results: Sequence[GraphArray]
@@ -146,11 +175,15 @@ class ScanOp(NamedTuple):
 
 @dataclasses.dataclass
 class GraphScope:
-    """The products, cuts, loops and inner scopes of one jaxpr, by the number of their equation.
+    """The graph's records for one possibly nested jaxpr, so that passes can look them up.
 
-    The key of an inner scope also has the name of the equation's parameter that holds its jaxpr,
-    and the number of the branch if that parameter holds several. ``is_recomputed`` says that the
-    backward pass runs the scope again, and keeps only its ``arguments``.
+    Attributes:
+      arguments: The arrays of the jaxpr's arguments.
+      repeats: The number of times that the enclosing loops run the jaxpr.
+      is_recomputed: Whether the backward pass recomputes the jaxpr, saving only its arguments.
+      matmuls, slices, loops: The operations of each type, keyed by equation index.
+      inner: The nested scopes, keyed by ``(equation index, parameter name, branch index)``. The
+        branch index is None unless the parameter holds several jaxprs.
     """
 
     arguments: Sequence[GraphArray] = ()
@@ -162,35 +195,36 @@ class GraphScope:
     inner: dict[tuple[int, str, int | None], "GraphScope"] = dataclasses.field(default_factory=dict)
 
     def walk(self) -> Iterator["GraphScope"]:
-        """This scope and all that lie inside it, at any depth."""
+        """Yields this scope and all nested scopes."""
         yield self
         for inner in self.inner.values():
             yield from inner.walk()
 
 
 class DataflowGraph:
-    """What one trace says about how a function can be divided; it serves every mesh.
+    """The arrays, operations and sharding costs of a traced function, valid for any mesh.
 
     Attributes:
       jaxpr: The traced function.
-      enters_regions: Whether it has the operations inside a ``shard_map``, with the shapes of
-        shards. It then shows the data flow, but its classes of dims mean little.
-      array_of: The array of each variable; in a body that several calls share, that of the last.
-      literals: The value of each array that stands for a literal.
-      weights: The arguments that are weights, in the order of their leaves.
-      batch: The arguments that hold samples.
-      results: The function's results that are not known while tracing.
-      nodes: The operations, in the order of the program.
-      samples: The dims that number samples, by their ``root``.
-      from_batch, from_weights: The arrays that are computed from ``batch``, and from ``weights``.
-      has_gradients: Whether the function contains the backward pass too.
-      arrays: Every value, also those inside loops and calls.
-      products: Every product.
-      exchanges: What splitting a dim costs outside of products.
-      unsplittable: Dims that a loop runs over, and those of a convolution's window.
-      constraints: The arrays that the function constrains itself, with their specs.
-      num_regions: Number of its ``shard_map`` calls.
-      scope: Where the products stand in the jaxpr.
+      enters_shard_maps: Whether the graph includes the bodies of ``shard_map`` calls, with
+        per-shard shapes. If so, the dataflow is valid but the dimension groups are unreliable.
+      array_by_var: The array of each variable. If several calls share a body, the last call wins.
+      literals: The value of each array that represents a literal.
+      weights: The arguments that are weights, in pytree leaf order.
+      batch: The arguments that contain examples.
+      results: The function's results, except for trace-time constants.
+      nodes: The operations, in program order.
+      example_layouts: The layout of each dim that indexes examples, keyed by ``find_root(dim)``.
+      from_batch, from_weights: The arrays that depend on ``batch``, and on ``weights``.
+      has_gradients: Whether the function includes the backward pass.
+      arrays: All arrays, including those inside loops and calls.
+      matmuls: All matmul-like operations.
+      collectives: The communication that sharding causes in all other operations.
+      unshardable_dims: Scanned dims, spatial dims of convolutions, and groups of ragged matmuls.
+      constraints: The function's sharding constraints, as ``(array, spec)``.
+      num_shard_maps: The number of ``shard_map`` calls that were treated as opaque.
+      scope: The scope of the top-level jaxpr.
+      sizes: The size of each dim, indexed by ``DimId``.
     """
 
     def __init__(self, jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> None:
@@ -218,8 +252,8 @@ class DataflowGraph:
         self._dim_groups: dict[int, DimGroups] = {}
 
     def new_array(self, aval: Any) -> GraphArray:
-        """Adds an array with this shape and dtype; each dim is in a class of its own."""
-        shape = tuple(getattr(aval, "shape", ()))  # tokens have none
+        """Adds an array with the shape and dtype of ``aval``. Each dim starts in a new group."""
+        shape = tuple(getattr(aval, "shape", ()))  # Effect tokens have no shape.
         dims = tuple(range(len(self.sizes), len(self.sizes) + len(shape)))
         self.sizes += shape
         self._parents += dims
@@ -227,88 +261,92 @@ class DataflowGraph:
         return self.arrays[-1]
 
     def join(self, dims: Iterable[DimId], others: Iterable[DimId]) -> None:
-        """Puts each dim in the class of its partner, if both have one size; 1 is a broadcast."""
+        """Merges the groups of each pair of equally sized dims, except broadcast dims of size 1."""
         for a, b in zip(dims, others, strict=False):
             if self.sizes[a] == self.sizes[b] > 1:
                 self._parents[find_root(self._parents, a)] = find_root(self._parents, b)
 
     def find_root(self, dim: DimId) -> DimId:
-        """The dim that stands for all that :meth:`join` has joined with this one."""
+        """Returns the representative of all dims that :meth:`join` has merged with ``dim``."""
         return find_root(self._parents, dim)
 
     def join_reshaped(self, before: ImpliedCollective, after: ImpliedCollective) -> None:
-        """Joins a dim with the major dim of those into which it is reshaped, or the reverse.
+        """Records that a reshape maps ``before.dim`` to ``after.dim``, whose sizes may differ.
 
-        This holds only for a number of parts that divides both. Otherwise they stay in two classes,
-        each with its exchange: 4 devices cannot split ``[3 * heads]`` as the 3 of ``[3, heads]``.
+        One dim is the leading factor of the other. They share a group only if the number of shards
+        divides both sizes. Otherwise, sharding either dim costs the given collective. For example,
+        a 4-way sharding of ``[3 * heads]`` does not carry over to the 3 of ``[3, heads]``.
         """
         self._reshapes.append((before, after))
 
     def get_dim_groups(self, num_shards: int = 1) -> "DimGroups":
-        """The classes for a split into this number of parts; the graph must be complete."""
+        """Returns the cached dimension groups for ``num_shards``. The graph must be complete."""
         if num_shards not in self._dim_groups:
             self._dim_groups[num_shards] = self._find_dim_groups(num_shards)
         return self._dim_groups[num_shards]
 
     def _find_dim_groups(self, num_shards: int) -> "DimGroups":
-        parents, exchanges = list(self._parents), list(self.collectives)
+        parents, collectives = list(self._parents), list(self.collectives)
         for before, after in self._reshapes:
             is_divisible = not (
                 self.sizes[before.dim] % num_shards or self.sizes[after.dim] % num_shards
             )
             if not is_divisible or self._is_outer_factor(before.dim, after.dim):
-                exchanges += (before, after)
+                collectives += (before, after)
             else:
                 parents[find_root(parents, before.dim)] = find_root(parents, after.dim)
-        of_dim = [find_root(parents, dim) for dim in range(len(parents))]
+        group_by_dim = [find_root(parents, dim) for dim in range(len(parents))]
         batch = frozenset(
-            of_dim[dim] for dim, samples in self.example_layouts.items() if samples.is_major
+            group_by_dim[dim] for dim, layout in self.example_layouts.items() if layout.is_major
         )
-        return DimGroups(of_dim, batch, exchanges)
+        return DimGroups(group_by_dim, batch, collectives)
 
     def _is_outer_factor(self, a: DimId, b: DimId) -> bool:
-        """Whether one dim is the ``time`` of the other's ``[time × batch]``, and no sample."""
-        part, merged = sorted((a, b), key=self.sizes.__getitem__)
-        samples = self.get_example_layout(merged)
-        return samples is not None and self.sizes[part] <= samples.outer
+        """Checks whether one dim is ``[time × batch]`` and the other covers only ``time``."""
+        factor, merged = sorted((a, b), key=self.sizes.__getitem__)
+        layout = self.get_example_layout(merged)
+        return layout is not None and self.sizes[factor] <= layout.outer
 
     def get_example_layout(self, dim: DimId) -> ExampleLayout | None:
-        """Where the samples lie in a dim, if it has any."""
+        """Returns the arrangement of the examples in ``dim``, or None if it is not a batch dim."""
         return self.example_layouts.get(self.find_root(dim))
 
     def depends_on_batch(self, array: GraphArray) -> bool:
-        """Whether the array is computed from the batch: an activation, a loss or a gradient."""
+        """Checks whether the array depends on the batch, like an activation or a gradient."""
         return array in self.from_batch
 
     def is_weight(self, array: GraphArray) -> bool:
-        """Whether the array is a weight, or is computed from weights and not from the batch."""
+        """Checks whether the array depends on the weights but not on the batch."""
         return array in self.from_weights and array not in self.from_batch
 
     @property
     def unknown_nodes(self) -> list[GraphNode]:
-        """The operations that the table of primitives lacks."""
+        """The nodes whose primitive is not listed in ``jdml.tracing.primitives``."""
         return [node for node in self.nodes if node.kind is OpKind.UNKNOWN]
 
     def find_dependents(
         self, arrays: Iterable[GraphArray], through: Callable[[GraphNode], bool] | None = None
     ) -> set[GraphArray]:
-        """These arrays and all that are computed from them, by nodes that ``through`` accepts."""
+        """Returns ``arrays`` and their dependents, following nodes that satisfy ``through``."""
         nodes = self.nodes if through is None else filter(through, self.nodes)
         return _find_reachable(arrays, ((node.operands, node.results) for node in nodes))
 
     def find_dependencies(self, arrays: Iterable[GraphArray]) -> set[GraphArray]:
-        """These arrays and all from which they are computed."""
+        """Returns ``arrays`` and all arrays that they depend on."""
         return _find_reachable(arrays, ((node.results, node.operands) for node in self.nodes))
 
 
 class DimGroups:
-    """The class of every dim, those of the batch, and what splitting a dim costs.
+    """The dimension groups of a graph for one number of shards.
 
-    The searches for layouts ask about each array many times, so the answers are kept.
+    Layout searches query each array many times, so the two lookup functions are cached.
 
     Attributes:
-      of: Gives the class of each dim of an array.
-      has_batch: Tells whether an array is an activation with a dim of samples.
+      group_by_dim: The group of each dim, indexed by ``DimId``.
+      batch: The groups that index the examples of the batch.
+      collectives: The communication that sharding causes outside of matmuls, including reshapes.
+      get_groups: Returns the group of each dim of an array.
+      has_batch_dim: Checks whether an array has a dim in one of the ``batch`` groups.
     """
 
     def __init__(
@@ -320,27 +358,28 @@ class DimGroups:
         self.group_by_dim, self.batch, self.collectives = group_by_dim, batch, collectives
 
         @functools.cache
-        def of(array: GraphArray) -> tuple[DimId, ...]:
+        def get_groups(array: GraphArray) -> tuple[DimId, ...]:
             return tuple(group_by_dim[dim] for dim in array.dims)
 
         @functools.cache
-        def has_batch(array: GraphArray) -> bool:
-            return not batch.isdisjoint(of(array))
+        def has_batch_dim(array: GraphArray) -> bool:
+            return not batch.isdisjoint(get_groups(array))
 
-        self.get_groups, self.has_batch_dim = of, has_batch
+        self.get_groups, self.has_batch_dim = get_groups, has_batch_dim
 
 
 def _find_reachable(
     start: Iterable[GraphArray], edges: Iterable[tuple[Sequence[GraphArray], Sequence[GraphArray]]]
 ) -> set[GraphArray]:
-    following: dict[GraphArray, list[GraphArray]] = collections.defaultdict(list)
+    """Returns the arrays reachable from ``start`` along ``(sources, targets)`` edges."""
+    successors: dict[GraphArray, list[GraphArray]] = collections.defaultdict(list)
     for sources, targets in edges:
         for source in sources:
-            following[source] += targets
+            successors[source] += targets
     reached: set[GraphArray] = set()
-    waiting = list(start)
-    while waiting:
-        if (array := waiting.pop()) not in reached:
+    stack = list(start)
+    while stack:
+        if (array := stack.pop()) not in reached:
             reached.add(array)
-            waiting += following[array]
+            stack += successors[array]
     return reached

@@ -1,7 +1,16 @@
-"""Builds the graph of a jaxpr: one rule for each kind of operation.
+"""Per-primitive rules that build the dataflow graph from which shardings are chosen.
 
-A rule joins the dims that an operation keeps, and notes what splitting the others would send. A
-wrong or missing rule can cost bytes, but it cannot change a value.
+A rule *joins* the operand and result dims that can be sharded together without communication, and
+records the collective that sharding any other dim would cause. For ``y = x.sum(axis=1)``::
+
+    op.graph.join([x.dims[0]], [y.dims[0]])   # Sharding the rows of x shards y.
+    op.reduce_if_sharded([x.dims[1]])         # Sharding the columns costs an all-reduce of y.
+
+An unknown primitive joins nothing, and is assumed to all-gather its operands and results. A wrong
+or missing rule can cause extra communication, but it cannot change a value.
+
+To support a new primitive, give it a kind in ``jdml.tracing.primitives``. If the rule in
+``_RULES_BY_KIND`` does not fit, add one to ``_RULES_BY_NAME``.
 """
 
 import math
@@ -30,9 +39,10 @@ from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, open_
 def add_jaxpr(
     graph: DataflowGraph, jaxpr: AnyJaxpr, scope: GraphScope, enclosing: tuple[JaxprEqn, ...] = ()
 ) -> list[GraphArray]:
-    """Applies the rule of every equation; returns the arrays of the jaxpr's results.
+    """Adds every equation of a jaxpr to the graph, and returns the arrays of its results.
 
-    ``around`` are the equations of the calls and loops that contain the jaxpr.
+    ``scope.arguments`` are the jaxpr's inputs. ``enclosing`` lists the calls and loops that contain
+    the jaxpr, outermost first.
     """
     jaxpr = open_jaxpr(jaxpr)
     values = dict(zip(jaxpr.invars, scope.arguments, strict=True))
@@ -45,7 +55,7 @@ def add_jaxpr(
             return graph.new_array(variable.aval)
         return values[variable]
 
-    for number, equation in enumerate(jaxpr.eqns):
+    for index, equation in enumerate(jaxpr.eqns):
         operands = [read(variable) for variable in equation.invars]
         results = [graph.new_array(variable.aval) for variable in equation.outvars]
         values.update(zip(equation.outvars, results, strict=True))
@@ -55,13 +65,13 @@ def add_jaxpr(
         rule = _shard_map_body_rule if is_entered else get_graph_rule(kind, name)
         if rule not in _RULES_THAT_ADD_NODES:
             graph.nodes.append(node)
-        rule(RuleContext(graph, scope, number, node))
+        rule(RuleContext(graph, scope, index, node))
     graph.array_by_var.update(values)
     return [read(variable) for variable in jaxpr.outvars]
 
 
 class RuleContext(NamedTuple):
-    """An equation with its arrays, and the means by which a rule describes it."""
+    """The argument of a rule: one operation, with methods that record it in the graph."""
 
     graph: DataflowGraph
     scope: GraphScope
@@ -85,15 +95,15 @@ class RuleContext(NamedTuple):
         return list(self.node.results)
 
     def make_all_gather(self, array: GraphArray, dim: DimId) -> ImpliedCollective:
-        """The exchange that gathers the array if the dim is split."""
+        """Returns a record saying that sharding ``dim`` requires an all-gather of ``array``."""
         return ImpliedCollective(dim, array, self.scope.repeats, is_sum=False)
 
     def gather_if_sharded(self, array: GraphArray, dims: Sequence[DimId]) -> None:
-        """Notes that the array is gathered if one of these dims is split."""
+        """Records that sharding any of ``dims`` requires an all-gather of ``array``."""
         self.graph.collectives += [self.make_all_gather(array, dim) for dim in dims]
 
     def reduce_if_sharded(self, dims: Sequence[DimId]) -> None:
-        """Notes that the result is summed over the devices if one of these dims is split."""
+        """Records that sharding any of ``dims`` requires an all-reduce of the first result."""
         result, repeats = self.results[0], self.scope.repeats
         self.graph.collectives += [
             ImpliedCollective(dim, result, repeats, is_sum=True) for dim in dims
@@ -107,14 +117,17 @@ class RuleContext(NamedTuple):
         unshardable_dims: Sequence[DimId] = (),
         ragged: RaggedMatmul | None = None,
     ) -> None:
-        """Notes a product of two operands, with this number of terms for each result."""
+        """Records the operation as a :class:`MatmulOp` of the two operands at ``positions``.
+
+        ``contraction_size`` is the number of multiply-adds per element of the result.
+        """
         operands = {position: self.operands[position] for position in positions}
         flops = round(2 * contraction_size * self.results[0].size) * self.scope.repeats
-        product = MatmulOp(
+        matmul = MatmulOp(
             kind, operands, self.results[0], flops, self.scope.repeats, unshardable_dims, ragged
         )
-        self.scope.matmuls[self.equation_index] = product
-        self.graph.matmuls.append(product)
+        self.scope.matmuls[self.equation_index] = matmul
+        self.graph.matmuls.append(matmul)
 
     def add_body(
         self,
@@ -123,7 +136,7 @@ class RuleContext(NamedTuple):
         iterations: int = 1,
         branch: int | None = None,
     ) -> list[GraphArray]:
-        """Adds the jaxpr in the parameter ``name``; returns its results."""
+        """Adds the jaxpr in the equation's parameter ``name``, and returns its result arrays."""
         jaxpr = self.params[name] if branch is None else self.params[name][branch]
         scope = GraphScope(arguments, self.scope.repeats * iterations, is_full_remat(self.equation))
         self.scope.inner[self.equation_index, name, branch] = scope
@@ -136,7 +149,10 @@ class RuleContext(NamedTuple):
         name: str = "link",
         **params: Any,
     ) -> None:
-        """Lets each array flow into its partner, and joins their last dims (see ``Node``)."""
+        """Adds a forwarding node from each source to its target, and joins their trailing dims.
+
+        :class:`GraphNode` lists the possible values of ``name`` and ``params``.
+        """
         for source, target in zip(sources, targets, strict=True):
             self.graph.join(reversed(source.dims), reversed(target.dims))
             node = GraphNode(
@@ -153,52 +169,58 @@ def _dims_except(array: GraphArray, positions: Sequence[int]) -> list[DimId]:
     return [dim for position, dim in enumerate(array.dims) if position not in positions]
 
 
-# Products
+# Matmuls, lookups and linear algebra
 
 
 def _dot_rule(op: RuleContext) -> None:
     if groups := describe_ragged_matmul(op.equation):
         return _ragged_dot_rule(op, groups)
     (left, right, *_), (result,) = op.operands, op.results
-    ragged = op.params.get("ragged_dot_dimension_numbers")  # along a batch dim
-    summed, batched = ragged.dot_dimension_numbers if ragged else op.params["dimension_numbers"]
+    # A ragged matmul only gets here if its ragged dim is a batch dim.
+    ragged = op.params.get("ragged_dot_dimension_numbers")
+    contracted, batched = ragged.dot_dimension_numbers if ragged else op.params["dimension_numbers"]
     op.graph.join(
-        _dims_at(left, (*summed[0], *batched[0])), _dims_at(right, (*summed[1], *batched[1]))
+        _dims_at(left, (*contracted[0], *batched[0])),
+        _dims_at(right, (*contracted[1], *batched[1])),
     )
-    kept = _dims_at(left, batched[0]) + _dims_except(left, (*summed[0], *batched[0]))
-    kept += _dims_except(right, (*summed[1], *batched[1]))
-    op.graph.join(kept, result.dims)
-    terms = math.prod(left.shape[position] for position in summed[0])
+    output_dims = _dims_at(left, batched[0]) + _dims_except(left, (*contracted[0], *batched[0]))
+    output_dims += _dims_except(right, (*contracted[1], *batched[1]))
+    op.graph.join(output_dims, result.dims)
+    contraction_size = math.prod(left.shape[position] for position in contracted[0])
     op.add_matmul(
         "dot",
-        terms,
+        contraction_size,
         unshardable_dims=_dims_at(left, ragged.lhs_ragged_dimensions if ragged else ()),
     )
 
 
 def _ragged_dot_rule(op: RuleContext, ragged: RaggedMatmul) -> None:
+    """Joins the dims of a ragged matmul that have the same einsum index."""
     (left, right, sizes), (result,), indices = op.operands, op.results, ragged.indices
-    first: dict[str, DimId] = {}
+    dim_by_index: dict[str, DimId] = {}
     for array, names in zip((left, right, result), indices[:3], strict=True):
-        op.graph.join(array.dims, map(first.setdefault, names, array.dims))
-    op.graph.join(sizes.dims[:-1], (first[name] for name in indices.sizes))
-    op.graph.unshardable_dims.append(first[GROUP])
+        op.graph.join(array.dims, map(dim_by_index.setdefault, names, array.dims))
+    op.graph.join(sizes.dims[:-1], (dim_by_index[name] for name in indices.sizes))
+    op.graph.unshardable_dims.append(dim_by_index[GROUP])
     lengths = indices.get_lengths(left.shape, right.shape, ragged.num_groups)
-    # Each row meets one kernel, so the groups add no terms.
-    terms = math.prod(n for name, n in lengths.items() if name != GROUP) / max(result.size, 1)
-    whole = [first[ROW]] if ragged.platform is None else []
-    op.add_matmul("dot", terms, unshardable_dims=whole, ragged=ragged)
+    # Each row is multiplied by only one kernel, so the number of groups adds no FLOPs.
+    contraction_size = math.prod(n for name, n in lengths.items() if name != GROUP) / max(
+        result.size, 1
+    )
+    unshardable = [dim_by_index[ROW]] if ragged.platform is None else []
+    op.add_matmul("dot", contraction_size, unshardable_dims=unshardable, ragged=ragged)
 
 
 def _convolution_rule(op: RuleContext) -> None:
     (image, kernel), (result,) = op.operands, op.results
     image_order, kernel_order, result_order = op.params["dimension_numbers"]
-    samples, channels, *pixels = _dims_at(image, image_order)
+    batch, channels, *pixels = _dims_at(image, image_order)
     kernel_out, kernel_in, *window = _dims_at(kernel, kernel_order)
-    result_samples, result_channels, *_ = _dims_at(result, result_order)
-    op.graph.join((samples, channels, kernel_out), (result_samples, kernel_in, result_channels))
-    # A group's inputs reach only its own outputs, as in a depthwise convolution and its gradient.
-    for dim, count in ((channels, "feature_group_count"), (samples, "batch_group_count")):
+    result_batch, result_channels, *_ = _dims_at(result, result_order)
+    op.graph.join((batch, channels, kernel_out), (result_batch, kernel_in, result_channels))
+    # In a grouped convolution, such as a depthwise one or its gradient, each group of inputs only
+    # affects the matching group of output channels.
+    for dim, count in ((channels, "feature_group_count"), (batch, "batch_group_count")):
         if op.params[count] > 1:
             op.graph.join_reshaped(
                 op.make_all_gather(image, dim), op.make_all_gather(result, result_channels)
@@ -214,7 +236,7 @@ def _gather_rule(op: RuleContext) -> None:
     op.graph.join(_dims_except(table, (*indexed, *batched)), _dims_at(result, numbers.offset_dims))
     op.graph.join(indices.dims[:-1], _dims_except(result, numbers.offset_dims))
     op.graph.join(_dims_at(table, batched), _dims_at(indices, numbers.start_indices_batching_dims))
-    if indexed and numbers.offset_dims and not batched:  # rows, as of an embedding
+    if indexed and numbers.offset_dims and not batched:  # An embedding lookup.
         op.add_matmul("lookup")
     else:
         op.reduce_if_sharded(_dims_at(table, numbers.start_index_map))
@@ -233,15 +255,16 @@ def _scatter_rule(op: RuleContext) -> None:
         _dims_at(table, batched), _dims_at(indices, numbers.scatter_indices_batching_dims)
     )
     if indexed and numbers.update_window_dims and not batched:
-        # The gradient of a look-up is added to zeros, so only its shape relates it to the table.
-        read = [x.operands.get(0) for x in op.graph.matmuls if x.kind == "lookup"]
-        for other in (x for x in read if x and x.shape == table.shape):
+        # The gradient of a lookup is scattered into zeros, so only its shape relates it to the
+        # embedding table.
+        embedding_tables = [x.operands.get(0) for x in op.graph.matmuls if x.kind == "lookup"]
+        for other in (x for x in embedding_tables if x and x.shape == table.shape):
             op.graph.join(other.dims, table.dims)
         op.add_matmul("lookup", positions=(1, 2))
 
 
 def _kernel_rule(op: RuleContext) -> None:
-    """Its leading dims are independent, as the samples and the heads are in attention."""
+    """Handles a jdml kernel, whose leading dims, such as batch and heads, are independent."""
     num_leading = len(op.params["axes"])
     for array in (*op.operands, *op.results):
         op.graph.join(array.dims[:num_leading], op.results[0].dims)
@@ -250,7 +273,7 @@ def _kernel_rule(op: RuleContext) -> None:
 
 
 def _linear_algebra_rule(op: RuleContext) -> None:
-    """A factorization or a solve keeps the leading dims, and needs each matrix whole."""
+    """Handles a factorization or solve, which can only be sharded along its leading batch dims."""
     first = op.operands[0]
     takes_vectors = op.node.name in ("lu_pivots_to_permutation", "tridiagonal_solve")
     num_leading = len(first.dims) - (1 if takes_vectors else 2)
@@ -260,7 +283,7 @@ def _linear_algebra_rule(op: RuleContext) -> None:
 
 
 def _linear_solve_rule(op: RuleContext) -> None:
-    """``jnp.linalg.solve`` and others: of its four bodies, only ``solve`` runs."""
+    """Handles ``custom_linear_solve``, as in ``jnp.linalg.solve``. Only its ``solve`` body runs."""
     lengths = op.params["const_lengths"]
     start = lengths.matvec + lengths.vecmat
     arguments = op.operands[start : start + lengths.solve] + op.operands[sum(lengths) :]
@@ -280,16 +303,21 @@ def _transpose_rule(op: RuleContext) -> None:
 
 
 def _reshape_rule(op: RuleContext) -> None:
-    """Of dims that are merged or divided, only the major one stays split."""
+    """Handles a reshape. Among merged or split dims, only the leading one can stay sharded."""
     operand, result = op.operands[0], op.results[0]
 
-    def by_start(array: GraphArray, order: Sequence[int] | None = None) -> dict[int, DimId]:
-        """Each dim longer than 1, by the product of the sizes before it."""
+    def index_by_prefix_size(
+        array: GraphArray, order: Sequence[int] | None = None
+    ) -> dict[int, DimId]:
+        """Returns the dims larger than 1, keyed by the product of the preceding sizes."""
         dims = array.dims if order is None else _dims_at(array, order)
         sizes = [op.graph.sizes[dim] for dim in dims]
         return {math.prod(sizes[:i]): dim for i, dim in enumerate(dims) if sizes[i] > 1}
 
-    before, after = by_start(operand, op.params.get("dimensions")), by_start(result)
+    before, after = (
+        index_by_prefix_size(operand, op.params.get("dimensions")),
+        index_by_prefix_size(result),
+    )
     for start in before.keys() & after.keys():
         old, new = before.pop(start), after.pop(start)
         op.graph.join_reshaped(op.make_all_gather(operand, old), op.make_all_gather(result, new))
@@ -309,17 +337,18 @@ def _reduce_rule(op: RuleContext) -> None:
 
 
 def _stack_rule(op: RuleContext) -> None:
-    """``stack`` and ``unstack``."""
-    stacked, *parts = sorted((*op.operands, *op.results), key=lambda array: -len(array.dims))
-    for part in parts:
-        op.graph.join(part.dims, _dims_except(stacked, [op.params["axis"]]))
+    """Handles ``stack`` and ``unstack``."""
+    stacked, *elements = sorted((*op.operands, *op.results), key=lambda array: -len(array.dims))
+    for element in elements:
+        op.graph.join(element.dims, _dims_except(stacked, [op.params["axis"]]))
     op.gather_if_sharded(stacked, _dims_at(stacked, [op.params["axis"]]))
 
 
 def _same_rank_rule(op: RuleContext, mixed: Sequence[int] = ()) -> None:
-    """Elementwise operations, and all others that keep the rank, such as slices and pooling.
+    """Handles operations that preserve the rank, such as elementwise ones, slices and pooling.
 
-    A dim is kept if its size stays, and if the operation does not mix its positions.
+    A dim is joined unless its size changes or it is listed in ``mixed``, the dims along which the
+    operation combines elements.
     """
     for result in op.results:
         for operand in op.operands:
@@ -338,7 +367,7 @@ def _slice_rule(op: RuleContext) -> None:
 
 
 def get_mixed_dims(node: GraphNode) -> Sequence[int]:
-    """The dims along which a reduction, a window, a sort, an FFT or the like mixes positions."""
+    """Returns the positions of the dims along which a reduction, window, sort or FFT operates."""
     params, rank = node.params, len(node.operands[0].dims)
     if node.kind is OpKind.WINDOW:
         return [i for i, size in enumerate(params["window_dimensions"]) if size > 1]
@@ -354,7 +383,7 @@ def _along_dim_rule(op: RuleContext) -> None:
 
 
 def _leading_dims_rule(op: RuleContext) -> None:
-    """Operations on random keys and on bits, which add or remove dims at the end."""
+    """Handles random operations and bitcasts, which only add or remove trailing dims."""
     for operand in op.operands:
         op.graph.join(operand.dims, op.results[0].dims)
 
@@ -370,11 +399,11 @@ def _constraint_rule(op: RuleContext) -> None:
 
 
 def _source_rule(op: RuleContext) -> None:
-    """An operation that creates its result, in any layout."""
+    """Records nothing, because an operation such as ``iota`` can produce any sharding."""
 
 
 def _opaque_rule(op: RuleContext) -> None:
-    """A kernel, a callback or an unknown operation, which may need its arrays whole."""
+    """Assumes that a custom kernel, a callback or an unknown primitive needs unsharded arrays."""
     for array in (*op.operands, *op.results):
         op.gather_if_sharded(array, array.dims)
 
@@ -392,16 +421,17 @@ def _call_rule(op: RuleContext) -> None:
 
 
 def _shard_map_body_rule(op: RuleContext) -> None:
+    """Adds the body of a ``shard_map``, linking each full array to its per-device shard."""
     shards = [op.graph.new_array(x.aval) for x in open_jaxpr(op.params["jaxpr"]).invars]
-    for whole, shard, spec in zip(op.operands, shards, op.params["in_specs"], strict=True):
-        op.link([whole], [shard], spec=spec, is_argument=True)
+    for full, shard, spec in zip(op.operands, shards, op.params["in_specs"], strict=True):
+        op.link([full], [shard], spec=spec, is_argument=True)
     returned = op.add_body("jaxpr", shards)
-    for shard, whole, spec in zip(returned, op.results, op.params["out_specs"], strict=True):
-        op.link([shard], [whole], spec=spec)
+    for shard, full, spec in zip(returned, op.results, op.params["out_specs"], strict=True):
+        op.link([shard], [full], spec=spec)
 
 
 def _add_carries(op: RuleContext, initial: Sequence[GraphArray]) -> list[GraphArray]:
-    """The arrays that a loop's body gets as its carries, first from ``initial``."""
+    """Adds and returns the carry arguments of a loop body, linked to their initial values."""
     carries = [op.graph.new_array(array) for array in initial]
     op.link(initial, carries)
     return carries
@@ -409,22 +439,22 @@ def _add_carries(op: RuleContext, initial: Sequence[GraphArray]) -> list[GraphAr
 
 def _scan_rule(op: RuleContext) -> None:
     num_constants, num_carries = get_scan_counts(op.equation)
-    num_whole, length = num_constants + num_carries, op.params["length"]
-    whole, stacked = op.operands[:num_whole], op.operands[num_whole:]
+    num_unstacked, length = num_constants + num_carries, op.params["length"]
+    unstacked, stacked = op.operands[:num_unstacked], op.operands[num_unstacked:]
     final, stacked_results = op.results[:num_carries], op.results[num_carries:]
-    carries = _add_carries(op, whole[num_constants:])
-    rows = [GraphArray(array.dims[1:], array.shape[1:], array.dtype) for array in stacked]
-    op.link(stacked, rows, "row")
-    outputs = op.add_body("jaxpr", whole[:num_constants] + carries + rows, length)
+    carries = _add_carries(op, unstacked[num_constants:])
+    slices = [GraphArray(array.dims[1:], array.shape[1:], array.dtype) for array in stacked]
+    op.link(stacked, slices, "row")
+    outputs = op.add_body("jaxpr", unstacked[:num_constants] + carries + slices, length)
     op.link(outputs[:num_carries], carries, "carry", stacked=stacked)
     op.link(carries, final)
     op.link(outputs[num_carries:], stacked_results, "rows", stacked=stacked)
     op.graph.unshardable_dims += [array.dims[0] for array in stacked + stacked_results]
-    op.scope.loops[op.equation_index] = ScanOp(whole, final, stacked, length)
+    op.scope.loops[op.equation_index] = ScanOp(unstacked, final, stacked, length)
 
 
 def _while_rule(op: RuleContext) -> None:
-    """The number of iterations is unknown, so the body counts once."""
+    """Handles a while loop. The trip count is unknown, so the body is counted once."""
     body_start = op.params["cond_nconsts"]
     carries_start = body_start + op.params["body_nconsts"]
     carries = _add_carries(op, op.operands[carries_start:])
@@ -493,9 +523,9 @@ _RULES_THAT_ADD_NODES = {
     _while_rule,
     _cond_rule,
 }
-"""The rules after which not every result depends on every operand; they add their own nodes."""
+"""Rules that add their own nodes; the default node makes every result depend on every operand."""
 
 
 def get_graph_rule(kind: OpKind, name: str) -> GraphRule:
-    """The rule of a primitive; each one that rearranges elements has its own."""
+    """Returns the rule for a primitive. Every ``REARRANGE`` primitive needs a rule by name."""
     return _RULES_BY_NAME.get(name) or _RULES_BY_KIND[kind]

@@ -1,4 +1,13 @@
-"""A jaxpr with the bodies of its calls in their place, without tracing it again."""
+"""Inlines the calls in a jaxpr without retracing it.
+
+Passes that reorder or split equations use this to see through ``jit`` and similar calls::
+
+    y = jit(lambda a: sin(a) * 2)(x)   # Before: one equation.
+    t = sin(x); y = t * 2              # After: two equations.
+
+Values, effects and named scopes are preserved, and dead code is removed. An equation that is not
+selected for inlining is copied with its bodies unchanged.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,13 +21,20 @@ from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, is_user_file, open_jax
 
 
 class InlinedJaxpr:
-    """An equation inside ``jnp.roll`` or its like gets the line of the user's call.
+    """A jaxpr as a flat list of equations, with selected calls replaced by their bodies.
+
+    Equations from a library function such as ``jnp.roll`` get the source line of the user's call.
+
+    Args:
+      jaxpr: The jaxpr to flatten.
+      should_inline: Selects the call equations to inline, recursively.
 
     Attributes:
-      equations: Those that the results or an effect need, with variables of their own.
-      inputs, outputs: The variables of the arguments and results; no output is a literal.
+      equations: The equations needed for the outputs or for side effects, with fresh variables.
+      effects: The equations that have side effects.
+      inputs, outputs: The variables of the arguments and results. No output is a literal.
       constants: The value of each constant.
-      originals: For each equation, the one of which it is a copy.
+      originals: Maps each new equation to the equation that it was copied from.
     """
 
     def __init__(self, jaxpr: AnyJaxpr, should_inline: Callable[[JaxprEqn], bool]) -> None:
@@ -38,26 +54,30 @@ class InlinedJaxpr:
         return variable
 
     def _inline(self, jaxpr: AnyJaxpr, arguments: Sequence[Atom], caller: Any) -> list[Atom]:
-        inner = open_jaxpr(jaxpr)
-        own = dict(zip(inner.invars, arguments, strict=True))
-        own |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
-        has_lines = is_user_file(inner.debug_info.func_filename or "")
+        """Copies a jaxpr's equations and returns its results.
 
-        def renamed(atoms: Sequence[Atom]) -> list[Atom]:
-            return [x if isinstance(x, Literal) else own[x] for x in atoms]
+        ``caller`` is the source info of the inlined call, or None at the top level.
+        """
+        inner = open_jaxpr(jaxpr)
+        var_map = dict(zip(inner.invars, arguments, strict=True))
+        var_map |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
+        is_user_code = is_user_file(inner.debug_info.func_filename or "")
+
+        def substitute(atoms: Sequence[Atom]) -> list[Atom]:
+            return [x if isinstance(x, Literal) else var_map[x] for x in atoms]
 
         for equation in inner.eqns:
-            operands, source = renamed(equation.invars), equation.source_info
+            operands, source = substitute(equation.invars), equation.source_info
             if caller is not None:
                 source = source.replace(
                     name_stack=caller.name_stack + source.name_stack,
-                    traceback=(source if has_lines else caller).traceback,
+                    traceback=(source if is_user_code else caller).traceback,
                 )
             if self._should_inline(equation):
                 results = self._inline(get_bodies(equation)[0].jaxpr, operands, source)
             else:
-                made = [Var(x.aval) for x in equation.outvars]
-                copy = equation.replace(invars=operands, outvars=made, source_info=source)
-                self.originals[copy], results = equation, list(made)
-            own.update(zip(equation.outvars, results, strict=True))
-        return renamed(inner.outvars)
+                outvars = [Var(x.aval) for x in equation.outvars]
+                copy = equation.replace(invars=operands, outvars=outvars, source_info=source)
+                self.originals[copy], results = equation, list(outvars)
+            var_map.update(zip(equation.outvars, results, strict=True))
+        return substitute(inner.outvars)

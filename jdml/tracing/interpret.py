@@ -1,4 +1,15 @@
-"""Evaluates a jaxpr or some of its equations; the caller may replace any of them by a rule."""
+"""Jaxpr interpreters that let the caller override individual equations.
+
+Most of jdml's passes rewrite a program by evaluating its jaxpr under a new trace, with a *rule*
+that replaces some equations. This rule replaces ``sin`` by ``cos``::
+
+    def rule(equation, operands):
+        return [jnp.cos(*operands)] if equation.primitive.name == "sin" else None
+
+    results = evaluate(jaxpr, arguments, rule)
+
+All other equations are bound unchanged, and keep their source lines and named scopes.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
@@ -19,14 +30,14 @@ from jdml.tracing.walk import (
 )
 
 Environment = dict[Any, Any]
-"""The value of each variable."""
+"""A mapping from jaxpr variables to their values."""
 
 EvalRule = Callable[[JaxprEqn, list[Any]], Sequence[Any] | None]
-"""``rule(equation, operands)`` gives the equation's results, or None to evaluate it as it is."""
+"""A function ``(equation, operands) -> results``. Returning None binds the equation unchanged."""
 
 
 def use_source_info(equation: JaxprEqn) -> contextlib.AbstractContextManager[None]:
-    """Gives all that is traced inside the line and the scope of an equation."""
+    """Returns a context in which new equations get the traceback and scopes of ``equation``."""
     source = equation.source_info
     name_stack = source_info_util.current_name_stack() + source.name_stack
     return source_info_util.user_context(source.traceback, name_stack=name_stack)
@@ -35,13 +46,17 @@ def use_source_info(equation: JaxprEqn) -> contextlib.AbstractContextManager[Non
 def bind(
     equation: JaxprEqn, operands: Sequence[Any], params: dict[str, Any] | None = None
 ) -> list[Any]:
-    """Evaluates one equation, with other ``params`` if given; it keeps its line and its scope."""
+    """Applies an equation's primitive to ``operands``, and returns the list of results.
+
+    The source line and named scopes are preserved. ``params`` replaces the equation's parameters.
+    """
     primitive = equation.primitive
     with use_source_info(equation):
         if params is None:
             with equation.ctx.manager:
                 results = primitive.bind(*operands, **primitive.get_bind_params(equation.params))
-        else:  # the caller may have changed the mesh, which is part of the equation's context
+        else:
+            # Skip the equation's context, which includes a mesh that the caller may have changed.
             results = primitive.bind(*operands, **primitive.get_bind_params(params))
     return list(results) if primitive.multiple_results else [results]
 
@@ -49,7 +64,7 @@ def bind(
 def bind_with_bodies(
     equation: JaxprEqn, functions: Sequence[Callable[..., list[Any]]], operands: list[Any]
 ) -> list[Any]:
-    """Evaluates a branch, a checkpoint or a scan, with functions in the place of its bodies."""
+    """Evaluates a cond, checkpoint or scan equation, with ``functions`` replacing its bodies."""
     if get_op_kind(equation) is OpKind.COND:
         return jax.lax.switch(operands[0], functions, *operands[1:])
     (body,), params = functions, params_of(equation)
@@ -59,8 +74,8 @@ def bind_with_bodies(
     num_constants, num_carries = get_scan_counts(equation)
     constants, rest = operands[:num_constants], operands[num_constants:]
 
-    def iteration(carries: list[Any], rows: list[Any]) -> tuple[list[Any], list[Any]]:
-        results = body(*constants, *carries, *rows)
+    def iteration(carries: list[Any], slices: list[Any]) -> tuple[list[Any], list[Any]]:
+        results = body(*constants, *carries, *slices)
         return results[:num_carries], results[num_carries:]
 
     options = {name: params[name] for name in ("length", "reverse", "unroll")}
@@ -69,33 +84,40 @@ def bind_with_bodies(
 
 
 def bind_with_vjp(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
-    """The results of a custom derivative's call, and the pullback between its floats."""
-    start = equation.params["num_consts"]
-    moving = [i for i, x in enumerate(operands) if i >= start and is_float(x)]
+    """Evaluates a ``custom_jvp`` or ``custom_vjp`` call under ``jax.vjp``.
 
-    def of_floats(*floats: Any) -> tuple[list[Any], list[Any]]:
-        given = dict(enumerate(operands)) | dict(zip(moving, floats, strict=True))
-        results = bind(equation, list(given.values()))
+    Returns:
+      ``(results, pullback)``. The pullback maps the cotangents of the floating-point results to the
+      gradients of the floating-point operands, excluding closed-over constants.
+    """
+    start = equation.params["num_consts"]
+    float_positions = [i for i, x in enumerate(operands) if i >= start and is_float(x)]
+
+    def call_with_floats(*floats: Any) -> tuple[list[Any], list[Any]]:
+        by_position = dict(enumerate(operands)) | dict(zip(float_positions, floats, strict=True))
+        results = bind(equation, list(by_position.values()))
         return [x for x in results if is_float(jax.typeof(x))], results
 
-    _, pull, results = jax.vjp(of_floats, *(operands[i] for i in moving), has_aux=True)
-    return results, pull
+    _, pullback, results = jax.vjp(
+        call_with_floats, *(operands[i] for i in float_positions), has_aux=True
+    )
+    return results, pullback
 
 
 def read_values(values: Environment, atoms: Iterable[Atom]) -> list[Any]:
-    """The values of variables and literals."""
+    """Returns the value of each variable or literal."""
     return [x.val if isinstance(x, Literal) else values[x] for x in atoms]
 
 
 def get_constants(jaxpr: AnyJaxpr) -> Environment:
-    """The values of a jaxpr's constants."""
+    """Returns a mapping from a jaxpr's constant variables to their values."""
     return dict(zip(open_jaxpr(jaxpr).constvars, getattr(jaxpr, "consts", ()), strict=True))
 
 
 def run_equations(
     equations: Iterable[JaxprEqn], values: Environment, rule: EvalRule | None = None
 ) -> Environment:
-    """Evaluates the equations in order; adds their results to ``values``, and returns these."""
+    """Evaluates the equations in order, and returns ``values``, updated with their results."""
     for equation in equations:
         operands = read_values(values, equation.invars)
         results = None if rule is None else rule(equation, operands)
@@ -106,7 +128,7 @@ def run_equations(
 
 
 def evaluate(jaxpr: AnyJaxpr, arguments: Sequence[Any], rule: EvalRule | None = None) -> list[Any]:
-    """The results of a jaxpr. ``rule`` sees its own equations, not those inside their bodies."""
+    """Evaluates a jaxpr. ``rule`` is applied to top-level equations only, not to nested ones."""
     values = get_constants(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
     return read_values(run_equations(jaxpr.eqns, values, rule), open_jaxpr(jaxpr).outvars)
 
@@ -117,33 +139,43 @@ def interpret(
     rule: Callable[[JaxprEqn, list[Any]], Sequence[Any]],
     lift_constant: Callable[[Any], Any],
 ) -> list[Any]:
-    """Runs a jaxpr on values of the caller's own kind, which ``of_constant`` makes of constants."""
+    """Runs an abstract interpretation of a jaxpr, and returns the abstract results.
+
+    Args:
+      jaxpr: The jaxpr to interpret.
+      arguments: An abstract value, of any type, for each argument.
+      rule: Maps an equation and its abstract operands to its abstract results.
+      lift_constant: Converts a constant or a literal to an abstract value.
+    """
     values = {variable: lift_constant(x) for variable, x in get_constants(jaxpr).items()}
     values.update(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
 
-    def of(atoms: Iterable[Atom]) -> list[Any]:
+    def read(atoms: Iterable[Atom]) -> list[Any]:
         return [lift_constant(x.val) if isinstance(x, Literal) else values[x] for x in atoms]
 
     for equation in jaxpr.eqns:
-        values.update(zip(equation.outvars, rule(equation, of(equation.invars)), strict=True))
-    return of(open_jaxpr(jaxpr).outvars)
+        values.update(zip(equation.outvars, rule(equation, read(equation.invars)), strict=True))
+    return read(open_jaxpr(jaxpr).outvars)
 
 
 def is_plain_call(equation: JaxprEqn) -> bool:
-    """Whether an equation is a call that means no more than its body, also to ``jax.grad``."""
-    if name_of(equation) == "jit":  # it may also lay out its arguments and results
+    """Checks whether an equation is a call that is safe to inline, even under ``jax.grad``."""
+    if name_of(equation) == "jit":  # Inlining would lose explicit input and output shardings.
         shardings = (*equation.params["in_shardings"], *equation.params["out_shardings"])
         return not any(isinstance(x, jax.sharding.Sharding) for x in shardings)
     return name_of(equation) in ("call", "closed_call", "eval_jaxpr")
 
 
 def trace_replacement(function: Callable[..., Any], equation: JaxprEqn) -> list[JaxprEqn]:
-    """The equations of ``function``, with the variables and the source line of ``equation``."""
+    """Traces ``function`` into equations that can replace ``equation`` in its jaxpr.
+
+    The new equations use the operands, result variables and source info of ``equation``.
+    """
     with equation.ctx.manager, source_info_util.user_context(equation.source_info.traceback):
         traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr
     outer = (*equation.invars, *equation.outvars)
-    names = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
+    substitutions = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
     return [
-        substitute_variables(x, names).replace(source_info=equation.source_info)
+        substitute_variables(x, substitutions).replace(source_info=equation.source_info)
         for x in traced.eqns
     ]

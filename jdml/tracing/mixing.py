@@ -1,16 +1,20 @@
-"""Finds where a loss mixes its samples, so that it is not the mean of its parts' losses.
+"""Detects where a loss mixes the examples of a batch, in order to warn the user.
 
-A loss can be computed in parts if it treats each sample alone, sums over the samples, and is linear
-in such sums. Anything else mixes them:
+Averaging a loss over *sub-batches* (micro-batches, or the local batches of workers) gives the loss
+of the global batch only if it treats each example independently, sums over the examples, and is
+linear in those sums. Anything else *mixes* the examples. With ``h = model(x)``::
 
-- a sum over the samples that is not used linearly, as in BatchNorm, or their maximum;
-- an array with two dims of samples, such as the similarities of a contrastive loss;
-- an index from the batch into the samples, such as the edges of a flat graph;
-- a sort, a window or a convolution along the samples, or two slices of them that are combined;
-- a division by a count of the batch, as in a masked mean, which the parts can report instead.
+    (h ** 2).mean()                 # no mixing
+    ((h - h.mean(0)) ** 2).mean()   # STATISTIC: nonlinear use of a sum, as in BatchNorm
+    h.max()                         # STATISTIC
+    logsumexp(h @ h.T)              # PAIRS: two batch dims, as in a contrastive loss
+    h[batch["edges"]].mean()        # INDEX: data indexes the batch dim, as in a graph network
+    (h[:n] * h[n:]).mean()          # ORDER: also a sort, window or convolution along the batch
+    (h * mask).sum() / mask.sum()   # COUNT: harmless if the loss also reports the count
 
-A permutation of the samples mixes nothing, and neither does sorting tokens by their experts. The
-analysis does not look into a ``shard_map``, a kernel or a callback.
+Permuting the examples, or sorting tokens by expert, is not mixing. The analysis is a heuristic: it
+does not look inside a ``shard_map``, a kernel, a callback or an unknown primitive, and passes the
+findings for their operands on to their results.
 """
 
 import enum
@@ -24,21 +28,21 @@ from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import get_name_stack, is_float
 
 UNCHECKED_SCOPE = "jdml.unchecked"
-"""The ``jax.named_scope`` of a part of jdml's own models whose mixing is not reported."""
+"""The ``jax.named_scope`` with which jdml's models exempt operations from this check."""
 
 
 class SampleMixingKind(enum.Enum):
-    """How a loss mixes its samples; the values continue the sentence "The loss ..."."""
+    """A kind of mixing. The values complete the sentence "The loss ..." in a warning."""
 
     STATISTIC = "uses a statistic of the batch"
     PAIRS = "combines pairs of samples"
-    INDEX = "indexes the samples with numbers from the batch"
+    INDEX = "indexes the samples with values from the batch"
     ORDER = "depends on the samples' positions in the batch"
     COUNT = "divides by a count of the batch"
 
 
 class SampleMixing(NamedTuple):
-    """How a loss mixes its samples, and at which ``file:line``."""
+    """The kind and the ``file:line`` of an operation that mixes examples."""
 
     kind: SampleMixingKind
     line: str
@@ -51,14 +55,17 @@ def find_mixing(
     worker_axes: Collection[str] = (),
     is_contiguous: bool = False,
 ) -> SampleMixing | None:
-    """The first place at which the loss mixes its samples; a count only if there is no other.
+    """Returns the first place where the loss mixes examples, or None.
+
+    A division by a count is reported only if there is no other kind of mixing.
 
     Args:
-      graph: The graph of a function that computes the loss on one part of the batch.
-      loss: The loss among its arrays.
-      spanning: Axes whose collectives reach all parts, so that they give sums of the whole batch.
-      keeps_groups: Whether the parts are contiguous. They then keep the groups that a loss forms by
-        reshaping ``[batch]`` to ``[groups, samples of a group]``.
+      graph: The graph of a function that computes the loss on one sub-batch.
+      loss: The array to check.
+      worker_axes: The axes that together span all sub-batches. A collective over them yields a
+        statistic of the global batch, which is not reported.
+      is_contiguous: Whether each sub-batch is a contiguous range of examples. If so, mixing within
+        the groups of a batch reshaped to ``[groups, group_size]`` is not reported.
     """
     analysis = _MixingAnalysis(graph, loss, frozenset(worker_axes), is_contiguous)
     state = analysis.run().get(loss)
@@ -70,13 +77,15 @@ def find_mixing(
 
 
 class _MixingLevel(enum.IntEnum):
-    COUNT = 1  # a function of sums over the data, without a gradient
-    SUM = 2  # linear in sums over the samples
-    MIXED = 3
+    """The extent to which an array combines examples, from least to most severe."""
+
+    COUNT = 1  # A function of sums over the data that has no gradient, such as mask.sum().
+    SUM = 2  # Linear in sums over the examples.
+    MIXED = 3  # Any other combination of examples.
 
 
 class _MixingState(NamedTuple):
-    """What an array knows of other samples, and the operation from which it knows it."""
+    """The mixing level of an array, and the operation that combined the examples."""
 
     level: _MixingLevel
     origin: GraphNode
@@ -98,7 +107,16 @@ _UNANALYZED_KINDS = (OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN, OpKind.KER
 
 
 class _MixingAnalysis:
-    """Carries a ``_State`` from each operation over the samples to the loss."""
+    """A forward dataflow analysis that assigns a state to each array that combines examples.
+
+    Attributes:
+      nodes: The nodes on a path from the batch to the loss.
+      differentiated: The arrays through which a gradient can flow to the weights.
+      from_data_only: The arrays that depend on the batch but not on the weights.
+      unsummed: The arrays reached from the batch without summing over the examples.
+      slices: For each dim created by slicing a batch dim, the first ``(offset, stride)`` seen.
+      count_divisions: The nodes that scale an array by a count.
+    """
 
     def __init__(
         self,
@@ -119,7 +137,8 @@ class _MixingAnalysis:
         self.differentiated = graph.find_dependents(
             graph.weights, lambda x: x.name != "stop_gradient" and any(map(is_float, x.results))
         )
-        # An index that a router, or a sort of the samples, has computed only regroups them.
+        # Exclude indices computed by a router or by sorting the batch, because they only regroup
+        # the examples.
         self.from_data_only = graph.find_dependents(
             graph.batch, lambda x: not (x.kind is OpKind.ALONG_DIM and self._acts_along_batch(x))
         )
@@ -129,31 +148,30 @@ class _MixingAnalysis:
         self.count_divisions: list[GraphNode] = []
 
     def run(self) -> dict[GraphArray, _MixingState]:
-        """The states of all arrays that have one. Levels only rise, so the passes end."""
-        own = [self._get_initial_state(node) for node in self.nodes]
+        """Returns the state of each array that combines examples."""
+        initial_states = [self._get_initial_state(node) for node in self.nodes]
         states: dict[GraphArray, _MixingState] = {}
         has_changed = True
-        while has_changed:  # a further pass follows the carries of loops
+        # Loop carries need repeated sweeps. Levels only increase, so this terminates.
+        while has_changed:
             has_changed = False
             self.count_divisions = []
-            for node, state in zip(self.nodes, own, strict=True):
-                found = [*self._propagate(node, states), *([state] if state else [])]
-                if not found:
+            for node, state in zip(self.nodes, initial_states, strict=True):
+                candidates = [*self._propagate(node, states), *([state] if state else [])]
+                if not candidates:
                     continue
-                highest = max(found, key=lambda x: x.level)
+                highest = max(candidates, key=lambda x: x.level)
                 for result in node.results:
                     if result not in states or states[result].level < highest.level:
                         states[result], has_changed = highest, True
         return states
 
-    # Where samples meet
+    # Operations that combine examples
 
     def _is_batch_dim(self, dim: DimId) -> bool:
-        samples = self.graph.get_example_layout(dim)
+        layout = self.graph.get_example_layout(dim)
         return (
-            samples is not None
-            and samples.count > 1
-            and (samples.is_major or not self.is_contiguous)
+            layout is not None and layout.count > 1 and (layout.is_major or not self.is_contiguous)
         )
 
     def _has_batch_dim_at(self, array: GraphArray, positions: Sequence[int]) -> bool:
@@ -163,14 +181,15 @@ class _MixingAnalysis:
         return self._has_batch_dim_at(node.operands[0], get_mixed_dims(node))
 
     def _get_initial_state(self, node: GraphNode) -> _MixingState | None:
-        """The state that an operation gives its results by combining samples."""
-        way = self._classify_mixing(node)
-        if not (way or self._sums_over_batch(node)) or any(
+        """Returns the state that the node itself introduces, or None if it combines no examples."""
+        kind = self._classify_mixing(node)
+        combines_examples = kind or self._sums_over_batch(node)
+        if not combines_examples or any(
             UNCHECKED_SCOPE in get_name_stack(x) for x in node.equations
         ):
             return None
-        if way:
-            return _MixingState(_MixingLevel.MIXED, node, way)
+        if kind:
+            return _MixingState(_MixingLevel.MIXED, node, kind)
         has_gradient = not self.differentiated.isdisjoint(node.results)
         return _MixingState(_MixingLevel.SUM if has_gradient else _MixingLevel.COUNT, node)
 
@@ -180,14 +199,15 @@ class _MixingAnalysis:
         if node.name == "dot_general":
             (contracted, _), _ = node.params["dimension_numbers"]
             return self._has_batch_dim_at(node.operands[0], contracted)
-        if node.name == "carry":
+        if node.name == "carry":  # A scan over the examples accumulates them in its carry.
             return any(self._has_batch_dim_at(array, [0]) for array in node.params["stacked"])
-        if node.kind is OpKind.SCATTER:  # into classes or experts, for example
-            has_samples = [any(map(self._is_batch_dim, x.dims)) for x in node.operands]
-            return has_samples[1] and not has_samples[0]
+        if node.kind is OpKind.SCATTER:  # For example, a sum per class or per expert.
+            has_batch_dim = [any(map(self._is_batch_dim, x.dims)) for x in node.operands]
+            return has_batch_dim[1] and not has_batch_dim[0]
         return False
 
     def _classify_mixing(self, node: GraphNode) -> SampleMixingKind | None:
+        """Returns how the node mixes examples, or None if it at most sums over them."""
         first = node.operands[0]
         if any(map(self._has_two_batch_dims, node.results)):
             return SampleMixingKind.PAIRS
@@ -197,59 +217,48 @@ class _MixingAnalysis:
             is_gathered = node.name.startswith("all_gather") and any(
                 map(self._is_batch_dim, first.dims)
             )
-            return (
-                SampleMixingKind.PAIRS
-                if is_gathered and not self._spans_all_workers(node)
-                else None
-            )
+            is_partial_gather = is_gathered and not self._spans_all_workers(node)
+            return SampleMixingKind.PAIRS if is_partial_gather else None
         if node.name in ("slice", "split"):
             return SampleMixingKind.ORDER if self._is_combined_with_other_slice(node) else None
         if node.kind is OpKind.CONVOLUTION:
             _, *others = node.params["dimension_numbers"].lhs_spec
-            is_grouped = node.params["feature_group_count"] > 1  # a vmap of the kernel
-            return (
-                SampleMixingKind.ORDER
-                if self._has_batch_dim_at(first, others[is_grouped:])
-                else None
-            )
+            # A vmap over the kernel moves the examples into feature groups, which do not mix.
+            is_grouped = node.params["feature_group_count"] > 1
+            convolves_batch = self._has_batch_dim_at(first, others[is_grouped:])
+            return SampleMixingKind.ORDER if convolves_batch else None
         if node.kind is OpKind.LINEAR_ALGEBRA and len(first.dims) > 1:
             takes_matrices = node.name not in ("lu_pivots_to_permutation", "tridiagonal_solve")
-            return (
-                SampleMixingKind.STATISTIC
-                if takes_matrices and self._has_batch_dim_at(first, [-2, -1])
-                else None
-            )
-        if node.kind not in (
-            OpKind.REDUCTION,
-            OpKind.ALONG_DIM,
-            OpKind.WINDOW,
-        ) or self._sums_over_batch(node):
+            has_batch_in_matrix = takes_matrices and self._has_batch_dim_at(first, [-2, -1])
+            return SampleMixingKind.STATISTIC if has_batch_in_matrix else None
+        combining_kinds = (OpKind.REDUCTION, OpKind.ALONG_DIM, OpKind.WINDOW)
+        if node.kind not in combining_kinds or self._sums_over_batch(node):
             return None
-        # Integers and booleans, such as the largest length, only tell a model how much to compute.
+        # Ignore integers and booleans, such as the maximum sequence length. They only tell a model
+        # how much to compute.
         used = [x for x in node.results if x in self.needed] if node.name == "sort" else [first]
         if any(map(is_float, used)) and self._acts_along_batch(node):
-            return (
-                SampleMixingKind.STATISTIC
-                if node.kind is OpKind.REDUCTION
-                else SampleMixingKind.ORDER
-            )
+            is_reduction = node.kind is OpKind.REDUCTION
+            return SampleMixingKind.STATISTIC if is_reduction else SampleMixingKind.ORDER
         return None
 
     def _has_two_batch_dims(self, array: GraphArray) -> bool:
-        marks = [self.graph.get_example_layout(dim) for dim in array.dims]
-        major = [x for x in marks if x is not None and x.is_major and x.count > 1]
-        # The stacked operands of a scan over groups have a dim of groups and one of their samples.
+        layouts = [self.graph.get_example_layout(dim) for dim in array.dims]
+        major = [x for x in layouts if x is not None and x.is_major and x.count > 1]
+        # An operand of a scan over groups has the shape [groups, group_size]. Those two dims count
+        # as one batch dim.
         return len(major) > len({x.is_group for x in major})
 
     def _indexes_batch_by_data(self, node: GraphNode) -> bool:
+        """Checks whether a gather or scatter indexes a batch dim with indices from the data."""
         operand, indices = node.operands[:2]
         numbers = node.params["dimension_numbers"]
         is_gather = node.kind is OpKind.GATHER
         indexed = numbers.start_index_map if is_gather else numbers.scatter_dims_to_operand_dims
         # In logits[arange(n), labels] only the second component comes from the batch.
         producer = self.producers.get(indices)
-        is_joined = producer is not None and producer.name == "concatenate"
-        components = producer.operands if producer and is_joined else ()
+        is_concatenated = producer is not None and producer.name == "concatenate"
+        components = producer.operands if producer and is_concatenated else ()
         if len(components) != len(indexed):
             components = [indices] * len(indexed)
         return any(
@@ -258,36 +267,39 @@ class _MixingAnalysis:
         )
 
     def _is_combined_with_other_slice(self, node: GraphNode) -> bool:
-        """Whether a slice of the samples is combined with another, as in ``x[:n] - x[n:]``."""
-        operand, meets = node.operands[0], False
+        """Checks whether two different slices of the batch are combined, as in ``x[:n] - x[n:]``.
+
+        The graph joins the dims of arrays that are combined, so such slices have the same root dim.
+        """
+        operand, is_combined = node.operands[0], False
         for position, dim in enumerate(operand.dims):
-            samples = self.graph.get_example_layout(dim)
-            if samples is None or not self._is_batch_dim(dim):
+            layout = self.graph.get_example_layout(dim)
+            if layout is None or not self._is_batch_dim(dim):
                 continue
-            period, start = operand.shape[position] // samples.outer, 0
+            period, start = operand.shape[position] // layout.outer, 0
             for result in node.results:
                 stride, size = 1, result.shape[position]
                 if node.name == "slice":
                     start = node.params["start_indices"][position]
                     stride = node.params["strides"][position] if node.params["strides"] else 1
-                # Contiguous parts keep x[::2] beside x[1::2].
-                place = (start // stride if self.is_contiguous else start) % period, stride
+                # In contiguous sub-batches, x[::2] and x[1::2] still pair the same examples.
+                selection = (start // stride if self.is_contiguous else start) % period, stride
                 root = self.graph.find_root(result.dims[position])
                 if 1 < size < operand.shape[position]:
-                    meets |= self.slices.setdefault(root, place) != place
+                    is_combined |= self.slices.setdefault(root, selection) != selection
                 start += size
-        return meets
+        return is_combined
 
     def _spans_all_workers(self, node: GraphNode) -> bool:
         return bool(self.worker_axes) and self.worker_axes <= get_named_axes(node.equations[-1])
 
-    # What becomes of their sums
+    # Propagation from operands to results
 
     def _propagate(
         self, node: GraphNode, states: dict[GraphArray, _MixingState]
     ) -> Iterator[_MixingState]:
-        """The state that each operand gives the results."""
-        # The sizes of the groups only say which rows belong to which expert.
+        """Yields the state that each operand passes on to the node's results."""
+        # Skip the group sizes of a ragged matmul, which only assign rows to experts.
         operands = node.operands[:2] if node.name in RAGGED_MATMULS else node.operands
         from_batch = [x for x in operands if self.graph.depends_on_batch(x)]
         is_count = [x not in self.unsummed and x not in self.differentiated for x in from_batch]
@@ -297,7 +309,7 @@ class _MixingAnalysis:
             if (state := states.get(operand)) is None:
                 continue
             if node.kind in (OpKind.GATHER, OpKind.SCATTER) and position == 1:
-                # Places that were counted out, as in a counting sort, only regroup the samples.
+                # Indices derived from sums, as in a counting sort, only regroup the examples.
                 if not self._sums_over_batch(state.origin):
                     yield state
             elif node.kind is OpKind.COLLECTIVE and self._spans_all_workers(node):
@@ -306,17 +318,17 @@ class _MixingAnalysis:
             elif state.level is _MixingLevel.MIXED or node.kind in _UNANALYZED_KINDS or stays_count:
                 yield state
             elif state.level is _MixingLevel.COUNT and (node.name, position) == ("select_n", 0):
-                continue  # a guard against a count of 0
+                continue  # This is a guard against a count of zero.
             elif state.level is _MixingLevel.COUNT and is_scaling:
                 self.count_divisions.append(node)
             else:
-                # The other factor may be a count, which the case above has noted.
+                # A factor that is a count was recorded above, and is treated as a constant here.
                 is_linear = _is_linear(node, position, len(from_batch) - sum(is_count) <= 1)
                 yield state._replace(level=_MixingLevel.SUM if is_linear else _MixingLevel.MIXED)
 
 
 def _is_linear(node: GraphNode, position: int, others_are_constant: bool) -> bool:
-    """Whether an operation is linear in the operand at this position."""
+    """Checks whether an operation is linear in the operand at ``position``."""
     if node.name in ("mul", "dot_general", "conv_general_dilated"):
         return others_are_constant
     if node.name == "div":

@@ -1,4 +1,14 @@
-"""Says where each result of a jaxpr comes from."""
+"""Analyses that relate the results of a jaxpr to its arguments.
+
+The Trainer uses them to inspect user code, for example to find the state that a loss updates. For
+the jaxpr of ``lambda a, b: (b, a + 1, a + 1)``::
+
+    find_dependent_results(jaxpr, [True, False])   # [False, True, True]
+    find_forwarded_arguments(jaxpr)                # [1, None, None]
+    ValueNumbering().number_results(jaxpr)         # [i, j, j]
+
+An unknown primitive is assumed to compute new values that depend on all of its operands.
+"""
 
 from collections.abc import Hashable, Sequence
 from pathlib import Path
@@ -16,18 +26,24 @@ from jdml.tracing.walk import AnyJaxpr, get_bodies, get_frames, open_jaxpr
 _MARKED: Labels = frozenset({"marked"})
 
 _PASS_THROUGH_PRIMITIVES = ("copy", "stop_gradient", "transpose")
-"""What Flax's transforms do to the variables that they only pass on. A ``vmap`` or ``scan`` over
-another dim than 0 transposes them there and back."""
+"""Primitives that Flax's transforms apply to variables that they only forward.
+
+A ``vmap`` or ``scan`` over a dim other than 0 transposes a variable and later transposes it back.
+"""
 
 
 def find_dependent_results(
     jaxpr: AnyJaxpr, is_source: Sequence[bool], with_gradient: bool = False
 ) -> list[bool]:
-    """For each result, whether it is computed from these arguments, or has a gradient for them."""
+    """Returns, for each result, whether it depends on an argument flagged in ``is_source``.
 
-    def differentiable(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
+    With ``with_gradient``, only differentiable paths count: ``stop_gradient`` and integer values
+    end a dependence.
+    """
+
+    def gradient_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         name = name_of(equation)
-        # A custom derivative may pass a gradient where its body has none.
+        # Do not enter a custom derivative, whose rule may have a gradient where its body has none.
         if get_op_kind(equation) in CONTROL_FLOW and name not in CUSTOM_DERIVATIVES:
             return None
         labels = NO_LABELS if name == "stop_gradient" else NO_LABELS.union(*operands)
@@ -35,49 +51,59 @@ def find_dependent_results(
         return [labels if jnp.issubdtype(dtype, jnp.inexact) else NO_LABELS for dtype in dtypes]
 
     arguments = [_MARKED if x else NO_LABELS for x in is_source]
-    return list(
-        map(bool, propagate_labels(jaxpr, arguments, differentiable if with_gradient else None))
-    )
+    rule = gradient_rule if with_gradient else None
+    return list(map(bool, propagate_labels(jaxpr, arguments, rule)))
 
 
 def find_forwarded_arguments(jaxpr: AnyJaxpr) -> list[int | None]:
-    """For each result, the number of the argument that it is, also through calls and loops."""
+    """Returns, for each result, the index of the argument that it returns unchanged, or None.
 
-    def either(*alternatives: Sequence[Labels]) -> list[Labels]:
-        # A constant has no label.
-        rows = zip(*alternatives, strict=True)
-        return [NO_LABELS.union(*(labels or _MARKED for labels in row)) for row in rows]
+    Arguments are followed through calls, loops and branches.
+    """
+
+    def merge_branches(*alternatives: Sequence[Labels]) -> list[Labels]:
+        # A constant has no label, so mark it as a new value before taking the union.
+        by_result = zip(*alternatives, strict=True)
+        return [
+            NO_LABELS.union(*(labels or _MARKED for labels in options)) for options in by_result
+        ]
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         kind, params = get_op_kind(equation), equation.params
         if kind is OpKind.COND:
-            return either(*(propagate_labels(x, operands[1:], rule) for x in params["branches"]))
+            return merge_branches(
+                *(propagate_labels(x, operands[1:], rule) for x in params["branches"])
+            )
         if kind is OpKind.WHILE:
             carries = propagate_labels(
                 params["body_jaxpr"], operands[params["cond_nconsts"] :], rule
             )
-            return either(operands[len(operands) - len(carries) :], carries)
+            return merge_branches(operands[len(operands) - len(carries) :], carries)
         if kind in CONTROL_FLOW:
             return None
         if kind is OpKind.ANNOTATION or name_of(equation) in _PASS_THROUGH_PRIMITIVES:
             return operands[: len(equation.outvars)]
         return [_MARKED] * len(equation.outvars)
 
-    numbers: dict[Labels, int] = {frozenset({i}): i for i in range(len(open_jaxpr(jaxpr).invars))}
-    return [numbers.get(labels) for labels in propagate_labels(jaxpr, list(numbers), rule)]
+    # Label each argument with its index. The rule labels computed values with _MARKED.
+    index_by_label: dict[Labels, int] = {
+        frozenset({i}): i for i in range(len(open_jaxpr(jaxpr).invars))
+    }
+    return [
+        index_by_label.get(labels) for labels in propagate_labels(jaxpr, list(index_by_label), rule)
+    ]
 
 
 class ValueNumbering:
-    """Numbers the results of jaxprs: equal numbers are the same function of the arguments."""
+    """Value numbering across jaxprs: results with equal numbers compute the same expression."""
 
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}
 
     def number_results(self, jaxpr: AnyJaxpr) -> list[int]:
-        """The number of each result."""
-        return self._number_jaxpr(
-            jaxpr, [self._intern(i) for i in range(len(open_jaxpr(jaxpr).invars))]
-        )
+        """Returns the value number of each result. Arguments are identified by their position."""
+        arguments = [self._intern(i) for i in range(len(open_jaxpr(jaxpr).invars))]
+        return self._number_jaxpr(jaxpr, arguments)
 
     def _number_jaxpr(self, jaxpr: AnyJaxpr, arguments: list[int]) -> list[int]:
         return interpret(
@@ -90,11 +116,10 @@ class ValueNumbering:
         if get_op_kind(equation) is OpKind.COND:
             branches = [self._number_jaxpr(x.jaxpr, operands[1:]) for x in get_bodies(equation)]
             return [self._intern(("cond", operands[0], xs)) for xs in zip(*branches, strict=True)]
-        # A callback is a new object in every trace, so it is known by the line that calls it.
+        # A callback is a new object in every trace, so it is identified by its call site.
         is_opaque = get_op_kind(equation) is OpKind.OPAQUE
-        call = self._intern(
-            ((_get_call_site if is_opaque else equation_signature)(equation), *operands)
-        )
+        describe = _get_call_site if is_opaque else equation_signature
+        call = self._intern((describe(equation), *operands))
         return [self._intern((call, i)) for i in range(len(equation.outvars))]
 
     def _intern(self, expression: Hashable) -> int:
@@ -102,7 +127,7 @@ class ValueNumbering:
 
 
 def _get_call_site(equation: JaxprEqn) -> Hashable:
-    """The equation's name, and the innermost line outside of JAX that has led to it."""
-    of_jax = Path(jax.__file__).parent
-    outside = (x for x in get_frames(equation) if not Path(x.file_name).is_relative_to(of_jax))
+    """Returns the primitive's name and the innermost ``(file, line)`` outside of JAX."""
+    jax_dir = Path(jax.__file__).parent
+    outside = (x for x in get_frames(equation) if not Path(x.file_name).is_relative_to(jax_dir))
     return name_of(equation), next(((x.file_name, x.line_num) for x in outside), None)

@@ -1,10 +1,15 @@
-"""Finds the positions and angles of a traced function, whose absolute error matters.
+"""Finds the matmuls and arguments that mixed precision must not round to 16 bits.
 
-Rounding changes a number by a share of its size, which most of a network tolerates. But bfloat16
-has no integer between 2,000 and 2,008, and the sine of an angle of that size is then arbitrary.
+Rounding causes a relative error, which most of a network tolerates. For positions and angles,
+however, the absolute error matters: bfloat16 has no value between 2,000 and 2,008, so the sine of
+such an angle is arbitrary. In a rotary embedding, for example::
 
-A float counts as an angle or a position if it reaches a periodic function or becomes an integer,
-and as a position if it was an integer. Names and values play no part.
+    angles = positions[:, None] @ frequencies[None]   # This matmul and its inputs are sensitive.
+    q = (x @ w) * jnp.cos(angles)                     # This matmul is not.
+
+A float is sensitive if it flows into a periodic function, is converted to an integer, or was
+converted from an integer. Only the dataflow is used, never names or values. An unknown primitive is
+treated like ordinary arithmetic on its operands.
 """
 
 import math
@@ -24,19 +29,23 @@ _PERIODIC_IF_COMPLEX = ("exp", "exp2", "expm1", "pow")
 _PRESERVE_VALUES = ("convert_element_type", "copy", "select_n", "stop_gradient")
 
 _MAX_COORDINATES = 4
-"""A matmul that sums at most so many terms combines coordinates, so its operands are positions if
-its result is one. A longer sum is a layer, and the layers before it stay ordinary ones."""
+"""The largest contraction size of a matmul that counts as a coordinate transform.
+
+If the result of such a matmul is sensitive, so is the computation of its operands. A larger matmul
+is a layer, and sensitivity does not spread to the layers before it.
+"""
 
 _INTEGERS: Labels = frozenset({"integers"})
-"""The label of floats that hold the values of integers."""
+"""The label of floats that hold integer values."""
 
 
 class PrecisionSensitivity(NamedTuple):
-    """What must not be rounded to 16 bits.
+    """The matmuls and arguments of a jaxpr that must not be rounded to 16 bits.
 
     Attributes:
-      products: The ids of the matmuls and convolutions that compute or read positions or angles.
-      arguments: For each argument, whether an angle is computed from it, as from frequencies.
+      matmul_ids: ``id(equation)`` of each matmul or convolution that computes or reads positions or
+        angles.
+      arguments: For each argument, whether angles are computed from it, as from frequencies.
     """
 
     matmul_ids: set[int]
@@ -44,12 +53,15 @@ class PrecisionSensitivity(NamedTuple):
 
 
 def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
-    """Looks into calls, loops and branches; a body that several calls share counts for all."""
-    # An array's labels name the arguments and the last products from which it is computed.
+    """Finds the sensitive matmuls and arguments, including matmuls in calls, loops and branches.
+
+    If several calls share a body, a matmul that is sensitive in one call is sensitive in all.
+    """
+    # Each array is labeled with the arguments and the most recent matmuls that it depends on.
     arguments = [frozenset({("argument", i)}) for i in range(len(open_jaxpr(jaxpr).invars))]
-    read_by: dict[int, Labels] = {}
-    of_integers: set[int] = set()
-    found: set[Hashable] = set()
+    matmul_inputs: dict[int, Labels] = {}
+    integer_matmuls: set[int] = set()
+    sensitive: set[Hashable] = set()
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         kind = get_op_kind(equation)
@@ -58,15 +70,15 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
         if kind is OpKind.ANNOTATION and len(operands) == len(equation.outvars):
             return operands
         pairs = zip(operands, equation.invars, strict=True)
-        labels = NO_LABELS.union(*(own for own, x in pairs if _is_wide_float(x)))
+        labels = NO_LABELS.union(*(operand for operand, x in pairs if _is_wide_float(x)))
         if _needs_exact_operands(equation):
-            found.update(labels)
+            sensitive.update(labels)
         if kind in _MATMUL_KINDS:
-            read_by[id(equation)] = labels | read_by.get(id(equation), NO_LABELS)
+            matmul_inputs[id(equation)] = labels | matmul_inputs.get(id(equation), NO_LABELS)
             if labels >= _INTEGERS or any(map(_is_wide_integer, equation.invars[:2])):
-                of_integers.add(id(equation))
-            passed = labels if get_contraction_size(equation) <= _MAX_COORDINATES else NO_LABELS
-            labels = passed | {id(equation)}
+                integer_matmuls.add(id(equation))
+            inherited = labels if get_contraction_size(equation) <= _MAX_COORDINATES else NO_LABELS
+            labels = inherited | {id(equation)}
         if _produces_integer_values(equation):
             labels |= _INTEGERS
         elif (
@@ -77,13 +89,13 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
         return [labels] * len(equation.outvars)
 
     propagate_labels(jaxpr, arguments, rule)
-    of_angles = {x for x in read_by if x in found}
-    sources = found.union(*(read_by[x] for x in of_angles))
-    return PrecisionSensitivity(of_angles | of_integers, [x <= sources for x in arguments])
+    angle_matmuls = {x for x in matmul_inputs if x in sensitive}
+    sources = sensitive.union(*(matmul_inputs[x] for x in angle_matmuls))
+    return PrecisionSensitivity(angle_matmuls | integer_matmuls, [x <= sources for x in arguments])
 
 
 def get_contraction_size(matmul: JaxprEqn) -> float:
-    """The length of each sum in a plain matmul; other products count as infinitely long."""
+    """Returns the contraction size of a ``dot_general``, or infinity for any other primitive."""
     if name_of(matmul) != "dot_general":
         return math.inf
     (contracted, _), _ = matmul.params["dimension_numbers"]
@@ -91,10 +103,11 @@ def get_contraction_size(matmul: JaxprEqn) -> float:
 
 
 def _needs_exact_operands(equation: JaxprEqn) -> bool:
+    """Checks whether the equation is a periodic function or a conversion to a wide integer."""
     name = name_of(equation)
     if name in _PERIODIC_IF_COMPLEX:
         return jnp.issubdtype(get_dtype(equation.outvars[0]), jnp.complexfloating)
-    if name == "convert_element_type":  # as the coordinates at which an image is sampled
+    if name == "convert_element_type":  # For example, the coordinates for sampling an image.
         return _is_wide_integer(equation.outvars[0])
     return name in _PERIODIC
 
@@ -106,7 +119,10 @@ def _produces_integer_values(equation: JaxprEqn) -> bool:
 
 
 def _is_wide_integer(x: Atom) -> bool:
-    """16 bits hold every integer of 8 bits, such as a pixel or a quantized weight."""
+    """Checks whether ``x`` is an integer of more than 8 bits.
+
+    A 16-bit float represents 8-bit integers, such as pixels or quantized weights, exactly.
+    """
     return jnp.issubdtype(get_dtype(x), jnp.integer) and get_dtype(x).itemsize > 1
 
 

@@ -1,6 +1,11 @@
-"""The table of JAX's primitives, which sorts them by what they do with their operands' elements.
+"""Classifies JAX's primitives by what they do with the elements of their operands.
 
-A primitive that the table lacks is ``UNKNOWN``, and every analysis then assumes the worst of it.
+The jaxpr analyses dispatch on the kind of an operation, so the first step in supporting a new
+primitive is to add its name to ``_PRIMITIVES_BY_KIND``. The kind must be accurate: for example, an
+``ELEMENTWISE`` primitive may be split into micro-batches along any dim.
+
+A primitive that is not listed has the kind ``UNKNOWN``. It still runs, but the passes treat it as a
+black box that needs its full operands.
 """
 
 import enum
@@ -15,7 +20,7 @@ from jdml._internals.equations import params_of as params_of
 
 
 class OpKind(enum.Enum):
-    """What an operation does."""
+    """A category of primitives. Each value describes its category."""
 
     ELEMENTWISE = "each element of the result comes from the same position of the operands"
     ANNOTATION = "returns each operand as it is, with another layout, type or order of execution"
@@ -41,7 +46,7 @@ class OpKind(enum.Enum):
     UNKNOWN = "not in the table"
 
 
-# Names with capitals are classes of JAX's high-level primitives (``jax.experimental.hijax``).
+# Capitalized names are the classes of JAX's high-level primitives (``jax.experimental.hijax``).
 _PRIMITIVES_BY_KIND = {
     OpKind.ELEMENTWISE: """
         abs acos acosh acospi add add_any and asin asinh asinpi atan atan2 atan2pi atanh atanpi
@@ -125,32 +130,33 @@ PRIMITIVE_KINDS: Mapping[str, OpKind] = {
 """The kind of each primitive, by its name."""
 
 CONTROL_FLOW = frozenset({OpKind.CALL, OpKind.SCAN, OpKind.WHILE, OpKind.COND, OpKind.SHARD_MAP})
-"""The kinds whose results come from their bodies alone."""
+"""The kinds whose results are fully determined by their nested jaxprs."""
 
 CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
-"""The calls whose derivative need not be that of their body."""
+"""The calls whose derivative may differ from the derivative of their body."""
 
 
 def get_op_kind(equation: JaxprEqn) -> OpKind:
-    """What an equation does."""
+    """Returns the kind of the equation's primitive, or ``UNKNOWN`` if it is not listed."""
     return PRIMITIVE_KINDS.get(name_of(equation), OpKind.UNKNOWN)
 
 
 def is_checkpoint(equation: JaxprEqn) -> bool:
-    """Whether the equation is a ``jax.checkpoint``, with any policy."""
+    """Checks whether the equation is a ``jax.checkpoint``, with any policy."""
     return name_of(equation) in ("remat2", "RematTraced")
 
 
 def is_full_remat(equation: JaxprEqn) -> bool:
-    """Whether the equation is a ``jax.checkpoint`` that saves nothing but its arguments."""
+    """Checks whether the equation is a ``jax.checkpoint`` that saves only its arguments."""
     saves_nothing = (None, jax.checkpoint_policies.nothing_saveable)
     return is_checkpoint(equation) and params_of(equation)["policy"] in saves_nothing
 
 
 def get_named_axes(equation: JaxprEqn) -> set[str]:
-    """The mesh axes over which a collective runs, or whose index is read."""
+    """Returns the axis names of a collective or ``axis_index``; empty for other primitives."""
     if get_op_kind(equation) is not OpKind.COLLECTIVE and name_of(equation) != "axis_index":
         return set()
-    given = [equation.params.get(name) for name in ("axes", "axis_name")]
-    named = jax.tree.leaves([list(x) if isinstance(x, frozenset) else x for x in given])
-    return {axis for axis in named if isinstance(axis, str)}  # an int is a dim, under a vmap
+    values = [equation.params.get(name) for name in ("axes", "axis_name")]
+    named = jax.tree.leaves([list(x) if isinstance(x, frozenset) else x for x in values])
+    # Under vmap, an axis can also be an integer, which refers to an array dim.
+    return {axis for axis in named if isinstance(axis, str)}

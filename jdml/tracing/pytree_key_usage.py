@@ -1,4 +1,11 @@
-"""Finds out whether a function of a pytree reads the tree's names, or only maps over its leaves."""
+"""Tests whether a function reads the keys of a pytree, or only maps over its leaves.
+
+The Trainer uses this to learn whether an optimizer depends on the names of the parameters. The
+function is traced on a pytree that raises as soon as its structure is inspected::
+
+    ignores_pytree_keys(lambda tree: jax.tree.map(jnp.sin, tree), params)   # True
+    ignores_pytree_keys(lambda tree: tree["bias"], params)                  # False
+"""
 
 from collections.abc import Callable
 from typing import Any, NoReturn
@@ -9,14 +16,14 @@ from jdml._typing import PyTree
 
 
 class _StructureWasRead(BaseException):
-    """No ``Exception``, so that the function under test does not catch it."""
+    """Raised on inspecting a ``KeylessTree``; ``except Exception`` deliberately misses it."""
 
 
 class KeylessTree:
-    """A pytree that ``jax.tree.map`` can visit, and that refuses all other questions.
+    """A pytree that supports ``jax.tree.map``, but raises on any other access.
 
-    It has no paths, no items and no attributes. ``isinstance`` fails too, because Python asks an
-    object of another type for its ``__class__``.
+    It has no key paths, items or attributes. Even ``isinstance(tree, dict)`` raises, because Python
+    reads ``__class__`` when the type does not match.
     """
 
     def __init__(self, leaves: Any) -> None:
@@ -43,31 +50,29 @@ jax.tree_util.register_pytree_with_keys(
 
 
 def ignores_pytree_keys(function: Callable[[PyTree], PyTree], shapes: PyTree) -> bool:
-    """Whether the function can be traced for a :class:`NamelessTree` with such leaves.
+    """Checks whether ``function`` can be traced on a :class:`KeylessTree`.
 
-    It then treats all trees with the same leaves alike. The trace is quick, because it has only one
-    leaf of each shape and dtype.
+    If so, the function treats all trees with the same leaves alike. To keep the trace fast, the
+    tree has only one leaf for each distinct shape and dtype in ``shapes``.
     """
 
-    def of_leaves(leaves: list[jax.Array]) -> None:
-        with jax.disable_jit():  # jit reads the paths of its arguments, for its messages
+    def call_with_keyless_tree(leaves: list[jax.Array]) -> None:
+        with jax.disable_jit():  # jit reads key paths for its error messages.
             function(KeylessTree(leaves))
 
     leaves = jax.tree.leaves(shapes)
     distinct = list(dict.fromkeys(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves))
     try:
-        jax.eval_shape(of_leaves, distinct)
-    except (_StructureWasRead, Exception):  # a function that expects a dict may fail in any way
+        jax.eval_shape(call_with_keyless_tree, distinct)
+    except (_StructureWasRead, Exception):  # A function that expects a dict may raise anything.
         return False
     return True
 
 
 def keyless_trees_to_lists(tree: PyTree) -> PyTree:
-    """The tree with a list in the place of each :class:`NamelessTree`, so that it has paths."""
+    """Replaces each :class:`KeylessTree` in ``tree`` by a list, so that key paths work again."""
 
-    def is_nameless(x: Any) -> bool:
+    def is_keyless(x: Any) -> bool:
         return type(x) is KeylessTree
 
-    return jax.tree.map(
-        lambda x: _get_leaves(x) if is_nameless(x) else x, tree, is_leaf=is_nameless
-    )
+    return jax.tree.map(lambda x: _get_leaves(x) if is_keyless(x) else x, tree, is_leaf=is_keyless)

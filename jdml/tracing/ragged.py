@@ -1,7 +1,15 @@
-"""Describes a ragged matmul by the indices of its dims, as an einsum does.
+"""Describes a ragged matmul in einsum notation, for the passes that shard or cost it.
 
-Two of its three arrays have rows, which lie in consecutive groups. The third, the kernels, has a
-matrix for each group. It is an operand in ``jax.lax.ragged_dot``, and the result in its gradient.
+A ragged matmul, as in a mixture of experts, splits its rows into consecutive groups and multiplies
+each group by a different kernel. ``jax.lax.ragged_dot(x, kernels, sizes)`` gets these indices::
+
+    x:       ("row", "left 1")
+    kernels: ("group", "left 1", "right 2")
+    result:  ("row", "right 2")
+    sizes:   ("group",)
+
+Among the two operands and the result, two arrays always have the row index and the third has the
+group index. In the gradient with respect to the kernels, that third array is the result.
 """
 
 import math
@@ -14,7 +22,7 @@ from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import get_shape
 
 RAGGED_DOT, GROUPED_DOT = "ragged_dot_general", "jdml_grouped_dot"
-"""JAX's primitive, and the one of ``jdml.rewrite.group_ragged_dots``."""
+"""The names of JAX's primitive and of its replacement by ``jdml.rewrite.group_ragged_dots``."""
 
 RAGGED_MATMULS = (RAGGED_DOT, GROUPED_DOT)
 
@@ -24,9 +32,10 @@ IndexNames = tuple[str, ...]
 
 
 class RaggedIndices(NamedTuple):
-    """The index of each dim of the two operands, of the result, and of the groups' sizes.
+    """The einsum index of each dim of the two operands, the result and the group sizes.
 
-    The sizes have ``GROUP`` last. Along their other dims, the rows are grouped in different ways.
+    The last index of ``sizes`` is ``GROUP``. If ``sizes`` has leading dims, each position along
+    them groups the rows differently.
     """
 
     left: IndexNames
@@ -35,11 +44,11 @@ class RaggedIndices(NamedTuple):
     sizes: IndexNames
 
     def get_lengths(self, left: Sequence[int], right: Sequence[int], groups: int) -> dict[str, int]:
-        """The length of each index, for operands of these shapes."""
+        """Returns the length of each index, given the operand shapes and the number of groups."""
         return dict(zip((*self.left, *self.right, GROUP), (*left, *right, groups), strict=True))
 
     def split_by_role(self) -> tuple[IndexNames, IndexNames, IndexNames, IndexNames]:
-        """The indices that count independent products, rows, inputs and outputs of a kernel."""
+        """Returns the indices as ``(batch, rows, input features, output features)``."""
         (kernels,) = (x for x in self[:3] if GROUP in x)
         inputs, outputs = (x for x in self[:3] if GROUP not in x)
         return (
@@ -51,12 +60,12 @@ class RaggedIndices(NamedTuple):
 
 
 class RaggedMatmul(NamedTuple):
-    """What the cost of a ragged matmul depends on, besides its arrays.
+    """The properties of a ragged matmul that determine its cost, apart from its arrays.
 
     Attributes:
-      indices: Those of its arrays.
-      num_rows, num_groups: Those of each independent product.
-      platform: The one whose grouped matmuls compute it; None for JAX's own operation.
+      indices: The einsum indices of its arrays.
+      num_rows, num_groups: The numbers of rows and groups in each matmul of the batch.
+      platform: The platform that jdml's grouped matmul targets, or None for JAX's primitive.
     """
 
     indices: RaggedIndices
@@ -66,7 +75,11 @@ class RaggedMatmul(NamedTuple):
 
 
 def describe_ragged_matmul(equation: JaxprEqn) -> RaggedMatmul | None:
-    """None unless the equation has kernels for groups of rows; a ragged batch dim has none."""
+    """Returns the description of a ragged matmul, or None for any other equation.
+
+    The result is also None if the ragged dim is a batch dim, since there is then no kernel per
+    group.
+    """
     if name_of(equation) not in RAGGED_MATMULS:
         return None
     indices = equation.params.get("indices") or _parse_dimension_numbers(equation)
@@ -79,21 +92,23 @@ def describe_ragged_matmul(equation: JaxprEqn) -> RaggedMatmul | None:
 
 
 def _parse_dimension_numbers(equation: JaxprEqn) -> RaggedIndices | None:
+    """Converts JAX's ragged dimension numbers to indices; None if a batch dim is ragged."""
     numbers = equation.params["ragged_dot_dimension_numbers"]
-    (summed, batched), (ragged,) = numbers.dot_dimension_numbers, numbers.lhs_ragged_dimensions
+    (contracted, batched), (ragged,) = numbers.dot_dimension_numbers, numbers.lhs_ragged_dimensions
     if ragged in batched[0]:
         return None
-    of_left, of_right, of_sizes = (range(len(get_shape(x))) for x in equation.invars)
-    left = tuple(ROW if dim == ragged else f"left {dim}" for dim in of_left)
-    pairs = zip((*summed[0], *batched[0]), (*summed[1], *batched[1]), strict=True)
+    left_dims, right_dims, sizes_dims = (range(len(get_shape(x))) for x in equation.invars)
+    left = tuple(ROW if dim == ragged else f"left {dim}" for dim in left_dims)
+    pairs = zip((*contracted[0], *batched[0]), (*contracted[1], *batched[1]), strict=True)
     shared = {other: left[dim] for dim, other in pairs}
     shared |= dict.fromkeys(numbers.rhs_group_dimensions, GROUP)
-    right = tuple(shared.get(dim, f"right {dim}") for dim in of_right)
+    right = tuple(shared.get(dim, f"right {dim}") for dim in right_dims)
     batch, free = [left[dim] for dim in batched[0]], [x for x in left if x not in right]
-    result = (*batch, *free, *(right[dim] for dim in of_right if dim not in shared))
-    along = free
-    if ragged in summed[0]:
-        result, along = (GROUP, *result), [left[dim] for dim in summed[0]]
-    # The sizes have one dim, or also those of the batch and those that come before the rows.
-    leading = (*batch, *along[: along.index(ROW)]) if len(of_sizes) > 1 else ()
+    result = (*batch, *free, *(right[dim] for dim in right_dims if dim not in shared))
+    row_indices = free
+    if ragged in contracted[0]:
+        result, row_indices = (GROUP, *result), [left[dim] for dim in contracted[0]]
+    # The group sizes are either 1-D, or also have the batch dims and the dims before the ragged
+    # dim.
+    leading = (*batch, *row_indices[: row_indices.index(ROW)]) if len(sizes_dims) > 1 else ()
     return RaggedIndices(left, right, result, (*leading, GROUP))

@@ -1,4 +1,13 @@
-"""Finds the layers of a Python loop: runs of equations that repeat, with the same shapes."""
+"""Recovers the layers of a model from a jaxpr in which a Python loop was unrolled.
+
+Rematerialization and pipelining need layer boundaries, which a jaxpr does not record. This module
+looks for periodic runs of equations that contain a matmul, where each copy feeds the next::
+
+    gather, dot, tanh, dot, tanh, dot, tanh, reduce_sum
+    # RepeatedLayers(start=1, period=2, count=3)
+
+Equations are compared by primitive name and shapes, so unknown primitives need no rule.
+"""
 
 import collections
 from collections.abc import Callable, Hashable, Sequence
@@ -12,16 +21,17 @@ from jdml.tracing.primitives import name_of
 from jdml.tracing.residuals import num_bytes, num_matmuls
 from jdml.tracing.walk import get_shape, get_size
 
-# Only the most frequent distances between equal matmuls are tried as periods, so that the search is
-# linear in the number of layers. A period may hold an equal matmul this many times.
+# Only the _NUM_PERIODS most frequent distances between equal matmuls are tried as periods, which
+# keeps the search linear in the number of layers. One layer may contain up to _MAX_EQUAL_MATMULS
+# matmuls of equal shapes.
 _NUM_PERIODS, _MAX_EQUAL_MATMULS = 64, 16
 
 _MIN_MATMULS_IF_TWO_COPIES = 4
-"""Two copies with fewer matmuls each are rather the halves of one layer, as in a ResNet's block."""
+"""Two copies with fewer matmuls each are probably halves of one layer, as in a ResNet block."""
 
 
 class RepeatedLayers(NamedTuple):
-    """``count`` copies of ``period`` equations, the first at ``start``; each feeds the next."""
+    """A run of ``count`` layers of ``period`` equations each, beginning at index ``start``."""
 
     start: int
     period: int
@@ -29,38 +39,37 @@ class RepeatedLayers(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The position after the last copy."""
+        """The equation index just past the last layer."""
         return self.start + self.count * self.period
 
     @property
     def copies(self) -> list[range]:
-        """The positions of each copy."""
+        """The equation indices of each layer."""
         return [range(i, i + self.period) for i in range(self.start, self.end, self.period)]
 
 
 def find_repeated_layers(
     equations: Sequence[JaxprEqn], min_matmuls_if_two_copies: int = _MIN_MATMULS_IF_TWO_COPIES
 ) -> list[RepeatedLayers]:
-    """The longest repeat, and then those before and after it, in their order.
+    """Returns non-overlapping runs of repeated layers, in program order.
 
-    Copies agree in their primitives and shapes. Their parameters and constants may differ. Two
-    copies count only if each has ``matmuls_of_a_pair`` matmuls.
+    The search takes the longest run, and then recurses on the equations before and after it. Layers
+    must agree in primitives and shapes, but their parameters and constants may differ. A run of
+    only two layers counts if each has at least ``min_matmuls_if_two_copies`` matmuls.
     """
-    numbers: dict[Hashable, int] = {}
-    keys = np.array(
-        [numbers.setdefault(_get_shape_signature(x), len(numbers)) for x in equations], int
-    )
+    ids: dict[Hashable, int] = {}
+    keys = np.array([ids.setdefault(_get_shape_signature(x), len(ids)) for x in equations], int)
     matmuls = np.array([num_matmuls(x) for x in equations], int)
-    found, waiting = [], [(0, len(equations))]
-    while waiting:
-        start, end = waiting.pop()
+    repeats, unsearched = [], [(0, len(equations))]
+    while unsearched:
+        start, end = unsearched.pop()
         span = slice(start, end)
         if repeat := _find_longest_repeat(
             equations[span], keys[span], matmuls[span], min_matmuls_if_two_copies
         ):
-            found.append(repeat._replace(start=start + repeat.start))
-            waiting += [(start, found[-1].start), (found[-1].end, end)]
-    return sorted(found)
+            repeats.append(repeat._replace(start=start + repeat.start))
+            unsearched += [(start, repeats[-1].start), (repeats[-1].end, end)]
+    return sorted(repeats)
 
 
 def compute_live_bytes(
@@ -68,9 +77,12 @@ def compute_live_bytes(
     max_lifetime: int | None = None,
     size: Callable[[Var], int] = num_bytes,
 ) -> np.ndarray:
-    """For each position, the bytes of earlier results that this equation or a later one reads.
+    """Returns the total size of the intermediate results that are live before each equation.
 
-    Results that live through more than ``longest_life`` equations are left out.
+    Args:
+      equations: The equations, in program order.
+      max_lifetime: Results that stay live for more equations than this are ignored.
+      size: Returns the size of a variable, by default in bytes.
     """
     last_read = {
         x: i for i, equation in enumerate(equations) for x in filter_variables(equation.invars)
@@ -94,16 +106,21 @@ def _find_longest_repeat(
     matmuls: np.ndarray,
     min_matmuls_if_two_copies: int,
 ) -> RepeatedLayers | None:
+    """Returns the run of layers that covers the most equations, or None.
+
+    For each equation, ``keys`` identifies its primitive and shapes, and ``matmuls`` counts its
+    matmuls.
+    """
     runs, matmuls_before = [], np.r_[0, np.cumsum(matmuls)]
     for period in _find_likely_periods(keys, matmuls):
-        # Between two edges, each equation equals the one that comes a period later.
+        # The edges delimit stretches in which each equation equals the one a period later.
         edges = np.flatnonzero(np.r_[True, keys[period:] != keys[:-period], True])
         # A run without matmuls, such as a sum of the layers' losses, must not hide the layers.
         has_matmuls = matmuls_before[edges[1:] - 1] > matmuls_before[edges[:-1]]
-        widest = int(np.argmax(np.diff(edges) * has_matmuls))
-        start, end = int(edges[widest]), int(edges[widest + 1]) - 1 + period
-        count, each = (end - start) // period, matmuls[start : start + period].sum()
-        if each and count >= (2 if each >= min_matmuls_if_two_copies else 3):
+        longest = int(np.argmax(np.diff(edges) * has_matmuls))
+        start, end = int(edges[longest]), int(edges[longest + 1]) - 1 + period
+        count, per_layer = (end - start) // period, matmuls[start : start + period].sum()
+        if per_layer and count >= (2 if per_layer >= min_matmuls_if_two_copies else 3):
             runs.append((-count * period, period, start, end))
     for _, period, start, end in sorted(runs):
         repeat = _align_layer_boundaries(equations[start:end], period)
@@ -113,6 +130,7 @@ def _find_longest_repeat(
 
 
 def _find_likely_periods(keys: np.ndarray, matmuls: np.ndarray) -> list[int]:
+    """Returns the most frequent distances between matmuls with equal keys."""
     positions = collections.defaultdict(list)
     for position in np.flatnonzero(matmuls).tolist():
         positions[keys[position]].append(position)
@@ -126,19 +144,21 @@ def _find_likely_periods(keys: np.ndarray, matmuls: np.ndarray) -> list[int]:
 
 
 def _align_layer_boundaries(run: Sequence[JaxprEqn], period: int) -> RepeatedLayers:
-    """Shifts the copies within a periodic run, so that they pass the least to each other."""
-    # Skip connections and an encoder's output pass by the layers, wherever these are cut.
-    # Elements and not bytes, because a cast to 16 bits for a matmul does not end a layer.
+    """Places the layer boundaries in a periodic run where the least data crosses them."""
+    # Ignore long-lived arrays, such as skip connections and encoder outputs, which cross every
+    # boundary. Count elements rather than bytes, so that a cast to 16 bits before a matmul does not
+    # look like the end of a layer.
     live = compute_live_bytes(run, max_lifetime=period, size=get_size)
-    middle = (len(run) - period + 1) // 2  # the ends of the run lack their neighbors
+    # Measure in the middle, because the ends of the run lack producers or consumers.
+    middle = (len(run) - period + 1) // 2
     widths = {i % period: live[i] for i in range(middle, middle + period)}
-    # A cut that is only a little narrower is not worth the loss of a copy.
+    # Among boundaries within 10% of the narrowest, prefer the one that yields the most layers.
     narrow = [shift for shift, width in widths.items() if width <= 1.1 * min(widths.values())]
     shift = min(narrow, key=lambda i: (-((len(run) - i) // period), widths[i], i))
     return RepeatedLayers(shift, period, (len(run) - shift) // period)
 
 
 def _is_sequential(equations: Sequence[JaxprEqn], period: int) -> bool:
-    """Whether the second copy reads the first, unlike the matmuls for queries, keys and values."""
+    """Checks whether the second copy reads the first, unlike parallel Q, K and V projections."""
     first = {x for equation in equations[:period] for x in equation.outvars}
     return not first.isdisjoint(collect_inputs(equations[period : 2 * period]))

@@ -1,9 +1,16 @@
-"""Estimates the residuals of a jaxpr: the arrays that the forward pass keeps for the backward pass.
+"""Estimates the residuals of a jaxpr: the arrays that the forward pass saves for the backward pass.
 
-JAX saves the operands of every nonlinear operation, but XLA fuses element-wise operations into
-their consumers in the backward pass. What remains in memory is roughly the operands and results of
-the operations that cannot be fused, such as matmuls. Nothing is fused from one loop into
-another, so a scan also keeps the factors of its element-wise products.
+Memory planning and rematerialization use this estimate, which needs no compilation. JAX saves the
+operands of every nonlinear operation, but XLA fuses elementwise operations into their consumers in
+the backward pass. What remains in memory is roughly the operands and results of operations that
+cannot be fused, such as matmuls::
+
+    h = x @ w1    # saves x, w1 and h
+    a = tanh(h)   # saves nothing, and a counts as the same array as h
+    y = a @ w2    # saves w2 and y
+
+XLA cannot fuse across loops, so a scan also saves the factors of its elementwise multiplications.
+An unknown primitive is assumed to save all of its operands and results.
 """
 
 from collections.abc import Iterable, Sequence
@@ -41,7 +48,7 @@ _FUSED_KINDS = {
     OpKind.RANDOM,
 }
 _AFFINE = {"add", "sub", "mul", "div", "neg"}
-# Outside of a loop, XLA computes what these need in the backward pass from one stored array.
+# Outside of loops, XLA stores only one array for the operand and the result of these primitives.
 _AFFINE_OR_CHEAP = _AFFINE | {"convert_element_type", "tanh", "logistic", "exp"}
 
 
@@ -49,11 +56,11 @@ class Residual(NamedTuple):
     """An array that the backward pass needs.
 
     Attributes:
-      variable: Its variable, in the jaxpr or in a body.
-      has_data: False for a weight, and for what is computed from weights alone.
-      calls: The equation that needs it, and then the equations that enclose that one.
-      copies: How many are kept: one for each iteration of the enclosing scans.
-      is_recomputed: Whether it exists only while a ``jax.checkpoint`` is recomputed.
+      variable: The array's variable, which may belong to a nested jaxpr.
+      has_data: Whether it depends on the data. False for arrays computed from weights alone.
+      calls: The equation that needs the array, followed by the enclosing equations.
+      copies: The number of saved copies, one per iteration of the enclosing scans.
+      is_recomputed: Whether it exists only while a ``jax.checkpoint`` is being recomputed.
     """
 
     variable: Var
@@ -69,18 +76,18 @@ class Residual(NamedTuple):
 
 
 def num_bytes(variable: Atom) -> int:
-    """Bytes of a variable's whole array."""
+    """Returns the unsharded size of a variable in bytes."""
     return get_size(variable) * getattr(get_dtype(variable), "itemsize", 0)
 
 
 def activation_bytes(residuals: Iterable[Residual]) -> int:
-    """Bytes of all copies, without the weights and without what is recomputed."""
-    kept = (x for x in residuals if x.has_data and not x.is_recomputed)
-    return sum(x.copies * num_bytes(x.variable) for x in kept)
+    """Returns the total bytes of the residuals, excluding weights and recomputed arrays."""
+    saved = (x for x in residuals if x.has_data and not x.is_recomputed)
+    return sum(x.copies * num_bytes(x.variable) for x in saved)
 
 
 def num_matmuls(equation: JaxprEqn) -> int:
-    """The matmuls, convolutions and kernels of an equation, with those in its bodies."""
+    """Counts the matmuls, convolutions and kernels in an equation and its nested jaxprs."""
     inner = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
     kinds = [get_op_kind(x) for x in (equation, *inner) if not has_effects(x)]
     return sum(
@@ -91,65 +98,66 @@ def num_matmuls(equation: JaxprEqn) -> int:
 def estimate_residuals(
     jaxpr: AnyJaxpr, data: Iterable[Var], in_scan: bool = False
 ) -> list[list[Residual]]:
-    """The residuals of each equation; an array is listed at the first equation that needs it.
+    """Returns a list of residuals per equation. An array is listed only where it is first needed.
 
     Args:
       jaxpr: A forward pass.
-      data: Its arguments and constants that are no weights.
-      is_looped: Whether it runs inside a scan.
+      data: The arguments and constants that are not weights.
+      in_scan: Whether the jaxpr runs inside a scan.
     """
-    with_data = find_dependents(jaxpr.eqns, data)
+    from_data = find_dependents(jaxpr.eqns, data)
     origins: dict[Var, Var] = {}
-    listed: set[Var] = set()
-    found = []
+    seen: set[Var] = set()
+    by_equation = []
     for equation in jaxpr.eqns:
         if (operand := _find_equivalent_operand(equation, in_scan)) is not None:
             origins[equation.outvars[0]] = origins.get(operand, operand)
-        own = []
-        factors = _get_activation_factors(equation, with_data) if in_scan else []
+        residuals = []
+        factors = _get_activation_factors(equation, from_data) if in_scan else []
         for variable in (*_get_saved_variables(equation), *factors):
-            if is_full_remat(equation) and variable not in with_data:
-                continue  # its weights are gathered again
-            if (origin := origins.get(variable, variable)) not in listed:
-                listed.add(origin)
-                own.append(Residual(variable, variable in with_data, (equation,)))
-        found.append(own + _estimate_body_residuals(equation, with_data, in_scan))
-    return found
+            if is_full_remat(equation) and variable not in from_data:
+                continue  # A checkpoint all-gathers its weights again instead of saving them.
+            if (origin := origins.get(variable, variable)) not in seen:
+                seen.add(origin)
+                residuals.append(Residual(variable, variable in from_data, (equation,)))
+        by_equation.append(residuals + _estimate_body_residuals(equation, from_data, in_scan))
+    return by_equation
 
 
 def _find_equivalent_operand(equation: JaxprEqn, in_scan: bool) -> Any:
-    """The operand, if it need not be kept beside the result, as in a reshape or a cast."""
+    """Returns the operand that shares one residual with the result, as in a reshape, or None."""
     is_view = get_op_kind(equation) in (OpKind.REARRANGE, OpKind.ANNOTATION)
     is_derived = name_of(equation) in (_AFFINE if in_scan else _AFFINE_OR_CHEAP)
     if len(equation.outvars) != 1 or not (is_view or is_derived):
         return None
     size = get_size(equation.outvars[0])
-    whole = [x for x in filter_variables(equation.invars) if get_size(x) == size]
-    return whole[0] if len(whole) == 1 else None
+    same_size = [x for x in filter_variables(equation.invars) if get_size(x) == size]
+    return same_size[0] if len(same_size) == 1 else None
 
 
 def _get_saved_variables(equation: JaxprEqn) -> list[Var]:
+    """Returns the operands and results that an equation saves, ignoring its nested jaxprs."""
     kind, operands = get_op_kind(equation), filter_variables(equation.invars)
     if is_full_remat(equation):
         return operands
     if kind in _FUSED_KINDS or kind is OpKind.REDUCTION or _differentiates_bodies(equation):
         return []
-    if kind in (OpKind.GATHER, OpKind.SCATTER):  # these are linear
+    if kind in (OpKind.GATHER, OpKind.SCATTER):  # Linear operations do not save their input.
         return equation.outvars
-    # Without a matmul, a custom derivative is that of an element-wise function.
+    # A custom derivative without a matmul is assumed to be elementwise.
     is_fused = kind is OpKind.CALL and not num_matmuls(equation)
     return [] if is_fused else [*operands, *equation.outvars]
 
 
 def _get_activation_factors(equation: JaxprEqn, from_data: set[Var]) -> list[Var]:
-    """The activations that an element-wise product multiplies by another array."""
+    """Returns the data-dependent operands of a ``mul`` or ``div`` of two non-scalar arrays."""
     arrays = [x for x in filter_variables(equation.invars) if get_shape(x)]
     is_product = name_of(equation) in ("mul", "div") and len(arrays) == 2
     return [x for x in arrays if is_product and x in from_data]
 
 
 def find_pass_through_results(block: Sequence[JaxprEqn]) -> set[Var]:
-    """The results that a block only adds, casts or rearranges, so that no derivative needs them."""
+    """Returns the results that a block only adds, casts or rearranges, which need not be saved."""
     needed: set[Var] = set()
     for equation in reversed(block):
         is_view = get_op_kind(equation) in (OpKind.REARRANGE, OpKind.ANNOTATION)
@@ -160,7 +168,7 @@ def find_pass_through_results(block: Sequence[JaxprEqn]) -> set[Var]:
 
 
 def _differentiates_bodies(equation: JaxprEqn) -> bool:
-    """Whether JAX differentiates the equation's bodies, which then determine its residuals."""
+    """Checks whether JAX differentiates the nested jaxprs, which then determine the residuals."""
     kind = get_op_kind(equation)
     is_custom = name_of(equation) == "custom_vjp_call"
     return kind in CONTROL_FLOW and kind is not OpKind.WHILE and not is_custom
@@ -169,10 +177,10 @@ def _differentiates_bodies(equation: JaxprEqn) -> bool:
 def _estimate_body_residuals(
     equation: JaxprEqn, from_data: set[Var], in_scan: bool
 ) -> list[Residual]:
-    """The residuals in an equation's bodies."""
+    """Returns the residuals inside an equation's nested jaxprs."""
     if not _differentiates_bodies(equation):
         return []
-    found: list[Residual] = []
+    residuals: list[Residual] = []
     for body in get_bodies(equation):
         inner = open_jaxpr(body.jaxpr)
         data = find_body_arguments(equation, inner, from_data)
@@ -183,30 +191,34 @@ def _estimate_body_residuals(
                 inner.invars[get_scan_counts(equation)[0] :],
             )
         by_equation = estimate_residuals(inner, [*data, *inner.constvars], in_scan or length > 1)
-        # What a loop computes from its constants alone is kept once.
+        # Loop-invariant values are saved only once.
         constants = find_dependents(inner.eqns, inner.invars) - find_dependents(inner.eqns, varying)
-        for x in (x for listed in by_equation for x in listed if not x.is_recomputed):
+        for x in (x for group in by_equation for x in group if not x.is_recomputed):
             is_stacked = x.has_data and x.variable not in constants
-            found.append(x._replace(copies=x.copies * (length if is_stacked else 1)))
-        found += find_largest_remat(by_equation)
+            residuals.append(x._replace(copies=x.copies * (length if is_stacked else 1)))
+        residuals += find_largest_remat(by_equation)
     if is_full_remat(equation):
-        found = [x._replace(is_recomputed=True) for x in found]
-    return [x._replace(calls=(*x.calls, equation)) for x in found]
+        residuals = [x._replace(is_recomputed=True) for x in residuals]
+    return [x._replace(calls=(*x.calls, equation)) for x in residuals]
 
 
 def find_body_arguments(equation: JaxprEqn, body: AnyJaxpr, sources: set[Var]) -> list[Var]:
-    """The arguments of an equation's body that get one of the ``sources``, and a scan's carries."""
+    """Returns the arguments of ``body`` that receive one of ``sources``, plus any scan carries."""
     arguments = open_jaxpr(body).invars
-    operands = equation.invars[len(equation.invars) - len(arguments) :]  # a cond has an index first
+    # Skip the branch index, which is the first operand of a cond.
+    operands = equation.invars[len(equation.invars) - len(arguments) :]
     pairs = zip(arguments, operands, strict=True)
-    found = [inner for inner, outer in pairs if not sources.isdisjoint(filter_variables([outer]))]
+    matches = [inner for inner, outer in pairs if not sources.isdisjoint(filter_variables([outer]))]
     if get_op_kind(equation) is OpKind.SCAN:
         start, num_carries = get_scan_counts(equation)
-        found += arguments[start : start + num_carries]
-    return found
+        matches += arguments[start : start + num_carries]
+    return matches
 
 
 def find_largest_remat(by_equation: Iterable[Sequence[Residual]]) -> list[Residual]:
-    """What the largest checkpoint recomputes; the backward pass runs them one after the other."""
-    groups = ([x for x in listed if x.is_recomputed] for listed in by_equation)
+    """Returns the recomputed residuals of the largest checkpoint.
+
+    The backward pass recomputes one checkpoint at a time, so the largest determines the peak.
+    """
+    groups = ([x for x in residuals if x.is_recomputed] for residuals in by_equation)
     return max(groups, key=lambda xs: sum(x.copies * num_bytes(x.variable) for x in xs), default=[])

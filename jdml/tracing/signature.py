@@ -1,4 +1,14 @@
-"""Tells whether two equations, or two lists of them, compute the same function."""
+"""Hashable signatures for testing whether equations or jaxprs compute the same function.
+
+Passes use signatures to recognize identical layers and to reuse work. Variable names are ignored::
+
+    b:f32[8] = sin a
+    d:f32[8] = sin c   # same signature
+    f:f32[4] = sin e   # different signature
+
+Signatures are conservative: equal signatures imply the same computation, but not the reverse.
+Unknown primitives need no rule, and parameters that are not hashable are compared by identity.
+"""
 
 import functools
 import hashlib
@@ -25,21 +35,21 @@ from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_dtype, get_shape, 
 
 
 def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
-    """Equal only for equations that differ at most in the values of their operands.
+    """Returns a key that is equal only for equations that differ at most in their operand values.
 
     Args:
-      equation: Any equation; calls and loops are compared by their bodies.
-      with_gradient: Whether custom derivatives must agree too. They are Python functions, which may
-        close over other constants although the forward passes are equal, so they are traced.
+      equation: Any equation. Calls and loops are compared by their bodies.
+      with_gradient: Whether custom derivative rules must match too. The rules are traced, because
+        they can close over different constants even if the forward passes are equal.
     """
     name, types = name_of(equation), tuple(map(get_shape_and_dtype, equation.invars))
     if name in CUSTOM_DERIVATIVES and with_gradient:
-        if (passes := trace_custom_derivative(equation)) is None:
+        if (derivative := trace_custom_derivative(equation)) is None:
             return _Same(equation)
         return (
             equation_signature(equation),
-            _jaxpr_signature(passes.forward, False),
-            _jaxpr_signature(passes.backward, False),
+            _jaxpr_signature(derivative.forward, False),
+            _jaxpr_signature(derivative.backward, False),
         )
     # The other parameters of these calls are functions that do not change the value.
     if name in (*CUSTOM_DERIVATIVES, "custom_vmap_call") or is_checkpoint(equation):
@@ -48,7 +58,7 @@ def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hasha
         (key, _parameter_signature(x, with_gradient))
         for key, x in sorted(params_of(equation).items())
     )
-    # Two primitives may have one name.
+    # Include the primitive itself, because two primitives can have the same name.
     return name, equation.primitive, _get_threefry_setting(equation), types, *params
 
 
@@ -58,21 +68,22 @@ def dataflow_signature(
     outputs: Iterable[Atom],
     describe: Callable[[EquationT], Hashable],
 ) -> Hashable:
-    """Equal only if ``describe`` finds the equations equal, and they are connected alike."""
-    numbers = {x: i for i, x in enumerate((*inputs, *collect_outputs(equations)))}
+    """Returns a key made of ``describe(equation)`` for each equation, and their connections."""
+    ids = {x: i for i, x in enumerate((*inputs, *collect_outputs(equations)))}
 
-    def places(atoms: Iterable[Atom]) -> Hashable:
-        return tuple(
-            digest_constant(x.val) if isinstance(x, Literal) else numbers[x] for x in atoms
-        )
+    def identify(atoms: Iterable[Atom]) -> Hashable:
+        return tuple(digest_constant(x.val) if isinstance(x, Literal) else ids[x] for x in atoms)
 
-    return *((describe(x), places(x.invars)) for x in equations), places(outputs)
+    return *((describe(x), identify(x.invars)) for x in equations), identify(outputs)
 
 
 def program_signature(
     inputs: Sequence[Var], equations: Sequence[JaxprEqn], outputs: Iterable[Atom]
 ) -> Hashable:
-    """Equal only for programs that can replace each other; bodies must be the same objects."""
+    """Returns a key that is equal only for interchangeable lists of equations.
+
+    Unlike in :func:`equation_signature`, nested jaxprs are compared by identity.
+    """
 
     def describe(x: JaxprEqn) -> Hashable:
         return x.primitive, x.ctx, *x.params.items(), *(atom.aval for atom in x.invars)
@@ -81,60 +92,64 @@ def program_signature(
 
 
 def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
-    """A digest of a jaxpr with its constants, which another process can compare with its own.
+    """Returns a SHA-256 digest of a jaxpr that can be compared across processes.
 
-    A parameter that is a Python function counts only by its name. Without ``with_consts``, the
-    arrays that the jaxpr and its bodies close over are not read.
+    A parameter that is a Python function contributes only its name. If ``with_consts`` is False,
+    the arrays that the jaxpr and its bodies close over are not read.
     """
-    known: dict[int, str] = {}
+    cache: dict[int, str] = {}
 
     def describe(equation: JaxprEqn) -> Hashable:
         inner = {x.name for x in get_bodies(equation)}
         params = [(name, x) for name, x in params_of(equation).items() if name not in inner]
-        of_bodies = [of_jaxpr(x.jaxpr) for x in get_bodies(equation)]
-        return name_of(equation), _get_threefry_setting(equation), *params, *of_bodies
+        body_digests = [digest_jaxpr(x.jaxpr) for x in get_bodies(equation)]
+        return name_of(equation), _get_threefry_setting(equation), *params, *body_digests
 
-    def of_jaxpr(jaxpr: AnyJaxpr) -> str:
-        if id(jaxpr) not in known:  # equal layers share their bodies
+    def digest_jaxpr(jaxpr: AnyJaxpr) -> str:
+        if id(jaxpr) not in cache:  # Identical layers share their jaxprs.
             inner = open_jaxpr(jaxpr)
             program = dataflow_signature(
                 (*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe
             )
             consts = getattr(jaxpr, "consts", ()) if with_consts else ()
             text = repr((program, *map(digest_constant, consts)))
-            text = re.sub(r" at 0x[0-9a-f]+", "", text)  # addresses differ between processes
-            known[id(jaxpr)] = hashlib.sha256(text.encode()).hexdigest()
-        return known[id(jaxpr)]
+            text = re.sub(r" at 0x[0-9a-f]+", "", text)  # Addresses differ between processes.
+            cache[id(jaxpr)] = hashlib.sha256(text.encode()).hexdigest()
+        return cache[id(jaxpr)]
 
-    return of_jaxpr(jaxpr)
+    return digest_jaxpr(jaxpr)
 
 
 def get_shape_and_dtype(atom: Atom) -> tuple[tuple[int, ...], Any]:
-    """The shape and the dtype of a variable or a literal."""
+    """Returns the shape and dtype of a variable or a literal."""
     return get_shape(atom), get_dtype(atom)
 
 
 def is_prng_key(x: Any) -> bool:
-    """Whether an array, a shape or a type is that of typed random keys."""
+    """Checks whether an array or an abstract value has a typed PRNG key dtype."""
     return hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def digest_constant(constant: Any) -> Hashable:
-    """Equal only for equal constants."""
+    """Returns a key that is equal only for equal constants; unreadable ones compare by identity."""
     if isinstance(constant, jax.core.Tracer):
         return _Same(constant)
     if is_prng_key(constant):
         with jax.ensure_compile_time_eval():
             return constant.dtype, digest_constant(jax.random.key_data(constant))
     is_global = isinstance(constant, jax.Array) and not constant.is_fully_addressable
-    if is_global and not constant.is_fully_replicated:  # this process can read only its shards
+    # This process can only read its local shards.
+    if is_global and not constant.is_fully_replicated:
         return _Same(constant)
     array = np.asarray(constant)
     return array.shape, array.dtype, hashlib.sha256(array.tobytes()).digest()
 
 
 class _Same:
-    """Equal only for one object. It keeps that alive, because a new object could reuse its id."""
+    """A wrapper that compares by identity, and keeps its object alive so that the id stays unique.
+
+    The class name can enter a :func:`fingerprint` through ``repr``, and checkpoints store those.
+    """
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -147,7 +162,10 @@ class _Same:
 
 
 def _get_threefry_setting(equation: JaxprEqn) -> bool | None:
-    """The setting that changes an equation's random numbers, although it is no parameter."""
+    """Returns ``jax_threefry_partitionable`` for a random operation, and otherwise None.
+
+    The setting changes the random numbers, but it is not among the equation's parameters.
+    """
     if get_op_kind(equation) is not OpKind.RANDOM:
         return None
     with equation.ctx.manager:
@@ -159,7 +177,8 @@ def _parameter_signature(value: Any, with_gradient: bool) -> Hashable:
         return _jaxpr_signature(value, with_gradient)
     if isinstance(value, tuple | list):
         return tuple(_parameter_signature(x, with_gradient) for x in value)
-    if isinstance(value, float | complex | np.inexact):  # 0.0 == -0.0, but nan != nan
+    # Compare floats by their bits, because 0.0 == -0.0 and nan != nan.
+    if isinstance(value, float | complex | np.inexact):
         return digest_constant(value)
     return value if isinstance(value, Hashable) else _Same(value)
 

@@ -1,4 +1,8 @@
-"""Traces a function of weights and a batch, and builds its graph."""
+"""Traces a function of weights and a batch, and builds its dataflow graph.
+
+This is the entry point for analyses that work on a ``DataflowGraph``. The graph records which
+arrays depend on the weights or on the batch, and which dims must be sharded together.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -14,7 +18,14 @@ from jdml.tracing.graph_rules import add_jaxpr
 
 
 class TracedGraph(NamedTuple):
-    """A traced call of a function of weights and a batch, with its graph; see ``TracedCall``."""
+    """A traced function call with its dataflow graph.
+
+    Attributes:
+      jaxpr: The closed jaxpr.
+      inputs: The leaves of the arguments that the jaxpr takes.
+      graph: The dataflow graph of the jaxpr.
+      rebuild: Builds the function's result pytree from the jaxpr's outputs.
+    """
 
     jaxpr: ClosedJaxpr
     inputs: list[Any]
@@ -30,16 +41,17 @@ def trace_graph(
     sample_dims: int | Sequence[int | None] = 0,
     axis_names: Sequence[str] = (),
 ) -> TracedGraph:
-    """Traces ``function(params, batch, *others)`` like :func:`trace_call`, and builds its graph.
+    """Traces ``function(params, batch, *others)`` with :func:`trace_call`, and builds its graph.
 
     Args:
-      function: Any function of pytrees.
-      params: Its weights; shapes suffice, as for the other arguments.
-      batch: Its data.
+      function: A function of pytrees. Its arguments may be given as ``jax.ShapeDtypeStruct``.
+      params: The weights.
+      batch: The data.
       *others: Further arguments.
-      sample_dims: The dim that numbers the samples in each leaf of the batch, or one for all leaves
-        that have it. None marks a leaf that all samples share.
-      axis_names: Axes that the function may use in collectives, besides those of surrounding maps.
+      sample_dims: The batch dim of each leaf of ``batch``, or one dim for all leaves that have it.
+        None marks a leaf that all examples share.
+      axis_names: Axes that the function may use in collectives, in addition to those of enclosing
+        ``vmap`` or ``shard_map`` calls.
     """
     call = trace_call(function, params, batch, *others, axis_names=axis_names)
     num_weights, num_data = len(jax.tree.leaves(params)), len(jax.tree.leaves(batch))
@@ -54,7 +66,14 @@ def build_graph_from_call(
     sample_dims: Sequence[int | None],
     enters_shard_maps: bool = False,
 ) -> DataflowGraph:
-    """The graph of a call whose first leaves are weights; ``sample_dims`` is for the next ones."""
+    """Builds the dataflow graph of a traced call.
+
+    Args:
+      call: A call whose argument leaves are the weights, then the batch, then anything else.
+      num_weights: The number of weight leaves.
+      sample_dims: The batch dim of each batch leaf, or None for a leaf that all examples share.
+      enters_shard_maps: Whether to include the operations inside ``shard_map`` calls.
+    """
     graph = _build_graph(call.jaxpr, enters_shard_maps)
     placeholders = [GraphArray((), (), None) for _ in call.is_input]
     arrays = replace_leaves(placeholders, call.is_input, graph.scope.arguments)
@@ -65,11 +84,11 @@ def build_graph_from_call(
 
 
 def rebuild_graph(graph: DataflowGraph, jaxpr: ClosedJaxpr) -> DataflowGraph:
-    """The graph of a rewritten jaxpr, whose weights and samples are those of ``graph``."""
+    """Builds the graph of a rewritten jaxpr that takes the same arguments as ``graph``."""
     new = _build_graph(jaxpr)
     arrays = dict(zip(graph.scope.arguments, new.scope.arguments, strict=True))
-    weights = [arrays.get(x, x) for x in graph.weights]  # leaves that are no arrays stay
-    # Arguments come first, so their dims have the same numbers in both graphs.
+    weights = [arrays.get(x, x) for x in graph.weights]  # Non-array leaves keep their placeholders.
+    # Arguments are added first, so their dims have the same ids in both graphs.
     dims = {arrays[x]: next(filter(graph.get_example_layout, x.dims)) for x in graph.batch}
     _mark_arguments(new, weights, dims)
     return new
@@ -85,6 +104,7 @@ def _build_graph(jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> Dataflo
 def _mark_arguments(
     graph: DataflowGraph, weights: list[GraphArray], sample_dims: dict[GraphArray, DimId]
 ) -> None:
+    """Records the weight and batch arguments, and propagates both through the graph."""
     graph.weights, graph.batch = weights, list(sample_dims)
     graph.from_weights = graph.find_dependents(graph.weights)
     graph.from_batch = graph.find_dependents(graph.batch)

@@ -1,4 +1,12 @@
-"""Keeps the trace of a function, and replays it wherever Python would give the same equations."""
+"""Caches the jaxpr of a function, so that it can be replayed instead of traced again.
+
+The Trainer needs the user's loss in several traces, and tracing a large model is slow. Unlike
+``jax.jit``, a replay emits the equations directly into the current trace, with no call around
+them::
+
+    cached = CachedTrace(function, shapes)
+    result = cached.replay(args) if cached.is_valid_for(args) else function(*args)
+"""
 
 import functools
 from collections.abc import Callable, Hashable, Sequence
@@ -19,20 +27,20 @@ from jdml.tracing.walk import walk_equations
 
 
 class CachedTrace:
-    """The jaxpr of ``function(*arguments)``, with the key under which it was made.
+    """The jaxpr of ``function(*arguments)``, with the cache key under which it is valid.
 
-    The key is that of ``jax.jit``: the arguments' types and JAX's context. Unlike ``jit``, it does
-    not tell apart arguments on Auto axes from those without a mesh, so a trace that was made before
-    the mesh was chosen holds on that mesh too.
+    As in ``jax.jit``, the key consists of the argument types and JAX's tracing context. Unlike in
+    ``jit``, arguments on Auto mesh axes match arguments without a mesh, so a trace remains valid
+    after a mesh has been chosen.
 
     Args:
       function: A function of pytrees of arrays.
-      arguments: Its arguments; shapes suffice.
+      arguments: Its arguments. Arrays may be given as ``jax.ShapeDtypeStruct``.
       axis_names: Axes of size 1 that the function may use in collectives.
 
     Attributes:
-      jaxpr: It takes the leaves of the arguments, and returns those of the results.
-      results: The shapes of the function's results.
+      jaxpr: The jaxpr from the flattened arguments to the flattened results.
+      results: The shapes and dtypes of the function's results.
     """
 
     def __init__(
@@ -44,8 +52,8 @@ class CachedTrace:
         self._trace()
 
     def _trace(self) -> None:
-        @functools.wraps(self._function)  # JAX's errors name the function's arguments
-        def noting_key(*tracers: PyTree) -> PyTree:
+        @functools.wraps(self._function)  # Lets JAX's errors name the function's arguments.
+        def call_and_record_key(*tracers: PyTree) -> PyTree:
             self._key = _make_cache_key(tracers)
             results = self._function(*tracers)
             leaves = enumerate(jax.tree.leaves(results))
@@ -53,24 +61,25 @@ class CachedTrace:
             self._constants = {i: x for i, x in leaves if not isinstance(x, jax.core.Tracer)}
             return results
 
-        trace = jax.make_jaxpr(noting_key, axis_env=self._axes, return_shape=True)
+        trace = jax.make_jaxpr(call_and_record_key, axis_env=self._axes, return_shape=True)
         self.jaxpr, self.results = trace(*self._arguments)
-        # NumPy's arrays may be overwritten in place, so their values are noted now.
+        # NumPy arrays can be modified in place, so hash their values now.
         self._host_digests = [
             digest_constant(x) for x in self.jaxpr.consts if not _is_on_devices(x)
         ]
 
     def refresh(self) -> None:
-        """Traces the function again if it closes over arrays, which may have been replaced.
+        """Retraces the function if it closes over arrays, since they may have been replaced.
 
-        Call it before the function is differentiated; it also notes the custom derivatives.
+        Call this before differentiating the function. It also records the custom derivative rules,
+        so that :meth:`is_outdated` can detect changes to them.
         """
         if self.jaxpr.consts:
             self._trace()
         self._derivative_digests = _digest_custom_derivatives(self.jaxpr)
 
     def is_outdated(self) -> bool:
-        """Whether a new trace has other operations, numbers or arrays than the kept one."""
+        """Retraces the function, and checks whether its operations or constants have changed."""
         new = CachedTrace(self._function, self._arguments, [name for name, _ in self._axes])
         if self._host_digests != new._host_digests:
             return True
@@ -85,7 +94,7 @@ class CachedTrace:
         return not all(map(_are_equal, *on_devices))
 
     def is_valid_for(self, arguments: PyTree) -> bool:
-        """Whether :meth:`replay` does what the function would do here with these arguments."""
+        """Checks whether :meth:`replay` is equivalent to calling the function in this context."""
         if _make_cache_key(arguments) != self._key:
             return False
         pairs = zip(jax.tree.leaves(arguments), self.jaxpr.in_avals, strict=True)
@@ -93,7 +102,7 @@ class CachedTrace:
         return is_same_call or self._is_self_contained
 
     def replay(self, arguments: PyTree) -> PyTree:
-        """The function's results. Each equation keeps its line, its scope and its parameters."""
+        """Evaluates the cached jaxpr, preserving source lines, named scopes and parameters."""
         outputs = jaxpr_as_fun(self.jaxpr)(*jax.tree.leaves(arguments))
         # A jaxpr returns its literals as Python numbers.
         arrays = {
@@ -105,14 +114,14 @@ class CachedTrace:
 
     @functools.cached_property
     def _is_self_contained(self) -> bool:
-        """Whether the trace also holds under ``grad``, and for arguments on a mesh."""
+        """Whether the trace is also valid under ``grad`` and for arguments on a mesh."""
         return not any(
             _has_user_derivative(x) or _has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
         )
 
 
 def _digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:
-    """Digests of the user's custom derivatives, which may read values that the jaxpr lacks."""
+    """Returns digests of user-defined derivative rules, which may read values outside the jaxpr."""
     rules = (trace_custom_derivative(x) for x in walk_equations(jaxpr) if _has_user_derivative(x))
     return [fingerprint(x) for rule in rules if rule for x in (rule.forward, rule.backward)]
 
@@ -122,14 +131,17 @@ def _is_on_devices(constant: Any) -> bool:
 
 
 def _are_equal(old: Any, new: Any) -> bool:
-    """Compares the values, unless both are one object, as a teacher's weights are."""
+    """Compares two device constants, without reading them if they are the same object.
+
+    The shortcut matters for large constants, such as the weights of a teacher model.
+    """
     if old is new or isinstance(old, jax.Ref) or old.is_deleted():
         return old is new
     return digest_constant(old) == digest_constant(new)
 
 
 def _make_cache_key(arguments: PyTree) -> Hashable:
-    def type_of(x: Any) -> Hashable:
+    def get_type(x: Any) -> Hashable:
         aval = jax.typeof(x)
         mesh = aval.sharding.mesh
         if mesh.empty or mesh.are_all_axes_auto:
@@ -137,19 +149,19 @@ def _make_cache_key(arguments: PyTree) -> Hashable:
         return aval
 
     leaves, structure = jax.tree.flatten(arguments)
-    return tracing_context(), get_logical_axis_rules(), *map(type_of, leaves), structure
+    return tracing_context(), get_logical_axis_rules(), *map(get_type, leaves), structure
 
 
 def _has_user_derivative(equation: JaxprEqn) -> bool:
-    """Whether the equation is a custom derivative that is not one of JAX's functions.
+    """Checks whether the equation has a custom derivative that is not defined by JAX itself.
 
-    Its rule is Python code that runs only under ``grad``. It may close over arrays of the call, or
-    read a setting that holds only during the call, and a kept trace has neither.
+    Such a rule is Python code that runs only under ``grad``. It may close over tracers of the
+    original call, or read a setting that was only active then. A replay provides neither.
     """
     return name_of(equation) in CUSTOM_DERIVATIVES and not is_jaxs_own_derivative(equation)
 
 
 def _has_mesh_in_types(equation: JaxprEqn) -> bool:
-    """Whether the equation's types have a mesh, which that of later arguments might not match."""
+    """Checks whether the equation's types refer to a mesh, which later arguments may not match."""
     types = (x.aval for x in (*equation.invars, *equation.outvars))
     return any(isinstance(x, jax.core.ShapedArray) and not x.sharding.mesh.empty for x in types)

@@ -1,4 +1,9 @@
-"""Visits and rebuilds the equations of a jaxpr, also those inside calls, loops and branches."""
+"""Traverses and rebuilds jaxprs, and maps their equations to lines of user code.
+
+A *body* is a jaxpr nested in an equation's parameters, such as the body of a ``scan`` or a branch
+of a ``cond``. Bodies are found by inspecting the parameters, so this also works for unknown
+primitives.
+"""
 
 import functools
 import math
@@ -24,7 +29,13 @@ JaxprT = TypeVar("JaxprT", bound=AnyJaxpr)
 
 
 class EquationBody(NamedTuple):
-    """A jaxpr in an equation's parameter ``name``; ``branch`` is its place among several there."""
+    """A jaxpr nested in an equation.
+
+    Attributes:
+      name: The name of the parameter that holds the jaxpr.
+      branch: The index of the jaxpr if that parameter is a tuple, and otherwise None.
+      jaxpr: The nested jaxpr.
+    """
 
     name: str
     branch: int | None
@@ -32,20 +43,20 @@ class EquationBody(NamedTuple):
 
 
 def get_bodies(equation: JaxprEqn) -> list[EquationBody]:
-    """The jaxprs in an equation's parameters."""
-    found = []
+    """Returns the jaxprs in an equation's parameters."""
+    bodies = []
     for name, value in params_of(equation).items():
         if hasattr(value, "eqns"):
-            found.append(EquationBody(name, None, value))
+            bodies.append(EquationBody(name, None, value))
         elif isinstance(value, tuple):
-            found += [EquationBody(name, i, x) for i, x in enumerate(value) if hasattr(x, "eqns")]
-    return found
+            bodies += [EquationBody(name, i, x) for i, x in enumerate(value) if hasattr(x, "eqns")]
+    return bodies
 
 
 def walk_equations(
     jaxpr: AnyJaxpr, skip: Callable[[JaxprEqn], bool] | None = None
 ) -> Iterator[JaxprEqn]:
-    """All equations at any depth, each before its bodies; ``skip`` leaves some out with theirs."""
+    """Yields all equations recursively, in pre-order. ``skip`` omits an equation and its bodies."""
     for equation in jaxpr.eqns:
         if skip is None or not skip(equation):
             yield equation
@@ -54,7 +65,7 @@ def walk_equations(
 
 
 def walk_equation_paths(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
-    """Like :func:`equations`, but each comes last in a tuple of the equations around it."""
+    """Yields ``(*enclosing_equations, equation)`` for all equations recursively, in pre-order."""
     for equation in jaxpr.eqns:
         yield (equation,)
         for body in get_bodies(equation):
@@ -62,51 +73,51 @@ def walk_equation_paths(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
 
 
 def get_scan_counts(equation: JaxprEqn) -> tuple[int, int]:
-    """The numbers of a scan's constants and carries; its other operands and results are stacked."""
+    """Returns ``(num_constants, num_carries)`` of a scan. Its remaining operands are stacked."""
 
-    # JAX's versions store these differently, but only what is stacked has one more dim outside the
-    # body than inside.
-    def num_whole(outside: Sequence[Atom], inside: Sequence[Atom]) -> int:
+    # JAX versions store these counts differently, so infer them from the ranks: only a stacked
+    # array has one more dim outside the body than inside.
+    def count_unstacked(outside: Sequence[Atom], inside: Sequence[Atom]) -> int:
         pairs = zip(outside, inside, strict=True)
         return sum(len(get_shape(outer)) == len(get_shape(inner)) for outer, inner in pairs)
 
     body = open_jaxpr(equation.params["jaxpr"])
-    num_carries = num_whole(equation.outvars, body.outvars)
-    return num_whole(equation.invars, body.invars) - num_carries, num_carries
+    num_carries = count_unstacked(equation.outvars, body.outvars)
+    return count_unstacked(equation.invars, body.invars) - num_carries, num_carries
 
 
 def get_aval(atom: Atom) -> jax.core.ShapedArray:
-    """The type of a variable or a literal that is known to be an array."""
+    """Returns the abstract value of a variable or literal that is known to be an array."""
     return cast(jax.core.ShapedArray, atom.aval)
 
 
 def get_shape(variable: Atom) -> tuple[int, ...]:
-    """The shape of a variable or a literal; tokens have none."""
+    """Returns the shape of a variable or literal, or ``()`` for an effect token."""
     return tuple(getattr(variable.aval, "shape", ()))
 
 
 def get_size(variable: Atom) -> int:
-    """Its number of elements."""
+    """Returns the number of elements of a variable or literal."""
     return math.prod(get_shape(variable))
 
 
 def get_dtype(variable: Atom) -> Any:
-    """Its dtype; None for a token."""
+    """Returns the dtype of a variable or literal, or None for an effect token."""
     return getattr(variable.aval, "dtype", None)
 
 
 def is_float(x: Any) -> bool:
-    """Whether an array, a shape or a type can have a gradient."""
+    """Checks whether an array or an abstract value has a floating-point or complex dtype."""
     return getattr(x, "dtype", None) is not None and jnp.issubdtype(x.dtype, jnp.inexact)
 
 
 def get_name_stack(equation: JaxprEqn) -> str:
-    """The names of the ``jax.named_scope``s around an equation, inside its own jaxpr."""
+    """Returns the ``jax.named_scope`` path of an equation, relative to its jaxpr."""
     return str(equation.source_info.name_stack)
 
 
 def open_jaxpr(jaxpr: AnyJaxpr) -> Jaxpr:
-    """The object that has the jaxpr's ``constvars``, ``invars`` and ``outvars``."""
+    """Unwraps a ``ClosedJaxpr``, and returns any other jaxpr unchanged."""
     return jaxpr.jaxpr if isinstance(jaxpr, ClosedJaxpr) else jaxpr
 
 
@@ -114,7 +125,7 @@ def open_jaxpr(jaxpr: AnyJaxpr) -> Jaxpr:
 
 
 def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
-    """A copy of the equation that has ``body.jaxpr`` in the body's place."""
+    """Returns a copy of the equation with ``body.jaxpr`` at ``body.name`` and ``body.branch``."""
     value: AnyJaxpr | tuple[AnyJaxpr, ...] = body.jaxpr
     if body.branch is not None:
         old = params_of(equation)[body.name]
@@ -124,7 +135,7 @@ def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
 
 
 def substitute_variables(equation: JaxprEqn, substitutions: Mapping[Any, Any]) -> JaxprEqn:
-    """A copy of the equation, with other variables in the place of those that ``names`` has."""
+    """Returns a copy of the equation with its operands and results mapped by ``substitutions``."""
     operands = [x if isinstance(x, Literal) else substitutions.get(x, x) for x in equation.invars]
     return equation.replace(
         invars=operands, outvars=[substitutions.get(x, x) for x in equation.outvars]
@@ -132,7 +143,10 @@ def substitute_variables(equation: JaxprEqn, substitutions: Mapping[Any, Any]) -
 
 
 def replace_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
-    """The jaxpr with other equations; the same object if they are its own, for JAX's caches."""
+    """Returns the jaxpr with the equations ``new``.
+
+    If no equation has changed, the same object is returned, so that JAX's caches still hit.
+    """
     if list(map(id, new)) == list(map(id, jaxpr.eqns)):
         return jaxpr
     changed = open_jaxpr(jaxpr).replace(eqns=list(new))
@@ -144,10 +158,10 @@ def rewrite_jaxpr(
     replace: Callable[[JaxprEqn], Sequence[JaxprEqn]],
     skip: Callable[[JaxprEqn], bool] | None = None,
 ) -> JaxprT:
-    """The jaxpr with ``replace(equation)`` in place of each equation, at any depth.
+    """Replaces each equation by the equations ``replace(equation)``, recursively.
 
-    ``replace`` gets an equation after its bodies were rewritten. An equation that ``skip`` accepts
-    stays as it is, with its bodies.
+    Bodies are rewritten before the equation that contains them. If ``skip(equation)`` is true, the
+    equation and its bodies are left unchanged.
     """
     new = []
     for equation in jaxpr.eqns:
@@ -162,7 +176,7 @@ def rewrite_jaxpr(
     return replace_equations(jaxpr, new)
 
 
-# Lines of source
+# Source locations
 
 _STDLIB_DIR = sysconfig.get_path("stdlib")
 _JDML_DIR = str(Path(__file__).parents[1])
@@ -171,9 +185,9 @@ _FRAMEWORKS = frozenset({"jax", "jaxlib", "flax", "optax", "equinox", "haiku", "
 
 @functools.cache
 def is_user_file(file: str) -> bool:
-    """Whether a file is not part of Python, of jdml, or of a framework such as JAX or Flax.
+    """Checks whether a file is outside the standard library, jdml, and frameworks such as Flax.
 
-    A model may come from an installed package, whose lines then count as the user's.
+    Other installed packages count as user code, because the model may come from one of them.
     """
     parts = Path(file).parts
     for folder in ("site-packages", "dist-packages"):
@@ -183,16 +197,16 @@ def is_user_file(file: str) -> bool:
 
 
 def get_frames(equation: JaxprEqn) -> Sequence[Any]:
-    """Python's calls that led to an equation, the innermost first."""
+    """Returns the Python stack frames that created an equation, innermost first."""
     traceback = equation.source_info.traceback
     return traceback.frames if traceback else ()
 
 
 def source_line(equation: JaxprEqn) -> str:
-    """``file:line`` of the innermost call in the user's code that led to an equation, or ``""``.
+    """Returns ``file:line`` of the innermost user frame that created an equation, or ``""``.
 
-    JAX traces a jitted function once, so an equation in its body has the line of its first call, or
-    none; the line of the equation that calls the body is then the better one.
+    JAX traces a jitted function only once, so an equation in its body has the line of the first
+    call, or no line. In that case, the line of the calling equation is more accurate.
     """
     for frame in get_frames(equation):
         if is_user_file(frame.file_name):
@@ -201,5 +215,8 @@ def source_line(equation: JaxprEqn) -> str:
 
 
 def describe_location(*nested: JaxprEqn) -> str:
-    """For a message, the line of the last equation; each lies in a body of the one before."""
+    """Returns ``file:line`` of the innermost equation that has one, for use in a message.
+
+    ``nested`` lists the enclosing equations, outermost first, followed by the equation itself.
+    """
     return next(filter(None, map(source_line, reversed(nested))), "an unknown line")

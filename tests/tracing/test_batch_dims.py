@@ -21,7 +21,7 @@ def time_major(x):
     return jnp.tanh(x.swapaxes(0, 1).reshape(T * B, D))
 
 
-# Each function, and the dim of its result that numbers the samples.
+# Each function, and the batch dim of its result.
 CHANGES = {
     "concatenate": (lambda x: jnp.concatenate([x, 2 * x]), 0),
     "concatenate and separate": (lambda x: jnp.concatenate([x, 2 * x]).reshape(2, B, T, D), 1),
@@ -43,9 +43,9 @@ CHANGES = {
 }
 
 
-def samples_of(graph, array):
-    classes = graph.classes()
-    return [i for i, c in enumerate(classes.of(array)) if c in classes.batch]
+def find_batch_dims(graph, array):
+    groups = graph.get_dim_groups()
+    return [i for i, c in enumerate(groups.get_groups(array)) if c in groups.batch]
 
 
 @pytest.mark.parametrize("name", CHANGES)
@@ -53,8 +53,8 @@ def test_the_samples_survive(name):
     change, position = CHANGES[name]
     graph = trace_graph(lambda w, x: change(x) @ w, W, X).graph
     assert not graph.unknown_nodes
-    assert samples_of(graph, graph.results[0]) == [position]
-    assert samples_of(graph, graph.weights[0]) == []
+    assert find_batch_dims(graph, graph.results[0]) == [position]
+    assert find_batch_dims(graph, graph.weights[0]) == []
 
 
 @pytest.mark.parametrize("name", sorted(CHANGES.keys() - {"callback", "composite", "reduce"}))
@@ -63,14 +63,14 @@ def test_time_is_not_taken_for_samples_in_the_backward_pass(name):
         return jnp.sum(CHANGES[name][0](x @ w) @ w)
 
     graph = trace_graph(jax.grad(loss), W, X).graph
-    assert samples_of(graph, graph.results[0]) == []
-    assert samples_of(graph, graph.batch[0]) == [0]
+    assert find_batch_dims(graph, graph.results[0]) == []
+    assert find_batch_dims(graph, graph.batch[0]) == [0]
 
 
 def test_the_body_of_a_map_in_groups_has_samples():
     graph = trace_graph(lambda w, x: jax.lax.map(lambda row: row @ w, x, batch_size=4), W, X).graph
     (product,) = graph.matmuls
-    assert samples_of(graph, product.result) == [0]
+    assert find_batch_dims(graph, product.result) == [0]
 
 
 @pytest.mark.parametrize("remat3", [False, True])
@@ -84,7 +84,7 @@ def test_a_checkpointed_block_is_read(remat3):
     (scope,) = graph.scope.inner.values()
     assert scope.is_recomputed
     assert len(scope.matmuls) == 1
-    assert samples_of(graph, graph.results[0]) == [0]
+    assert find_batch_dims(graph, graph.results[0]) == [0]
 
 
 def test_weights_are_what_is_computed_from_the_parameters_alone():

@@ -145,10 +145,10 @@ def mixing_of(loss, **options):
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_the_way_and_the_line_are_found(name):
-    loss, way = LOSSES[name]
+def test_the_kind_and_the_line_are_found(name):
+    loss, kind = LOSSES[name]
     found = mixing_of(loss)
-    assert (found and found.way) == way
+    assert (found and found.kind) == kind
     assert found is None or "test_mixing.py:" in found.line
 
 
@@ -160,9 +160,9 @@ def test_exactly_the_losses_that_mix_differ_from_the_mean_of_their_parts():
 
     whole = losses(BATCH)
     halves = [losses(jax.tree.map(lambda x, i=i: x[i : i + B], BATCH)) for i in (0, B)]
-    for name, (_, way) in LOSSES.items():
+    for name, (_, kind) in LOSSES.items():
         is_equal = np.isclose(whole[name], (halves[0][name] + halves[1][name]) / 2, rtol=1e-5)
-        assert is_equal == (way is None), name
+        assert is_equal == (kind is None), name
 
 
 def test_a_collective_over_all_parts_makes_a_statistic_that_of_the_whole_batch():
@@ -173,7 +173,7 @@ def test_a_collective_over_all_parts_makes_a_statistic_that_of_the_whole_batch()
         return jax.nn.logsumexp(h @ jax.lax.all_gather(h, "data", tiled=True).T, 1).mean()
 
     for loss in (centered, contrastive):
-        assert mixing_of(loss, spanning=["data"]) is None
+        assert mixing_of(loss, worker_axes=["data"]) is None
         assert mixing_of(loss) is not None
 
 
@@ -184,9 +184,9 @@ def test_contiguous_parts_keep_groups_of_neighbors():
     def neighbors(h, _):
         return rows(h[::2] - h[1::2]).mean()
 
-    assert mixing_of(groups, keeps_groups=True) is None
-    assert mixing_of(groups).way is SampleMixingKind.STATISTIC
-    assert mixing_of(neighbors, keeps_groups=True) is None
+    assert mixing_of(groups, is_contiguous=True) is None
+    assert mixing_of(groups).kind is SampleMixingKind.STATISTIC
+    assert mixing_of(neighbors, is_contiguous=True) is None
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Where ``find_blocks`` cuts the usual architectures."""
+"""Where ``find_blocks`` splits the usual architectures."""
 
 import jax
 import jax.numpy as jnp
@@ -63,7 +63,7 @@ def test_the_body_of_a_scan_is_a_block():
         return jax.lax.scan(lambda x, weights: (layer(weights, x), None), x, stack)[0]
 
     (block,) = blocks_of(model, layer_weights(3, 24))
-    assert (block.runs, matmuls([block])) == (24, [7])
+    assert (block.num_runs, matmuls([block])) == (24, [7])
 
 
 def test_an_encoder_and_a_decoder_have_their_own_layers():

@@ -1,4 +1,4 @@
-"""A kept trace is replayed only where Python would give the same, and loses nothing."""
+"""A cached trace is replayed only where it is equivalent to tracing the function again."""
 
 import jax
 import jax.numpy as jnp
@@ -13,12 +13,12 @@ from jdml.tracing.walk import get_name_stack, source_line, walk_equations
 X = np.linspace(-1, 1, 8, dtype=np.float32)
 
 
-def holds(kept, x, transform=lambda f: f):
-    """What ``holds_for`` answers inside a trace of this transformation."""
+def holds(cached, x, transform=lambda f: f):
+    """Returns what ``is_valid_for`` answers inside a trace of this transformation."""
     answers = []
 
     def ask(x):
-        answers.append(kept.is_valid_for((x,)))
+        answers.append(cached.is_valid_for((x,)))
         return jnp.sum(x)
 
     jax.eval_shape(transform(ask), x)
@@ -35,9 +35,9 @@ def test_a_replay_has_the_equations_lines_and_scopes_of_the_gradient():
             y = jax.nn.relu(block(x))
         return jnp.sum(y * table)
 
-    kept = CachedTrace(function, (X,))
-    assert holds(kept, X, jax.grad)
-    gradients = [jax.grad(f) for f in (function, lambda x: kept.replay((x,)))]
+    cached = CachedTrace(function, (X,))
+    assert holds(cached, X, jax.grad)
+    gradients = [jax.grad(f) for f in (function, lambda x: cached.replay((x,)))]
     direct, replayed = (jax.make_jaxpr(f)(X) for f in gradients)
     assert str(replayed) == str(direct)
     assert list(map(get_name_stack, walk_equations(replayed))) == list(
@@ -48,11 +48,11 @@ def test_a_replay_has_the_equations_lines_and_scopes_of_the_gradient():
 
 
 def test_constants_stay_constants_and_weak_types_stay_weak():
-    kept = CachedTrace(lambda x: {"count": len(x), "weak": jnp.sin(1.0), "sum": x.sum()}, (X,))
+    cached = CachedTrace(lambda x: {"count": len(x), "weak": jnp.sin(1.0), "sum": x.sum()}, (X,))
 
     @jax.eval_shape
     def _():
-        results = kept.replay((jnp.ones(8),))
+        results = cached.replay((jnp.ones(8),))
         assert type(results["count"]) is int
         assert jax.typeof(results["weak"]).weak_type
         assert not jax.typeof(results["sum"]).weak_type
@@ -71,22 +71,22 @@ def on_mesh(mesh):
     ],
 )
 def test_another_context_needs_another_trace(context):
-    kept = CachedTrace(jnp.sum, (X,))
+    cached = CachedTrace(jnp.sum, (X,))
     with context():
-        assert not holds(kept, X)
+        assert not holds(cached, X)
 
 
 def test_auto_axes_and_axes_of_size_1_make_no_difference_but_other_types_do():
     def mapped(size):
         return lambda f: lambda x: jax.vmap(lambda: f(x), axis_name="data", axis_size=size)()
 
-    kept = CachedTrace(jnp.sum, (X,))
-    assert holds(kept, on_mesh(make_mesh({"data": 8})))
-    assert holds(kept, X, mapped(1))
-    assert not holds(kept, X, mapped(2))
+    cached = CachedTrace(jnp.sum, (X,))
+    assert holds(cached, on_mesh(make_mesh({"data": 8})))
+    assert holds(cached, X, mapped(1))
+    assert not holds(cached, X, mapped(2))
     explicit = jax.make_mesh((8,), ("data",), (jax.sharding.AxisType.Explicit,))
     for other in (X[:4], X.astype(np.float16), on_mesh(explicit)):
-        assert not holds(kept, other)
+        assert not holds(cached, other)
     assert not holds(CachedTrace(jnp.sum, (X[0],)), 1.0)
 
 
@@ -104,6 +104,6 @@ def with_own_rule_for_jaxs_function(x):
 
 @pytest.mark.parametrize("function", [with_own_rule, with_own_rule_for_jaxs_function])
 def test_a_rule_that_may_close_over_the_call_is_not_differentiated_in_a_replay(function):
-    kept = CachedTrace(function, (X,))
-    assert holds(kept, X)
-    assert not holds(kept, X, jax.grad)
+    cached = CachedTrace(function, (X,))
+    assert holds(cached, X)
+    assert not holds(cached, X, jax.grad)

@@ -1,14 +1,31 @@
-"""Micro-batches with the result of the whole batch, whatever the loss.
+"""Gradient accumulation that reproduces the results of the full batch.
 
-The loss is traced on the whole batch, and its trace is cut in three:
+Averaging the losses of micro-batches is wrong for a masked mean or a contrastive loss. Instead,
+this pass traces the loss and its gradient on the full batch, and splits the trace in three::
 
-- *before*: what needs no weights, such as mixup and counts. It runs once.
-- the *trunk*: what is proved to treat each sample alone, up to sums (``jdml.tracing.batch_splitting``). It
-  runs for each micro-batch, and computes its own rows of masks and random bits.
-- the *tail*: the rest, such as a division by a count, pairs of samples, metrics, new state.
+    # Before (forward pass only)
+    loss = (losses(w, x) * mask).sum() / mask.sum()
 
-If the gradient of the tail depends on the trunk's results, a forward pass of the trunk comes first,
-as in GradCache (Gao et al. 2021, arXiv 2101.06983).
+    # After
+    count = mask.sum()                                     # prologue
+    for k in range(n):
+        total += (losses(w, x[k::n]) * mask[k::n]).sum()   # body
+    loss = total / count                                   # epilogue
 
-Reading order: ``flow``, ``cut``, ``loops``. ``differences`` is for losses that are not cut.
+- The *prologue* runs once, and computes inputs of the body that need no weights, such as mixup or
+  the count that scales the gradient.
+- The *body* runs once per micro-batch. It contains the equations that treat each example
+  independently, apart from sums (see ``jdml.tracing.batch_splitting``). It generates only its own
+  slice of masks and random bits.
+- The *epilogue* is the rest, such as a division by a count, pairwise terms, metrics and new state.
+
+If the epilogue's gradient depends on the body's results, an extra forward pass over the
+micro-batches runs first, as in GradCache (Gao et al. 2021, arXiv 2101.06983).
+
+All results are preserved up to the order of summation. If examples mix inside the model, as in
+BatchNorm, the split would save little memory. It is then reported as not exact, and the step falls
+back to averaging the results of the micro-batches.
+
+Reading order: ``flow`` analyzes the trace, ``split`` splits it, and ``loops`` runs it.
+``averaging_differences`` finds the results that the fallback changes.
 """

@@ -1,4 +1,16 @@
-"""Names the results of a loss that change if parts of the batch compute it and are averaged."""
+"""Finds the results of a loss that change when it is averaged over sub-batches.
+
+A *sub-batch* is a micro-batch or a worker's local batch. When a training step or a pipeline calls
+the loss on each sub-batch and averages the results, it uses this module to tell the user which
+results differ from those of the global batch::
+
+    losses.mean()   # no difference
+    losses.sum()    # "The loss sums over the samples at train.py:12"
+    logits.max()    # "metrics/peak uses a statistic of the batch at train.py:13"
+
+The checks are the heuristics of ``jdml.tracing.mixing`` and ``jdml.tracing.batch_size_dependence``.
+They miss differences that arise inside an unknown primitive.
+"""
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -25,7 +37,13 @@ _MAX_LISTED = 6
 
 
 class AveragingDifference(NamedTuple):
-    """A result, such as ``"loss"`` or ``"metrics/accuracy"``, what it does, and at which line."""
+    """A result that averaging changes.
+
+    Attributes:
+      path: The result's name, such as ``"loss"`` or ``"metrics/accuracy"``.
+      description: The reason, as a phrase that follows the name in a message.
+      line: The ``file:line`` of the responsible operation.
+    """
 
     path: str
     description: str
@@ -38,11 +56,12 @@ class AveragingDifference(NamedTuple):
 
 
 class AveragingSetup(NamedTuple):
-    """How the parts of the batch relate.
+    """The way in which the batch is split into sub-batches.
 
     Attributes:
-      workers: If the parts are those of workers alone, their axes; see ``find_mixing``.
-      in_turn: Whether each part gets the model state that the one before has returned.
+      worker_axes: The workers' mesh axes, if each sub-batch is the entire local batch of a worker.
+        A collective over these axes then covers the global batch.
+      is_sequential: Whether each sub-batch gets the model state that the previous one returned.
     """
 
     worker_axes: Collection[str] = ()
@@ -56,24 +75,25 @@ def find_differences(
     setup: AveragingSetup,
     axis_names: Sequence[str] = (),
 ) -> Iterator[AveragingDifference]:
-    """The differences, with that of the loss first.
+    """Returns an iterator over the results that averaging changes, starting with the loss.
 
     Args:
       loss: ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``.
-      arguments: These four, with a batch of any size; shapes suffice.
-      sample_dims: The dim of the samples in each leaf of the batch, or None.
-      parts: How the parts relate.
-      axis_names: Axes that the loss may use in collectives, besides those of surrounding maps.
+      arguments: The four arguments of ``loss``, or their shapes. The batch may have any size.
+      sample_dims: The batch dim of each leaf of the batch, or None for a leaf without one.
+      setup: The way in which the batch is split.
+      axis_names: Axes that the loss may use in collectives, in addition to those of enclosing
+        ``vmap`` or ``shard_map`` calls.
     """
     params, model_state, batch, key = arguments
     leaves, structure = jax.tree.flatten(batch)
     sizes = [x.shape[dim] for x, dim in zip(leaves, sample_dims, strict=True) if dim is not None]
 
-    def traced(times: int) -> TracedGraph:
-        def repeated(x: jax.Array, dim: int | None) -> jax.Array:
+    def trace_repeated(times: int) -> TracedGraph:
+        def repeat(x: jax.Array, dim: int | None) -> jax.Array:
             return x if dim is None else jax.lax.concatenate([x] * times, dim)
 
-        larger = jax.eval_shape(lambda xs: list(map(repeated, xs, sample_dims)), leaves)
+        larger = jax.eval_shape(lambda xs: list(map(repeat, xs, sample_dims)), leaves)
         return trace_graph(
             lambda params, batch, state, key: loss(params, state, batch, key),
             *(params, jax.tree.unflatten(structure, larger), model_state, key),
@@ -81,39 +101,44 @@ def find_differences(
             axis_names=axis_names,
         )
 
-    # One or two samples show too little. A loss that is written for one size of the batch may fail
-    # in any way for another.
+    # Trace with two batch sizes, enlarging a batch of one or two examples, which reveals too
+    # little. A loss written for a fixed batch size may raise anything; the comparison of sizes is
+    # then skipped.
     times, traces = 1 if min(sizes, default=0) > 2 else 4, []
     with contextlib.suppress(Exception):
-        traces = [traced(times), traced(2 * times)]
+        traces = [trace_repeated(times), trace_repeated(2 * times)]
     if not (traces and sizes):
-        return _check_results(traced(1), {}, setup)
-    growth = find_batch_size_dependence(traces[0].graph, traces[1].graph, times * min(sizes))
-    return _check_results(traces[0], growth, setup)
+        return _check_results(trace_repeated(1), {}, setup)
+    dependences = find_batch_size_dependence(traces[0].graph, traces[1].graph, times * min(sizes))
+    return _check_results(traces[0], dependences, setup)
 
 
 def _check_results(
     traced: TracedGraph, dependences: dict[GraphArray, BatchSizeDependence], setup: AveragingSetup
 ) -> Iterator[AveragingDifference]:
+    """Yields at most one difference for each leaf of the loss, the metrics and the model state."""
     graph = traced.graph
     loss, (metrics, state) = traced.rebuild(graph.results)
+    # A loss may report a count, such as its number of tokens, which weights the average.
     metrics, count = split_count(metrics)
     has_count = isinstance(count, GraphArray) and graph.depends_on_batch(count)
-    makers = {x: node for node in graph.nodes for x in node.results}
+    producers = {x: node for node in graph.nodes for x in node.results}
     results = {"loss": loss, "metrics": metrics, "state": state}
     for path, x in leaves_with_paths(results, is_leaf=lambda x: isinstance(x, nnx.RngState)):
-        if not isinstance(x, GraphArray) or x not in makers:
+        if not isinstance(x, GraphArray) or x not in producers:
             continue
-        is_state, maker = path.startswith("state"), makers[x]
-        is_updated_in_turn = is_state and setup.is_sequential
+        is_state, producer = path.startswith("state"), producers[x]
+        is_carried_state = is_state and setup.is_sequential
         causes = dependences.get(x, BatchSizeDependence()).causes
         if is_state or not has_count:
             causes.pop(DependenceCause.PLAIN_MEAN, None)
-        # A total to which every part adds its own samples ends as that of the whole batch.
-        is_total = maker.name == "add" and not set(maker.operands).isdisjoint(graph.scope.arguments)
+        # A running total to which every sub-batch adds its examples ends up correct.
+        is_running_total = producer.name == "add" and not set(producer.operands).isdisjoint(
+            graph.scope.arguments
+        )
         if (
-            is_updated_in_turn
-            and is_total
+            is_carried_state
+            and is_running_total
             and set(causes) in ({DependenceCause.SUM}, {DependenceCause.SIZE})
         ):
             continue
@@ -127,15 +152,15 @@ def _check_results(
         ):
             yield AveragingDifference(path, cause.value, causes[cause].line)
         elif graph.depends_on_batch(x) and any(map(graph.get_example_layout, x.dims)):
-            yield AveragingDifference(path, "has a row for each sample", maker.line)
-        elif is_updated_in_turn:
-            update = _find_last_update(x, makers)
+            yield AveragingDifference(path, "has a value for each sample", producer.line)
+        elif is_carried_state:
+            update = _find_last_update(x, producers)
             if update.kind is not OpKind.ANNOTATION and is_from_user_code(update):
                 yield AveragingDifference(path, "is updated for each micro-batch", update.line)
 
 
 def _find_last_update(array: GraphArray, producers: dict[GraphArray, GraphNode]) -> GraphNode:
-    """The last operation that does more than pass the array through a call or a loop, if any."""
+    """Returns the node that computed the array, looking through nodes that only forward it."""
     node, seen = producers[array], {array}
     while node.kind is OpKind.ANNOTATION and (array := node.operands[0]) in producers.keys() - seen:
         node = producers[array]
@@ -144,11 +169,11 @@ def _find_last_update(array: GraphArray, producers: dict[GraphArray, GraphNode])
 
 
 def select_for_report(differences: Iterator[AveragingDifference]) -> list[AveragingDifference]:
-    """The first few; the states of many layers at one line count as one."""
-    found: dict[Any, AveragingDifference] = {}
+    """Returns the first few differences, listing the same state of several layers only once."""
+    distinct: dict[Any, AveragingDifference] = {}
     for x in differences:
-        parts = x.path.split("/")
-        found.setdefault((parts[0], parts[-1], x.description, x.line), x)
-        if len(found) == _MAX_LISTED:
+        keys = x.path.split("/")
+        distinct.setdefault((keys[0], keys[-1], x.description, x.line), x)
+        if len(distinct) == _MAX_LISTED:
             break
-    return list(found.values())
+    return list(distinct.values())

@@ -1,4 +1,14 @@
-"""A traced function of weights and samples, with the proofs of its equations."""
+"""Analyzes a traced loss in preparation for splitting it into micro-batches.
+
+This is the first stage of gradient accumulation. It inlines calls, finds the variables that depend
+on the weights and on the batch, and determines which equations can run per micro-batch::
+
+    h = x @ w        # can run on a slice of the examples
+    s = h.sum()      # can yield a partial sum per micro-batch
+    loss = sqrt(s)   # needs the full batch, as would an unknown primitive
+
+``split.LossSplit`` then decides which equations actually run in the loop.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -16,22 +26,24 @@ from jdml.tracing.walk import AnyJaxpr, get_shape, is_float
 
 
 class BatchFlow:
-    """Says what depends on the weights and on the samples, and what micro-batches can compute.
+    """The dataflow of a traced loss, and the equations that can run per micro-batch.
 
     Args:
-      jaxpr: Takes the weights and the model's state, then the batch, then anything else.
+      jaxpr: A function of the weights and the model state, then the batch, then anything else.
       num_weights: The number of arguments before the batch.
-      sample_dims: The dim of the samples in each leaf of the batch, or None.
-      count: The number of micro-batches, which divides these dims.
-      num_gradients: The number of results, from the first, that are gradients.
-      enter: Proves equations with bodies; see ``Labels``.
+      sample_dims: The batch dim of each leaf of the batch, or None for a leaf without one.
+      num_micro_batches: The number of micro-batches, which must divide each batch dim.
+      num_gradients: The number of leading results that are gradients.
+      split_bodies: The rule for equations with nested jaxprs; see ``SplitAnalysis``.
 
     Attributes:
-      program: The equations.
-      labels: Their proofs.
-      samples: The rows of the batch's leaves.
-      from_weights, from_samples, activations: The variables that depend on either, and on both.
-      for_gradients: The equations that the gradients need.
+      program: The jaxpr with its calls inlined.
+      analysis: The way in which each equation can be computed per micro-batch, if any.
+      weights: The arguments before the batch.
+      batch_inputs: The arguments that have a batch dim, each with that dim.
+      from_weights, from_batch: The variables that depend on the weights, and on the batch.
+      activations: The variables that depend on both.
+      gradient_equations: The equations that the gradients need.
     """
 
     def __init__(
@@ -44,28 +56,30 @@ class BatchFlow:
         split_bodies: Callable[..., EquationSplit] = split_control_flow,
     ) -> None:
         self.num_micro_batches = num_micro_batches
-        opened: set[JaxprEqn] = set()
+        inlined: set[JaxprEqn] = set()
         while True:
-            self.program = program = InlinedJaxpr(jaxpr, lambda x: is_plain_call(x) or x in opened)
+            self.program = program = InlinedJaxpr(jaxpr, lambda x: is_plain_call(x) or x in inlined)
             leaves = zip(program.inputs[num_weights:], sample_dims, strict=False)
             self.batch_inputs = {x: SplitDim(dim) for x, dim in leaves if dim is not None}
-            numbers = IndexEvaluator(program.equations, program.constants)
-            self.analysis = labels = SplitAnalysis(
-                program.equations, self.batch_inputs, num_micro_batches, numbers, split_bodies
+            evaluator = IndexEvaluator(program.equations, program.constants)
+            self.analysis = analysis = SplitAnalysis(
+                program.equations, self.batch_inputs, num_micro_batches, evaluator, split_bodies
             )
-            labels.propagate({})
-            # A checkpoint may hold some of the trunk and some of the tail.
+            analysis.propagate({})
+            # A checkpoint may contain both per-example and full-batch equations. If it cannot be
+            # split as a unit, inline it and try again.
             failed = [
-                x for x in labels.failure_paths if is_checkpoint(x) and x not in labels.splits
+                x for x in analysis.failure_paths if is_checkpoint(x) and x not in analysis.splits
             ]
             if not failed:
                 break
-            opened.update(program.originals[x] for x in failed)
+            inlined.update(program.originals[x] for x in failed)
 
         self.weights = program.inputs[:num_weights]
-        # A loss may close over a frozen network. Keys and counters in the state are no weights.
-        held = [*self.weights, *program.constants]
-        weights = [x for x in held if len(get_shape(x)) > 1]
+        # Constant matrices count as weights, because a loss may close over a frozen network. Random
+        # keys and counters in the model state do not.
+        candidates = [*self.weights, *program.constants]
+        weights = [x for x in candidates if len(get_shape(x)) > 1]
         weights += [x for x in self.weights if is_float(x.aval)]
         self.from_weights = find_dependents(program.equations, weights)
         self.from_batch = find_dependents(program.equations, self.batch_inputs)
@@ -73,16 +87,21 @@ class BatchFlow:
         self.gradient_equations = set(
             find_needed_equations(program.equations, program.outputs[:num_gradients])
         )
-        labels.propagate(dict.fromkeys(self._find_per_example_noise(), SplitDim(0)))
-        # Each gradient gets one sum, after the additions, casts and transposes that complete it.
-        labels.propagate_partial_sums(
-            lambda one, x: one in self.gradient_equations and x in self.from_weights
+        analysis.propagate(dict.fromkeys(self._find_per_example_noise(), SplitDim(0)))
+        # Accumulate each gradient only once, after the additions, casts and transposes that
+        # complete it.
+        analysis.propagate_partial_sums(
+            lambda equation, x: equation in self.gradient_equations and x in self.from_weights
         )
 
     def _find_per_example_noise(self) -> list[Var]:
-        """Noise with a row for each sample that never meets the batch, as that of a generator."""
-        sizes = {get_shape(x)[rows.dim] for x, rows in self.batch_inputs.items()}
-        of_weights = set(map(get_shape, self.weights))
-        drawn = (x.outvars[0] for x in self.program.equations if name_of(x) == "random_bits")
-        shapes = {x: get_shape(x) for x in drawn if get_shape(x) not in of_weights}
+        """Returns the random arrays whose shape suggests one row per example.
+
+        Noise such as the input of a GAN's generator is never combined with the batch, so
+        propagation from the batch alone would not split it.
+        """
+        sizes = {get_shape(x)[split_dim.dim] for x, split_dim in self.batch_inputs.items()}
+        weight_shapes = set(map(get_shape, self.weights))
+        draws = (x.outvars[0] for x in self.program.equations if name_of(x) == "random_bits")
+        shapes = {x: get_shape(x) for x in draws if get_shape(x) not in weight_shapes}
         return [x for x, shape in shapes.items() if len(shape) > 1 and shape[0] in sizes]

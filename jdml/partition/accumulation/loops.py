@@ -1,4 +1,16 @@
-"""Runs a cut: each trunk in a scan over the micro-batches, and the rest once."""
+"""Runs a loss that was split for gradient accumulation.
+
+A ``LossSplit`` has up to two passes over the micro-batches, and runs like this::
+
+    for prologue, body in split.passes:
+        run the prologue once
+        scan the body over the micro-batches
+    run the epilogue once
+
+The *form* of a body's output says how the micro-batches are combined. Per-example outputs
+(``SplitDim``) are reassembled in their original order, partial reductions such as gradients are
+accumulated in the scan's carry, and the rest (None) are equal for all micro-batches.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -17,7 +29,7 @@ from jdml.tracing.interpret import Environment, read_values, run_equations
 Arrays = list[Any]
 
 ShardedCall = Callable[[Callable[[Arrays, Arrays], Arrays], Arrays, Arrays, list[int]], Arrays]
-"""``call(f, weights, samples, their dims)`` is ``f(weights, samples)``, laid out on a mesh."""
+"""A function ``(f, weights, batch, batch_dims)`` that runs ``f(weights, batch)`` on a mesh."""
 
 
 def _call_directly(
@@ -32,12 +44,19 @@ def run_split_loss(
     in_loop: ShardedCall = _call_directly,
     once: ShardedCall = _call_directly,
 ) -> Arrays:
-    """The results of the function that was cut; its pieces run through ``in_loop`` and ``once``."""
+    """Evaluates a split loss, and returns the flat results of the original jaxpr.
+
+    Args:
+      split: The passes and the epilogue.
+      arguments: The flat arguments of the original jaxpr, with the full batch.
+      in_loop: Wraps the body of each loop, for example to add sharding constraints.
+      once: Wraps the prologues and the epilogue in the same way.
+    """
     program = split.flow.program
     values = program.constants | dict(zip(program.inputs, arguments, strict=True))
-    for before, trunk in split.passes:
-        values |= _run_once(split, before, values, once)
-        values = _run_loop(split, trunk, values, in_loop) | values
+    for prologue, body in split.passes:
+        values |= _run_once(split, prologue, values, once)
+        values = _run_loop(split, body, values, in_loop) | values
     values |= _run_once(split, split.epilogue, values, once)
     return read_values(values, program.outputs)
 
@@ -45,71 +64,74 @@ def run_split_loss(
 def _run_once(
     split: LossSplit, equations: Sequence[JaxprEqn], values: Environment, call: ShardedCall
 ) -> Environment:
+    """Evaluates equations on the full batch, and returns the values of their results."""
     flow = split.flow
-    given = [x for x in collect_inputs(equations) if x in flow.from_batch]
-    rows = dict(filter_split_arrays([(x, flow.analysis.get_form(x)) for x in given]))
+    from_batch = [x for x in collect_inputs(equations) if x in flow.from_batch]
+    split_dims = dict(filter_split_arrays([(x, flow.analysis.get_form(x)) for x in from_batch]))
     results = collect_outputs(equations)
 
-    def without_codec(equation: JaxprEqn, operands: Arrays) -> Arrays | None:
-        """Weights and gradients that travel once in a step are not quantized."""
+    def skip_quantization(equation: JaxprEqn, operands: Arrays) -> Arrays | None:
+        """Drops FSDP quantization marks; arrays sent only once per step are not quantized."""
         return operands if equation.primitive is mark_p else None
 
-    def function(weights: Arrays, samples: Arrays) -> Arrays:
-        own = dict(zip((*flow.weights, *rows), (*weights, *samples), strict=True))
-        return read_values(run_equations(equations, values | own, without_codec), results)
+    def function(weights: Arrays, batch: Arrays) -> Arrays:
+        inputs = dict(zip((*flow.weights, *split_dims), (*weights, *batch), strict=True))
+        return read_values(run_equations(equations, values | inputs, skip_quantization), results)
 
-    dims = [form.dim for form in rows.values()]
-    found = (
-        call(function, read_values(values, flow.weights), read_values(values, rows), dims)
+    dims = [form.dim for form in split_dims.values()]
+    outputs = (
+        call(function, read_values(values, flow.weights), read_values(values, split_dims), dims)
         if equations
         else []
     )
-    return dict(zip(results, found, strict=True))
+    return dict(zip(results, outputs, strict=True))
 
 
 def _run_loop(
     split: LossSplit, body: ChunkProgram, values: Environment, call: ShardedCall
 ) -> Environment:
+    """Scans ``body`` over the micro-batches, and returns its outputs for the full batch."""
     flow, count = split.flow, split.flow.num_micro_batches
-    rows, stacked = filter_split_arrays(body.inputs), filter_split_arrays(body.outputs)
+    sliced, stacked = filter_split_arrays(body.inputs), filter_split_arrays(body.outputs)
     carried = [(x, form) for x, form in body.outputs if not isinstance(form, SplitDim)]
 
-    def micro_step(totals: Arrays, row: tuple[jax.Array, Arrays]) -> tuple[Arrays, Arrays]:
-        number, samples = row
+    def micro_step(totals: Arrays, scanned: tuple[jax.Array, Arrays]) -> tuple[Arrays, Arrays]:
+        index, batch = scanned
 
-        def function(weights: Arrays, samples: Arrays) -> Arrays:
-            whole = values | dict(zip(flow.weights, weights, strict=True))
-            inputs: Environment = {(x, None): whole[x] for x, form in body.inputs if form is None}
+        def function(weights: Arrays, batch: Arrays) -> Arrays:
+            full = values | dict(zip(flow.weights, weights, strict=True))
+            inputs: Environment = {(x, None): full[x] for x, form in body.inputs if form is None}
             return body.run(
-                BatchChunk(number, count), inputs | dict(zip(rows, samples, strict=True))
+                BatchChunk(index, count), inputs | dict(zip(sliced, batch, strict=True))
             )
 
         results = call(
-            function, read_values(values, flow.weights), samples, [x.dim for _, x in rows]
+            function, read_values(values, flow.weights), batch, [x.dim for _, x in sliced]
         )
-        found = dict(zip(body.outputs, results, strict=True))
+        outputs = dict(zip(body.outputs, results, strict=True))
         pairs = zip(totals, carried, strict=True)
-        totals = [_accumulate(total, found[x], x[1], number) for total, x in pairs]
-        return totals, [found[x] for x in stacked]
+        totals = [_accumulate(total, outputs[x], x[1], index) for total, x in pairs]
+        return totals, [outputs[x] for x in stacked]
 
-    parts = [form.split(jnp.asarray(values[x]), count) for x, form in rows]
+    chunks = [form.split(jnp.asarray(values[x]), count) for x, form in sliced]
     zeros = [
         jnp.zeros(x.aval.shape, _get_accumulator_dtype(x.aval.dtype, form)) for x, form in carried
     ]
-    totals, parts = jax.lax.scan(micro_step, zeros, (jnp.arange(count, dtype=jnp.uint32), parts))
-    found = {x: form.join(y) for (x, form), y in zip(stacked, parts, strict=True)}
+    totals, chunks = jax.lax.scan(micro_step, zeros, (jnp.arange(count, dtype=jnp.uint32), chunks))
+    outputs = {x: form.join(y) for (x, form), y in zip(stacked, chunks, strict=True)}
     for (x, _), total in zip(carried, totals, strict=True):
-        found[x] = total if total.dtype == x.aval.dtype else total.astype(x.aval.dtype)
-    return found
+        outputs[x] = total if total.dtype == x.aval.dtype else total.astype(x.aval.dtype)
+    return outputs
 
 
 def _get_accumulator_dtype(dtype: Any, form: ChunkForm) -> Any:
-    """Sums of floats are in float32 at least."""
-    is_short = jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
-    return jnp.float32 if form is PartialReduction.SUM and is_short else dtype
+    """Returns the dtype of an accumulator. Floats are summed in at least float32."""
+    is_narrow = jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
+    return jnp.float32 if form is PartialReduction.SUM and is_narrow else dtype
 
 
 def _accumulate(total: jax.Array, x: Any, form: ChunkForm, index: jax.Array) -> jax.Array:
+    """Combines the running ``total`` with the value ``x`` of micro-batch ``index``."""
     if form is None:
         return x
     if form is PartialReduction.SUM:

@@ -1,7 +1,17 @@
-"""Decides which equations run once, and which in a loop over the micro-batches.
+"""Decides which equations of a loss run in a loop over the micro-batches, and which run once.
 
-These decisions cost or save memory and time. They cannot change a value: a loop uses only proofs,
-and all else is computed as it was traced.
+A *pass* consists of a *prologue*, which runs once, and a *body*, which runs per micro-batch. The
+*epilogue* runs once at the end. Most losses need one pass. The gradient of ``sqrt(losses(w,
+x).sum())`` needs two, because it depends on the completed sum::
+
+    pass 1, body:       total += losses(w, x_k).sum()
+    pass 2, prologue:   scale = 0.5 / sqrt(total)
+    pass 2, body:       dw += gradient of scale * losses(w, x_k).sum()
+
+These decisions affect memory and time, but not values. A body only splits the equations for which
+``jdml.tracing.batch_splitting`` found a valid split, and everything else runs as it was traced. If
+too much of the model would run outside of the loops, the report tells the caller to fall back to
+averaging the micro-batches.
 """
 
 import dataclasses
@@ -31,23 +41,23 @@ from jdml.tracing.residuals import num_bytes, num_matmuls
 from jdml.tracing.walk import describe_location, get_shape
 
 _MAX_FULL_BATCH_FRACTION = 0.25
-"""A tail with layers of the model may compute this share of the activations' bytes."""
+"""The largest fraction of activation bytes outside the loops, if model layers run there."""
 
 LARGE_FIXED_BYTES = 2**28
-"""Metrics that would keep this many bytes of the whole batch may cost a second pass instead."""
+"""The size of full-batch arrays above which metrics may be computed in a second pass instead."""
 
 
 @dataclasses.dataclass(frozen=True)
 class CutReport:
-    """What micro-batches do with a loss.
+    """A summary of how a loss is split into micro-batches.
 
     Attributes:
-      is_exact: Whether the step has the whole batch's results. Otherwise it averages those of the
-        micro-batches.
+      is_exact: Whether the step reproduces the results of the full batch. Otherwise it averages the
+        results of the micro-batches.
       passes: The number of forward passes, 1 or 2.
       reason: Why there is a second pass, or why the step is not exact, with ``file:line``; or "".
-      fixed_bytes: Roughly, the arrays of all samples that exist outside the loops, apart from the
-        batch itself, on all devices together. More micro-batches do not shrink them.
+      fixed_bytes: The approximate size of the full-batch arrays outside the loops, summed over all
+        devices and excluding the batch itself. More micro-batches do not reduce it.
     """
 
     is_exact: bool
@@ -64,11 +74,16 @@ class MicroBatchPass(NamedTuple):
 
 
 class LossSplit:
-    """The passes over the micro-batches, and the tail that follows them.
+    """A loss split into at most two passes over the micro-batches, followed by an epilogue.
 
     Args:
-      flow: The traced function.
-      for_second_pass: The equations that may run in a second pass, if they need the first one.
+      flow: The analysis of the traced loss.
+      for_second_pass: The equations that may run in a second loop if they depend on the completed
+        first loop. Other equations that depend on it run on the full batch.
+
+    Attributes:
+      passes: The passes, in execution order.
+      epilogue: The equations that run once after the last pass, ending with the side effects.
     """
 
     def __init__(self, flow: BatchFlow, for_second_pass: Collection[JaxprEqn]) -> None:
@@ -80,6 +95,8 @@ class LossSplit:
         looped = set(collect_outputs(self._splits)) & flow.from_weights
         effects = flow.program.effects
         results = [*flow.program.outputs, *collect_inputs(effects)]
+        # Work backward: the last pass computes what the results need, and the first pass computes
+        # the activations that the last pass needs. Usually the first pass is empty.
         last = self._make_body(results, looped)
         first = self._make_body(
             [x for x, _ in last.inputs], (looped & flow.activations) - self._after_first_pass
@@ -91,29 +108,44 @@ class LossSplit:
         self.epilogue = find_needed_equations(self._equations, results, self._computed) + effects
 
     def _classify_variables(self) -> tuple[set[Var], set[Var]]:
-        """The whole arrays that a loop computes itself, and all that need a finished loop."""
+        """Classifies the variables by when they can be computed.
+
+        Returns:
+          ``(recomputed, after_first_pass)``: the unsplit variables that each iteration computes for
+          itself, and the variables that need an activation from all micro-batches.
+        """
         flow = self.flow
-        repeated: set[Var] = set()
-        late: set[Var] = set()
+        recomputed: set[Var] = set()
+        after_first_pass: set[Var] = set()
         for equation in self._equations:
-            operands, proof = filter_variables(equation.invars), self._splits.get(equation)
-            whole = self._find_assembled_operands(equation) if proof else operands
-            # A loop casts and gathers weights itself, so that no copy of them lasts.
-            if all(x in repeated or x not in flow.from_batch for x in operands):
-                repeated.update(equation.outvars)
-            elif not (late.isdisjoint(operands) and flow.activations.isdisjoint(whole)):
-                late.update(equation.outvars)
-            elif proof is not None:
-                repeated.update(x for x in equation.outvars if flow.analysis.get_form(x) is None)
-        return repeated, late
+            operands, split = filter_variables(equation.invars), self._splits.get(equation)
+            needed_in_full = self._find_assembled_operands(equation) if split else operands
+            # Weights are cast and all-gathered inside the loop, so that no copy stays in memory.
+            if all(x in recomputed or x not in flow.from_batch for x in operands):
+                recomputed.update(equation.outvars)
+            elif not (
+                after_first_pass.isdisjoint(operands)
+                and flow.activations.isdisjoint(needed_in_full)
+            ):
+                after_first_pass.update(equation.outvars)
+            elif split is not None:
+                recomputed.update(x for x in equation.outvars if flow.analysis.get_form(x) is None)
+        return recomputed, after_first_pass
 
     def _find_assembled_operands(self, equation: JaxprEqn) -> list[Var]:
-        """The operands that are computed in parts, but not in those that the equation takes."""
+        """Returns the operands that must first be assembled from all micro-batches.
+
+        They are computed per micro-batch, but the equation needs them in full or split differently.
+        """
         operands = get_operand_forms(equation, self._splits.get(equation))
         return [x for x, form in operands if self.flow.analysis.get_form(x) not in (None, form)]
 
     def _limit_to_two_passes(self, allowed: Collection[JaxprEqn]) -> None:
-        """Drops the proofs of all between the first place that mixes samples and the last one."""
+        """Discards the splits that would require more than two passes.
+
+        All equations between the first and the last operation that mixes examples then run on the
+        full batch. So do later equations that are not ``allowed`` in the second pass.
+        """
         between: set[Var] = set()
         for equation in reversed(self._equations):
             if self._after_first_pass.isdisjoint(equation.outvars):
@@ -135,67 +167,76 @@ class LossSplit:
         return set(collect_outputs(self.flow.analysis.splits))
 
     def _make_body(self, results: Sequence[Var], looped: set[Var]) -> ChunkProgram:
-        """The program for those ``looped`` variables from which the results follow."""
+        """Returns a loop body that computes the ``looped`` variables that ``results`` need."""
 
-        def is_input(held: AtomWithForm) -> bool:
-            x, form = held
+        def is_input(value: AtomWithForm) -> bool:
+            x, form = value
             return isinstance(form, SplitDim) or (
                 form is None and x not in self._recomputed_in_loop
             )
 
-        read = collect_inputs(find_needed_equations(self._equations, results, looped), results)
-        outputs = [(x, self.flow.analysis.get_form(x)) for x in read if x in looped]
+        needed = collect_inputs(find_needed_equations(self._equations, results, looped), results)
+        outputs = [(x, self.flow.analysis.get_form(x)) for x in needed if x in looped]
         return ChunkProgram(self._equations, self._splits, outputs, is_input)
 
     def _add_pass(self, body: ChunkProgram) -> None:
+        """Appends a pass for a non-empty body, with a prologue that computes its missing inputs."""
         if body.outputs:
-            before = find_needed_equations(
+            prologue = find_needed_equations(
                 self._equations, [x for x, _ in body.inputs], self._computed
             )
-            self.passes.append(MicroBatchPass(before, body))
-            self._computed.update(collect_outputs(before), (x for x, _ in body.outputs))
+            self.passes.append(MicroBatchPass(prologue, body))
+            self._computed.update(collect_outputs(prologue), (x for x, _ in body.outputs))
 
     @functools.cached_property
     def report(self) -> CutReport:
-        """Whether the cut is worth using, and what it costs."""
+        """A summary of whether the split is worth using, and of its cost."""
         flow = self.flow
-        # The tail runs effects last, which is too late for one whose results are read.
+        # The epilogue runs side effects last, which is too late if their results are used.
         if effect := next((x for x in flow.program.effects if x.outvars), None):
             return CutReport(False, reason=f"{_describe_equation([effect])} has a side effect")
-        early = [x for one in self.passes for x in one.prologue]
-        once = [x for x in (*early, *self.epilogue) if not flow.activations.isdisjoint(x.outvars)]
-        layers = list(filter(self._is_layer, once))
-        # The operands of a loop or a region, such as a head in chunks, do not show its size.
-        is_hidden = any(
+        prologues = [x for loop in self.passes for x in loop.prologue]
+        full_batch = [
+            x for x in (*prologues, *self.epilogue) if not flow.activations.isdisjoint(x.outvars)
+        ]
+        layers = list(filter(self._is_layer, full_batch))
+        # The operands of a loop or shard_map, such as a chunked output head, do not reveal how much
+        # memory it uses.
+        has_unknown_size = any(
             get_op_kind(x) in (OpKind.SCAN, OpKind.WHILE, OpKind.SHARD_MAP) for x in layers
         )
-        is_large = self._count_activation_bytes(
-            once
-        ) > _MAX_FULL_BATCH_FRACTION * self._count_activation_bytes(self._equations)
-        if layers and (is_hidden or is_large):
-            causes = set(
-                find_needed_equations(self._equations, collect_outputs(layers))
-            ).intersection(once)
+        full_batch_bytes = self._count_activation_bytes(full_batch)
+        total_bytes = self._count_activation_bytes(self._equations)
+        is_large = full_batch_bytes > _MAX_FULL_BATCH_FRACTION * total_bytes
+        if layers and (has_unknown_size or is_large):
+            upstream = find_needed_equations(self._equations, collect_outputs(layers))
+            causes = set(upstream).intersection(full_batch)
             return CutReport(False, reason=f"{self.describe_mixing(causes)}, inside the model")
 
-        ends = [x for one in self.passes for x in (*one.body.inputs, *one.body.outputs)]
-        stored = {x for x, _ in filter_split_arrays(ends)} - flow.batch_inputs.keys()
-        stored.update(collect_outputs(filter(num_matmuls, once)))
+        inputs_and_outputs = [
+            x for loop in self.passes for x in (*loop.body.inputs, *loop.body.outputs)
+        ]
+        stored = {x for x, _ in filter_split_arrays(inputs_and_outputs)} - flow.batch_inputs.keys()
+        stored.update(collect_outputs(filter(num_matmuls, full_batch)))
         # XLA fuses most other operations, and reuses their memory.
-        fixed = sum(map(num_bytes, stored)) + max(map(num_bytes, collect_outputs(once)), default=0)
+        fixed = sum(map(num_bytes, stored)) + max(
+            map(num_bytes, collect_outputs(full_batch)), default=0
+        )
         if len(self.passes) < 2:
             return CutReport(True, fixed_bytes=fixed)
-        return CutReport(True, 2, self.describe_mixing(set(early).intersection(once)), fixed)
+        return CutReport(
+            True, 2, self.describe_mixing(set(prologues).intersection(full_batch)), fixed
+        )
 
     def _is_layer(self, equation: JaxprEqn) -> bool:
-        """Whether it multiplies by a matrix of weights, or may do so."""
+        """Checks whether the equation multiplies by a weight matrix, as an unknown one might."""
         flow = self.flow
         operands = (x for x in filter_variables(equation.invars) if len(get_shape(x)) > 1)
         has_weight = any(x in flow.from_weights and x not in flow.from_batch for x in operands)
         return has_weight and (num_matmuls(equation) > 0 or get_op_kind(equation) is OpKind.UNKNOWN)
 
     def _count_activation_bytes(self, equations: Sequence[JaxprEqn]) -> int:
-        """The bytes of the activations that these equations take or give, without gradients."""
+        """Returns the activation bytes that the equations use, excluding weight gradients."""
         used = self.flow.activations.intersection(
             (*collect_inputs(equations), *collect_outputs(equations))
         )
@@ -204,7 +245,7 @@ class LossSplit:
         )
 
     def describe_mixing(self, preferred: Collection[JaxprEqn]) -> str:
-        """Names the first equation, if possible one of these, that needs all micro-batches."""
+        """Names the first equation that needs the full batch, searching ``preferred`` first."""
         flow = self.flow
         ordered = list(filter(set(preferred).__contains__, self._equations))
         ordered += [x for x in self._equations if not self._after_first_pass.isdisjoint(x.outvars)]
@@ -213,16 +254,20 @@ class LossSplit:
 
 
 def find_cheapest_split(flow: BatchFlow) -> LossSplit:
-    """The cut with one pass if the gradients allow it, unless metrics then take much memory."""
-    cut = LossSplit(flow, flow.gradient_equations)
-    if cut.report.fixed_bytes > LARGE_FIXED_BYTES or not cut.report.is_exact:
-        other = LossSplit(flow, set(flow.program.equations))
-        is_smaller = 2 * other.report.fixed_bytes < cut.report.fixed_bytes
-        if other.report.is_exact and (is_smaller or not cut.report.is_exact):
-            return other
-    return cut
+    """Returns a split with one pass if the gradients allow it, unless that costs too much memory.
+
+    Metrics get a second pass only if that makes the split exact, or if it more than halves
+    full-batch arrays that exceed ``LARGE_FIXED_BYTES``.
+    """
+    split = LossSplit(flow, flow.gradient_equations)
+    if split.report.fixed_bytes > LARGE_FIXED_BYTES or not split.report.is_exact:
+        alternative = LossSplit(flow, set(flow.program.equations))
+        is_smaller = 2 * alternative.report.fixed_bytes < split.report.fixed_bytes
+        if alternative.report.is_exact and (is_smaller or not split.report.is_exact):
+            return alternative
+    return split
 
 
 def _describe_equation(path: Sequence[JaxprEqn]) -> str:
-    """Names the last of some equations, each of which lies in a body of the one before."""
+    """Returns "the <primitive> at <file:line>" for the innermost of a path of nested equations."""
     return f"the {name_of(path[-1])} at {describe_location(*path)}"

@@ -1,23 +1,32 @@
-"""Keeps a gradient as *terms*, one for each device, so that it crosses the network only once.
+"""Keeps gradients unreduced for as long as possible, so that each crosses the network only once.
 
-A weight's gradient is a sum over the samples. With these split over n devices::
+A weight's gradient is a sum over the examples. If the batch is sharded over n devices, each device
+computes a *partial gradient*, and XLA all-reduces them immediately. Any linear operation on the
+gradient can be applied to the partial gradients (*partials*) instead::
 
-    dw = x.T @ dy                                # XLA all-reduces it at once
-    terms = [x[k].T @ dy[k] for k in devices]    # [n, *w.shape]; each term stays on its device
+    # Before: one all-reduce per micro-batch.
+    for x, dy in micro_batches:
+        dw += x.T @ dy
 
-Whatever is linear in ``dw`` can be applied to each term instead. A device therefore adds up its own
-terms over micro-batches, stages, the iterations of a scan and the uses of a tied weight. Their sum
-is sent once: exactly, through FSDP's codec, or by the chain of the workers.
+    # After: partials has the shape [n, *w.shape], and entry k stays on device k.
+    for x, dy in micro_batches:
+        partials += stack([x[k].T @ dy[k] for k in devices])
+    dw = partials.sum(0)
 
-The passes rewrite a jaxpr after differentiation. They rest on linearity alone, so a wrong estimate
-of a layout, or an operation that they do not know, costs bytes but changes no value.
+Each device thus accumulates locally over micro-batches, pipeline stages, scan iterations and the
+uses of a tied weight. The single reduction is exact, is quantized by FSDP's codec, or is left to
+the distributed training method in the Optax chain.
+
+The passes rewrite a jaxpr after differentiation and rely only on linearity, so they preserve values
+up to rounding. Partials are reduced before any nonlinear or unknown operation. That, or a wrong
+estimate of a sharding, only costs communication.
 
 Reading order:
 
-1. ``arrays``: how terms are stored, made of a whole array, and summed.
-2. ``linear``: the operations that terms can pass.
-3. ``sources``: the operations that sum over the samples, and the terms of each.
-4. ``flow``: how far terms travel before they are summed.
-5. ``rewrite``: traces a jaxpr again, with terms in it.
-6. ``passes``: what a step calls.
+1. ``arrays`` stores, creates and sums partials.
+2. ``linear`` decides which operations can be applied to partials.
+3. ``sources`` finds the sums over the batch, and computes their partials.
+4. ``flow`` decides where partials are reduced.
+5. ``rewrite`` retraces a jaxpr with partials in it.
+6. ``passes`` has the entry points for the training step.
 """

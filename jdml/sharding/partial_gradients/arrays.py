@@ -1,6 +1,9 @@
-"""Terms are stacked along a leading dim, which their mesh axes split.
+"""Creates, constrains and reduces arrays of per-device partial sums.
 
-Inside a ``shard_map`` over these axes, a device sees only its own term, so that dim has size 1.
+An unreduced array ``x``, usually a gradient, is stored as *partials* of shape ``[n, *x.shape]``
+with ``partials.sum(0) == x``. The leading dim is sharded over the mesh axes ``axes``, which have n
+devices in total. Inside a ``shard_map`` over these axes, a device sees only its local partial sum,
+so the leading dim has size 1.
 """
 
 import jax
@@ -18,19 +21,19 @@ from jdml.tracing.walk import get_name_stack
 
 
 def are_axes_manual(axes: Axes) -> bool:
-    """Whether a surrounding ``shard_map`` has made these axes manual."""
+    """Checks whether an enclosing ``shard_map`` has made all of the axes manual."""
     return manual_axes().issuperset(axes)
 
 
 def constrain_to_spec(x: jax.Array, spec: P, mesh: Mesh) -> jax.Array:
-    """A sharding constraint, inside a ``shard_map`` or outside."""
+    """Applies a sharding constraint that works both inside and outside of a ``shard_map``."""
     return jax.lax.with_sharding_constraint(x, spec if manual_axes() else NamedSharding(mesh, spec))
 
 
 def constrain_partials(
     partials: jax.Array, axes: Axes, mesh: Mesh, spec: P | None = None
 ) -> jax.Array:
-    """Constrains each term to its device, and its own dims to ``spec`` if that is given."""
+    """Shards the leading dim over ``axes``, and the other dims by ``spec`` if it is given."""
     if spec is None and are_axes_manual(axes):
         return partials
     others = [P.UNCONSTRAINED] * (partials.ndim - 1) if spec is None else spec
@@ -38,20 +41,20 @@ def constrain_partials(
 
 
 def cast_to_varying(x: jax.Array, axes: Axes) -> jax.Array:
-    """A whole array, with the type that an operation needs to combine it with terms."""
+    """Marks ``x`` as varying over manual axes, so that it can be combined with partials."""
     missing = tuple(axis for axis in axes if axis not in varying_axes(x))
     return jax.lax.pcast(x, missing, to="varying") if missing and are_axes_manual(axes) else x
 
 
 def make_equal_partials(x: jax.Array, axes: Axes, mesh: Mesh) -> jax.Array:
-    """Terms whose sum is ``x``; nothing is sent."""
+    """Returns n partials that each equal ``x / n``, without communication."""
     count = count_shards(axes, mesh)
-    terms = jax.lax.broadcast(jnp.asarray(x) / count, (1 if are_axes_manual(axes) else count,))
-    return constrain_partials(cast_to_varying(terms, axes), axes, mesh)
+    partials = jax.lax.broadcast(jnp.asarray(x) / count, (1 if are_axes_manual(axes) else count,))
+    return constrain_partials(cast_to_varying(partials, axes), axes, mesh)
 
 
 def sum_partials(partials: jax.Array, axes: Axes) -> jax.Array:
-    """The exact sum, which a later pass can recognize by :func:`is_total`, and put off."""
+    """Sums the partials exactly, in a way that a later pass can recognize and defer."""
     if are_axes_manual(axes):
         return jax.lax.psum(partials[0], axes)
     with jax.named_scope(_get_sum_scope_name(axes)):
@@ -59,14 +62,13 @@ def sum_partials(partials: jax.Array, axes: Axes) -> jax.Array:
 
 
 def is_sum_of_partials(equation: JaxprEqn, axes: Axes) -> bool:
-    """Whether :func:`total` has made the equation, for terms along these axes."""
-    return name_of(equation) == "reduce_sum" and _get_sum_scope_name(axes) in get_name_stack(
-        equation
-    )
+    """Checks whether the equation is a ``reduce_sum`` from :func:`sum_partials` over ``axes``."""
+    is_sum = name_of(equation) == "reduce_sum"
+    return is_sum and _get_sum_scope_name(axes) in get_name_stack(equation)
 
 
 def reduce_to_axes(partials: jax.Array, axes: Axes, remaining_axes: Axes, mesh: Mesh) -> jax.Array:
-    """Sums terms along ``axes`` over all but the ``kept`` ones."""
+    """Turns partials over ``axes`` into partials over ``remaining_axes`` by summing the others."""
     if axes == remaining_axes:
         return partials
     grid = partials.reshape(*(mesh.shape[axis] for axis in axes), *partials.shape[1:])
@@ -79,7 +81,7 @@ def reduce_to_axes(partials: jax.Array, axes: Axes, remaining_axes: Axes, mesh: 
 def sum_in_two_stages(
     partials: jax.Array, axes: Axes, deferred_axes: Axes, mesh: Mesh
 ) -> jax.Array:
-    """The exact sum, of which a later pass can put off the part along ``last``."""
+    """Sums the partials exactly, with a last stage over ``deferred_axes`` that a pass can defer."""
     if deferred_axes and set(deferred_axes) <= set(axes):
         return sum_partials(reduce_to_axes(partials, axes, deferred_axes, mesh), deferred_axes)
     return jax.lax.reduce_sum(partials, (0,))

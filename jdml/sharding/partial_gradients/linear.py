@@ -1,4 +1,14 @@
-"""Says which operations are linear, and so may be applied to each term in place of the sum."""
+"""Decides which operations can be applied to per-device partial sums before they are reduced.
+
+An all-reduce over the mesh axes ``axes`` can move past an operation that is linear, is the same on
+every device, and does not itself use those axes::
+
+    psum(g).T * 2   ==   psum(g.T * 2)
+    psum(g) ** 2    !=   psum(g ** 2)
+
+``flow.LinearFlow`` uses these checks to postpone the reduction of gradients. They build on the
+table in ``jdml.tracing.batch_splitting.linear``. An unknown primitive counts as nonlinear.
+"""
 
 from collections.abc import Sequence
 
@@ -24,11 +34,11 @@ _SUPPORTED_ANNOTATIONS = (
     "pvary",
     "sharding_constraint",
 )
-"""The annotations that terms can have; others, such as ``device_put``, place the whole array."""
+"""Annotations that apply to partial sums. Others, like ``device_put``, need the reduced array."""
 
 
 def find_zero_arrays(graph: DataflowGraph) -> set[GraphArray]:
-    """The arrays that are known to be zeros."""
+    """Returns the arrays that are known to be all zeros."""
     zeros = {array for array, value in graph.literals.items() if not np.any(value)}
     for node in graph.nodes:
         if name_of(node.equations[-1]) in ZERO_PRESERVING_PRIMITIVES and node.operands[0] in zeros:
@@ -37,53 +47,69 @@ def find_zero_arrays(graph: DataflowGraph) -> set[GraphArray]:
 
 
 def get_enclosing_manual_axes(node: GraphNode) -> set[str]:
-    """The axes that the graph's own ``shard_map``s around a node have made manual."""
-    regions = (x for x in node.equations[:-1] if get_op_kind(x) is OpKind.SHARD_MAP)
-    return {axis for region in regions for axis in region.params["newly_manual_axes"]}
+    """Returns the axes made manual by the ``shard_map`` calls around a node within its graph."""
+    shard_maps = (x for x in node.equations[:-1] if get_op_kind(x) is OpKind.SHARD_MAP)
+    return {axis for equation in shard_maps for axis in equation.params["newly_manual_axes"]}
 
 
 def find_partial_operands(
     node: GraphNode, sum_positions: Sequence[int], axes: Axes
 ) -> Sequence[int]:
-    """The operands that a node can take as terms, given those that are sums; or none."""
+    """Returns the positions of the operands that the node can take as partial sums.
+
+    Args:
+      node: The operation.
+      sum_positions: The positions of the operands that are available as partial sums.
+      axes: The mesh axes of the pending reduction.
+
+    Returns:
+      The operands in which the node is jointly linear. All other operands must be reduced first.
+      The result is empty if the node cannot operate on partial sums.
+    """
     equation = node.equations[-1]
     if not all(map(is_float, node.results)) or _uses_any_axis(node, axes):
         return ()
-    # Such rounding is meant for the whole gradient, and would change it by more than a last bit.
+    # Coarse rounding is meant for the reduced gradient. Rounding each partial sum instead would
+    # change more than the last bit.
     if node.name == "reduce_precision" or node.results[0].dtype.itemsize < 2:
         return ()
     if node.kind is OpKind.ANNOTATION:
-        is_passed_on = (
+        is_supported = (
             get_op_kind(equation) in CONTROL_FLOW or name_of(equation) in _SUPPORTED_ANNOTATIONS
         )
-        return (0,) if is_passed_on else ()
+        return (0,) if is_supported else ()
     if node.name in ("fft", "jdml_unstack", "reduce_window_sum") or _is_linear_gather(node):
         return (0,) if 0 in sum_positions else ()
-    if node.name in BILINEAR_PRIMITIVES:  # the smaller factor, such as a count, is summed first
+    # Only one factor can stay unreduced, so the smaller one, such as a count, is reduced first.
+    if node.name in BILINEAR_PRIMITIVES:
         sum_positions = [max(sum_positions, key=lambda i: node.operands[i].size)]
     elif node.name == "div":
         sum_positions = [i for i in sum_positions if i == 0]
     positions = find_linear_operands(equation, sum_positions)
     if node.name == "convert_element_type" and node.results[0].dtype.itemsize >= 4:
-        return positions  # also of a count, which keeps its value
+        return positions  # The operand may be an integer count, whose value the cast preserves.
     return positions if all(is_float(node.operands[i]) for i in positions) else ()
 
 
 def _is_linear_gather(node: GraphNode) -> bool:
-    """Each term would get the value for indices outside the array, so that must be 0 or NaN."""
+    """Checks whether the node is a gather that fills out-of-bounds elements with 0 or NaN.
+
+    Any other fill value would be added once per device.
+    """
     fill = node.params.get("fill_value")
     return node.kind is OpKind.GATHER and (fill is None or fill == 0 or np.isnan(fill))
 
 
 def _uses_any_axis(node: GraphNode, axes: Axes) -> bool:
-    """Whether a node splits its array along the axes of the terms, or exchanges it over them."""
+    """Checks whether the node shards, varies or communicates over any of the axes."""
     params = node.equations[-1].params
     named = set(get_named_axes(node.equations[-1]))
     if name_of(node.equations[-1]) == "pvary":
         named.update(params["axes"])
     elif name_of(node.equations[-1]) == "sharding_constraint":
         named.update(_collect_spec_axes(getattr(params["sharding"], "spec", P(axes))))
-    named.update(_collect_spec_axes(node.params.get("spec", P())))  # at the border of a shard_map
+    # A node at the boundary of a shard_map has a spec.
+    named.update(_collect_spec_axes(node.params.get("spec", P())))
     return not named.isdisjoint(axes)
 
 
@@ -92,45 +118,49 @@ def _collect_spec_axes(spec: P) -> set[str]:
 
 
 def is_rewritable(node: GraphNode, axes: Axes) -> bool:
-    """Whether the calls, loops and regions around a node can be traced again with terms in them."""
+    """Checks whether the node and its enclosing equations can be retraced with partial sums."""
     floats = (get_aval(x) for x in node.equations[-1].outvars if is_float(x.aval))
-    if any(x.sharding.mesh.explicit_axes for x in floats):  # whose types prescribe the sums
+    # With Explicit mesh axes, the types dictate where reductions happen.
+    if any(x.sharding.mesh.explicit_axes for x in floats):
         return False
     manual: set[str] = set()
     for equation in node.equations:
         kind = get_op_kind(equation)
         if kind is OpKind.SHARD_MAP:
             manual.update(set(axes).intersection(equation.params["newly_manual_axes"]))
-        is_own = equation is node.equations[-1]
-        if not is_own and kind not in CONTROL_FLOW:  # such as a linear solve
+        is_innermost = equation is node.equations[-1]
+        if not is_innermost and kind not in CONTROL_FLOW:  # For example, a linear solve.
             return False
         # The devices of a shard_map may take different branches, and a jit may have shardings.
-        is_decided_locally = bool(manual) and kind in (OpKind.COND, OpKind.WHILE)
-        if is_decided_locally or (name_of(equation) == "jit" and not is_plain_call(equation)):
+        may_diverge = bool(manual) and kind in (OpKind.COND, OpKind.WHILE)
+        if may_diverge or (name_of(equation) == "jit" and not is_plain_call(equation)):
             return False
     return len(manual) in (0, len(axes))
 
 
 def find_device_varying_arrays(graph: DataflowGraph, axes: Axes) -> set[GraphArray]:
-    """The arrays in a ``shard_map`` over these axes that may differ between its devices."""
-    own: set[GraphArray] = set()
+    """Returns the arrays inside a ``shard_map`` over ``axes`` that may differ between devices."""
+    varying: set[GraphArray] = set()
     nodes = [x for x in graph.nodes if not get_enclosing_manual_axes(x).isdisjoint(axes)]
     for node in graph.nodes:
         if node.params.get("is_argument") and _uses_any_axis(node, axes):
-            own.update(node.results)
+            varying.update(node.results)
 
     def differs(node: GraphNode) -> bool:
         if not is_rewritable(node, axes):
             return True
-        if _uses_any_axis(node, axes):  # only a sum over all of the axes is the same everywhere
+        # Among operations on these axes, only a psum over all of them counts as replicated.
+        if _uses_any_axis(node, axes):
             is_sum = node.name in ("psum", "psum_invariant")
-            is_whole = not node.params.get("axis_index_groups")
-            return not (is_sum and is_whole and get_named_axes(node.equations[-1]).issuperset(axes))
-        return not own.isdisjoint(node.operands)
+            is_ungrouped = not node.params.get("axis_index_groups")
+            return not (
+                is_sum and is_ungrouped and get_named_axes(node.equations[-1]).issuperset(axes)
+            )
+        return not varying.isdisjoint(node.operands)
 
     while True:
-        size = len(own)
+        size = len(varying)
         for node in filter(differs, nodes):
-            own.update(node.results)
-        if len(own) == size:
-            return own
+            varying.update(node.results)
+        if len(varying) == size:
+            return varying

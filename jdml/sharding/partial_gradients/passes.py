@@ -1,9 +1,21 @@
-"""The passes that a step calls.
+"""Compiler passes that postpone the all-reduce of gradients until after loops.
 
-A step constrains each micro-batch, and the stages of a pipeline, in a trace of their own. Only
-there are the layouts known, and only outside is the loop seen. So :func:`with_terms_shown` runs on
-the inner traces, and :func:`call_summing_once` on the outer one. :func:`summed_after_loops` does
-both for one trace.
+A gradient is represented by its *partials*: an array ``[n, *w.shape]`` with one partial sum per
+device. A training step traces each micro-batch or pipeline stage separately. Shardings are known
+only in that inner trace, and the loop is visible only in the outer trace, so there are two steps::
+
+    # Original: XLA all-reduces in every iteration.
+    for x in micro_batches: dw += gradient(x)
+    # After expose_partial_gradients on the inner trace:
+    for x in micro_batches: dw += partial_gradients(x).sum(0)
+    # After call_with_deferred_reductions on the outer trace:
+    for x in micro_batches: partials += partial_gradients(x)
+    dw = partials.sum(0)
+
+:func:`defer_gradient_reductions` does both steps within one trace.
+:func:`call_for_partial_gradients` omits the final sum, so that the caller can communicate the
+partials itself. Values are preserved up to rounding, and a reduction that cannot move stays where
+it is.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -42,14 +54,14 @@ from jdml.tracing.trace import build_graph_from_call, rebuild_graph
 
 
 class StepLayout(NamedTuple):
-    """Where the arguments of a traced function lie."""
+    """The sharding of a traced function's weights and batch."""
 
     weight_specs: Sequence[P]
     mesh: Mesh
     batch_axes: Sequence[str]
 
     def estimate(self, graph: DataflowGraph, jaxpr: ClosedJaxpr) -> ShardingEstimate:
-        """The layouts in a jaxpr that was made of the graph's."""
+        """Estimates the sharding of every array in ``jaxpr``, a rewrite of ``graph.jaxpr``."""
         sizes = get_sharding_axis_sizes(self.mesh)
         return ShardingEstimate(
             rebuild_graph(graph, jaxpr), self.weight_specs, sizes, self.batch_axes
@@ -63,15 +75,20 @@ class StepLayout(NamedTuple):
 
     @property
     def replica_axes(self) -> Axes:
-        """Those that shard no weight. Terms along them take no more memory than their sum."""
-        sharding = {axis for spec in self.weight_specs for x in spec for axis in entry_to_axes(x)}
-        return tuple(axis for axis in self.active_batch_axes if axis not in sharding)
+        """The active batch axes that shard no weight, so partials cost no extra device memory."""
+        weight_axes = {
+            axis for spec in self.weight_specs for x in spec for axis in entry_to_axes(x)
+        }
+        return tuple(axis for axis in self.active_batch_axes if axis not in weight_axes)
 
 
 def expose_partial_gradients(
     jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: StepLayout, axes: Axes
 ) -> ClosedJaxpr:
-    """The jaxpr in which each gradient is computed as terms along ``axes``, and summed at once."""
+    """Rewrites each gradient as partials over ``axes``, followed immediately by their sum.
+
+    The explicit sum can then be moved by :func:`call_with_deferred_reductions`.
+    """
     estimate = layout.estimate(graph, jaxpr)
     graph = estimate.graph
     sums = find_batch_reductions(graph, with_counts=True)
@@ -81,8 +98,8 @@ def expose_partial_gradients(
     sources = _make_sources(
         [x for x in nodes if x.results[0] in wanted], estimate, axes, layout.mesh
     )
-    terms = ReductionPlan({}, dict.fromkeys(sources, axes), {})
-    return PartialGradientRewriter(graph, terms, sources, layout.mesh).make_jaxpr()
+    plan = ReductionPlan({}, dict.fromkeys(sources, axes), {})
+    return PartialGradientRewriter(graph, plan, sources, layout.mesh).make_jaxpr()
 
 
 def defer_gradient_reductions(
@@ -92,18 +109,19 @@ def defer_gradient_reductions(
     axes: Axes,
     deferred_axes: Axes = (),
 ) -> ClosedJaxpr:
-    """The jaxpr in which a weight that is used several times has its gradient summed once.
+    """Rewrites a jaxpr so that the gradient of a weight with several uses is reduced only once.
 
     Args:
-      jaxpr: A differentiated function.
-      graph: Its graph, or that of the same function with fewer constraints.
-      layout: Where its arguments lie.
-      axes: The axes of the sums. Along one that shards weights, only a loop that has room for
-        whole gradients keeps terms.
-      last: Some of them, along which a later pass may put off the sums further.
+      jaxpr: A function that includes its backward pass.
+      graph: The graph of ``jaxpr``, or of the same function with fewer sharding constraints.
+      layout: The sharding of the arguments.
+      axes: The mesh axes of the reductions. If one of them shards weights, only loops that already
+        hold unsharded gradients accumulate partials.
+      deferred_axes: A subset of ``axes`` whose reduction a later pass may postpone further.
     """
     is_sharded = not set(axes) <= set(layout.replica_axes)
-    if not _find_repeated_reductions(graph, axes, is_sharded):  # without the cost of another graph
+    # Check the existing graph first, because building a new one is expensive.
+    if not _find_repeated_reductions(graph, axes, is_sharded):
         return jaxpr
     estimate, mesh = layout.estimate(graph, jaxpr), layout.mesh
     graph = estimate.graph
@@ -112,18 +130,18 @@ def defer_gradient_reductions(
     )
     sources |= find_device_reductions(graph, axes)
     flow = _make_gradient_flow(graph, axes, sources, allow_stacking=not is_sharded)
-    terms = flow.plan_reductions(
+    plan = flow.plan_reductions(
         flow.find_cheaper_reductions(), may_convert=lambda x: is_replicated_along(x, estimate, axes)
     )
 
-    def summation(_: GraphArray, terms: jax.Array, axes: Axes) -> jax.Array:
-        return sum_in_two_stages(terms, axes, deferred_axes, mesh)
+    def reduce_fn(_: GraphArray, partials: jax.Array, axes: Axes) -> jax.Array:
+        return sum_in_two_stages(partials, axes, deferred_axes, mesh)
 
-    return PartialGradientRewriter(graph, terms, sources, mesh, summation).make_jaxpr()
+    return PartialGradientRewriter(graph, plan, sources, mesh, reduce_fn).make_jaxpr()
 
 
 def is_replicated_along(array: GraphArray, estimate: ShardingEstimate, axes: Axes) -> bool:
-    """Whether each device along the axes holds all of an array, and so has room for its term."""
+    """Checks whether no dim is sharded over ``axes``, so that partials need no extra memory."""
     return set(axes).isdisjoint(sum(estimate.get_layout(array), ()))
 
 
@@ -134,25 +152,30 @@ def call_with_deferred_reductions(
     axes: Axes,
     mesh: Mesh,
 ) -> PyTree:
-    """``function(weights, batch)``, whose sums along ``axes`` leave its loops and regions."""
+    """Calls ``function(weights, batch)``, postponing its reductions over ``axes``.
+
+    Explicit sums of partials and ``psum`` calls move out of loops and ``shard_map`` calls wherever
+    that sends fewer bytes.
+    """
     traced = trace_call(function, weights, batch)
     graph = build_graph_from_call(traced, 0, (), enters_shard_maps=True)
     sources = find_device_reductions(graph, axes)
     flow = LinearFlow(graph, axes, sources)
-    rewriter = PartialGradientRewriter(
-        graph, flow.plan_reductions(flow.find_cheaper_reductions()), sources, mesh
-    )
+    plan = flow.plan_reductions(flow.find_cheaper_reductions())
+    rewriter = PartialGradientRewriter(graph, plan, sources, mesh)
     return traced.rebuild(rewriter(*traced.inputs))
 
 
 class PartialGradientResult(NamedTuple):
-    """The result of :func:`call_for_terms`.
+    """The result of :func:`call_for_partial_gradients`.
 
     Attributes:
-      terms: Each gradient with a leading dim, which the axes split, and over which it is the sum.
-      others: The function's other results.
-      is_exact: For each gradient, whether all or some of it has been summed over the devices.
-      of_others: The terms of those selected results that are sums.
+      partials: The gradients, each with an extra leading dim that is sharded over the axes. Summing
+        over that dim gives the gradient.
+      others: The function's other results, fully reduced.
+      is_exact: For each gradient, whether all or part of it had to be all-reduced already. That
+        part is spread equally over the partials.
+      other_partials: The partials of each selected result that could be left unreduced.
     """
 
     partials: PyTree
@@ -169,41 +192,49 @@ def call_for_partial_gradients(
     mesh: Mesh,
     select: Callable[[Sequence[PyTree]], dict[str, PyTree]] = lambda _: {},
 ) -> PartialGradientResult:
-    """Like :func:`call_summing_once`; the first result has the gradients, which are not summed.
+    """Calls ``function(weights, batch)``, and returns its gradients unreduced.
 
-    ``select`` names those of the other results whose terms are wanted too. If the caller uses only
-    these terms, the compiler removes their sums.
+    Other reductions are postponed as in :func:`call_with_deferred_reductions`.
+
+    Args:
+      function: Returns ``(gradients, *others)``.
+      weights: The first argument of ``function``.
+      batch: The second argument of ``function``.
+      axes: The mesh axes over which the gradients stay unreduced.
+      mesh: The device mesh.
+      select: Maps ``others`` to a dict of further results whose partials are wanted. If the caller
+        uses only the partials, the compiler removes their reductions.
     """
     traced = trace_call(function, weights, batch)
-    of_batch = [0] * len(jax.tree.leaves(batch))
+    sample_dims = [0] * len(jax.tree.leaves(batch))
     graph = build_graph_from_call(
-        traced, len(jax.tree.leaves(weights)), of_batch, enters_shard_maps=True
+        traced, len(jax.tree.leaves(weights)), sample_dims, enters_shard_maps=True
     )
     gradients, *others = traced.rebuild(graph.results)
     selected = select(others)
     wanted = (_collect_arrays(gradients) - _collect_arrays(others)) | _collect_arrays(selected)
     sources = find_device_reductions(graph, axes)
     flow = LinearFlow(graph, axes, sources)
-    terms = flow.plan_reductions(flow.find_cheaper_reductions(), wanted)
-    partly_exact = flow.find_partly_reduced(terms)
+    plan = flow.plan_reductions(flow.find_cheaper_reductions(), wanted)
+    partly_reduced = flow.find_partly_reduced(plan)
 
     def is_exact(x: Any) -> bool:
         if not isinstance(x, GraphArray):  # a constant
             return False
-        return x in partly_exact if x in terms.unreduced else graph.depends_on_batch(x)
+        return x in partly_reduced if x in plan.unreduced else graph.depends_on_batch(x)
 
-    def as_terms(x: Any) -> jax.Array:
+    def to_partials(x: Any) -> jax.Array:
         return x.partials if isinstance(x, PartialGradient) else make_equal_partials(x, axes, mesh)
 
-    results = PartialGradientRewriter(graph, terms, sources, mesh)(*traced.inputs)
+    results = PartialGradientRewriter(graph, plan, sources, mesh)(*traced.inputs)
     values = dict(zip(graph.results, results, strict=True))
-    found, *others = traced.rebuild(results)
+    gradient_values, *others = traced.rebuild(results)
     return PartialGradientResult(
-        jax.tree.map(as_terms, found),
+        jax.tree.map(to_partials, gradient_values),
         jax.tree.map(reduce_if_partial, others),
         jax.tree.map(is_exact, gradients),
         {
-            name: values[x].terms
+            name: values[x].partials
             for name, x in selected.items()
             if isinstance(values[x], PartialGradient)
         },
@@ -217,39 +248,43 @@ def _collect_arrays(tree: PyTree) -> set[GraphArray]:
 def _make_gradient_flow(
     graph: DataflowGraph, axes: Axes, sources: Collection[GraphArray], allow_stacking: bool = True
 ) -> LinearFlow:
-    """The flow through arrays without samples; ``stacks`` lets a scan stack its terms."""
+    """Follows the sources through linear operations whose results have no batch dim.
+
+    ``allow_stacking`` lets partials become stacked outputs of a scan (``"rows"`` nodes).
+    """
     has_batch = graph.get_dim_groups().has_batch_dim
 
-    def passes(node: GraphNode) -> bool:
+    def is_allowed(node: GraphNode) -> bool:
         return not any(map(has_batch, node.results)) and (allow_stacking or node.name != "rows")
 
-    return LinearFlow(graph, axes, sources, passes)
+    return LinearFlow(graph, axes, sources, is_allowed)
 
 
 def _find_repeated_reductions(
     graph: DataflowGraph, axes: Axes, only_in_loops: bool
 ) -> list[GraphNode]:
-    """The sums over samples that a loop adds up, or that are added to each other."""
+    """Returns the sums over the batch that are accumulated in a loop or added to each other."""
     nodes = find_batch_reductions(graph)
     flow = _make_gradient_flow(
         graph, axes, [x.results[0] for x in nodes], allow_stacking=not only_in_loops
     )
     in_loops = flow.find_dependencies(flow.carries)
-    joined = set() if only_in_loops else flow.find_dependencies(flow.merged_sums)
+    merged = set() if only_in_loops else flow.find_dependencies(flow.merged_sums)
     # Small sums, such as those of BatchNorm, share one all-reduce anyway.
     return [
         x
         for x in nodes
-        if x.results[0] in in_loops or (x.results[0] in joined and x.name != "reduce_sum")
+        if x.results[0] in in_loops or (x.results[0] in merged and x.name != "reduce_sum")
     ]
 
 
 def _make_sources(
     nodes: Sequence[GraphNode], estimate: ShardingEstimate, axes: Axes, mesh: Mesh
 ) -> dict[GraphArray, PartialSumSource]:
-    found, transposed = {}, find_transposed_matmuls(estimate.graph)
+    """Returns a way to compute partials for each node whose sum is sharded over all of ``axes``."""
+    sources, transposed = {}, find_transposed_matmuls(estimate.graph)
     for node in nodes:
         source = make_partial_sum_source(node, estimate, mesh, node.results[0] in transposed)
-        if source is not None and (along := source.restrict_to(axes, mesh)) is not None:
-            found[node.results[0]] = along
-    return found
+        if source is not None and (restricted := source.restrict_to(axes, mesh)) is not None:
+            sources[node.results[0]] = restricted
+    return sources

@@ -1,4 +1,18 @@
-"""Traces a jaxpr again, with some of its arrays computed as terms."""
+"""Retraces a jaxpr so that selected arrays are computed as per-device partial sums.
+
+The *partials* of an array have an extra leading dim, which is sharded over some mesh axes and sums
+to the array. A ``ReductionPlan`` lists the arrays to compute in this way. They start at *sources*,
+such as the matmul for a weight gradient, and linear operations are vmapped over them::
+
+    # Before: two all-reduces.
+    g = x1.T @ dy1 + x2.T @ dy2
+    # After: one all-reduce.
+    g = vmap(add)(per_device_matmul(x1, dy1), per_device_matmul(x2, dy2)).sum(0)
+
+Calls, loops and branches are rebuilt with the new shapes. Values are preserved up to rounding, and
+equations outside of the plan are bound unchanged. Throughout this module, ``axes`` of None denotes
+an ordinary, reduced array.
+"""
 
 import collections
 import dataclasses
@@ -27,29 +41,29 @@ from jdml.tracing.primitives import OpKind, get_op_kind, name_of
 from jdml.tracing.walk import AnyJaxpr, get_bodies, get_scan_counts, open_jaxpr, replace_body
 
 ReduceFn = Callable[[GraphArray, jax.Array, Axes], jax.Array]
-"""``(array, its terms, their axes)`` gives the array."""
+"""A function ``(graph_array, partials, axes)`` that returns the sum of the partials."""
 
 _EquationPath = tuple[int, ...]
-"""The identities of the calls and loops around an equation, and its own."""
+"""The ``id`` of each enclosing equation, outermost first, and then of the equation itself."""
 
 
 @dataclasses.dataclass(frozen=True)
 class PartialGradient:
-    """The value of an array that is passed on as terms."""
+    """An unreduced value: one partial sum per device along ``axes``, stacked in dim 0."""
 
     partials: jax.Array
     axes: Axes
 
 
 class PartialGradientRewriter:
-    """Evaluates the jaxpr of a graph.
+    """An interpreter that evaluates a graph's jaxpr according to a reduction plan.
 
     Args:
-      graph: The graph.
-      terms: Its arrays that are computed as terms.
-      sources: How those of them are computed that come from no other terms.
-      mesh: The mesh.
-      summation: Sums the arrays of ``terms.summed``; by default exactly.
+      graph: The graph of the jaxpr.
+      plan: The arrays to compute as partials, and where to reduce them.
+      sources: For each source array, the function that computes its partials.
+      mesh: The device mesh.
+      reduce_fn: Reduces the arrays in ``plan.reduced``. The default is an exact sum.
     """
 
     def __init__(
@@ -58,7 +72,7 @@ class PartialGradientRewriter:
         plan: ReductionPlan,
         sources: Mapping[GraphArray, PartialSumSource],
         mesh: Mesh,
-        reduce_fn: ReduceFn = lambda _, terms, axes: sum_partials(terms, axes),
+        reduce_fn: ReduceFn = lambda _, partials, axes: sum_partials(partials, axes),
     ) -> None:
         self._graph, self._plan, self._sources = graph, plan, sources
         self._mesh, self._reduce_fn = mesh, reduce_fn
@@ -72,29 +86,31 @@ class PartialGradientRewriter:
                 self._changed_paths.update(path[: depth + 1] for depth in range(len(path)))
 
     def __call__(self, *arguments: Any) -> list[Any]:
-        """The graph's results; those that are wanted as terms, and can be, are :class:`Kept`."""
+        """Evaluates the jaxpr. Results that stay unreduced are :class:`PartialGradient` objects."""
         return self._evaluate(self._graph.jaxpr, arguments, self._graph.scope, ())
 
     def make_jaxpr(self) -> ClosedJaxpr:
-        """The new jaxpr, if all results are whole."""
+        """Returns the rewritten jaxpr. The plan must not leave any result unreduced."""
         old = self._graph.jaxpr
         return jax.make_jaxpr(self)(*old.in_avals) if self._partial_axes else old
 
     def _evaluate(
         self, jaxpr: AnyJaxpr, arguments: Sequence[Any], scope: GraphScope, path: _EquationPath
     ) -> list[Any]:
-        numbers = {id(equation): number for number, equation in enumerate(jaxpr.eqns)}
+        """Evaluates a possibly nested jaxpr, which ``scope`` and ``path`` locate in the graph."""
+        indices = {id(equation): index for index, equation in enumerate(jaxpr.eqns)}
 
         def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-            own, number = (*path, id(equation)), numbers[id(equation)]
-            if own not in self._changed_paths:
+            full_path, index = (*path, id(equation)), indices[id(equation)]
+            if full_path not in self._changed_paths:
                 return bind(equation, list(map(reduce_if_partial, operands)))
-            # The last nodes of a call or a loop are the links to its results.
-            arrays = [array for node in self._nodes[own] for array in node.results]
+            # Find the graph arrays of the results. A call or loop has several nodes, of which the
+            # last ones produce its results.
+            arrays = [array for node in self._nodes[full_path] for array in node.results]
             arrays = arrays[len(arrays) - len(equation.outvars) :]
-            scopes = [scope.inner.get((number, x.name, x.branch)) for x in get_bodies(equation)]
+            scopes = [scope.inner.get((index, x.name, x.branch)) for x in get_bodies(equation)]
             if scopes and all(scopes):
-                results = self._evaluate_control_flow(equation, operands, arrays, scopes, own)
+                results = self._evaluate_control_flow(equation, operands, arrays, scopes, full_path)
             else:
                 results = self._evaluate_operation(equation, operands, arrays)
             return list(map(self._reduce_if_planned, arrays, results))
@@ -107,7 +123,7 @@ class PartialGradientRewriter:
         return value
 
     def _convert(self, axes: Axes | None, value: Any) -> Any:
-        """The array of terms along these axes, or the whole array for None."""
+        """Converts a value to an array of partials, or to a reduced array if ``axes`` is None."""
         if axes is None:
             return reduce_if_partial(value)
         return (
@@ -121,25 +137,19 @@ class PartialGradientRewriter:
     def _evaluate_operation(
         self, equation: JaxprEqn, operands: list[Any], arrays: Sequence[GraphArray]
     ) -> list[Any]:
+        """Evaluates an equation without nested jaxprs. ``arrays`` are its results in the graph."""
         first = next((x for x in arrays if x in self._partial_axes), None)
         if first is None:
             return bind(equation, list(map(reduce_if_partial, operands)))
         axes = self._partial_axes[first]
         if first in self._sources:
-            return [
-                PartialGradient(
-                    self._sources[first].function(*map(reduce_if_partial, operands)), axes
-                )
-            ]
-        if name_of(equation) == "optimization_barrier":  # it passes each operand on by itself
-            of_each = list(map(self._partial_axes.get, arrays))
-            return list(
-                map(
-                    _wrap_partials,
-                    of_each,
-                    bind(equation, list(map(self._convert, of_each, operands))),
-                )
-            )
+            partials = self._sources[first].function(*map(reduce_if_partial, operands))
+            return [PartialGradient(partials, axes)]
+        # A barrier forwards each operand independently, so only some may be partials.
+        if name_of(equation) == "optimization_barrier":
+            result_axes = list(map(self._partial_axes.get, arrays))
+            results = bind(equation, list(map(self._convert, result_axes, operands)))
+            return list(map(_wrap_partials, result_axes, results))
         dims = [0 if i in self._plan.linear_operands[first] else None for i in range(len(operands))]
         operands = [
             cast_to_varying(reduce_if_partial(x), axes) if dim is None else self._convert(axes, x)
@@ -153,6 +163,7 @@ class PartialGradientRewriter:
     def _map_over_partials(
         self, equation: JaxprEqn, operands: list[Any], dims: list[int | None], axes: Axes
     ) -> list[Any]:
+        """Applies a linear equation to each partial sum. ``dims`` is vmap's ``in_axes``."""
         name, params = name_of(equation), equation.params
         if name == "sharding_constraint":
             return [constrain_partials(operands[0], axes, self._mesh, params["sharding"].spec)]
@@ -163,10 +174,10 @@ class PartialGradientRewriter:
             if name == "dynamic_slice":
                 params = {**params, "slice_sizes": (len(operands[0]), *params["slice_sizes"])}
             return bind(equation, operands, params)
-        split_by = None if are_axes_manual(axes) else axes
-        return jax.vmap(lambda *own: bind(equation, own), dims, spmd_axis_name=split_by)(*operands)
+        spmd_axes = None if are_axes_manual(axes) else axes
+        return jax.vmap(lambda *xs: bind(equation, xs), dims, spmd_axis_name=spmd_axes)(*operands)
 
-    # Calls, loops, branches and regions
+    # Calls, loops, branches and shard_map
 
     def _evaluate_control_flow(
         self,
@@ -176,39 +187,44 @@ class PartialGradientRewriter:
         scopes: Sequence[Any],
         path: _EquationPath,
     ) -> list[Any]:
-        """Traces each body again; an argument or a result is terms where the graph's array is."""
+        """Retraces the equation's bodies, with partials as arguments and results where planned."""
         kind, params = get_op_kind(equation), equation.params
-        of_bodies = [list(map(self._plan.unreduced.get, scope.arguments)) for scope in scopes]
-        of_operands, of_results = of_bodies[0], list(map(self._partial_axes.get, arrays))
-        stacked_operands, stacked_results = len(operands), len(arrays)
+        axes_by_body = [list(map(self._plan.unreduced.get, scope.arguments)) for scope in scopes]
+        operand_axes, result_axes = axes_by_body[0], list(map(self._partial_axes.get, arrays))
+        # The positions where the stacked operands and results begin. Only a scan has any.
+        xs_start, ys_start = len(operands), len(arrays)
         if kind is OpKind.COND:
-            of_operands = [None, *of_operands]
+            operand_axes = [None, *operand_axes]
         elif kind is OpKind.WHILE:
-            by_name = dict(zip((x.name for x in get_bodies(equation)), of_bodies, strict=True))
-            of_condition, of_body = by_name["cond_jaxpr"], by_name["body_jaxpr"]
-            of_operands = of_condition[: params["cond_nconsts"]] + of_body
-            of_results = of_body[params["body_nconsts"] :]
+            by_name = dict(zip((x.name for x in get_bodies(equation)), axes_by_body, strict=True))
+            cond_axes, body_axes = by_name["cond_jaxpr"], by_name["body_jaxpr"]
+            operand_axes = cond_axes[: params["cond_nconsts"]] + body_axes
+            result_axes = body_axes[params["body_nconsts"] :]
         elif kind is OpKind.SCAN:
-            num_constants, stacked_results = get_scan_counts(equation)
-            stacked_operands = num_constants + stacked_results
-            of_results[:stacked_results] = of_operands[num_constants:stacked_operands]
+            num_constants, ys_start = get_scan_counts(equation)
+            xs_start = num_constants + ys_start
+            result_axes[:ys_start] = operand_axes[num_constants:xs_start]
 
-        operands = list(map(self._convert, of_operands, operands))
+        operands = list(map(self._convert, operand_axes, operands))
         if kind is OpKind.SHARD_MAP:
-            function = self._make_body_fn(params["jaxpr"], scopes[0], path, of_operands, of_results)
-            results = _rebuild_shard_map(equation, function, of_operands, of_results)(*operands)
-            return list(map(_wrap_partials, of_results, results))
-        for body, scope, of_arguments in zip(get_bodies(equation), scopes, of_bodies, strict=True):
-            returned = [None] if body.name == "cond_jaxpr" else of_results
-            function = self._make_body_fn(body.jaxpr, scope, path, of_arguments, returned)
+            function = self._make_body_fn(
+                params["jaxpr"], scopes[0], path, operand_axes, result_axes
+            )
+            results = _rebuild_shard_map(equation, function, operand_axes, result_axes)(*operands)
+            return list(map(_wrap_partials, result_axes, results))
+        for body, scope, argument_axes in zip(
+            get_bodies(equation), scopes, axes_by_body, strict=True
+        ):
+            output_axes = [None] if body.name == "cond_jaxpr" else result_axes
+            function = self._make_body_fn(body.jaxpr, scope, path, argument_axes, output_axes)
             variables = open_jaxpr(body.jaxpr).invars
-            new = jax.make_jaxpr(function)(*map(self._get_argument_aval, of_arguments, variables))
+            new = jax.make_jaxpr(function)(*map(self._get_argument_aval, argument_axes, variables))
             is_closed = isinstance(body.jaxpr, ClosedJaxpr)
             equation = replace_body(equation, body._replace(jaxpr=new if is_closed else new.jaxpr))
-        # A scan runs over dim 0, so the terms of what it stacks lie in dim 1.
-        operands = _swap_leading_dims(operands, of_operands, stacked_operands)
-        results = _swap_leading_dims(bind(equation, operands), of_results, stacked_results)
-        return list(map(_wrap_partials, of_results, results))
+        # A scan iterates over dim 0, so its stacked arrays need the device dim in position 1.
+        operands = _swap_leading_dims(operands, operand_axes, xs_start)
+        results = _swap_leading_dims(bind(equation, operands), result_axes, ys_start)
+        return list(map(_wrap_partials, result_axes, results))
 
     def _make_body_fn(
         self,
@@ -218,8 +234,10 @@ class PartialGradientRewriter:
         argument_axes: Sequence[Axes | None],
         result_axes: Sequence[Axes | None],
     ) -> Callable[..., list[Any]]:
-        def placed(axes: Axes | None, value: Any) -> Any:
-            """XLA would be free to replicate what a loop or a branch passes on."""
+        """Returns a body as a function of plain arrays, which are partials where axes are given."""
+
+        def convert_and_constrain(axes: Axes | None, value: Any) -> Any:
+            """Pins partials to their devices; XLA could otherwise replicate a body's results."""
             value = self._convert(axes, value)
             return value if axes is None else constrain_partials(value, axes, self._mesh)
 
@@ -227,7 +245,7 @@ class PartialGradientRewriter:
             results = self._evaluate(
                 jaxpr, list(map(_wrap_partials, argument_axes, arguments)), scope, path
             )
-            return list(map(placed, result_axes, results))
+            return list(map(convert_and_constrain, result_axes, results))
 
         return body
 
@@ -238,7 +256,11 @@ class PartialGradientRewriter:
 
 
 def reduce_if_partial(value: Any) -> Any:
-    """The whole array. Inside a rewrite, only results that nothing needs and effects sum here."""
+    """Sums a :class:`PartialGradient`, and returns any other value unchanged.
+
+    Within a rewrite, this only adds a reduction for dead code and for side effects. The plan covers
+    all other reductions.
+    """
     return sum_partials(value.partials, value.axes) if isinstance(value, PartialGradient) else value
 
 
@@ -247,7 +269,7 @@ def _wrap_partials(axes: Axes | None, value: Any) -> Any:
 
 
 def _swap_leading_dims(values: Sequence[Any], axes: Sequence[Axes | None], start: int) -> list[Any]:
-    """The values, of which the terms from ``start`` on have their first two dims exchanged."""
+    """Swaps dims 0 and 1 of each array of partials at position ``start`` or later."""
     return [
         jnp.swapaxes(x, 0, 1) if i >= start and axes[i] is not None else x
         for i, x in enumerate(values)
@@ -260,19 +282,20 @@ def _rebuild_shard_map(
     operand_axes: Sequence[Axes | None],
     result_axes: Sequence[Axes | None],
 ) -> Callable[..., Any]:
+    """Returns the equation's ``shard_map`` around a new body, with specs extended for partials."""
     params = equation.params
 
-    def spec(axes: Axes | None, old: P) -> P:
+    def extend_spec(axes: Axes | None, old: P) -> P:
         if axes is None:
             return old
-        is_split = not are_axes_manual(axes) and set(axes) <= set(params["newly_manual_axes"])
-        return P(axes if is_split else None, *old)
+        is_sharded = not are_axes_manual(axes) and set(axes) <= set(params["newly_manual_axes"])
+        return P(axes if is_sharded else None, *old)
 
     return jax.shard_map(
         lambda *shards: tuple(body(*shards)),
         mesh=params["mesh"],
-        in_specs=tuple(map(spec, operand_axes, params["in_specs"])),
-        out_specs=tuple(map(spec, result_axes, params["out_specs"])),
+        in_specs=tuple(map(extend_spec, operand_axes, params["in_specs"])),
+        out_specs=tuple(map(extend_spec, result_axes, params["out_specs"])),
         axis_names=params["newly_manual_axes"],
         check_vma=params["check_vma"],
     )

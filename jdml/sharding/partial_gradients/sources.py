@@ -1,4 +1,15 @@
-"""The operations that sum over the samples, each with a function that leaves out that sum."""
+"""Finds the operations that sum over the batch, and computes them without their all-reduce.
+
+If the batch is sharded over n devices, the gradient of a kernel, a bias or an embedding table is a
+sum across devices. A *source* replaces such an operation by one that returns *partials*: one local
+sum per device, stacked along a new leading dim. For a bias gradient::
+
+    db = dy.sum(0)                               # Before: [d], needs an all-reduce.
+    partials = dy.reshape(n, b // n, d).sum(1)   # After: [n, d], needs no communication.
+
+Summing the partials gives the original result, and the other modules of this package decide where
+that happens. An operation that is not recognized here keeps the all-reduce that XLA inserts.
+"""
 
 import dataclasses
 import functools
@@ -52,13 +63,18 @@ _CONTRACTIONS = {
 
 
 class PartialSumSource(NamedTuple):
-    """A function of an operation's operands, which gives a term for each device along ``axes``."""
+    """A replacement for an operation that leaves its result unreduced.
+
+    Attributes:
+      function: Maps the operation's operands to the partials of its result.
+      axes: The mesh axes that shard the leading dim of the partials.
+    """
 
     function: Callable[..., jax.Array]
     axes: Axes
 
     def restrict_to(self, axes: Axes, mesh: Mesh) -> "PartialSumSource | None":
-        """The source that has summed over its other axes; None if it lacks one of these."""
+        """Returns a source that is unreduced only over ``axes``; None unless they are a subset."""
         if not set(axes) <= set(self.axes):
             return None
         return PartialSumSource(
@@ -67,14 +83,14 @@ class PartialSumSource(NamedTuple):
 
 
 def find_batch_reductions(graph: DataflowGraph, with_counts: bool = False) -> list[GraphNode]:
-    """The nodes that take arrays with samples to an array without them, by a sum.
+    """Returns the nodes that sum over a batch dim, and whose result has no batch dim.
 
-    ``with_counts`` includes sums of integers, such as the number of right predictions.
+    ``with_counts`` includes sums of integers, such as the number of correct predictions.
     """
     has_batch, zeros = graph.get_dim_groups().has_batch_dim, find_zero_arrays(graph)
 
     def is_sum(node: GraphNode) -> bool:
-        if node.name == "scatter-add":  # the gradient of a look-up
+        if node.name == "scatter-add":  # The gradient of an embedding lookup.
             return node.operands[0] in zeros and has_batch(node.operands[2])
         is_known = node.name in (*_CONTRACTIONS, "reduce_sum")
         return is_known and any(map(has_batch, node.operands[:2]))
@@ -86,7 +102,7 @@ def find_batch_reductions(graph: DataflowGraph, with_counts: bool = False) -> li
 
 
 def find_transposed_matmuls(graph: DataflowGraph) -> set[GraphArray]:
-    """The results of matmuls that are transposed to the order which swapped operands would give.
+    """Returns the matmul results whose following transpose is equivalent to swapping the operands.
 
     JAX computes the gradient of ``x @ kernel`` in this way.
     """
@@ -101,9 +117,13 @@ def find_transposed_matmuls(graph: DataflowGraph) -> set[GraphArray]:
 def make_partial_sum_source(
     node: GraphNode, estimate: ShardingEstimate, mesh: Mesh, is_transposed: bool = False
 ) -> PartialSumSource | None:
-    """For one of :func:`sums_over_samples`; None if no axis splits what it sums over.
+    """Returns the source for a sum over the batch, or None if the summed dims are not sharded.
 
-    ``is_transposed`` says that its result is among :func:`transposed_products`.
+    Args:
+      node: A node from :func:`find_batch_reductions`.
+      estimate: The estimated sharding of each array.
+      mesh: The device mesh.
+      is_transposed: Whether the node's result is in :func:`find_transposed_matmuls`.
     """
     source: PartialSumSource | None
     if node.name in _CONTRACTIONS:
@@ -118,16 +138,16 @@ def make_partial_sum_source(
 
 
 def find_device_reductions(graph: DataflowGraph, axes: Axes) -> dict[GraphArray, PartialSumSource]:
-    """The sums whose terms the graph shows: those of earlier passes, and each ``psum``."""
+    """Returns a source for each ``psum`` over ``axes``, and for each sum from an earlier pass."""
     sources = {}
     for node in graph.nodes:
         equation = node.equations[-1]
         if is_sum_of_partials(equation, axes):
-            sources[node.results[0]] = PartialSumSource(lambda terms: terms, axes)
+            sources[node.results[0]] = PartialSumSource(lambda partials: partials, axes)
         elif _is_psum_over(node, axes):
-            others = tuple(axis for axis in node.params["axes"] if axis not in axes)
+            other_axes = tuple(axis for axis in node.params["axes"] if axis not in axes)
             sources[node.results[0]] = PartialSumSource(
-                functools.partial(_get_local_partial, others), axes
+                functools.partial(_get_local_partial, other_axes), axes
             )
     return sources
 
@@ -135,130 +155,143 @@ def find_device_reductions(graph: DataflowGraph, axes: Axes) -> dict[GraphArray,
 def _is_psum_over(node: GraphNode, axes: Axes) -> bool:
     if node.name not in ("psum", "psum_invariant") or node.params.get("axis_index_groups"):
         return False
-    # Under a vmap, a psum may name a mapped axis, or a dim by its number.
+    # Under vmap, a psum may refer to a vmapped axis or to an array dim instead of a mesh axis.
     is_on_mesh = get_enclosing_manual_axes(node).issuperset(node.params["axes"])
     is_one_float = len(node.results) == 1 and is_float(node.results[0])
     return is_on_mesh and is_one_float and get_named_axes(node.equations[-1]).issuperset(axes)
 
 
 def _get_local_partial(other_axes: Axes, x: jax.Array) -> jax.Array:
+    """Returns the local partial sum inside a ``shard_map``, reduced over ``other_axes`` only."""
     return (jax.lax.psum(x, other_axes) if other_axes else jnp.asarray(x))[None]
 
 
 def _make_contraction_source(
     node: GraphNode, estimate: ShardingEstimate, mesh: Mesh, is_transposed: bool
 ) -> PartialSumSource:
-    """For the matmul or the convolution that gives a kernel's gradient."""
+    """Returns the source for a matmul or convolution that computes a kernel's gradient."""
     contraction = _CONTRACTIONS[node.name](node)
     layouts = [estimate.get_layout(array) for array in contraction.arrays]
-    # A kernel that stays split along a batch axis has an operand that is split in the same way.
+    # Ignore the batch axes in the result's sharding. If the kernel must stay sharded over one of
+    # them, an operand is sharded in the same way.
     layouts[-1] = without_axes(layouts[-1], estimate.batch_axes)
-    division = partition_contraction(contraction, layouts, estimate.sizes)
-    axes = contraction.summed_axes(division)
+    partitioning = partition_contraction(contraction, layouts, estimate.sizes)
+    axes = contraction.summed_axes(partitioning)
     # A DotAlgorithm, unlike a pair of precisions, may treat its two operands differently.
     may_swap = is_transposed and isinstance(node.params["precision"], tuple | None)
     if may_swap and axes and platform(mesh) == "cpu":
-        return PartialSumSource(_make_swapped_matmul(node, contraction, division, mesh), axes)
-    divided = grouped_dot_on_shards if node.name == GROUPED_DOT else contraction_on_shards
+        return PartialSumSource(_make_swapped_matmul(node, contraction, partitioning, mesh), axes)
+    on_shards = grouped_dot_on_shards if node.name == GROUPED_DOT else contraction_on_shards
     return PartialSumSource(
-        divided(node.equations[-1], contraction, division, mesh, keeps_terms=True), axes
+        on_shards(node.equations[-1], contraction, partitioning, mesh, keep_partial_sums=True), axes
     )
 
 
 def _get_swapped_order(node: GraphNode) -> tuple[int, ...]:
-    """The dims of a matmul's result, in the order that they have if its operands are swapped."""
-    (summed, _), (batched, _) = node.params["dimension_numbers"]
-    first, second = len(batched), len(node.operands[0].shape) - len(summed)
-    return (*range(first), *range(second, len(node.results[0].shape)), *range(first, second))
+    """Returns the permutation of a matmul's result dims that swapping its operands causes."""
+    (contracted, _), (batched, _) = node.params["dimension_numbers"]
+    left_start, right_start = len(batched), len(node.operands[0].shape) - len(contracted)
+    return (
+        *range(left_start),
+        *range(right_start, len(node.results[0].shape)),
+        *range(left_start, right_start),
+    )
 
 
 def _make_swapped_matmul(
     node: GraphNode, contraction: EinsumContraction, partitioning: IndexPartitioning, mesh: Mesh
 ) -> Callable[..., jax.Array]:
-    """The terms of a matmul, as a transpose that cancels the one which follows.
+    """Returns a function that computes a matmul's partials with swapped operands and a transpose.
 
-    XLA folds a transpose into a plain matmul, but not across the dim of the terms. Its CPU back end
-    would then copy each gradient element by element, which takes as long as the matmul.
+    This transpose cancels the one that follows the matmul. XLA folds a transpose into a plain
+    matmul, but not across the leading dim of partials. Its CPU backend would then copy each
+    gradient element by element, which takes as long as the matmul.
     """
     equation, order = node.equations[-1], _get_swapped_order(node)
-    (left, right, result), (of_left, of_right, of_result) = contraction[:2]
+    (left, right, result), (left_indices, right_indices, result_indices) = contraction[:2]
     params = dict(equation.params)
     params["dimension_numbers"] = tuple(pair[::-1] for pair in params["dimension_numbers"])
     params["precision"] = params["precision"] and params["precision"][::-1]
     dims, shape = (tuple(xs[i] for i in order) for xs in (result.dims, result.shape))
     swapped = EinsumContraction(
         (right, left, dataclasses.replace(result, dims=dims, shape=shape)),
-        (of_right, of_left, [of_result[i] for i in order]),
+        (right_indices, left_indices, [result_indices[i] for i in order]),
     )
-    product = contraction_on_shards(
+    matmul = contraction_on_shards(
         equation.replace(params=params), swapped, partitioning, mesh, keep_partial_sums=True
     )
-    back = (0, *(1 + order.index(i) for i in range(len(order))))
-    return lambda x, y: jax.lax.transpose(product(y, x), back)
+    inverse_order = (0, *(1 + order.index(i) for i in range(len(order))))
+    return lambda x, y: jax.lax.transpose(matmul(y, x), inverse_order)
 
 
 def _make_reduce_sum_source(
     node: GraphNode, estimate: ShardingEstimate, mesh: Mesh
 ) -> PartialSumSource | None:
-    """For the sum that gives the gradient of a bias, for example."""
-    found = _find_sharded_batch_dim(node.operands[0], node.params["axes"], estimate, mesh)
-    if found is None:
+    """Returns the source for a ``reduce_sum``, such as the gradient of a bias, or None."""
+    sharded_dim = _find_sharded_batch_dim(node.operands[0], node.params["axes"], estimate, mesh)
+    if sharded_dim is None:
         return None
-    dim, axes = found
+    dim, axes = sharded_dim
 
-    def terms(x: jax.Array) -> jax.Array:
+    def compute_partials(x: jax.Array) -> jax.Array:
         return _apply_per_device(node, axes, mesh, [_split_by_device(x, dim, axes, mesh)])
 
-    return PartialSumSource(terms, axes)
+    return PartialSumSource(compute_partials, axes)
 
 
 def _make_embedding_source(
     node: GraphNode, estimate: ShardingEstimate, mesh: Mesh
 ) -> PartialSumSource | None:
-    """For the scatter that gives an embedding table's gradient; None unless it adds whole rows."""
+    """Returns the source for an embedding table's gradient.
+
+    The result is None unless the scatter adds entire rows, and the batch is sharded evenly.
+    """
     (table, indices, rows), numbers = node.operands, node.params["dimension_numbers"]
     num_leading = len(indices.dims) - 1
-    of_samples = estimate.get_layout(rows)[:num_leading]
+    batch_layout = estimate.get_layout(rows)[:num_leading]
     adds_rows = (
         tuple(numbers.inserted_window_dims) == tuple(numbers.scatter_dims_to_operand_dims) == (0,)
         and tuple(numbers.update_window_dims) == tuple(range(num_leading, len(rows.dims)))
         and rows.shape[num_leading:] == table.shape[1:]
     )
-    sizes = zip(rows.shape, of_samples, strict=False)
+    sizes = zip(rows.shape, batch_layout, strict=False)
     if not adds_rows or any(size % count_shards(axes, mesh) for size, axes in sizes):
         return None
-    axes = sum(of_samples, ())
-    of_table: AxesPerDim = without_axes(estimate.get_layout(node.results[0]), axes)
+    axes = sum(batch_layout, ())
+    table_layout: AxesPerDim = without_axes(estimate.get_layout(node.results[0]), axes)
 
-    def on_device(own_ids: jax.Array, ids: jax.Array, rows: jax.Array) -> jax.Array:
-        ids = ids.astype(own_ids.dtype)
+    def on_device(local_ids: jax.Array, ids: jax.Array, rows: jax.Array) -> jax.Array:
+        ids = ids.astype(local_ids.dtype)
         if node.params["mode"] == jax.lax.GatherScatterMode.CLIP:
             ids = jnp.clip(ids, 0, table.shape[0] - 1)
-        zeros = jnp.zeros((len(own_ids), *rows.shape[num_leading:]), rows.dtype)
-        # If an axis splits the vocabulary, the rows of the other devices are dropped.
-        return jax.lax.scatter_add(zeros, ids - own_ids[0], rows, numbers, mode="drop")[None]
+        zeros = jnp.zeros((len(local_ids), *rows.shape[num_leading:]), rows.dtype)
+        # If the vocabulary is sharded, rows that belong to other devices are dropped.
+        return jax.lax.scatter_add(zeros, ids - local_ids[0], rows, numbers, mode="drop")[None]
 
-    def terms(zeros: jax.Array, ids: jax.Array, rows: jax.Array) -> jax.Array:
-        layouts = [of_table[:1], of_samples, (*of_samples, *of_table[1:])]
-        region = map_over_shards(on_device, mesh, layouts, (axes, *of_table))
-        return region(jnp.arange(len(zeros)), ids, rows)
+    def compute_partials(zeros: jax.Array, ids: jax.Array, rows: jax.Array) -> jax.Array:
+        layouts = [table_layout[:1], batch_layout, (*batch_layout, *table_layout[1:])]
+        sharded_scatter = map_over_shards(on_device, mesh, layouts, (axes, *table_layout))
+        return sharded_scatter(jnp.arange(len(zeros)), ids, rows)
 
-    return PartialSumSource(terms, axes)
+    return PartialSumSource(compute_partials, axes)
 
 
 def _make_scatter_source(
     node: GraphNode, estimate: ShardingEstimate, mesh: Mesh
 ) -> PartialSumSource | None:
-    """For any other scatter into zeros, as of a table of relative positions."""
+    """Returns the source for any other scatter into zeros, as for relative position biases."""
     updates, numbers = node.operands[2], node.params["dimension_numbers"]
     # These dims of the updates correspond to those of the indices, in order.
     scattered = [i for i in range(len(updates.dims)) if i not in numbers.update_window_dims]
-    found = _find_sharded_batch_dim(updates, scattered, estimate, mesh)
-    if found is None or scattered.index(found[0]) in numbers.scatter_indices_batching_dims:
+    sharded_dim = _find_sharded_batch_dim(updates, scattered, estimate, mesh)
+    if (
+        sharded_dim is None
+        or scattered.index(sharded_dim[0]) in numbers.scatter_indices_batching_dims
+    ):
         return None
-    dim, axes = found
+    dim, axes = sharded_dim
 
-    def terms(zeros: jax.Array, indices: jax.Array, updates: jax.Array) -> jax.Array:
+    def compute_partials(zeros: jax.Array, indices: jax.Array, updates: jax.Array) -> jax.Array:
         operands = [
             constrain_partials(jax.lax.broadcast(zeros, (count_shards(axes, mesh),)), axes, mesh),
             _split_by_device(indices, scattered.index(dim), axes, mesh),
@@ -266,23 +299,23 @@ def _make_scatter_source(
         ]
         return _apply_per_device(node, axes, mesh, operands)
 
-    return PartialSumSource(terms, axes)
+    return PartialSumSource(compute_partials, axes)
 
 
 def _find_sharded_batch_dim(
     array: GraphArray, summed: Sequence[int], estimate: ShardingEstimate, mesh: Mesh
 ) -> tuple[int, Axes] | None:
-    """The first of the ``summed`` dims whose samples are split evenly, and the axes that do it."""
-    layout, classes = estimate.get_layout(array), estimate.dim_groups
+    """Returns ``(dim, mesh axes)`` of the first evenly sharded batch dim in ``summed``, or None."""
+    layout, groups = estimate.get_layout(array), estimate.dim_groups
     for dim in summed:
-        has_samples = classes.get_groups(array)[dim] in classes.batch
-        if has_samples and layout[dim] and array.shape[dim] % count_shards(layout[dim], mesh) == 0:
+        is_batch = groups.get_groups(array)[dim] in groups.batch
+        if is_batch and layout[dim] and array.shape[dim] % count_shards(layout[dim], mesh) == 0:
             return dim, layout[dim]
     return None
 
 
 def _split_by_device(x: jax.Array, dim: int, axes: Axes, mesh: Mesh) -> jax.Array:
-    """The samples of each device, along a new leading dim."""
+    """Splits ``dim`` into the shards of the devices, and stacks them along a new leading dim."""
     count = count_shards(axes, mesh)
     shape = (*x.shape[:dim], count, x.shape[dim] // count, *x.shape[dim + 1 :])
     spec: list[Any] = [P.UNCONSTRAINED] * len(shape)
@@ -293,5 +326,6 @@ def _split_by_device(x: jax.Array, dim: int, axes: Axes, mesh: Mesh) -> jax.Arra
 def _apply_per_device(
     node: GraphNode, axes: Axes, mesh: Mesh, operands: list[jax.Array]
 ) -> jax.Array:
-    (terms,) = jax.vmap(functools.partial(bind, node.equations[-1]))(operands)
-    return constrain_partials(terms, axes, mesh)
+    """Maps the node's equation over the leading device dim of the operands."""
+    (partials,) = jax.vmap(functools.partial(bind, node.equations[-1]))(operands)
+    return constrain_partials(partials, axes, mesh)

@@ -1,14 +1,27 @@
-"""Proves that operations can be computed in parts of their rows, and computes such a part.
+"""Evaluates a jaxpr one chunk of the batch at a time, with the results of the full batch.
 
-Everything is read from one trace on whole arrays, so constants such as ``len(x)``, row numbers and
-random bits stay those of the whole. An operation without a rule has no proof.
+Gradient accumulation, pipelining and the chunking of large arrays are built on this package::
+
+    # Before
+    total = (tanh(x @ w) * bernoulli(key, 0.9, shape)).sum()
+    # After, for chunk k of n. Only the chunk's rows of the mask are generated.
+    partial_k = (tanh(x[k::n] @ w) * bernoulli(key, 0.9, shape)[k::n]).sum()
+
+The *form* of an array says what a chunk holds of it: a slice (``x``), a partial reduction
+(``total``), or the full array (``w``). A *split* of an equation gives the forms of its operands and
+results, and a function that computes one chunk.
+
+The function is traced only once, on full arrays, so ``len(x)``, example indices and random bits
+keep their full-batch values. Only the order of summation changes. An equation without a rule, such
+as an unknown primitive, gets no split and must run on full arrays.
 
 Reading order:
 
-1. ``forms``: what a part holds of an array, and what a proof states.
-2. ``rules``, ``indexing`` (with ``numbers``), ``draws`` and ``linear``: single operations.
-3. ``labels``: finds the proofs of a list of equations. ``program``: runs them for one part.
-4. ``control``: calls, loops and branches.
-5. ``derivatives``: custom derivatives. ``weight_rules``: those that need a whole gradient.
-   ``deferred``: takes such a rule out of one that also has samples.
+1. ``forms``: the definitions of forms and splits.
+2. ``rules``, ``indexing`` (with ``index_evaluator``), ``random_ops``, ``linear``: the valid splits
+   of each primitive.
+3. ``analysis`` chooses a split for each equation, and ``program`` runs them for one chunk.
+4. ``bodies`` and ``control_flow``: calls, loops and branches.
+5. ``derivatives``: custom derivatives. ``nonlinear_rules`` finds the rules that need a weight's
+   full gradient, and ``deferred_rules`` separates them from the per-chunk computation.
 """

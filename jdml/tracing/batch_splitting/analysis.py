@@ -1,8 +1,16 @@
-"""Chooses a proof for each equation, starting from the rows of some arrays.
+"""Chooses how to compute each equation of a jaxpr in chunks of the batch.
 
-Rows spread forward to what is computed from them, and backward to what is combined with them:
-masks, row numbers, random bits, the first state of an RNN. A poor choice costs memory but changes
-no value, because an array is made whole wherever two proofs disagree about its form.
+The *form* of an array says what one chunk holds of it: a slice (``SplitDim``), a partial reduction
+(``PartialReduction``), or the full array (None). A *split* of an equation assigns forms to its
+operands and results. Much like shardings, split dims propagate from the inputs both forward and
+backward, to masks, indices, random bits or the initial state of an RNN::
+
+    h = x @ w      # x is given as SplitDim(0), so h is SplitDim(0); w stays None
+    y = h * mask   # y is SplitDim(0), and so is mask, by backward propagation
+    s = y.sum()    # PartialReduction.SUM
+
+An unknown primitive gets no split. A poor choice costs memory but never changes a value, because
+the full array is assembled wherever two equations disagree about its form.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -27,24 +35,28 @@ from jdml.tracing.walk import Atom
 
 
 class CannotSplitError(Exception):
-    """A body cannot be computed in parts; its arguments are the equations down to the cause."""
+    """Raised when a nested jaxpr cannot be computed in chunks.
+
+    ``args`` is the path of nested equations that leads to the cause, if it is known.
+    """
 
 
 class SplitAnalysis:
-    """The proofs of the equations of one jaxpr.
+    """The splits chosen for the equations of one jaxpr. Call :meth:`propagate` to find them.
 
     Args:
-      equations: The equations.
-      given: The forms of the arguments that only exist in parts.
-      count: The number of parts.
-      numbers: What is known of indices.
-      enter: ``enter(labels, equation, forms)`` proves an equation with bodies, given the forms of
-        some operands and results, or raises ``Unproved``.
+      equations: The equations, in program order.
+      input_forms: The forms of the arguments that are only available in chunks.
+      num_chunks: The number of chunks.
+      index_evaluator: Evaluates the indices of gathers and scatters at trace time.
+      split_bodies: A function ``(analysis, equation, hints)`` that splits an equation with nested
+        jaxprs, or raises ``CannotSplitError``. ``hints`` has the forms known so far for the
+        operands and results.
 
     Attributes:
-      proofs: By equation.
-      rows: The first rows that a proof has asked of each variable.
-      causes: For an equation with bodies and no proof, the equations that lead to the cause.
+      splits: The split of each equation that has one.
+      split_dims: For each variable, the first ``SplitDim`` that was requested for it.
+      failure_paths: For an equation whose nested jaxprs could not be split, the path to the cause.
     """
 
     def __init__(
@@ -69,46 +81,50 @@ class SplitAnalysis:
         self._last_hints: dict[JaxprEqn, ChunkForms] = {}
 
     def get_form(self, atom: Atom) -> ChunkForm:
-        """The form in which an array is given or computed."""
+        """Returns the form in which an array is passed in or computed."""
         return None if isinstance(atom, Literal) else self._forms.get(atom)
 
     def propagate(self, wanted: Mapping[Var, SplitDim]) -> None:
-        """Proves all that the given rows, and these further ones, lead to."""
+        """Propagates the known split dims, plus those in ``wanted``, to a fixed point."""
         self.split_dims = dict(wanted) | self.split_dims
-        before = -1
-        while before < len(self.split_dims):
-            before = len(self.split_dims)
+        previous_size = -1
+        while previous_size < len(self.split_dims):
+            previous_size = len(self.split_dims)
             for equation in (*self.equations, *reversed(self.equations)):
                 self._visit(equation)
 
     def propagate_partial_sums(
         self, is_allowed: Callable[[JaxprEqn, Atom], bool] = lambda *_: True
     ) -> None:
-        """Lets equations take terms where they are linear and ``may_carry(equation, operand)``."""
+        """Lets linear equations operate on partial sums, which postpones the summation.
+
+        ``is_allowed(equation, operand)`` can restrict where this happens.
+        """
         for equation in self.equations:
             sums = [
                 position
                 for position, x in enumerate(equation.invars)
                 if self.get_form(x) is PartialReduction.SUM and is_allowed(equation, x)
             ]
-            old = self.splits.get(equation)
-            if not (sums := [i for i in sums if old is None or old.operands[i] is None]):
+            current = self.splits.get(equation)
+            if not (sums := [i for i in sums if current is None or current.operands[i] is None]):
                 continue
             if _is_compound(equation):
                 forms: list[ChunkForm] = [None] * len(get_atoms(equation))
-                if old is not None:
+                if current is not None:
                     forms = [
-                        *old.operands,
-                        *(x if isinstance(x, SplitDim) else None for x in old.results),
+                        *current.operands,
+                        *(x if isinstance(x, SplitDim) else None for x in current.results),
                     ]
                 hints = tuple(PartialReduction.SUM if i in sums else x for i, x in enumerate(forms))
                 self._record(equation, self._split_compound_equation(equation, hints))
-            elif old is None:
+            elif current is None:
                 self._record(equation, split_over_partial_sums(equation, sums))
 
     def _visit(self, equation: JaxprEqn) -> None:
-        old = self.splits.get(equation)
-        if old is not None and not _is_compound(equation):
+        """Finds or extends the split of an equation, given the split dims known so far."""
+        current = self.splits.get(equation)
+        if current is not None and not _is_compound(equation):
             return
         atoms = get_atoms(equation)
         hints: ChunkForms = tuple(
@@ -117,47 +133,52 @@ class SplitAnalysis:
         if not any(hints) or self._last_hints.get(equation) == hints:
             return
         self._last_hints[equation] = hints
-        # An operand that comes from the given rows must keep them: whole, it would be large.
-        firm = tuple(
+        # An operand that depends on the split inputs must stay split, because the full array would
+        # be large. The other hints are optional.
+        required = tuple(
             hint
             if hint and i < len(equation.invars) and atoms[i] in self._from_split_inputs
             else None
             for i, hint in enumerate(hints)
         )
         if not _is_compound(equation):
-            self._record(equation, self._split_simple_equation(equation, hints, firm))
-        elif old is None:
-            proof = self._split_compound_equation(equation, hints)
-            if proof is None and any(firm) and firm != hints:
-                proof = self._split_compound_equation(equation, firm)
-            self._record(equation, proof)
+            self._record(equation, self._split_simple_equation(equation, hints, required))
+        elif current is None:
+            split = self._split_compound_equation(equation, hints)
+            if split is None and any(required) and required != hints:
+                split = self._split_compound_equation(equation, required)
+            self._record(equation, split)
         else:
-            forms = (*old.operands, *old.results)
-            more = tuple(x or hint for x, hint in zip(forms, hints, strict=True))
-            if more != forms:
-                self._record(equation, self._split_compound_equation(equation, more))
+            forms = (*current.operands, *current.results)
+            extended = tuple(x or hint for x, hint in zip(forms, hints, strict=True))
+            if extended != forms:
+                self._record(equation, self._split_compound_equation(equation, extended))
 
     def _split_simple_equation(
         self, equation: JaxprEqn, hints: ChunkForms, required: ChunkForms
     ) -> EquationSplit | None:
-        for position, rows in enumerate(required if any(required) else hints):
-            if isinstance(rows, SplitDim):
-                for proof in find_splits(
-                    equation, position, rows, self.num_chunks, self.index_evaluator
-                ):
-                    if all(x in (None, y) for x, y in zip(required, proof.operands, strict=False)):
-                        return proof
+        """Returns the first split that follows a hint and has all ``required`` forms, or None."""
+        for position, split_dim in enumerate(required if any(required) else hints):
+            if isinstance(split_dim, SplitDim):
+                candidates = find_splits(
+                    equation, position, split_dim, self.num_chunks, self.index_evaluator
+                )
+                for split in candidates:
+                    if all(x in (None, y) for x, y in zip(required, split.operands, strict=False)):
+                        return split
         return None
 
     def _split_compound_equation(
         self, equation: JaxprEqn, hints: ChunkForms
     ) -> EquationSplit | None:
+        """Returns the split of an annotation or an equation with nested jaxprs, or None."""
         if has_effects(equation):
             return None
         if get_op_kind(equation) is OpKind.ANNOTATION:
             size = len(equation.invars)
             forms = [x or y for x, y in zip(hints[:size], hints[size:], strict=True)]
-            # A high-level primitive stores the types of its operands, and only names them.
+            # A high-level (hijax) primitive stores its operand types, so it cannot be bound to a
+            # chunk. Such an annotation only names its operands, so it is dropped.
             is_plain = name_of(equation) == equation.primitive.name
             return make_split(equation, forms * 2, None if is_plain else lambda _, xs: xs)
         try:
@@ -177,6 +198,6 @@ class SplitAnalysis:
 
 
 def _is_compound(equation: JaxprEqn) -> bool:
-    """Whether the form of one operand leaves those of others open."""
+    """Checks whether the equation's operands can have independent forms, as for a call."""
     kinds = (*CONTROL_FLOW, OpKind.ANNOTATION)
     return get_op_kind(equation) in kinds or name_of(equation) == "custom_linear_solve"

@@ -1,4 +1,15 @@
-"""Finds forms on which the bodies of one equation agree, such as those of a loop's carries."""
+"""Splits the nested jaxprs (bodies) of a call, loop or branch into chunks of the batch.
+
+The *form* of an array says what one chunk holds of it: a slice (``SplitDim``), a partial reduction,
+or the full array (None). Control flow forces some arrays to have the same form, such as a loop's
+carry before and after an iteration, or the results of two branches. Callers express this by
+assigning those arrays the same *slot*, an index into a shared list of forms::
+
+    # A loop body (w, carry) -> carry
+    BodySlots(jaxpr, arguments=[0, 1], results=[1])
+
+:func:`solve_slot_forms` then reanalyzes the bodies until the forms stop changing.
+"""
 
 import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -15,11 +26,11 @@ from jdml.tracing.interpret import get_constants
 from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
 
 BodyFn = Callable[..., list[Any]]
-"""``function(part, *arguments)`` runs a body for one part."""
+"""A function ``(chunk, *arguments) -> results`` that runs a body for one chunk."""
 
 
 class BodySlots(NamedTuple):
-    """A body whose arguments and results have numbered slots; those of one slot have one form."""
+    """A body, with the slot of each of its arguments and results."""
 
     jaxpr: AnyJaxpr
     arguments: Sequence[int]
@@ -33,58 +44,64 @@ def solve_slot_forms(
     slot_operands: Mapping[int, Atom],
     fixed: Collection[int] = (),
 ) -> list[BodyFn]:
-    """Fills in the forms of the slots, and returns a function for each body.
+    """Infers the form of each slot, and returns a per-chunk function for each body.
 
     Args:
-      outer: The labels of the jaxpr around the bodies.
-      bodies: The bodies.
-      forms: The form of each slot as far as it is known; changed in place.
-      passed: For the slots that always hold an operand of the equation, that operand.
-      fixed: Slots that keep their form, also if it is None.
+      outer: The analysis of the enclosing jaxpr.
+      bodies: The bodies of one equation.
+      forms: The known form of each slot, or None. It is updated in place.
+      slot_operands: For each slot that always holds an operand of the equation, that operand. This
+        makes constant indices visible inside the bodies.
+      fixed: The slots whose form must not change, even if it is None.
 
     Raises:
-      Unproved: a body needs the whole of an array of which it has a part.
+      CannotSplitError: A body needs a full array of which it only has a chunk.
     """
-    while True:  # a slot gets a form only once, so this ends
-        before, labeled = list(forms), []
+    while True:  # Each slot is assigned a form at most once, so this terminates.
+        before, analyses = list(forms), []
         for body in bodies:
-            labeled.append(labels := analyze_body(outer, body, forms, slot_operands))
+            analyses.append(analysis := analyze_body(outer, body, forms, slot_operands))
             inner = open_jaxpr(body.jaxpr)
-            found = [
-                *map(labels.split_dims.get, inner.invars),
-                *map(labels.get_form, inner.outvars),
+            inferred = [
+                *map(analysis.split_dims.get, inner.invars),
+                *map(analysis.get_form, inner.outvars),
             ]
-            for slot, form in zip((*body.arguments, *body.results), found, strict=True):
+            for slot, form in zip((*body.arguments, *body.results), inferred, strict=True):
                 if slot not in fixed:
                     forms[slot] = forms[slot] or form
-        read = [slot for body in bodies for slot in body.arguments]
-        if forms == before or (len(bodies) == 1 and all(forms[i] == before[i] for i in read)):
-            return [_make_body_fn(*pair, forms) for pair in zip(bodies, labeled, strict=True)]
+        argument_slots = [slot for body in bodies for slot in body.arguments]
+        if forms == before or (
+            len(bodies) == 1 and all(forms[i] == before[i] for i in argument_slots)
+        ):
+            return [_make_body_fn(*pair, forms) for pair in zip(bodies, analyses, strict=True)]
 
 
 def analyze_body(
     outer: SplitAnalysis, body: BodySlots, forms: list[ChunkForm], slot_operands: Mapping[int, Atom]
 ) -> SplitAnalysis:
-    """The proofs within a body, for slots with these forms."""
+    """Chooses how to split each equation of a body, given the current forms of its slots."""
     inner = open_jaxpr(body.jaxpr)
     slots = dict(zip(inner.invars, body.arguments, strict=True))
-    known = {
+    known_indices = {
         x: functools.partial(outer.index_evaluator.evaluate, slot_operands[i])
         for x, i in slots.items()
         if i in slot_operands
     }
-    numbers = IndexEvaluator(inner.eqns, get_constants(body.jaxpr), known)
-    given = {x: forms[slot] for x, slot in slots.items()}
-    labels = SplitAnalysis(inner.eqns, given, outer.num_chunks, numbers, outer.split_bodies)
+    evaluator = IndexEvaluator(inner.eqns, get_constants(body.jaxpr), known_indices)
+    input_forms = {x: forms[slot] for x, slot in slots.items()}
+    analysis = SplitAnalysis(
+        inner.eqns, input_forms, outer.num_chunks, evaluator, outer.split_bodies
+    )
     results = zip(inner.outvars, (forms[slot] for slot in body.results), strict=True)
-    labels.propagate(
+    analysis.propagate(
         {x: f for x, f in results if isinstance(f, SplitDim) and not isinstance(x, Literal)}
     )
-    labels.propagate_partial_sums()
-    return labels
+    analysis.propagate_partial_sums()
+    return analysis
 
 
 def _make_body_fn(body: BodySlots, analysis: SplitAnalysis, forms: list[ChunkForm]) -> BodyFn:
+    """Returns the per-chunk function of a body, or raises ``CannotSplitError``."""
     inner = open_jaxpr(body.jaxpr)
     arguments = [(x, forms[i]) for x, i in zip(inner.invars, body.arguments, strict=True)]
     results = [(x, forms[i]) for x, i in zip(inner.outvars, body.results, strict=True)]
@@ -92,12 +109,11 @@ def _make_body_fn(body: BodySlots, analysis: SplitAnalysis, forms: list[ChunkFor
     available = {*arguments, *constants}
     program = ChunkProgram(inner.eqns, analysis.splits, results, available.__contains__)
     if missing := [x for x, form in program.inputs if (x, form) not in available]:
-        raise CannotSplitError(
-            *find_first_mixing(analysis, inner.eqns, find_dependents(inner.eqns, missing))
-        )
+        affected = find_dependents(inner.eqns, missing)
+        raise CannotSplitError(*find_first_mixing(analysis, inner.eqns, affected))
 
-    def function(part: BatchChunk, *values: Any) -> list[Any]:
-        return program.run(part, constants | dict(zip(arguments, values, strict=True)))
+    def function(chunk: BatchChunk, *values: Any) -> list[Any]:
+        return program.run(chunk, constants | dict(zip(arguments, values, strict=True)))
 
     return function
 
@@ -105,7 +121,11 @@ def _make_body_fn(body: BodySlots, analysis: SplitAnalysis, forms: list[ChunkFor
 def find_first_mixing(
     analysis: SplitAnalysis, equations: Sequence[JaxprEqn], variables: Collection[Var]
 ) -> tuple[JaxprEqn, ...]:
-    """The first equation that needs one of these arrays whole, and those within that are why."""
+    """Finds the first equation that needs one of ``variables`` assembled from all chunks.
+
+    Returns:
+      That equation, followed by the nested equations that lead to the cause; or ``()``.
+    """
     for equation in equations:
         for x, form in get_operand_forms(equation, analysis.splits.get(equation)):
             if analysis.get_form(x) not in (None, form) and x in variables:

@@ -1,4 +1,17 @@
-"""Proves calls, loops, branches and regions by their bodies, and builds them anew for a part."""
+"""Rules for computing calls, loops, branches and ``shard_map`` in chunks of the batch.
+
+Each rule splits the equation's bodies, and rebuilds the equation around them for one chunk::
+
+    scan(layer, x, weights)                  # Before
+    scan(layer_on_chunk, x[k::n], weights)   # After, for chunk k of n
+
+The chunks together give the original results. If a body needs the full batch, the rule raises
+``CannotSplitError``, and the entire equation runs on full arrays.
+
+In all rules, ``forms`` lists what a chunk holds of each operand and then of each result: a slice
+(``SplitDim``), a partial reduction, or the full array (None). A *slot* is an index into that list.
+Body arguments and results that must have the same form share a slot.
+"""
 
 import collections
 import functools
@@ -30,117 +43,141 @@ from jdml.tracing.walk import get_bodies, get_scan_counts, get_shape, open_jaxpr
 def split_control_flow(
     outer: SplitAnalysis, equation: JaxprEqn, hints: ChunkForms
 ) -> EquationSplit:
-    """The ``enter`` of ``Labels`` for a program that is not differentiated any further."""
+    """Splits an equation with nested jaxprs, in a program that will not be differentiated again.
+
+    Pass this as ``split_bodies`` to ``SplitAnalysis``. It drops custom derivative rules.
+
+    Args:
+      outer: The analysis of the jaxpr that contains the equation.
+      equation: A call, loop, branch or ``shard_map``.
+      hints: The forms known so far for its operands and results.
+    """
     rules = {
         OpKind.SCAN: _split_scan,
         OpKind.WHILE: _split_while,
         OpKind.COND: _split_cond,
         OpKind.SHARD_MAP: _split_shard_map,
     }
-    proof = rules.get(get_op_kind(equation), _split_call)(outer, equation, list(hints))
+    split = rules.get(get_op_kind(equation), _split_call)(outer, equation, list(hints))
 
-    def in_scope(part: BatchChunk, operands: list[Any]) -> Sequence[Any]:
+    def run_in_scope(chunk: BatchChunk, operands: list[Any]) -> Sequence[Any]:
         names = source_info_util.current_name_stack() + equation.source_info.name_stack
         with source_info_util.set_name_stack(names):
-            return proof.run(part, operands)
+            return split.run(chunk, operands)
 
-    return proof._replace(run=in_scope)
+    return split._replace(run=run_in_scope)
 
 
 def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
-    """The positions of the operands and of the results."""
+    """Returns the slots of the operands and the slots of the results."""
     positions = list(range(len(get_atoms(equation))))
     return positions[: len(equation.invars)], positions[len(equation.invars) :]
 
 
 def _split_call(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
+    """Splits a call. A checkpoint is rebuilt around the new body, and other calls are inlined."""
     params, body = (
         params_of(equation),
         BodySlots(get_bodies(equation)[0].jaxpr, *_get_slots(equation)),
     )
-    if name_of(equation) == "custom_vmap_call":  # a map over workers still needs its rule
+    # Inlining would lose the custom rule, which a later vmap over the workers needs.
+    if name_of(equation) == "custom_vmap_call":
         raise CannotSplitError
-    if name_of(equation) == "custom_linear_solve":  # of its four bodies, only one runs
+    if name_of(equation) == "custom_linear_solve":  # Of its four bodies, only `solve` runs.
         lengths, slots = params["const_lengths"], body.arguments
-        own = slots[lengths.matvec + lengths.vecmat :][: lengths.solve]
-        body = BodySlots(params["jaxprs"].solve, [*own, *slots[sum(lengths) :]], body.results)
+        solve_constants = slots[lengths.matvec + lengths.vecmat :][: lengths.solve]
+        body = BodySlots(
+            params["jaxprs"].solve, [*solve_constants, *slots[sum(lengths) :]], body.results
+        )
     (function,) = solve_slot_forms(outer, [body], forms, dict(enumerate(equation.invars)))
 
-    def run(part: BatchChunk, operands: list[Any]) -> list[Any]:
-        of_part = functools.partial(function, part)
+    def run(chunk: BatchChunk, operands: list[Any]) -> list[Any]:
+        chunk_fn = functools.partial(function, chunk)
         if not is_checkpoint(equation):
-            return of_part(*(operands[slot] for slot in body.arguments))
-        again = functools.partial(bind_with_bodies, equation, [of_part])
+            return chunk_fn(*(operands[slot] for slot in body.arguments))
+        checkpointed = functools.partial(bind_with_bodies, equation, [chunk_fn])
         if not params.get("differentiated"):
-            return again(operands)
+            return checkpointed(operands)
 
-        # Only a checkpoint of the backward pass keeps XLA from sharing work with the forward pass.
-        def as_backward(new: JaxprEqn, xs: list[Any]) -> list[Any] | None:
+        # Restore the `differentiated` flag. Without it, XLA could merge the recomputation with the
+        # forward pass.
+        def mark_differentiated(new: JaxprEqn, xs: list[Any]) -> list[Any] | None:
             return (
                 bind(new, xs, new.params | {"differentiated": True}) if is_checkpoint(new) else None
             )
 
-        return evaluate(jax.make_jaxpr(again)(operands), operands, as_backward)
+        return evaluate(jax.make_jaxpr(checkpointed)(operands), operands, mark_differentiated)
 
     return make_split(equation, forms, run)
 
 
 def _split_cond(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
     operands, results = _get_slots(equation)
-    forms[0] = None  # all parts take one branch
+    forms[0] = None  # All chunks must take the same branch.
     branches = [BodySlots(x, operands[1:], results) for x in equation.params["branches"]]
-    if equation.params.get("branches_platforms"):  # a plain switch would compile them all
+    # Rebuilding a platform-dependent cond as a plain switch would compile every branch.
+    if equation.params.get("branches_platforms"):
         raise CannotSplitError
     functions = solve_slot_forms(outer, branches, forms, dict(enumerate(equation.invars)))
     return _make_split_from_bodies(equation, forms, functions)
 
 
 def _split_while(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
+    """Splits a while loop whose condition is a scalar that is the same for all chunks."""
     params, (operands, results) = equation.params, _get_slots(equation)
     start, end = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
-    carries, decision = operands[end:], len(operands)
+    carries, predicate = operands[end:], len(operands)
     for carry, result in zip(carries, results, strict=True):
         forms[carry] = forms[carry] or forms[result]
-    forms[decision:] = [None]  # all parts run equally long
+    # The results share the slots of the carries. One more slot holds the predicate, which stays
+    # unsplit so that all chunks run the same number of iterations.
+    forms[predicate:] = [None]
     if params["cond_jaxpr"].out_avals[0].shape:
         raise CannotSplitError
-    wired = [
-        BodySlots(params["cond_jaxpr"], operands[:start] + carries, [decision]),
+    bodies = [
+        BodySlots(params["cond_jaxpr"], operands[:start] + carries, [predicate]),
         BodySlots(params["body_jaxpr"], operands[start:], carries),
     ]
-    goes_on, body = solve_slot_forms(
-        outer, wired, forms, dict(enumerate(equation.invars[:end])), [decision]
+    condition, body = solve_slot_forms(
+        outer, bodies, forms, dict(enumerate(equation.invars[:end])), [predicate]
     )
 
-    def run(part: BatchChunk, xs: list[Any]) -> list[Any]:
+    def run(chunk: BatchChunk, xs: list[Any]) -> list[Any]:
         return jax.lax.while_loop(
-            lambda carry: goes_on(part, *xs[:start], *carry)[0],
-            lambda carry: body(part, *xs[start:end], *carry),
+            lambda carry: condition(chunk, *xs[:start], *carry)[0],
+            lambda carry: body(chunk, *xs[start:end], *carry),
             xs[end:],
         )
 
-    return make_split(equation, forms[:decision] + forms[end:decision], run)
+    return make_split(equation, forms[:predicate] + forms[end:predicate], run)
 
 
 def _split_scan(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
-    (operands, results), (start, num_carries) = _get_slots(equation), get_scan_counts(equation)
-    carries = operands[start : start + num_carries]
-    stacked = operands[start + num_carries :] + results[num_carries:]
+    """Splits the body of a scan, or its iterations if it scans over the split dim."""
+    (operands, results), (num_constants, num_carries) = (
+        _get_slots(equation),
+        get_scan_counts(equation),
+    )
+    carries = operands[num_constants : num_constants + num_carries]
+    stacked = operands[num_constants + num_carries :] + results[num_carries:]
 
-    def shift(by: int) -> None:
+    def shift_split_dims(by: int) -> None:
         for slot in stacked:
             if isinstance(form := forms[slot], SplitDim):
                 forms[slot] = form._replace(dim=form.dim + by)
 
     for slot in stacked:
-        if isinstance(rows := forms[slot], SplitDim) and rows.dim == 0:
-            return _split_scan_iterations(equation, rows, outer.num_chunks)
+        if isinstance(split_dim := forms[slot], SplitDim) and split_dim.dim == 0:
+            return _split_scan_iterations(equation, split_dim, outer.num_chunks)
     for carry, result in zip(carries, results, strict=False):
         forms[carry] = forms[carry] or forms[result]
-    shift(-1)
+    # Inside the body, stacked arrays lack their leading dim.
+    shift_split_dims(-1)
     body = BodySlots(equation.params["jaxpr"], operands, carries + results[num_carries:])
-    functions = solve_slot_forms(outer, [body], forms, dict(enumerate(equation.invars[:start])))
-    shift(1)
+    functions = solve_slot_forms(
+        outer, [body], forms, dict(enumerate(equation.invars[:num_constants]))
+    )
+    shift_split_dims(1)
     for carry, result in zip(carries, results, strict=False):
         forms[result] = forms[carry]
     return _make_split_from_bodies(equation, forms, functions)
@@ -149,8 +186,10 @@ def _split_scan(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
 def _make_split_from_bodies(
     equation: JaxprEqn, forms: list[ChunkForm], functions: list[BodyFn]
 ) -> EquationSplit:
-    def run(part: BatchChunk, operands: list[Any]) -> list[Any]:
-        return bind_with_bodies(equation, [functools.partial(f, part) for f in functions], operands)
+    def run(chunk: BatchChunk, operands: list[Any]) -> list[Any]:
+        return bind_with_bodies(
+            equation, [functools.partial(f, chunk) for f in functions], operands
+        )
 
     return make_split(equation, forms, run)
 
@@ -158,14 +197,19 @@ def _make_split_from_bodies(
 def _split_scan_iterations(
     equation: JaxprEqn, split_dim: SplitDim, num_chunks: int
 ) -> EquationSplit:
-    """``jax.lax.map`` and its gradient: the iterations only add to the carries."""
+    """Splits a scan over the examples, such as ``jax.lax.map`` or its gradient.
+
+    Each chunk runs a subset of the iterations. This is valid only if the body does nothing with its
+    carries except add to them, so that each chunk yields a partial sum.
+    """
     body, (start, num_carries) = open_jaxpr(equation.params["jaxpr"]), get_scan_counts(equation)
     reads = collections.Counter[Var | None](filter_variables(body.outvars))
     reads.update(filter_variables(x for inner in body.eqns for x in inner.invars))
     additions = [x for x in body.eqns if name_of(x) in ("add", "add_any")]
     carry: Var | None
-    for carry, new in zip(body.invars[start:], body.outvars[:num_carries], strict=False):
-        while reads[carry] == 1 and carry is not new:
+    for carry, next_carry in zip(body.invars[start:], body.outvars[:num_carries], strict=False):
+        # Follow the carry through a chain of additions, each of which must be its only use.
+        while reads[carry] == 1 and carry is not next_carry:
             carry = next(
                 (x.outvars[0] for x in additions if carry in filter_variables(x.invars)), None
             )
@@ -180,7 +224,11 @@ def _split_scan_iterations(
 def _split_shard_map(
     outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
 ) -> EquationSplit:
-    """A shard has the rows of the whole array, if it holds whole turns of the parts."""
+    """Splits the body of a ``shard_map``.
+
+    Chunks are interleaved with the period ``stride * num_chunks``. If that divides the size of a
+    shard, splitting each shard is equivalent to splitting the global array.
+    """
     params, body = equation.params, open_jaxpr(equation.params["jaxpr"])
     for shard, form in zip(get_atoms(body), forms, strict=True):
         if isinstance(form, SplitDim) and get_shape(shard)[form.dim] % (
@@ -191,14 +239,14 @@ def _split_shard_map(
         outer, [BodySlots(params["jaxpr"], *_get_slots(equation))], forms, {}
     )
 
-    def run(part: BatchChunk, operands: list[Any]) -> Sequence[Any]:
+    def run(chunk: BatchChunk, operands: list[Any]) -> Sequence[Any]:
         return jax.shard_map(
-            lambda number, *xs: tuple(function(part._replace(number=number), *xs)),
+            lambda number, *xs: tuple(function(chunk._replace(number=number), *xs)),
             mesh=params["mesh"],
             in_specs=(jax.P(), *params["in_specs"]),
             out_specs=tuple(params["out_specs"]),
             axis_names=params["newly_manual_axes"],
             check_vma=params["check_vma"],
-        )(part.number, *operands)
+        )(chunk.number, *operands)
 
     return make_split(equation, forms, run)

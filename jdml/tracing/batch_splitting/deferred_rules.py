@@ -1,7 +1,17 @@
-"""Moves the end of a backward rule, which needs a weight's whole gradient, to a rule of its own.
+"""Separates the nonlinear end of a custom backward rule from its sum over the batch.
 
-The rule of ``f(x, w)`` may return ``clip(xᵀ g)`` for ``w``. That equals ``h(x, clipped(w))``, if
-the rule of ``h`` returns the sum ``xᵀ g``. Parts can compute it; ``clipped`` takes no samples.
+A rule that clips a weight's gradient cannot run on each chunk of the batch separately. This pass
+moves the clipping to an identity function of the weight, which does not depend on the batch::
+
+    # Before
+    y = f(x, w)             # backward: dw = clip(x.T @ dy)
+    # After
+    v = deferred_rule(w)    # identity; backward: dw = clip(dv)
+    y = h(x, v)             # backward: dv = x.T @ dy, which can be summed over chunks
+
+The gradient is unchanged, provided that the caller moves the deferred rule out of the loop over the
+chunks. If the nonlinear end also needs examples or cotangents, the call is not split.
+``derivatives.split_with_derivatives`` calls this module and builds ``h``.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,59 +30,80 @@ from jdml.tracing.signature import get_shape_and_dtype
 from jdml.tracing.walk import Atom, open_jaxpr
 
 DeferredRule = Callable[[Any, Sequence[Any]], Any]
-"""``deferred(weight, all operands of the call)`` is the weight, with the end of the rule."""
+"""A function ``(weight, call_operands) -> weight`` whose backward pass finishes the gradient."""
 
 
 def find_deferrable_gradients(analysis: SplitAnalysis, gradients: Sequence[Atom]) -> dict[int, Var]:
-    """The gradients that need a finished sum of their own type, by position, each with that sum."""
-    late: set[Var] = set()
+    """Finds the gradients that only post-process one sum over the chunks.
+
+    The sum must have the gradient's shape and dtype, so that the rule can return it instead.
+
+    Args:
+      analysis: The analysis of the backward jaxpr.
+      gradients: The results of the backward jaxpr.
+
+    Returns:
+      A mapping from the position of each such gradient to the variable of its sum.
+    """
+    needs_all_chunks: set[Var] = set()
     for equation in analysis.equations:
         operands = get_operand_forms(equation, analysis.splits.get(equation))
-        joins = any(analysis.get_form(x) not in (None, form) for x, form in operands)
-        if joins or not late.isdisjoint(filter_variables(equation.invars)):
-            late.update(equation.outvars)
-    steps = [x for x in analysis.equations if not late.isdisjoint(x.outvars)]
-    found = {}
+        assembles = any(analysis.get_form(x) not in (None, form) for x, form in operands)
+        if assembles or not needs_all_chunks.isdisjoint(filter_variables(equation.invars)):
+            needs_all_chunks.update(equation.outvars)
+    final_equations = [x for x in analysis.equations if not needs_all_chunks.isdisjoint(x.outvars)]
+    deferrable = {}
     for position, gradient in enumerate(gradients):
-        in_parts = list(
-            filter(analysis.get_form, collect_inputs(find_needed_equations(steps, [gradient])))
-        )
-        if [(analysis.get_form(x), get_shape_and_dtype(x)) for x in in_parts] == [
-            (PartialReduction.SUM, get_shape_and_dtype(gradient))
-        ]:
-            found[position] = in_parts[0]
-    return found
+        inputs = collect_inputs(find_needed_equations(final_equations, [gradient]))
+        chunked = list(filter(analysis.get_form, inputs))
+        input_types = [(analysis.get_form(x), get_shape_and_dtype(x)) for x in chunked]
+        if input_types == [(PartialReduction.SUM, get_shape_and_dtype(gradient))]:
+            deferrable[position] = chunked[0]
+    return deferrable
 
 
 def make_deferred_rule(
     derivative: TracedDerivative, forms: ChunkForms, gradient: Atom, total: Var
 ) -> DeferredRule:
-    """The rule that computes a gradient from its sum, for a call whose operands have these forms.
+    """Returns an identity function whose backward pass computes ``gradient`` from ``total``.
+
+    Args:
+      derivative: The traced passes of the original custom derivative.
+      forms: For each operand of the call, how it is chunked, or None for a full array.
+      gradient: A result of the backward jaxpr.
+      total: The variable of the backward jaxpr that holds the sum over all chunks.
 
     Raises:
-      Unproved: it would also need samples or cotangents.
+      CannotSplitError: The gradient also needs a cotangent or a chunked operand.
     """
     forward, backward = map(open_jaxpr, (derivative.forward, derivative.backward))
-    steps = find_needed_equations(backward.eqns, [gradient], [total])
-    kept = [x for x in collect_inputs(steps) if x in backward.invars and x is not total]
-    if not set(kept) <= set(backward.invars[: derivative.num_residuals]):
+    backward_equations = find_needed_equations(backward.eqns, [gradient], [total])
+    saved = [
+        x for x in collect_inputs(backward_equations) if x in backward.invars and x is not total
+    ]
+    if not set(saved) <= set(backward.invars[: derivative.num_residuals]):
         raise CannotSplitError
-    residuals = [forward.outvars[backward.invars.index(x) - derivative.num_residuals] for x in kept]
-    first_steps = find_needed_equations(forward.eqns, residuals)
-    taken = [i for i, x in enumerate(forward.invars) if x in collect_inputs(first_steps, residuals)]
-    if any(forms[i] for i in taken):
+    residuals = [
+        forward.outvars[backward.invars.index(x) - derivative.num_residuals] for x in saved
+    ]
+    forward_equations = find_needed_equations(forward.eqns, residuals)
+    used_operands = [
+        i for i, x in enumerate(forward.invars) if x in collect_inputs(forward_equations, residuals)
+    ]
+    if any(forms[i] for i in used_operands):
         raise CannotSplitError
 
-    def with_residuals(weight: Any, operands: list[Any]) -> tuple[Any, list[Any]]:
-        given = {forward.invars[i]: x for i, x in zip(taken, operands, strict=True)}
-        return weight, read_values(
-            run_equations(first_steps, get_constants(derivative.forward) | given), residuals
-        )
+    def rule_fwd(weight: Any, operands: list[Any]) -> tuple[Any, list[Any]]:
+        inputs = {forward.invars[i]: x for i, x in zip(used_operands, operands, strict=True)}
+        values = run_equations(forward_equations, get_constants(derivative.forward) | inputs)
+        return weight, read_values(values, residuals)
 
-    def pulled(arrays: list[Any], whole: Any) -> tuple[Any, None]:
-        given = dict(zip((*kept, total), (*arrays, whole), strict=True))
-        return run_equations(steps, get_constants(derivative.backward) | given)[gradient], None
+    def rule_bwd(arrays: list[Any], summed: Any) -> tuple[Any, None]:
+        inputs = dict(zip((*saved, total), (*arrays, summed), strict=True))
+        return run_equations(backward_equations, get_constants(derivative.backward) | inputs)[
+            gradient
+        ], None
 
     rule = jax.custom_vjp(lambda weight, _: weight)
-    rule.defvjp(with_residuals, pulled)
-    return lambda weight, operands: rule(weight, [operands[i] for i in taken])
+    rule.defvjp(rule_fwd, rule_bwd)
+    return lambda weight, operands: rule(weight, [operands[i] for i in used_operands])

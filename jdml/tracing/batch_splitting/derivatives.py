@@ -1,7 +1,16 @@
-"""Keeps custom derivatives in a program whose parts are differentiated later.
+"""Splits custom derivatives into chunks of the batch, for programs that are differentiated later.
 
-A custom derivative is a Python function, which may mix rows although its forward pass does not. So
-both of its passes are traced on whole arrays and proved, and a part gets a ``custom_vjp`` of them.
+A custom backward rule can mix examples or use the batch size even if its forward pass does not.
+Both passes are therefore traced on full arrays, split, and combined into a new ``custom_vjp``::
+
+    y = f(x, w)                    # Before: f has a custom_jvp or custom_vjp rule.
+    y_k = f_chunk(k, x[k::n], w)   # After: the rule returns dx[k::n] and a partial sum of dw.
+
+Values and reverse-mode gradients are preserved. If either pass cannot be traced or split,
+``CannotSplitError`` is raised, and the call runs on full arrays.
+
+The *form* of an array says what a chunk holds of it: a slice, a partial reduction, or the full
+array (None). Arrays that the two passes share have one *slot* in a common list of forms.
 """
 
 from collections.abc import Sequence
@@ -35,79 +44,95 @@ from jdml.tracing.walk import Atom, is_float, open_jaxpr
 def split_with_derivatives(
     outer: SplitAnalysis, equation: JaxprEqn, hints: ChunkForms, may_defer: bool = False
 ) -> EquationSplit:
-    """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode.
+    """Splits an equation with nested jaxprs, preserving first-order reverse-mode derivatives.
 
-    With ``defers``, a part may give a weight a rule of its own (see ``deferred``). The caller must
-    then take that rule out of the parts.
+    Pass this as ``split_bodies`` to ``SplitAnalysis``.
+
+    Args:
+      outer: The analysis of the jaxpr that contains the equation.
+      equation: A call, loop, branch or ``shard_map``.
+      hints: The forms known so far for its operands and results.
+      may_defer: Whether the nonlinear end of a backward rule, such as clipping, may become a
+        separate rule on the weight (see ``deferred_rules``). The caller must then move that rule
+        out of the loop over the chunks.
     """
     if name_of(equation) == "custom_linear_solve":
         raise CannotSplitError
     if name_of(equation) not in CUSTOM_DERIVATIVES:
         return split_control_flow(outer, equation, hints)
-    # Nothing differentiates the bodies, in which a derivative may call its own function again.
+    # The bodies are not differentiated again, so nested custom rules are dropped. This also avoids
+    # endless recursion when a rule calls its own function.
     outer = SplitAnalysis((), {}, outer.num_chunks, outer.index_evaluator, split_control_flow)
-    plain = split_control_flow(outer, equation, hints)
-    moving = [
+    primal = split_control_flow(outer, equation, hints)
+    float_operands = [
         i for i in _find_float_positions(equation.invars) if i >= equation.params["num_consts"]
     ]
-    moved = _find_float_positions(equation.outvars)
-    if (passes := trace_custom_derivative(equation)) is None:
+    float_results = _find_float_positions(equation.outvars)
+    if (derivative := trace_custom_derivative(equation)) is None:
         raise CannotSplitError
 
     forms: list[ChunkForm] = []
 
-    def slots(new: Sequence[ChunkForm]) -> list[int]:
+    def add_slots(new: Sequence[ChunkForm]) -> list[int]:
         forms.extend(new)
         return list(range(len(forms) - len(new), len(forms)))
 
-    operands, results = slots(plain.operands), slots(plain.results)
-    cotangents = slots([_get_cotangent_form(plain.results[i]) for i in moved])
-    gradients = slots([_get_cotangent_form(plain.operands[i]) for i in moving])
+    operands, results = add_slots(primal.operands), add_slots(primal.results)
+    cotangents = add_slots([_get_cotangent_form(primal.results[i]) for i in float_results])
+    gradients = add_slots([_get_cotangent_form(primal.operands[i]) for i in float_operands])
     fixed = range(len(forms))
-    residuals = slots([None] * passes.num_residuals)
-    wired = [
-        BodySlots(passes.forward, operands, results + residuals),
-        BodySlots(passes.backward, residuals + cotangents, gradients),
+    residuals = add_slots([None] * derivative.num_residuals)
+    bodies = [
+        BodySlots(derivative.forward, operands, results + residuals),
+        BodySlots(derivative.backward, residuals + cotangents, gradients),
     ]
-    passed = dict(enumerate(equation.invars))
+    slot_operands = dict(enumerate(equation.invars))
     deferred: dict[int, DeferredRule] = {}
     try:
-        forward, backward = solve_slot_forms(outer, wired, forms, passed, fixed)
+        forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed)
     except CannotSplitError:
-        returned = list(open_jaxpr(passes.backward).outvars)
-        late = (
-            find_deferrable_gradients(analyze_body(outer, wired[1], forms, passed), returned)
+        # Retry with a backward pass that returns plain sums, and defer what follows them.
+        returned = list(open_jaxpr(derivative.backward).outvars)
+        deferrable = (
+            find_deferrable_gradients(
+                analyze_body(outer, bodies[1], forms, slot_operands), returned
+            )
             if may_defer
             else {}
         )
-        for i, total in late.items():
-            # The gradient of an operand with rows is no sum, so the next attempt fails for it.
-            deferred[moving[i]] = make_deferred_rule(passes, plain.operands, returned[i], total)
+        for i, total in deferrable.items():
+            # The gradient of a sliced operand must not be a sum, so the retry fails in that case.
+            deferred[float_operands[i]] = make_deferred_rule(
+                derivative, primal.operands, returned[i], total
+            )
             returned[i] = total
         if not deferred:
             raise
-        shorter = with_results(open_jaxpr(passes.backward), returned)
-        wired[1] = wired[1]._replace(jaxpr=ClosedJaxpr(shorter, passes.backward.consts))
-        forward, backward = solve_slot_forms(outer, wired, forms, passed, fixed)
+        truncated = with_results(open_jaxpr(derivative.backward), returned)
+        bodies[1] = bodies[1]._replace(jaxpr=ClosedJaxpr(truncated, derivative.backward.consts))
+        forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed)
 
     @jax.custom_vjp
     def call(number: Any, *xs: Any) -> list[Any]:
-        return list(plain.run(BatchChunk(number, outer.num_chunks), list(xs)))
+        return list(primal.run(BatchChunk(number, outer.num_chunks), list(xs)))
 
-    def with_residuals(number: Any, *xs: Any) -> tuple[list[Any], Any]:
+    def call_fwd(number: Any, *xs: Any) -> tuple[list[Any], Any]:
         ys = forward(BatchChunk(number, outer.num_chunks), *xs)
         return ys[: len(results)], (number, ys[len(results) :])
 
-    def pulled(kept: Any, ys: list[Any]) -> tuple[Any, ...]:
-        xs = backward(BatchChunk(kept[0], outer.num_chunks), *kept[1], *(ys[i] for i in moved))
-        return None, *map(dict(zip(moving, xs, strict=True)).get, operands)
+    def call_bwd(saved: Any, ys: list[Any]) -> tuple[Any, ...]:
+        xs = backward(
+            BatchChunk(saved[0], outer.num_chunks), *saved[1], *(ys[i] for i in float_results)
+        )
+        gradient_by_operand = dict(zip(float_operands, xs, strict=True))
+        return None, *map(gradient_by_operand.get, operands)
 
-    def run(part: BatchChunk, xs: list[Any]) -> list[Any]:
-        own = (deferred[i](x, xs) if i in deferred else x for i, x in enumerate(xs))
-        return call(part.number, *own)
+    def run(chunk: BatchChunk, xs: list[Any]) -> list[Any]:
+        arguments = (deferred[i](x, xs) if i in deferred else x for i, x in enumerate(xs))
+        return call(chunk.number, *arguments)
 
-    call.defvjp(with_residuals, pulled)
-    return plain._replace(run=run)
+    call.defvjp(call_fwd, call_bwd)
+    return primal._replace(run=run)
 
 
 def _find_float_positions(atoms: Sequence[Atom]) -> list[int]:
@@ -115,7 +140,11 @@ def _find_float_positions(atoms: Sequence[Atom]) -> list[int]:
 
 
 def _get_cotangent_form(form: ChunkForm) -> ChunkForm:
-    """All parts add to the gradient of a whole array, and each term gets that of the sum."""
+    """Returns the form of the cotangent of an array that has the given form.
+
+    A slice has a sliced cotangent. A full array gets a partial sum from each chunk. Conversely,
+    each partial sum gets the full cotangent of the total.
+    """
     if form in (PartialReduction.MAX, PartialReduction.MIN):
         raise CannotSplitError
     return form if isinstance(form, SplitDim) else None if form else PartialReduction.SUM

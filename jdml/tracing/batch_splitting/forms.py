@@ -1,4 +1,14 @@
-"""What one part holds of an array: some rows, a term of a sum, or all of it."""
+"""Data types for computing a jaxpr in chunks of the batch, such as micro-batches.
+
+The *form* of an array says what one chunk holds of it, much as a sharding does for a device. For
+``total = (x @ w).sum()``, chunk k of n holds::
+
+    x       SplitDim(0)            the slice x[k::n]
+    w       None                   the full array
+    total   PartialReduction.SUM   a partial sum
+
+An :class:`EquationSplit` describes how to compute one equation on arrays in such forms.
+"""
 
 import enum
 from collections.abc import Callable, Sequence
@@ -13,41 +23,40 @@ from jdml.tracing.walk import Atom
 
 
 class SplitDim(NamedTuple):
-    """Index ``i`` of the dim belongs to the part ``i // stride % count``.
+    """An interleaved split along ``dim``: index i belongs to chunk ``i // stride % num_chunks``.
 
-    Samples have the stride 1, also in ``[time × batch]`` and in two concatenated batches. The
-    tokens ``[batch × time]`` have the stride ``time``. Since the parts take turns, each has rows of
-    every shard of the dim.
+    ``stride`` is the number of consecutive indices per example. It is 1 for a plain batch dim, for
+    a flattened ``[time × batch]`` and for two concatenated batches, and it is ``time`` for a
+    flattened ``[batch × time]``. Interleaving gives each chunk examples from every device's shard.
     """
 
     dim: int
     stride: int = 1
 
     def chunk_shape(self, full_shape: Sequence[int], num_chunks: int) -> tuple[int, ...]:
-        """The shape of one of ``count`` parts."""
+        """Returns the shape of one chunk."""
         return tuple(
             size // num_chunks if i == self.dim else size for i, size in enumerate(full_shape)
         )
 
     def split(self, x: jax.Array, num_chunks: int) -> jax.Array:
-        """All parts, along a new first dim."""
-        turns = x.shape[self.dim] // (num_chunks * self.stride)
-        apart = x.reshape(
-            *x.shape[: self.dim], turns, num_chunks, self.stride, *x.shape[self.dim + 1 :]
+        """Returns all chunks of ``x``, stacked along a new leading dim."""
+        num_periods = x.shape[self.dim] // (num_chunks * self.stride)
+        unflattened = x.reshape(
+            *x.shape[: self.dim], num_periods, num_chunks, self.stride, *x.shape[self.dim + 1 :]
         )
-        return jnp.moveaxis(apart, self.dim + 1, 0).reshape(
-            num_chunks, *self.chunk_shape(x.shape, num_chunks)
-        )
+        stacked = jnp.moveaxis(unflattened, self.dim + 1, 0)
+        return stacked.reshape(num_chunks, *self.chunk_shape(x.shape, num_chunks))
 
     def join(self, chunks: jax.Array) -> jax.Array:
-        """The inverse of :meth:`split`."""
+        """Reassembles the full array from stacked chunks; the inverse of :meth:`split`."""
         dim, shape = self.dim + 1, chunks.shape
         x = chunks.reshape(*shape[:dim], shape[dim] // self.stride, self.stride, *shape[dim + 1 :])
         return jax.lax.collapse(jnp.moveaxis(x, 0, dim), self.dim, self.dim + 3)
 
 
 class PartialReduction(enum.Enum):
-    """The array is the sum, the maximum or the minimum of what the parts hold."""
+    """The elementwise reduction that combines the values of all chunks into the full result."""
 
     SUM = enum.auto()
     MAX = enum.auto()
@@ -55,13 +64,13 @@ class PartialReduction(enum.Enum):
 
 
 ChunkForm = SplitDim | PartialReduction | None
-"""None means that every part holds the whole array."""
+"""The form of an array. None means that every chunk holds the full array."""
 
 ChunkForms = tuple[ChunkForm, ...]
 
 
 class BatchChunk(NamedTuple):
-    """One of ``count`` parts; ``number`` is a traced integer."""
+    """One of ``count`` chunks. ``number`` is its index, as a traced integer."""
 
     number: Any
     count: int  # type: ignore[assignment]
@@ -69,32 +78,43 @@ class BatchChunk(NamedTuple):
     def global_indices(
         self, split_dim: SplitDim, full_shape: Sequence[int], dtype: Any
     ) -> jax.Array:
-        """For each of the part's elements, its index along ``rows.dim`` in the whole array."""
+        """Returns the index of each chunk element along the split dim of the full array."""
         shape = split_dim.chunk_shape(full_shape, self.count)
-        own, number = jax.lax.iota(jnp.uint32, shape[split_dim.dim]), self.number.astype(jnp.uint32)
-        index = (
-            own // split_dim.stride * self.count + number
-        ) * split_dim.stride + own % split_dim.stride
+        local, number = (
+            jax.lax.iota(jnp.uint32, shape[split_dim.dim]),
+            self.number.astype(jnp.uint32),
+        )
+        example = local // split_dim.stride * self.count + number
+        index = example * split_dim.stride + local % split_dim.stride
         return jax.lax.broadcast_in_dim(index.astype(dtype), shape, (split_dim.dim,))
 
     def extract(self, full: Any, form: ChunkForm) -> Any:
-        """What the part holds of a whole array."""
+        """Converts a full array to this chunk's value in the given form.
+
+        For a partial sum, chunk 0 gets the array and the other chunks get zeros.
+        """
         if isinstance(form, SplitDim):
-            parts = form.split(jnp.asarray(full), self.count)
-            return jax.lax.dynamic_index_in_dim(parts, self.number, keepdims=False)
+            chunks = form.split(jnp.asarray(full), self.count)
+            return jax.lax.dynamic_index_in_dim(chunks, self.number, keepdims=False)
         if form is PartialReduction.SUM:
             return jnp.where(self.number == 0, full, jnp.zeros_like(full))
         return full
 
 
 ChunkFn = Callable[[BatchChunk, list[Any]], Sequence[Any]]
-"""Computes a part of an equation's results from that part of its operands."""
+"""A function ``(chunk, operands) -> results`` that computes an equation for one chunk."""
 
 
 class EquationSplit(NamedTuple):
-    """States that ``run`` gives an equation's results in these forms, from operands in those.
+    """A valid way to compute one equation in chunks.
 
-    A proof holds by itself, whatever the rows mean and whatever forms other equations choose.
+    A split is correct on its own, regardless of what the split dim represents and of how other
+    equations are split.
+
+    Attributes:
+      operands: The form in which ``run`` takes each operand.
+      results: The form in which ``run`` returns each result.
+      run: Computes the equation for one chunk.
     """
 
     operands: ChunkForms
@@ -105,31 +125,44 @@ class EquationSplit(NamedTuple):
 def make_split(
     equation: JaxprEqn, forms: Sequence[ChunkForm], run: ChunkFn | None = None, **params: Any
 ) -> EquationSplit:
-    """A proof from the forms of operands and results; by default only ``params`` change."""
+    """Creates the split of an equation.
 
-    def with_params(part: BatchChunk, operands: list[Any]) -> list[Any]:
+    Args:
+      equation: The equation to split.
+      forms: The forms of the operands, followed by the forms of the results.
+      run: Computes one chunk. By default, the equation's primitive is applied to the chunk.
+      **params: Parameters of the primitive that the default ``run`` overrides, such as a shape.
+    """
+
+    def bind_chunk(chunk: BatchChunk, operands: list[Any]) -> list[Any]:
         return bind(equation, operands, equation.params | params)
 
-    split = len(equation.invars)
-    return EquationSplit(tuple(forms[:split]), tuple(forms[split:]), run or with_params)
+    num_operands = len(equation.invars)
+    return EquationSplit(
+        tuple(forms[:num_operands]), tuple(forms[num_operands:]), run or bind_chunk
+    )
 
 
 def get_atoms(equation: JaxprEqn | Jaxpr) -> list[Atom]:
-    """The operands, and then the results."""
+    """Returns the operands followed by the results."""
     return [*equation.invars, *equation.outvars]
 
 
 DimLink = Sequence[int | PartialReduction | None]
-"""For each operand and result, a dim whose indices correspond, or else its form."""
+"""Dims that can be split together, with one entry per operand and result.
+
+An entry is a dim, or the form of an array that is not sliced. For example, ``[0, None, 0]`` links
+the rows of ``x`` to the rows of ``x @ w``.
+"""
 
 
 def link_to_forms(link: DimLink, stride: int) -> ChunkForms:
-    """The forms in which the linked dims are cut."""
+    """Converts a link to forms, turning each dim into a ``SplitDim`` with the given stride."""
     return tuple(
         x if isinstance(x, PartialReduction | None) else SplitDim(int(x), stride) for x in link
     )
 
 
 def other_dims(rank: int, *taken: Sequence[int]) -> list[int]:
-    """The dims that none of these lists has."""
+    """Returns the dims in ``range(rank)`` that are in none of the lists ``taken``."""
     return [dim for dim in range(rank) if not any(dim in dims for dims in taken)]

@@ -1,4 +1,13 @@
-"""Computes those elements of an array of indices that are known while tracing."""
+"""Partially evaluates index arrays at trace time.
+
+To split ``logits[arange(n), labels]`` into micro-batches, the gather rule must know that example i
+only reads row i. JAX combines both indices into one array, so constants are folded element by
+element, with NaN for unknown values::
+
+    [[0, nan], [1, nan], [2, nan], ...]
+
+The result of any primitive that is not handled here is entirely NaN.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -13,12 +22,12 @@ from jdml.tracing.walk import Atom, get_dtype, get_shape
 
 
 class IndexEvaluator:
-    """Evaluates on demand the operations with which ``jax.numpy`` prepares indices.
+    """A lazy NumPy evaluator for the primitives with which ``jax.numpy`` builds indices.
 
     Args:
       equations: The equations of one jaxpr.
-      constants: The values of its constants.
-      arguments: For some of its arguments, a function that gives their numbers.
+      constants: The values of the jaxpr's constants.
+      arguments: For some of the jaxpr's arguments, a function that evaluates the argument.
     """
 
     def __init__(
@@ -32,7 +41,7 @@ class IndexEvaluator:
         self._cache: dict[Var, np.ndarray] = {}
 
     def evaluate(self, atom: Atom) -> np.ndarray:
-        """The elements of an array of integers or booleans as float64, with NaN where unknown."""
+        """Returns an integer or boolean array as float64, with NaN for unknown elements."""
         dtype, shape = get_dtype(atom), get_shape(atom)
         if not (jnp.issubdtype(dtype, jnp.integer) or dtype == np.bool_):
             return np.broadcast_to(np.nan, shape)
@@ -40,14 +49,16 @@ class IndexEvaluator:
             return np.asarray(atom.val, np.float64)
         if atom not in self._cache:
             x = self._compute(atom)
-            least, most = (
+            low, high = (
                 (0, 1) if dtype == np.bool_ else (jnp.iinfo(dtype).min, jnp.iinfo(dtype).max)
             )
-            fits = (x >= max(least, -(2**52))) & (x <= min(most, 2**52))
+            # Values that would overflow the dtype, or be inexact in float64, count as unknown.
+            fits = (x >= max(low, -(2**52))) & (x <= min(high, 2**52))
             self._cache[atom] = np.broadcast_to(np.where(fits, x, np.nan), shape)
         return self._cache[atom]
 
     def _compute(self, variable: Var) -> Any:
+        """Returns a value that broadcasts to the variable's shape."""
         if variable in self._arguments:
             return self._arguments[variable]()
         if (equation := self._producers.get(variable)) is None:
@@ -56,7 +67,7 @@ class IndexEvaluator:
         params, shape = equation.params, get_shape(variable)
         operands = map(self.evaluate, equation.invars)
 
-        def placed(x: np.ndarray, dims: Sequence[int]) -> np.ndarray:
+        def expand_to_dims(x: np.ndarray, dims: Sequence[int]) -> np.ndarray:
             sizes = dict(zip(dims, x.shape, strict=True))
             return x.transpose(np.argsort(dims)).reshape(
                 [sizes.get(i, 1) for i in range(len(shape))]
@@ -64,9 +75,9 @@ class IndexEvaluator:
 
         match name_of(equation):
             case "iota":
-                return placed(np.arange(shape[params["dimension"]]), [params["dimension"]])
+                return expand_to_dims(np.arange(shape[params["dimension"]]), [params["dimension"]])
             case "broadcast_in_dim":
-                return placed(next(operands), params["broadcast_dimensions"])
+                return expand_to_dims(next(operands), params["broadcast_dimensions"])
             case "reshape" if params["dimensions"] is None:
                 return next(operands).reshape(shape)
             case "convert_element_type" | "copy" | "stop_gradient" | "squeeze" | "stage":
@@ -76,6 +87,7 @@ class IndexEvaluator:
             case "add":
                 return next(operands) + next(operands)
             case "lt":
+                # Unlike the < operator, heaviside propagates NaN.
                 return np.heaviside(-next(operands) + next(operands), 0)
             case "select_n":
                 which, *cases = operands

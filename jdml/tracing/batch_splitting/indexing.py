@@ -1,4 +1,14 @@
-"""The rules of gathers and scatters, including ``logits[arange(n), labels]``."""
+"""Rules for computing gathers and scatters in chunks of the batch.
+
+Here the *table* is the array that is indexed, and the *slices* are the result of a gather or the
+updates of a scatter. Typical splits, for chunk k of n::
+
+    table[ids]                  ->  table[ids[k::n]]
+    zeros.at[ids].add(rows)     ->  zeros.at[ids[k::n]].add(rows[k::n])   # a partial sum
+    logits[arange(b), labels]   ->  logits[k::n][arange(b // n), labels[k::n]]
+
+If an index may refer to another chunk's rows, the table cannot be split along that dim.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -24,7 +34,14 @@ from jdml.tracing.walk import get_shape
 
 
 class _IndexingDims(NamedTuple):
-    """The fields of JAX's dimension numbers, which have one order for gathers and scatters."""
+    """Common names for the fields of JAX's gather and scatter dimension numbers, in their order.
+
+    Attributes:
+      window: The dims of the slices that run within one slice.
+      collapsed: The dims of the table that are indexed and dropped from the slices.
+      indexed: The dim of the table that each component of an index refers to.
+      batched_in_table, batched_in_indices: Corresponding batching dims, as created by ``vmap``.
+    """
 
     window: Sequence[int]
     collapsed: Sequence[int]
@@ -40,53 +57,61 @@ def find_splits(
     num_chunks: int,
     index_evaluator: IndexEvaluator,
 ) -> Iterator[EquationSplit]:
-    """The proofs in which the operand or result at this position has these rows."""
+    """Yields the valid splits in which the array at ``position`` is split along ``split_dim``.
+
+    ``position`` counts the operands first, and then the result.
+    """
     name, dims = name_of(equation), _IndexingDims(*equation.params["dimension_numbers"])
     is_gather = name == "gather"
-    table, indices = map(get_shape, equation.invars[:2])
-    slices = get_shape(equation.outvars[0] if is_gather else equation.invars[2])
+    table_shape, indices_shape = map(get_shape, equation.invars[:2])
+    slices_shape = get_shape(equation.outvars[0] if is_gather else equation.invars[2])
 
-    def linking(*three: Any, **params: Any) -> Iterator[EquationSplit]:
-        """Links dims of the table, the indices and the slices. A scatter returns the table."""
-        link: DimLink = three if is_gather else (*three, three[0])
+    def try_link(*entries: Any, **params: Any) -> Iterator[EquationSplit]:
+        """Yields the split along the given ``(table, indices, slices)`` dims, if it matches."""
+        # The result of a scatter is split like its table.
+        link: DimLink = entries if is_gather else (*entries, entries[0])
         if link[position] == split_dim.dim:
             yield make_split(equation, link_to_forms(link, split_dim.stride), **params)
 
-    windowed = other_dims(len(table), dims.collapsed, dims.batched_in_table)
-    for of_table, of_slices in zip(windowed, dims.window, strict=True):
-        if table[of_table] == slices[of_slices]:
-            sizes = SplitDim(of_table).chunk_shape(
+    # Case 1: split a dim of the table that every slice covers completely.
+    windowed = other_dims(len(table_shape), dims.collapsed, dims.batched_in_table)
+    for table_dim, slices_dim in zip(windowed, dims.window, strict=True):
+        if table_shape[table_dim] == slices_shape[slices_dim]:
+            sizes = SplitDim(table_dim).chunk_shape(
                 equation.params.get("slice_sizes", ()), num_chunks
             )
             params = {"slice_sizes": sizes} if is_gather else {}
-            yield from linking(of_table, None, of_slices, **params)
+            yield from try_link(table_dim, None, slices_dim, **params)
 
+    # Case 2: split a dim of the indices, together with the matching dim of the slices.
     batched = dict(zip(dims.batched_in_indices, dims.batched_in_table, strict=True))
-    for dim, of_slices in enumerate(other_dims(len(slices), dims.window)):
+    for dim, slices_dim in enumerate(other_dims(len(slices_shape), dims.window)):
         if dim in batched:
-            yield from linking(batched[dim], dim, of_slices)
+            yield from try_link(batched[dim], dim, slices_dim)
             continue
-        for component, of_table in enumerate(dims.indexed):
-            # Only row numbers: other constants may stay in their parts by chance.
-            if of_table not in dims.collapsed or table[of_table] != indices[dim]:
+        for component, table_dim in enumerate(dims.indexed):
+            # The table can be split too if this index component is an arange over its rows. Other
+            # constant indices would stay within their chunk only by coincidence.
+            if table_dim not in dims.collapsed or table_shape[table_dim] != indices_shape[dim]:
                 continue
-            for proof in linking(of_table, dim, of_slices):
-                known = np.moveaxis(
-                    index_evaluator.evaluate(equation.invars[1])[..., component], dim, -1
-                )
-                if (known == np.arange(indices[dim])).all():
-                    yield _use_local_indices(proof, component, dim)
+            for split in try_link(table_dim, dim, slices_dim):
+                index_values = index_evaluator.evaluate(equation.invars[1])
+                known = np.moveaxis(index_values[..., component], dim, -1)
+                if (known == np.arange(indices_shape[dim])).all():
+                    yield _use_local_indices(split, component, dim)
         if is_gather or name in ("scatter-add", "scatter-sub"):
-            yield from linking(None if is_gather else PartialReduction.SUM, dim, of_slices)
+            yield from try_link(None if is_gather else PartialReduction.SUM, dim, slices_dim)
 
 
 def _use_local_indices(split: EquationSplit, component: int, dim: int) -> EquationSplit:
-    """The proof, for indices in which this component numbers the rows of the whole table."""
+    """Wraps a split so that one index component, a global arange, becomes a chunk-local arange."""
 
-    def run(part: BatchChunk, operands: list[Any]) -> Sequence[Any]:
+    def run(chunk: BatchChunk, operands: list[Any]) -> Sequence[Any]:
         table, indices, *updates = operands
-        own = jax.lax.broadcasted_iota(indices.dtype, indices.shape, dim)
+        local = jax.lax.broadcasted_iota(indices.dtype, indices.shape, dim)
         components = jax.lax.broadcasted_iota(jnp.int32, indices.shape, indices.ndim - 1)
-        return split.run(part, [table, jnp.where(components == component, own, indices), *updates])
+        return split.run(
+            chunk, [table, jnp.where(components == component, local, indices), *updates]
+        )
 
     return split._replace(run=run)

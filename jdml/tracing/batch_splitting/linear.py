@@ -1,4 +1,10 @@
-"""The operations that may be applied to each term of a sum, instead of to the sum."""
+"""The table of linear primitives, which can be applied to partial sums instead of their total.
+
+If ``f`` is linear, then ``f(a + b) == f(a) + f(b)``. A sum over micro-batches or devices can
+therefore be postponed until after ``f``. Gradient accumulation and
+``jdml.sharding.partial_gradients`` both rely on this table, so a wrong entry changes values. A
+primitive that is not listed is treated as nonlinear.
+"""
 
 from collections.abc import Sequence
 
@@ -22,19 +28,26 @@ _LINEAR_OPERANDS = {
     "scatter-add": slice(0, 3, 2),
     "select_n": slice(1, None),
 }
-"""The operands in which, taken together, an operation is linear."""
+"""For each primitive, the slice of its operands in which it is jointly linear."""
 
 BILINEAR_PRIMITIVES = ("mul", "dot_general", "conv_general_dilated")
+"""Primitives that are linear in either operand while the other is held fixed."""
 ZERO_PRESERVING_PRIMITIVES = (
     "broadcast_in_dim",
     "convert_element_type",
     "pvary",
     "sharding_constraint",
 )
+"""Primitives through which the analyses track arrays of zeros."""
 
 
 def find_linear_operands(equation: JaxprEqn, sum_positions: Sequence[int]) -> Sequence[int]:
-    """The operands, with those at ``sums`` among them, in which the equation is linear; or none."""
+    """Returns the positions of the operands in which the equation is jointly linear.
+
+    The result includes ``sum_positions``, the operands that are partial sums. It is empty if the
+    equation cannot be applied to those partial sums. For example, given ``[0]``, the result is
+    ``[0, 1]`` for ``add``, ``[0]`` for ``mul``, and empty for ``exp``.
+    """
     name, positions = name_of(equation), range(len(equation.invars))
     linear = (
         sum_positions[:1]
@@ -43,17 +56,20 @@ def find_linear_operands(equation: JaxprEqn, sum_positions: Sequence[int]) -> Se
     )
     if not sum_positions or not set(sum_positions) <= set(linear):
         return ()
-    old, new = get_dtype(equation.invars[sum_positions[0]]), get_dtype(equation.outvars[0])
-    rounds = not jnp.issubdtype(new, jnp.inexact) and (name == "div" or old != new)
-    # A sum of booleans saturates, and one of short integers wraps around.
-    is_short = not jnp.issubdtype(old, jnp.inexact) and old.itemsize < 4
-    return () if rounds or is_short else linear
+    in_dtype, out_dtype = (
+        get_dtype(equation.invars[sum_positions[0]]),
+        get_dtype(equation.outvars[0]),
+    )
+    rounds = not jnp.issubdtype(out_dtype, jnp.inexact) and (name == "div" or in_dtype != out_dtype)
+    # A sum of booleans saturates, and a sum of narrow integers wraps around.
+    is_narrow = not jnp.issubdtype(in_dtype, jnp.inexact) and in_dtype.itemsize < 4
+    return () if rounds or is_narrow else linear
 
 
 def split_over_partial_sums(
     equation: JaxprEqn, sum_positions: Sequence[int]
 ) -> EquationSplit | None:
-    """The proof, if any, in which the operands at these positions are terms."""
+    """Returns a split that applies the equation to each chunk's partial sums, or None."""
     if not (linear := find_linear_operands(equation, sum_positions)):
         return None
     operands = [PartialReduction.SUM if i in linear else None for i in range(len(equation.invars))]

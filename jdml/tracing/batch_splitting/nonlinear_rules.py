@@ -1,7 +1,13 @@
-"""Finds the custom derivatives that need a weight's whole gradient, such as one that clips it.
+"""Finds custom derivative rules that need the full gradient of a weight.
 
-Each part of a batch gives only a term of that gradient. A rule may get these terms one by one only
-if it is linear.
+Each micro-batch contributes only a partial sum to a weight's gradient. A backward rule can be
+applied to each partial sum separately only if it is linear in the cotangents::
+
+    def backward(residuals, g): return (-g,)                   # linear
+    def backward(residuals, g): return (jnp.clip(g, -1, 1),)   # nonlinear: reported
+
+Pipelining and chunking use this analysis to keep such rules out of their loops. A rule counts as
+nonlinear if it cannot be traced, or if it applies an unknown primitive to a cotangent.
 """
 
 import enum
@@ -26,48 +32,62 @@ FROM_BATCH: Labels = frozenset({"samples"})
 
 
 class NonlinearRule(NamedTuple):
-    """A custom derivative that takes a weight, and is not proved to be linear."""
+    """A custom derivative that takes a weight and is not known to be linear.
+
+    Attributes:
+      call: The ``custom_jvp_call`` or ``custom_vjp_call`` equation.
+      depends_on_batch: Whether the call also takes an operand that depends on the batch.
+    """
 
     call: JaxprEqn
     depends_on_batch: bool
 
 
 def find_nonlinear_rules(equation: JaxprEqn, operands: Sequence[Labels]) -> list[NonlinearRule]:
-    """Those of an equation, at any depth; each operand has ``WEIGHTS``, ``SAMPLES``, or both."""
-    reached: dict[JaxprEqn, list[list[Labels]]] = {}
+    """Returns the nonlinear rules in an equation, including those in nested jaxprs.
 
-    def note(call: JaxprEqn, labels: list[Labels]) -> list[Labels] | None:
+    ``operands`` labels each operand with ``FROM_WEIGHTS``, ``FROM_BATCH``, both or neither.
+    """
+    visits_by_call: dict[JaxprEqn, list[list[Labels]]] = {}
+
+    def record_visit(call: JaxprEqn, labels: list[Labels]) -> list[Labels] | None:
         if name_of(call) not in CUSTOM_DERIVATIVES:
             return None
-        reached.setdefault(call, []).append(labels)
+        visits_by_call.setdefault(call, []).append(labels)
         return [NO_LABELS.union(*labels)] * len(call.outvars)
 
-    propagate_through_equation(equation, list(operands), note)
-    found = []
-    for call, visits in reached.items():
-        # Several calls may share one body. The first iteration of a loop may also see no samples.
+    propagate_through_equation(equation, list(operands), record_visit)
+    rules = []
+    for call, visits in visits_by_call.items():
+        # A call can be visited with different labels: several callers may share one body, and the
+        # first iteration of a loop may not depend on the batch yet.
         with_weight = [labels for labels in visits if _takes_weight(call, labels)]
         if with_weight and not _is_linear(call):
-            takes_samples = all(NO_LABELS.union(*labels) >= FROM_BATCH for labels in with_weight)
-            found.append(NonlinearRule(call, takes_samples))
-    return found
+            takes_batch = all(NO_LABELS.union(*labels) >= FROM_BATCH for labels in with_weight)
+            rules.append(NonlinearRule(call, takes_batch))
+    return rules
 
 
 def find_nonlinear_rules_in_split(equation: JaxprEqn, split: EquationSplit) -> list[NonlinearRule]:
-    """Those of a proved equation. The proof does not cover the ones that take no samples."""
+    """Returns the nonlinear rules in a split equation, treating unsplit operands as weights.
+
+    Splitting only validates the rules that depend on the batch. The caller must handle the rest.
+    """
     return find_nonlinear_rules(
         equation, [FROM_BATCH if form else FROM_WEIGHTS for form in split.operands]
     )
 
 
 def _takes_weight(call: JaxprEqn, labels: Sequence[Labels]) -> bool:
+    """Checks whether a floating-point operand depends on the weights but not on the batch."""
     return any(
-        is_float(x.aval) and of == FROM_WEIGHTS for x, of in zip(call.invars, labels, strict=True)
+        is_float(x.aval) and label == FROM_WEIGHTS
+        for x, label in zip(call.invars, labels, strict=True)
     )
 
 
 class _Linearity(enum.Enum):
-    """What an array of a backward pass is, as a function of the cotangents."""
+    """The dependence of an array in a backward pass on the cotangents."""
 
     ZERO = enum.auto()
     CONSTANT = enum.auto()
@@ -76,11 +96,14 @@ class _Linearity(enum.Enum):
 
 
 def _is_linear(call: JaxprEqn) -> bool:
-    if (passes := trace_custom_derivative(call)) is None:
+    """Checks whether the backward pass of a custom derivative is linear in the cotangents."""
+    if (derivative := trace_custom_derivative(call)) is None:
         return False
-    num_cotangents = len(passes.backward.in_avals) - passes.num_residuals
-    arguments = [_Linearity.CONSTANT] * passes.num_residuals + [_Linearity.LINEAR] * num_cotangents
-    gradients = interpret(passes.backward, arguments, _classify_equation, _classify_constant)
+    num_cotangents = len(derivative.backward.in_avals) - derivative.num_residuals
+    arguments = [_Linearity.CONSTANT] * derivative.num_residuals + [
+        _Linearity.LINEAR
+    ] * num_cotangents
+    gradients = interpret(derivative.backward, arguments, _classify_equation, _classify_constant)
     return set(gradients) <= {_Linearity.ZERO, _Linearity.LINEAR}
 
 
@@ -106,7 +129,7 @@ def _classify_simple_equation(equation: JaxprEqn, operands: list[_Linearity]) ->
     linear = find_linear_operands(
         equation, [i for i, x in enumerate(operands) if x is _Linearity.LINEAR]
     )
-    # A constant that is added would be added once for each part.
+    # Adding a nonzero constant is not linear: it would be added once per micro-batch.
     if (
         _Linearity.OTHER in operands
         or not linear

@@ -1,4 +1,10 @@
-"""The steps by which one part computes some arrays, each in a wanted form."""
+"""Builds and runs the program that computes one chunk of the batch.
+
+The *form* of an array says what a chunk holds of it: a slice (``SplitDim``), a partial reduction,
+or the full array (None). The *split* of an equation computes its results in certain forms from
+operands in certain forms. A variable can be needed in several forms, so all values here are keyed
+by ``(variable, form)``.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -20,23 +26,24 @@ from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import name_of
 
 AtomWithForm = tuple[Any, ChunkForm]
-"""A variable or a literal, in a form."""
+"""A variable or literal, paired with a form."""
 
 
 class ChunkProgram:
-    """Pulls the outputs through the equations: a proof asks for its operands in its own forms.
+    """The equations that compute the requested outputs for one chunk.
 
-    What no proof gives in the form that is asked for is taken from the whole array.
+    The program is built backward from the outputs. A value comes from the split of its equation if
+    that produces the required form. Otherwise it is an input, or is extracted from the full array.
 
     Args:
       equations: The equations that the program may use.
-      proofs: Those of some equations.
-      outputs: What it computes.
-      is_input: Whether something that no proof gives is an input, instead of being computed.
+      splits: The split of each equation that has one.
+      outputs: The values to compute.
+      is_input: Decides whether the caller supplies a value that no split produces.
 
     Attributes:
-      steps: The equations, each with its proof, or with None to run on whole arrays.
-      inputs: What the program needs.
+      steps: ``(equation, split)`` pairs in program order. A split of None runs on full arrays.
+      inputs: The values that the caller must pass to :meth:`run`.
     """
 
     def __init__(
@@ -46,33 +53,36 @@ class ChunkProgram:
         outputs: Sequence[AtomWithForm],
         is_input: Callable[[AtomWithForm], bool],
     ) -> None:
-        proved = {x for equation in splits for x in get_result_forms(equation, splits[equation])}
-        made = set(collect_outputs(equations))
+        from_splits = {
+            x for equation in splits for x in get_result_forms(equation, splits[equation])
+        }
+        defined = set(collect_outputs(equations))
         wanted: set[AtomWithForm] = set()
         inputs: dict[AtomWithForm, None] = {}
 
-        def want(x: Any, form: ChunkForm) -> None:
+        def request(x: Any, form: ChunkForm) -> None:
             if isinstance(x, Literal):
                 return
-            if (x, form) in proved:
+            if (x, form) in from_splits:
                 wanted.add((x, form))
-            elif is_input((x, form)) or (form is None and x not in made):
+            elif is_input((x, form)) or (form is None and x not in defined):
                 inputs[x, form] = None
             elif form is None:
                 wanted.add((x, None))
             else:
-                want(x, None)
+                request(x, None)
 
         for output in outputs:
-            want(*output)
+            request(*output)
         steps: list[tuple[JaxprEqn, EquationSplit | None]] = []
         for equation in reversed(equations):
-            for proof in (splits[equation], None) if equation in splits else (None,):
-                if not wanted.isdisjoint(results := get_result_forms(equation, proof)):
+            # An equation runs twice if its results are needed both in chunks and in full.
+            for split in (splits[equation], None) if equation in splits else (None,):
+                if not wanted.isdisjoint(results := get_result_forms(equation, split)):
                     wanted.difference_update(results)
-                    steps.append((equation, proof))
-                    for operand in get_operand_forms(equation, proof):
-                        want(*operand)
+                    steps.append((equation, split))
+                    for operand in get_operand_forms(equation, split):
+                        request(*operand)
         self.steps, self.inputs, self.outputs = steps[::-1], list(inputs), list(outputs)
 
     def run(
@@ -81,7 +91,7 @@ class ChunkProgram:
         inputs: Mapping[AtomWithForm, Any],
         extra_outputs: Sequence[AtomWithForm] = (),
     ) -> list[Any]:
-        """The outputs of one part, followed by these further results of its steps."""
+        """Returns the outputs for one chunk, followed by the intermediates in ``extra_outputs``."""
         values, zeros = dict(inputs), set()
 
         def is_zero(x: Any) -> bool:
@@ -90,37 +100,36 @@ class ChunkProgram:
         def read(x: Any, form: ChunkForm) -> Any:
             if not isinstance(x, Literal) and (x, form) in values:
                 return values[x, form]
-            whole = x.val if isinstance(x, Literal) else values[x, None]
-            # Later passes recognize the zeros to which a gradient is added.
-            return (
-                whole if form is PartialReduction.SUM and is_zero(x) else chunk.extract(whole, form)
-            )
+            full = x.val if isinstance(x, Literal) else values[x, None]
+            # Zeros are already a valid partial sum. Leave them unchanged, so that later passes
+            # still recognize the zeros into which a gradient is accumulated.
+            is_zero_sum = form is PartialReduction.SUM and is_zero(x)
+            return full if is_zero_sum else chunk.extract(full, form)
 
-        for equation, proof in self.steps:
+        for equation, split in self.steps:
             with (
                 equation.ctx.manager,
                 source_info_util.user_context(equation.source_info.traceback),
             ):
-                operands = [read(*x) for x in get_operand_forms(equation, proof)]
-                results = bind(equation, operands) if proof is None else proof.run(chunk, operands)
-            values.update(zip(get_result_forms(equation, proof), results, strict=True))
-            if name_of(equation) in ZERO_PRESERVING_PRIMITIVES and all(
-                map(is_zero, equation.invars)
-            ):
+                operands = [read(*x) for x in get_operand_forms(equation, split)]
+                results = bind(equation, operands) if split is None else split.run(chunk, operands)
+            values.update(zip(get_result_forms(equation, split), results, strict=True))
+            preserves_zeros = name_of(equation) in ZERO_PRESERVING_PRIMITIVES
+            if preserves_zeros and all(map(is_zero, equation.invars)):
                 zeros.update(equation.outvars)
         return [read(*x) for x in (*self.outputs, *extra_outputs)]
 
 
 def get_operand_forms(equation: JaxprEqn, split: EquationSplit | None) -> list[AtomWithForm]:
-    """The operands in the forms of the proof, or whole."""
+    """Pairs each operand with its form in ``split``, or with None if there is no split."""
     return [(x, split.operands[i] if split else None) for i, x in enumerate(equation.invars)]
 
 
 def get_result_forms(equation: JaxprEqn, split: EquationSplit | None) -> list[AtomWithForm]:
-    """The results in the forms of the proof, or whole."""
+    """Pairs each result with its form in ``split``, or with None if there is no split."""
     return [(x, split.results[i] if split else None) for i, x in enumerate(equation.outvars)]
 
 
 def filter_split_arrays(arrays: Sequence[AtomWithForm]) -> list[tuple[Var, SplitDim]]:
-    """Those arrays of which a part holds rows."""
+    """Returns the pairs whose form is a ``SplitDim``."""
     return [(x, form) for x, form in arrays if isinstance(form, SplitDim)]

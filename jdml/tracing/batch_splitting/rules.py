@@ -1,7 +1,18 @@
-"""The rules by which an operation without a body treats the indices of a dim separately.
+"""Per-primitive rules that list the dims along which an equation can be computed in chunks.
 
-Unlike those of ``tracing.operations``, a wrong rule here changes values. Each lists only what is
-certain.
+A rule yields one *link* for each such dim. A link has an entry per operand and result: the dim to
+split, None if every chunk needs the full array, or a ``PartialReduction``. For ``x @ w``::
+
+    [0, None, 0]                   # Split the rows of x and of the result.
+    [None, 1, 1]                   # Split the columns of w and of the result.
+    [1, 0, PartialReduction.SUM]   # Split the contracted dim; each chunk gives a partial sum.
+
+Chunks are interleaved: index i belongs to chunk ``i // stride % num_chunks``. The assignment
+repeats with the *period* ``stride * num_chunks``.
+
+A primitive without a rule is never split. To add one, extend ``_RULES_BY_NAME``, and also
+``_SHAPE_PARAMS`` if its parameters contain sizes. Unlike in ``jdml.tracing.graph_rules``, a wrong
+rule here changes values, so a rule must only yield links that are certainly valid.
 """
 
 import math
@@ -47,7 +58,11 @@ def find_splits(
     num_chunks: int,
     index_evaluator: IndexEvaluator,
 ) -> Iterator[EquationSplit]:
-    """The proofs in which the operand or result at this position has these rows."""
+    """Yields the valid splits in which the array at ``position`` is split along ``split_dim``.
+
+    ``position`` counts the operands first, and then the results. Control flow is handled by
+    ``control_flow`` instead.
+    """
     name, kind = name_of(equation), get_op_kind(equation)
     if name == "reshape":
         yield from _find_reshape_splits(equation, position, split_dim, num_chunks)
@@ -55,7 +70,8 @@ def find_splits(
         yield from indexing.find_splits(equation, position, split_dim, num_chunks, index_evaluator)
     elif kind is OpKind.RANDOM or name == "iota":
         yield from random_ops.find_splits(equation, split_dim, num_chunks)
-    # A high-level primitive stores the types of its operands.
+    # The name check excludes high-level (hijax) primitives. They store their operand types, so they
+    # cannot be bound to a chunk.
     elif name == equation.primitive.name and (
         rule := _RULES_BY_NAME.get(name) or _RULES_BY_KIND.get(kind)
     ):
@@ -68,7 +84,10 @@ def find_splits(
 
 
 def _is_aligned_to_period(equation: JaxprEqn, link: DimLink, period: int) -> bool:
-    """Whether the linked dims are cut, joined and shifted only by whole turns of the parts."""
+    """Checks whether all sizes and offsets along the linked dims are multiples of the period.
+
+    Otherwise, a slice, pad or concatenation would move elements from one chunk to another.
+    """
     name, params, dim = name_of(equation), equation.params, link[0]
     pairs = zip(get_atoms(equation), link_to_forms(link, 1), strict=True)
     lengths = [get_shape(x)[form.dim] for x, form in pairs if isinstance(form, SplitDim)]
@@ -80,6 +99,7 @@ def _is_aligned_to_period(equation: JaxprEqn, link: DimLink, period: int) -> boo
 
 
 def _resize_params(equation: JaxprEqn, dim: Any, num_chunks: int) -> dict[str, Any]:
+    """Returns the parameters that must shrink when the result is split along ``dim``."""
     name, params = name_of(equation), equation.params
     if name == "split" and params["axis"] == dim:
         return {"sizes": tuple(size // num_chunks for size in params["sizes"])}
@@ -96,20 +116,29 @@ def _resize_params(equation: JaxprEqn, dim: Any, num_chunks: int) -> dict[str, A
 def _find_reshape_splits(
     equation: JaxprEqn, position: int, split_dim: SplitDim, num_chunks: int
 ) -> Iterator[EquationSplit]:
-    """The stride in the flattened array stays; a whole turn must fit into one dim."""
+    """Yields the splits of a reshape, given the split of its operand (side 0) or result (side 1).
+
+    Both sides must have the same stride in the flattened array, and the period must divide the size
+    of a single dim.
+    """
     old, new = map(get_shape, get_atoms(equation))
     orders = [list(equation.params["dimensions"] or range(len(old))), list(range(len(new)))]
 
-    def step(side: int, dim: int) -> int:
+    def get_element_stride(side: int, dim: int) -> int:
         later = orders[side][orders[side].index(dim) + 1 :]
         return math.prod((old, new)[side][i] for i in later)
 
-    flat, other = split_dim.stride * step(position, split_dim.dim), 1 - position
-    for dim, size in enumerate((old, new)[other] if math.prod(old) else ()):
-        stride, rest = divmod(flat, step(other, dim))
-        if not rest and size % (stride * num_chunks) == 0:
+    flat_stride, other_side = (
+        split_dim.stride * get_element_stride(position, split_dim.dim),
+        1 - position,
+    )
+    for dim, size in enumerate((old, new)[other_side] if math.prod(old) else ()):
+        stride, remainder = divmod(flat_stride, get_element_stride(other_side, dim))
+        if not remainder and size % (stride * num_chunks) == 0:
             forms = (
-                (split_dim, SplitDim(dim, stride)) if other else (SplitDim(dim, stride), split_dim)
+                (split_dim, SplitDim(dim, stride))
+                if other_side
+                else (SplitDim(dim, stride), split_dim)
             )
             yield make_split(equation, forms, new_sizes=forms[1].chunk_shape(new, num_chunks))
 
@@ -119,7 +148,7 @@ def _rank(atom: Atom) -> int:
 
 
 def _same_rank_rule(equation: JaxprEqn, mixed: Sequence[int] = ()) -> Iterator[DimLink]:
-    """All arrays have one rank, or are scalars."""
+    """Links each dim that is not in ``mixed``, if all non-scalar arrays have the same rank."""
     ranks = list(map(_rank, get_atoms(equation)))
     if set(ranks) <= {0, ranks[-1]}:
         for dim in other_dims(ranks[-1], mixed):
@@ -127,20 +156,23 @@ def _same_rank_rule(equation: JaxprEqn, mixed: Sequence[int] = ()) -> Iterator[D
 
 
 def _elementwise_rule(equation: JaxprEqn) -> Iterator[DimLink]:
+    """Links every dim. Operands that are broadcast along the dim stay unsplit."""
     shapes = list(map(get_shape, get_atoms(equation)))
     for dim, _ in enumerate(_same_rank_rule(equation)):
         yield [dim if shape and shape[dim] != 1 else None for shape in shapes]
 
 
 def _along_dim_rule(equation: JaxprEqn) -> Iterator[DimLink]:
+    """Links the dims that a sort, cumulative operation or FFT does not operate along."""
     params, rank = equation.params, _rank(equation.invars[0])
     if name_of(equation) == "fft":
         return _same_rank_rule(equation, range(rank - len(params["fft_lengths"]), rank))
-    named = [params[x] % rank for x in ("axis", "dimension", "reduction_dimension") if x in params]
-    return _same_rank_rule(equation, named or range(rank))
+    mixed = [params[x] % rank for x in ("axis", "dimension", "reduction_dimension") if x in params]
+    return _same_rank_rule(equation, mixed or range(rank))
 
 
 def _window_rule(equation: JaxprEqn) -> Iterator[DimLink]:
+    """Links the dims that have no window, stride, dilation or padding."""
     params = equation.params
     keys = params.keys() & {"window_dimensions", "window_strides", "base_dilation"}
     mixed = [dim for key in keys for dim, size in enumerate(params[key]) if size != 1]
@@ -154,28 +186,36 @@ def _slice_rule(equation: JaxprEqn) -> Iterator[DimLink]:
 
 def _pad_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     config = equation.params["padding_config"]
-    return _same_rank_rule(equation, [dim for dim, (_, _, between) in enumerate(config) if between])
+    return _same_rank_rule(
+        equation, [dim for dim, (_, _, interior) in enumerate(config) if interior]
+    )
 
 
 def _dynamic_slice_rule(equation: JaxprEqn) -> Iterator[DimLink]:
-    """The start of a slice that spans its dim is clamped to 0."""
+    """Links the dims that the slice covers completely, where the start index is clamped to 0."""
     sizes = zip(*filter(None, map(get_shape, get_atoms(equation))), strict=True)
     return _same_rank_rule(equation, [dim for dim, x in enumerate(sizes) if len(set(x)) > 1])
 
 
 def _collective_rule(equation: JaxprEqn) -> Iterator[DimLink]:
-    """It joins or cuts equal shards, or keeps them. An integer among its axes is a dim."""
+    """Links the dims of a collective that preserves, concatenates or evenly splits its shards.
+
+    Collectives with an integer axis are excluded, because that refers to an array dim.
+    """
     params = equation.params
     if params.get("tiled", True) and all(isinstance(x, str) for x in params.get("axes", ())):
-        # The shapes do not show the pieces of a dim that an all-to-all both cuts and joins.
+        # If an all-to-all splits and concatenates the same dim, the shapes do not reveal the block
+        # size, so the alignment cannot be checked.
         both = {params.get("split_axis", -2)} & {params.get("concat_axis", -1)}
         yield from _same_rank_rule(equation, list(both))
 
 
 def _broadcast_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     old, new = map(get_shape, get_atoms(equation))
-    kept = {x: i for i, x in enumerate(equation.params["broadcast_dimensions"]) if old[i] != 1}
-    return ([kept.get(dim), dim] for dim in range(len(new)))
+    source_dims = {
+        x: i for i, x in enumerate(equation.params["broadcast_dimensions"]) if old[i] != 1
+    }
+    return ([source_dims.get(dim), dim] for dim in range(len(new)))
 
 
 def _transpose_rule(equation: JaxprEqn) -> Iterator[DimLink]:
@@ -183,20 +223,23 @@ def _transpose_rule(equation: JaxprEqn) -> Iterator[DimLink]:
 
 
 def _drop_dims_rule(equation: JaxprEqn) -> Iterator[DimLink]:
-    """Reductions, ``squeeze`` and ``unstack``."""
+    """Links the remaining dims of a reduction, ``squeeze`` or ``unstack``.
+
+    A reduced dim can be split too if the reduction is listed in ``_PARTIAL_REDUCTIONS``.
+    """
     params, name, operands = equation.params, name_of(equation), equation.invars
     key = "axes" if "axes" in params else "dimensions"
-    gone = [params["axis"]] if name == "unstack" else params[key]
-    for new, old in enumerate(other_dims(_rank(operands[0]), gone)):
+    dropped = [params["axis"]] if name == "unstack" else params[key]
+    for new, old in enumerate(other_dims(_rank(operands[0]), dropped)):
         yield [*(old if _rank(x) else None for x in operands), *[new] * len(equation.outvars)]
     is_bitwise = name in ("reduce_or", "reduce_and") and get_aval(operands[0]).dtype != bool
     if name in _PARTIAL_REDUCTIONS and not is_bitwise:
-        yield from ([dim, _PARTIAL_REDUCTIONS[name]] for dim in gone)
+        yield from ([dim, _PARTIAL_REDUCTIONS[name]] for dim in dropped)
 
 
 def _stack_rule(equation: JaxprEqn) -> Iterator[DimLink]:
-    kept = other_dims(_rank(equation.outvars[0]), [equation.params["axis"]])
-    return ([*[old] * len(equation.invars), new] for old, new in enumerate(kept))
+    result_dims = other_dims(_rank(equation.outvars[0]), [equation.params["axis"]])
+    return ([*[old] * len(equation.invars), new] for old, new in enumerate(result_dims))
 
 
 def _link_leading_dims(equation: JaxprEqn, num_dims: int) -> Iterator[DimLink]:
@@ -204,23 +247,31 @@ def _link_leading_dims(equation: JaxprEqn, num_dims: int) -> Iterator[DimLink]:
 
 
 def _dot_rule(equation: JaxprEqn) -> Iterator[DimLink]:
-    summed, batched = equation.params["dimension_numbers"]
-    left, right = (other_dims(_rank(equation.invars[i]), summed[i], batched[i]) for i in (0, 1))
-    kept = [*zip(*batched, strict=True), *((x, None) for x in left), *((None, x) for x in right)]
-    yield from ([*pair, dim] for dim, pair in enumerate(kept))
-    yield from ([*pair, PartialReduction.SUM] for pair in zip(*summed, strict=True))
+    contracted, batched = equation.params["dimension_numbers"]
+    left, right = (other_dims(_rank(equation.invars[i]), contracted[i], batched[i]) for i in (0, 1))
+    output_dims = [
+        *zip(*batched, strict=True),
+        *((x, None) for x in left),
+        *((None, x) for x in right),
+    ]
+    yield from ([*pair, dim] for dim, pair in enumerate(output_dims))
+    yield from ([*pair, PartialReduction.SUM] for pair in zip(*contracted, strict=True))
 
 
 def _convolution_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     image, kernel, result = equation.params["dimension_numbers"]
     if equation.params["batch_group_count"] == 1:
         yield [image[0], None, result[0]]
-    if equation.params["feature_group_count"] == 1:  # a kernel's gradient has samples as channels
+    # In the convolution for a kernel's gradient, the examples are the contracted channels.
+    if equation.params["feature_group_count"] == 1:
         yield [image[1], kernel[1], PartialReduction.SUM]
 
 
 def _kernel_rule(equation: JaxprEqn) -> Iterator[DimLink]:
-    """See ``jdml.sharding.kernel.Kernel``."""
+    """Links the independent leading dims of a kernel from ``jdml.sharding.kernel``.
+
+    Along such a dim, an operand of size 1 is broadcast, and a result of size 1 is a sum.
+    """
     for dim in range(len(equation.params["axes"])):
         operands = [dim if get_shape(x)[dim] != 1 else None for x in equation.invars]
         yield [

@@ -1,4 +1,4 @@
-"""A cut has the numbers of the plain program, and keeps the model inside its loops."""
+"""A split loss has the results of the original, and keeps the model inside its loops."""
 
 import re
 
@@ -16,25 +16,25 @@ from tests.partition.accumulation import losses
 from tests.partition.accumulation.losses import AVERAGED, BATCH, ONE_PASS, PARAMS, TWO_PASSES, N
 
 
-def checked_cut(loss_fn, count, compares=True):
+def check_split(loss_fn, count, compares=True):
     def plain(*arguments):
         return jax.value_and_grad(losses.with_metrics(loss_fn), has_aux=True)(*arguments)[::-1]
 
     arguments = PARAMS, BATCH, jax.random.key(1)
     traced = jax.jit(plain).trace(*arguments)
-    cut = find_cheapest_split(
+    split = find_cheapest_split(
         BatchFlow(traced.jaxpr, len(PARAMS), [0] * len(BATCH), count, len(PARAMS))
     )
     if compares:
-        found = jax.jit(lambda xs: run_split_loss(cut, xs))(jax.tree.leaves(arguments))
+        found = jax.jit(lambda xs: run_split_loss(split, xs))(jax.tree.leaves(arguments))
         losses.assert_close(found, jax.tree.leaves(traced.lower().compile()(*arguments)))
-    return cut.report
+    return split.report
 
 
 @pytest.mark.quick("masked", "root")
 @pytest.mark.parametrize("name", ONE_PASS | TWO_PASSES)
 def test_results_are_those_of_the_whole_batch(name):
-    report = checked_cut((ONE_PASS | TWO_PASSES)[name], N if len(name) % 2 else 2)
+    report = check_split((ONE_PASS | TWO_PASSES)[name], N if len(name) % 2 else 2)
     assert (report.is_exact, report.passes) == (True, 1 + (name in TWO_PASSES)), report
     assert ("losses.py:" in report.reason) == (name in TWO_PASSES)
     assert report.fixed_bytes <= BATCH["x"].nbytes * (3 if name == "mixup" else 1)
@@ -42,7 +42,7 @@ def test_results_are_those_of_the_whole_batch(name):
 
 @pytest.mark.parametrize("name", AVERAGED)
 def test_samples_that_mix_inside_the_model_are_named(name):
-    report = checked_cut(AVERAGED[name], 4, compares=False)
+    report = check_split(AVERAGED[name], 4, compares=False)
     assert not report.is_exact
     assert re.search(r"losses.py:\d+ needs the whole batch, inside the model", report.reason)
 
@@ -119,7 +119,7 @@ def drawn_loss(seed):
     def loss_fn(params, batch, key):
         random, x = np.random.default_rng(seed), batch["x"] @ params["w"][0]
         loss = 0
-        for branch in range(3):  # side by side, because no proof is used after the first mixing
+        for branch in range(3):  # side by side, because nothing is split after the first mixing
             y = x
             for number in (random.integers(len(OPERATIONS)), 3 * seed + branch)[
                 random.integers(2) :
@@ -135,13 +135,13 @@ def drawn_loss(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(11))
 def test_drawn_programs_keep_their_numbers_whatever_they_mix(seed):
-    checked_cut(drawn_loss(seed), (2, 4, 2, 8)[seed % 4])
+    check_split(drawn_loss(seed), (2, 4, 2, 8)[seed % 4])
 
 
 @pytest.mark.slow
 def test_with_64_bit_types():
     with jax.enable_x64():
-        assert checked_cut(losses.classifier, 4).is_exact
+        assert check_split(losses.classifier, 4).is_exact
 
 
 def test_a_draw_of_more_than_32_bits_of_indices():
@@ -159,6 +159,6 @@ def test_a_draw_of_more_than_32_bits_of_indices():
     [lambda x, by: padded(x, 0, by), lambda x, by: jnp.concatenate([x, x])[by : by + N]],
     ids=["pad", "slice"],
 )
-def test_a_shift_is_proved_only_if_rows_stay_in_their_micro_batch(shifted, shift):
+def test_a_shift_is_split_only_if_rows_stay_in_their_micro_batch(shifted, shift):
     flow = BatchFlow(jax.make_jaxpr(lambda x: shifted(x, shift))(BATCH["x"]), 0, [0], 2)
     assert (flow.program.equations[-1] in flow.analysis.splits) == (shift == 2)

@@ -1,4 +1,4 @@
-"""A worker's term is the gradient of its own samples, and nothing is sent to compute it."""
+"""A worker's partial gradient covers its local examples, and needs no communication."""
 
 import jax
 import jax.numpy as jnp
@@ -21,8 +21,8 @@ def mesh_of_workers():
     return make_mesh({"data": WORKERS}, devices=jax.devices()[:WORKERS])
 
 
-def terms_of(loss, x=X):
-    """The terms, whether they were summed exactly, and the collectives of their program."""
+def compute_partials(loss, x=X):
+    """Returns the partials, whether they were already reduced, and the program's collectives."""
     mesh, flags = mesh_of_workers(), []
     activations = ActivationPass(
         mesh, ("data",), deferred=DeferredReductions(("data",), are_workers=True)
@@ -91,9 +91,9 @@ QUICK = ("matmul", "tied", "layers", "region")
 
 
 @pytest.mark.parametrize("name", [x if x in QUICK else slow(x) for x in OF_EACH_SAMPLE])
-def test_a_term_is_the_gradient_of_a_workers_samples(name):
+def test_a_partial_is_the_gradient_of_a_workers_samples(name):
     function = OF_EACH_SAMPLE[name]
-    terms, is_exact, sent = terms_of(lambda w, x: function(w, x).sum())
+    partials, is_exact, sent = compute_partials(lambda w, x: function(w, x).sum())
     assert not is_exact
     assert not sent
 
@@ -101,8 +101,8 @@ def test_a_term_is_the_gradient_of_a_workers_samples(name):
     def of_worker(is_own):
         return jax.grad(lambda w: function(w, X).reshape(ROWS, -1).sum(1) @ is_own)(W)
 
-    for term, is_own in zip(terms, np.eye(WORKERS).repeat(ROWS // WORKERS, 1), strict=True):
-        np.testing.assert_allclose(term, of_worker(is_own), rtol=1e-4, atol=1e-5)
+    for partial, is_own in zip(partials, np.eye(WORKERS).repeat(ROWS // WORKERS, 1), strict=True):
+        np.testing.assert_allclose(partial, of_worker(is_own), rtol=1e-4, atol=1e-5)
 
 
 def normalized(x):
@@ -110,7 +110,7 @@ def normalized(x):
 
 
 def scaled_by_each_device(w, x):
-    """The second sum must not be put off, because each device multiplies it by its own number."""
+    """The second sum must not be deferred, because each device multiplies it by its own number."""
 
     def on_device(w, x):
         return jax.lax.psum(layer(w, x).sum(0), "data") * x
@@ -141,10 +141,10 @@ OF_THE_BATCH = {
 
 
 @pytest.mark.parametrize("name", [x if "rule" in x else slow(x) for x in OF_THE_BATCH])
-def test_the_terms_add_up_to_the_gradient(name):
+def test_the_partials_add_up_to_the_gradient(name):
     loss, is_exact = OF_THE_BATCH[name]
-    terms, found, _ = terms_of(loss)
-    np.testing.assert_allclose(terms.sum(0), jax.jit(jax.grad(loss))(W, X), rtol=1e-4, atol=1e-5)
+    partials, found, _ = compute_partials(loss)
+    np.testing.assert_allclose(partials.sum(0), jax.jit(jax.grad(loss))(W, X), rtol=1e-4, atol=1e-5)
     assert found == is_exact
 
 
@@ -152,5 +152,5 @@ def test_samples_that_the_workers_do_not_divide_give_the_same_gradient():
     def loss(w, x):
         return jnp.tanh(x @ w + w[0]).sum()
 
-    terms, *_ = terms_of(loss, X[:7])
-    np.testing.assert_allclose(terms.sum(0), jax.grad(loss)(W, X[:7]), rtol=1e-4, atol=1e-5)
+    partials, *_ = compute_partials(loss, X[:7])
+    np.testing.assert_allclose(partials.sum(0), jax.grad(loss)(W, X[:7]), rtol=1e-4, atol=1e-5)
