@@ -5,6 +5,8 @@ Both the Trainer's ``load`` and ``export`` and ``jdml.models.pretrained`` build 
 - ``safetensors``: the file format, read and written in slices.
 - ``folder``: a folder in Hugging Face's layout, with one or several ``safetensors`` files.
 - ``hub``: downloads such a folder by the model's name.
+- ``tensor_layout``: how a parameter is reshaped and transposed to give a stored tensor.
+- ``read_shards``: reads only those slices of a tensor that the local devices hold.
 - ``write_arrays``: writes sharded arrays without gathering all of them on one host.
 - ``staging``: replaces an earlier export only after the new one is complete.
 - ``blocks``: combines the slices that are read from a bucket into few requests.

@@ -16,8 +16,7 @@ from jdml.models.pretrained.folder import HEAD, OTHER_MEDIA, open_folder
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.gguf_file import open_gguf
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
-from jdml.models.pretrained.read_shards import Checkpoint, read_parameter, read_quantised
-from jdml.models.stored import Tensors, at_path
+from jdml.models.pretrained.read_quantized import Checkpoint, read_quantized
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Origin, Transformer
 from jdml.models.transformer.quantised import Quantised
@@ -28,6 +27,8 @@ from jdml.weight_files.blocks import covering_blocks
 from jdml.weight_files.folder import CONFIG, read_json
 from jdml.weight_files.hub import hub_name, local_path
 from jdml.weight_files.progress import with_progress_bar
+from jdml.weight_files.read_shards import read_parameter
+from jdml.weight_files.tensor_layout import Tensors, at_path
 
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
@@ -108,7 +109,7 @@ def load_pretrained(
     for where, entry in with_progress_bar(stored.items(), "loading weights"):
         parameter = at_path(model, where)
         if isinstance(parameter, Quantised):
-            read_quantised(checkpoint, entry, parameter)
+            read_quantized(checkpoint, entry, parameter)
         else:
             with nnx.use_eager_sharding(False):
                 parameter.set_value(read_parameter(checkpoint, entry, parameter.get_value()))

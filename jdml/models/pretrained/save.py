@@ -26,7 +26,6 @@ from jdml.models.pretrained.companions import (
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.folder import HEAD, OTHER_MEDIA, Folder, open_folder
 from jdml.models.pretrained.to_hf_config import set_field, update_config, write_config
-from jdml.models.stored import Path, Stored, at_path
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
@@ -35,6 +34,7 @@ from jdml.runtime.wording import format_bytes
 from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, Place, weight_files
 from jdml.weight_files.safetensors import DTYPES
 from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
+from jdml.weight_files.tensor_layout import Path, Stored, at_path
 
 _DTYPES: dict[str, Any] = {"float32": np.float32, "bfloat16": jnp.bfloat16, "float16": np.float16}
 

@@ -20,11 +20,11 @@ from jdml.models import (
 from jdml.models.attention import zigzag
 from jdml.models.pretrained import families
 from jdml.models.pretrained.from_hf_config import read_config
-from jdml.models.stored import at_path
 from jdml.plan import Algorithm, Case, Layout, parse_topology
 from jdml.plan.decoder.flops import predict_flops
 from jdml.plan.decoder.sharding import abstract_model, get_weight_shards
 from jdml.sharding import use_rules
+from jdml.weight_files.tensor_layout import at_path
 from tests.models.pretrained import reference
 from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, logits_of
 from tests.models.random_adapters import randomised

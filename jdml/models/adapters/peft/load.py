@@ -29,12 +29,12 @@ from jdml.models.adapters.peft.names import (
 from jdml.models.adapters.tokens import attach_rows, check_token_ids
 from jdml.models.pretrained.fields import Fields
 from jdml.models.pretrained.folder import OTHER_MEDIA, Folder
-from jdml.models.pretrained.read_shards import read_parameter
-from jdml.models.stored import Path, Tensors, at_path
 from jdml.models.transformer.decoder import Transformer
 from jdml.runtime.warn import warn_once_per_job
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import Place, read_json
+from jdml.weight_files.read_shards import read_parameter
+from jdml.weight_files.tensor_layout import Path, Tensors, at_path
 
 # Fields for training and files, and fields that only say which tensors the file has.
 _HARMLESS = """

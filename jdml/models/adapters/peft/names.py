@@ -9,8 +9,8 @@ import numpy as np
 
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.to_hf_config import write_config
-from jdml.models.stored import Path, Stored, Tensors
 from jdml.models.transformer.decoder import Transformer
+from jdml.weight_files.tensor_layout import Path, Stored, Tensors
 
 CONFIG = "adapter_config.json"
 TENSORS = "adapter_model.safetensors"

@@ -34,11 +34,11 @@ from jdml.models.pretrained.companions import (
     replaceable,
 )
 from jdml.models.pretrained.save import host_copy
-from jdml.models.stored import Tensors, at_path
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
 from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
+from jdml.weight_files.tensor_layout import Tensors, at_path
 
 
 def save_adapters(

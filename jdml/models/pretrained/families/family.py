@@ -6,9 +6,9 @@ from typing import Any
 
 from jdml.models.pretrained.families import modules
 from jdml.models.pretrained.fields import Fields
-from jdml.models.stored import Tensors
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
+from jdml.weight_files.tensor_layout import Tensors
 
 FUSED_EXPERTS = "model.layers.0.mlp.experts.gate_up_proj"
 """The first tensor with all experts of a layer; Qwen's mixtures may have either form."""

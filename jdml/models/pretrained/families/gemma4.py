@@ -22,10 +22,10 @@ from jdml.models.pretrained.families.modules import (
     norms,
 )
 from jdml.models.pretrained.fields import Fields
-from jdml.models.stored import Stored, Tensors, linear, norm
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 from jdml.models.transformer.variants import BlockParts, GlobalHeads, SharedKeys
+from jdml.weight_files.tensor_layout import Stored, Tensors, linear, norm
 
 _DEFAULTS = {
     "vocab_size": 262_144,

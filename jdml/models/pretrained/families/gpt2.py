@@ -4,9 +4,9 @@ from typing import Any
 
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.fields import Fields
-from jdml.models.stored import Dim, Path, Stored, Tensors, linear
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
+from jdml.weight_files.tensor_layout import Dim, Path, Stored, Tensors, linear
 
 
 def _read(f: Fields) -> dict[str, Any]:

@@ -15,9 +15,9 @@ from jdml.models.pretrained.families.common import (
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.families.modules import attention, experts, norms
 from jdml.models.pretrained.fields import Fields
-from jdml.models.stored import Tensors
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
+from jdml.weight_files.tensor_layout import Tensors
 
 
 def _read_mistral(f: Fields) -> dict[str, Any]:

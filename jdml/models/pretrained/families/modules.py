@@ -1,8 +1,8 @@
 """The tensors of Llama's modules, whose names most families share."""
 
-from jdml.models.stored import Path, Stored, Tensors, linear, norm
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
+from jdml.weight_files.tensor_layout import Path, Stored, Tensors, linear, norm
 
 LAYER = "model.layers.{layer}."
 

@@ -6,10 +6,10 @@ from jdml.models.pretrained.families.common import read_silu, rope_field, write_
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.families.modules import LAYER, block
 from jdml.models.pretrained.fields import Fields
-from jdml.models.stored import Tensors, side_by_side
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 from jdml.models.transformer.variants import BlockParts
+from jdml.weight_files.tensor_layout import Tensors, side_by_side
 
 
 def _read(f: Fields) -> dict[str, Any]:

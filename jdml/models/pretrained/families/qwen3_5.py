@@ -15,10 +15,10 @@ from jdml.models.pretrained.families.common import (
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.families.modules import LAYER, block
 from jdml.models.pretrained.fields import Fields
-from jdml.models.stored import Stored, Tensors, linear, side_by_side
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 from jdml.models.transformer.variants import BlockParts, DeltaLayers
+from jdml.weight_files.tensor_layout import Stored, Tensors, linear, side_by_side
 
 _LINEAR = "linear_attention"
 _NEEDS = "llama.cpp's converter needs --no-mtp for this model, which has no mtp tensors."

@@ -19,7 +19,6 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from jdml._checks import abridged
-from jdml.models.stored import Stored
 from jdml.sharding.explicit import with_auto_axes
 from jdml.train.saving.digest import digest_inputs
 from jdml.trainer.weights.conversion import convert_dtype, is_lossless
@@ -35,6 +34,7 @@ from jdml.trainer.weights.translation import (
     check_used,
     selects,
 )
+from jdml.weight_files.tensor_layout import Stored
 from jdml.weight_files.write_arrays import Tensor, block_bounds, blocks_of, storable
 
 _NUM_COMPARED_VALUES = 4096  # values that are compared to find a duplicate

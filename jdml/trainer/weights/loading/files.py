@@ -18,7 +18,6 @@ import numpy as np
 from etils import epath
 
 from jdml.models.adapters import own_model
-from jdml.models.pretrained.read_shards import read_parameter
 from jdml.runtime import storage
 from jdml.runtime.messages import raising_in_all
 from jdml.train.privacy import guarantee
@@ -26,6 +25,7 @@ from jdml.trainer.weights.conversion import convert_dtype
 from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import INDEX, ONE_FILE, PYTORCH_SUFFIXES, Place, weight_files
+from jdml.weight_files.read_shards import read_parameter
 
 STAGE_LAYERS = "jdml.stages.1"
 """The metadata key for the layer counts for which a pipeline has arranged the weights."""

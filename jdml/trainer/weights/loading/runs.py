@@ -16,7 +16,6 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jdml.models.stored import sizes_of
 from jdml.sharding.rules import axes_to_entry, entry_to_axes
 from jdml.train.privacy.guarantee import is_void
 from jdml.train.saving import folder as folders
@@ -33,6 +32,7 @@ from jdml.trainer.weights.conversion import may_overflow
 from jdml.trainer.weights.loading import frozen
 from jdml.trainer.weights.loading.frozen import SavedStep
 from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
+from jdml.weight_files.tensor_layout import sizes_of
 
 StepChoice = int | Literal["best", "last"] | None
 

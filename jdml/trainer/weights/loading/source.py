@@ -10,7 +10,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jdml.models.stored import Stored
+from jdml.weight_files.tensor_layout import Stored
 
 
 class TensorInfo(NamedTuple):

@@ -9,10 +9,10 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.models.pretrained.read_shards import read_parameter
-from jdml.models.stored import Stored
 from jdml.sharding import make_mesh
 from jdml.weight_files import blocks
+from jdml.weight_files.read_shards import read_parameter
+from jdml.weight_files.tensor_layout import Stored
 
 
 @pytest.mark.parametrize("limit", [1, 5, 50, 1000])

@@ -8,14 +8,10 @@ from typing import Any, Protocol
 import jax
 import numpy as np
 
-from jdml.models.pretrained.folder import Folder
-from jdml.models.pretrained.gguf_file import GGUFFile
-from jdml.models.stored import Stored, sizes_of
-from jdml.models.transformer.quantised import BLOCK, PER_BYTE, Quantised, encode, resized
 from jdml.sharding.host_arrays import aligned_zeros
 from jdml.weight_files.blocks import Index, common_part, covering_blocks
+from jdml.weight_files.tensor_layout import Stored, sizes_of
 
-Checkpoint = Folder | GGUFFile
 Bounds = tuple[tuple[int, int], ...]
 """Start and stop in each dim."""
 
@@ -23,7 +19,7 @@ _REQUESTS = 8  # to a bucket at a time
 
 
 class Sliceable(Protocol):
-    """Tensors by name, such as those of a :data:`Checkpoint`."""
+    """Tensors by name that can be read in slices."""
 
     @property
     def is_in_bucket(self) -> bool:
@@ -39,56 +35,17 @@ def read_parameter(checkpoint: Sliceable, stored: Stored, like: Any) -> jax.Arra
     A part that several devices hold is read only once. From a disk the host holds one shard at a
     time, and from a bucket all of this process, because they may lie in the same blocks.
     """
-    holders, arrays = _holders(like), []
+    holders, arrays = get_local_shards(like), []
     for shards in [list(holders)] if checkpoint.is_in_bucket else [[x] for x in holders]:
-        for bounds, part in zip(shards, _read(checkpoint, stored, shards, like.dtype), strict=True):
+        for bounds, part in zip(
+            shards, read_slices(checkpoint, stored, shards, like.dtype), strict=True
+        ):
             arrays += [jax.device_put(part, device) for device in holders[bounds]]
         jax.block_until_ready(arrays)  # so that the host memory can be freed
     return jax.make_array_from_single_device_arrays(like.shape, like.sharding, arrays)
 
 
-def read_quantised(checkpoint: Checkpoint, stored: Stored, kernel: Quantised) -> None:
-    """Fills an abstract kernel; only one tensor at a time is in float32."""
-    dim, variables = kernel.dim, (kernel.codes, kernel.scales)
-    likes: list[Any] = [variable.get_value() for variable in variables]
-    widths = (PER_BYTE[kernel.format], BLOCK)
-    # The smallest box of whole blocks from which the codes and scales of this process come.
-    edges = np.array(
-        [
-            np.array(bounds) * np.array(resized((1,) * like.ndim, dim, width))[:, None]
-            for like, width in zip(likes, widths, strict=True)
-            for bounds in _holders(like)
-        ]
-    )
-    start, stop = edges[..., 0].min(axis=0), edges[..., 1].max(axis=0)
-    start[dim], stop[dim] = start[dim] // BLOCK * BLOCK, -(-stop[dim] // BLOCK) * BLOCK
-    box = tuple(zip(start.tolist(), stop.tolist(), strict=True))
-    shape = tuple(b - a for a, b in box)
-    parts = [
-        np.empty(resized(shape, dim, shape[dim] // width), like.dtype)
-        for like, width in zip(likes, widths, strict=True)
-    ]
-    stacked = len(box) - len(stored.places)
-    for place in np.ndindex(*shape[:stacked]):
-        one = tuple((a + n, a + n + 1) for n, (a, _) in zip(place, box, strict=False))
-        tensor = _read(checkpoint, stored, [one + box[stacked:]], np.float32)[0][(0,) * stacked]
-        if not np.isfinite(tensor).all():
-            name = stored.name_at(tuple(a for a, _ in one))
-            raise ValueError(f"{checkpoint.where}: {name} is not finite, so it cannot be quantized")
-        parts[0][place], parts[1][place] = encode(tensor, kernel.format, dim)
-    for variable, like, part, width in zip(variables, likes, parts, widths, strict=True):
-        first = resized(tuple(start), dim, start[dim] // width)
-        arrays = []
-        for bounds, devices in _holders(like).items():
-            index = tuple(slice(a - n, b - n) for (a, b), n in zip(bounds, first, strict=True))
-            arrays += [jax.device_put(part[index], device) for device in devices]
-        jax.block_until_ready(arrays)
-        variable.set_value(
-            jax.make_array_from_single_device_arrays(like.shape, like.sharding, arrays)
-        )
-
-
-def _holders(like: Any) -> dict[Bounds, list[jax.Device]]:
+def get_local_shards(like: Any) -> dict[Bounds, list[jax.Device]]:
     """The shards of this process, each with the devices that hold it."""
     found: dict[Bounds, list[jax.Device]] = {}
     for device, index in like.sharding.addressable_devices_indices_map(like.shape).items():
@@ -97,7 +54,7 @@ def _holders(like: Any) -> dict[Bounds, list[jax.Device]]:
     return found
 
 
-def _read(
+def read_slices(
     checkpoint: Sliceable, stored: Stored, shards: Sequence[Bounds], dtype: Any
 ) -> list[np.ndarray]:
     """Reads parts of a parameter; zeros lie beyond the tensors."""
