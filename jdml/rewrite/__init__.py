@@ -1,4 +1,8 @@
-"""Rewrites the traced loss of an unchanged model: each function takes a loss and returns one."""
+"""Compiler passes that transform a loss function without changes to the model's code.
+
+Each pass takes a loss function and returns a new one, which traces the original to a jaxpr,
+rewrites the jaxpr, and evaluates the result.
+"""
 
 from jdml.rewrite.attention import explain_attention, fuse_attention
 from jdml.rewrite.chunking.transform import in_pieces

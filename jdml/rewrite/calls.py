@@ -1,4 +1,8 @@
-"""Runs a function through a rewritten copy of its jaxpr, whatever its arguments are."""
+"""Turns a jaxpr rewrite into a transformation of Python functions.
+
+The passes in ``jdml.rewrite`` operate on jaxprs, but a user's loss may also take Python values and
+mutable Flax NNX modules. :func:`with_rewritten_jaxpr` handles these arguments for the passes.
+"""
 
 import functools
 from collections.abc import Callable
@@ -23,12 +27,12 @@ def with_rewritten_jaxpr(
     """Returns a function that traces ``function``, rewrites the jaxpr, and evaluates that.
 
     Only arrays are traced. Other arguments, and results that are known while tracing, stay Python
-    values. What the function writes to the NNX variables in its arguments reaches the caller's.
+    values. Updates to NNX variables in the arguments are copied back to the caller's variables.
 
     Args:
       function: Any function whose first argument holds the weights.
       rewrite: ``(closed jaxpr, is_weight) -> closed jaxpr``; ``is_weight`` has an entry for each
-        input, True for those of the first argument.
+        input, which is True if the input comes from the first argument.
     """
 
     @functools.wraps(function)
@@ -40,14 +44,14 @@ def with_rewritten_jaxpr(
 
         def pure(arrays: dict[int, Any], state: nnx.State) -> tuple[PyTree, nnx.State]:
             copies = nnx.merge(graphdef, state, copy=True)
-            given = {**dict(enumerate(leaves)), **arrays, **copies}
-            args, kwargs = jax.tree.unflatten(structure, given.values())
+            traced_leaves = {**dict(enumerate(leaves)), **arrays, **copies}
+            args, kwargs = jax.tree.unflatten(structure, traced_leaves.values())
             return function(*args, **kwargs), _find_changed_variables(state, nnx.state(copies))
 
         call = trace_call(pure, arrays, state, trace_all_leaves=True)
-        num_first = len(jax.tree.leaves(args[:1], is_leaf=_is_nnx_node))
+        num_weight_leaves = len(jax.tree.leaves(args[:1], is_leaf=_is_nnx_node))
         is_weight = [
-            position < num_first
+            position < num_weight_leaves
             for by_position in (arrays, state)
             for position in sorted(by_position)
             for _ in jax.tree.leaves(by_position[position])
@@ -63,7 +67,7 @@ def with_rewritten_jaxpr(
 
 
 def _is_nnx_node(x: Any) -> bool:
-    """NNX objects are no plain pytrees: they can share variables, and are changed in place."""
+    """Checks for an NNX object, which unlike a plain pytree is mutable and can share variables."""
     return isinstance(x, nnx.Pytree | nnx.Variable)
 
 
@@ -72,11 +76,11 @@ def _is_array(x: Any) -> bool:
 
 
 def _find_changed_variables(before: nnx.State, after: nnx.State) -> nnx.State:
-    """The variables that are new, or hold other arrays than before."""
+    """Returns the variables in ``after`` that are new or were assigned different arrays."""
 
-    def identities(variable: Var) -> list[int]:
+    def get_array_ids(variable: Var) -> list[int]:
         return [id(x) for x in jax.tree.leaves(variable)]
 
-    old = {path: identities(variable) for path, variable in nnx.to_flat_state(before)}
+    old = {path: get_array_ids(variable) for path, variable in nnx.to_flat_state(before)}
     new = nnx.to_flat_state(after)
-    return nnx.from_flat_state({path: x for path, x in new if identities(x) != old.get(path)})
+    return nnx.from_flat_state({path: x for path, x in new if get_array_ids(x) != old.get(path)})

@@ -1,7 +1,13 @@
-"""Mixed precision for a model in float32, like ``torch.autocast`` (Micikevicius et al. 2018).
+"""Mixed precision for a float32 model, like ``torch.autocast`` (Micikevicius et al. 2018).
 
-Only matmuls and convolutions change, and their results are float32 again. So weights, norms,
-softmax, sums and the loss keep their dtype, and XLA fuses the casts into these operations.
+The pass rewrites the contractions (matmuls and convolutions) that depend on weights::
+
+    y = x @ w                                                      # before
+    y = (x.astype(bfloat16) @ w.astype(bfloat16)).astype(float32)  # after
+
+Results are cast back to float32, so weights, norms, softmax, sums and the loss keep their dtype.
+XLA fuses the casts into these operations. A contraction that is unsafe or pointless to cast is left
+unchanged, and the Trainer uses :func:`plan_precision` to report the reason.
 """
 
 import enum
@@ -31,18 +37,19 @@ Precision = Literal["bfloat16", "float16"]
 
 _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION)
 _CUSTOM_RULE_CALLS = (*CUSTOM_DERIVATIVES, "custom_vmap_call")
-"""Calls whose bodies are not what runs under ``jax.grad``."""
+"""Calls with user-defined rules, which JAX's transformations use instead of the traced body."""
 
 
 def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Function:
-    """Returns ``loss_fn`` with 16 bits in the matmuls and convolutions that depend on weights.
+    """Returns ``loss_fn`` with its weight-dependent matmuls and convolutions cast to 16 bits.
 
-    This holds for both passes, also in scans, branches and checkpoints. Float32 stays in a matmul
+    The casts apply to the forward and backward passes, including inside scans, branches and
+    checkpoints. A matmul stays in float32 if:
 
-    - of angles or positions: its result reaches a sine, a cosine or a complex exponential, or
-      becomes an integer; or an operand was an integer of more than 8 bits;
-    - that sums nothing, as an outer product;
-    - without weights, with a ``precision`` of its own, or inside a custom derivative.
+    - it computes angles or positions: its result reaches a sine, a cosine or a complex exponential
+      or is cast to an integer, or an operand was an integer of more than 8 bits;
+    - it does not sum over anything, like an outer product;
+    - it does not depend on weights, sets an explicit ``precision``, or is in a custom derivative.
 
     float16 needs :func:`jdml.train.dynamic_loss_scale`. Apply this rewrite before the others.
 
@@ -58,14 +65,15 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
     check_choice("mixed_precision", "dtype", dtype, get_args(Precision))
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        # Calls of a jitted function share its body, and only one of them may compute angles.
+        # Calls of a jitted function share one body, but one call may compute angles while another
+        # does not. Copying the equations gives each call distinct equation ids.
         jaxpr = rewrite_jaxpr(
             jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], _has_custom_rules
         )
-        chosen = set(map(id, plan_precision(jaxpr, is_weight).to_cast))
+        cast_ids = set(map(id, plan_precision(jaxpr, is_weight).to_cast))
         return rewrite_jaxpr(
             jaxpr,
-            lambda x: _cast_contraction(x, dtype) if id(x) in chosen else [x],
+            lambda x: _cast_contraction(x, dtype) if id(x) in cast_ids else [x],
             _has_custom_rules,
         )
 
@@ -73,7 +81,7 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
 
 
 class Float32Reason(enum.Enum):
-    """Why a product with weights stays in float32; a value continues "float32 stays there, "."""
+    """The reason why a weight-dependent contraction stays in float32, as worded in the log."""
 
     USER_DEFINED = "for a precision or a derivative of its own"
     POSITIONS = "for angles or positions"
@@ -81,51 +89,57 @@ class Float32Reason(enum.Enum):
 
 
 class PrecisionPlan(NamedTuple):
-    """The float32 products that get 16 bits, and the lines of those with weights that do not."""
+    """The decisions of :func:`mixed_precision` for one jaxpr.
+
+    Attributes:
+      to_cast: The float32 contractions to compute in 16 bits.
+      float32_lines: The source lines of the weight-dependent contractions that stay in float32,
+        grouped by reason.
+    """
 
     to_cast: list[JaxprEqn]
     float32_lines: dict[Float32Reason, list[str]]
 
 
 def plan_precision(jaxpr: AnyJaxpr, is_weight: list[bool]) -> PrecisionPlan:
-    """What :func:`mixed_precision` does with a traced function."""
-    cast: dict[int, JaxprEqn] = {}
-    kept: dict[Float32Reason, set[int]] = {reason: set() for reason in Float32Reason}
-    of_positions = find_precision_sensitivity(jaxpr).matmul_ids
+    """Decides which contractions to cast. ``is_weight`` has one flag per input of the jaxpr."""
+    to_cast: dict[int, JaxprEqn] = {}
+    float32_ids: dict[Float32Reason, set[int]] = {reason: set() for reason in Float32Reason}
+    position_matmul_ids = find_precision_sensitivity(jaxpr).matmul_ids
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
+        """Classifies an equation. An operand has a label if and only if it depends on weights."""
         if not any(operands):
             return [NO_LABELS] * len(equation.outvars)
         if _has_custom_rules(equation):
             if any(map(_is_float32_contraction, walk_equations(get_bodies(equation)[0].jaxpr))):
-                kept[Float32Reason.USER_DEFINED].add(id(equation))
+                float32_ids[Float32Reason.USER_DEFINED].add(id(equation))
             return [NO_LABELS.union(*operands)] * len(equation.outvars)
         if get_op_kind(equation) in _CONTRACTION_KINDS and _is_float32_contraction(equation):
             if equation.params["precision"] not in (None, (jax.lax.Precision.DEFAULT,) * 2):
-                kept[Float32Reason.USER_DEFINED].add(id(equation))
-            elif id(equation) in of_positions:
-                kept[Float32Reason.POSITIONS].add(id(equation))
-            elif (
-                get_contraction_size(equation) == 1
-            ):  # no faster in 16 bits, and often positions times slopes
-                kept[Float32Reason.NO_CONTRACTION].add(id(equation))
+                float32_ids[Float32Reason.USER_DEFINED].add(id(equation))
+            elif id(equation) in position_matmul_ids:
+                float32_ids[Float32Reason.POSITIONS].add(id(equation))
+            elif get_contraction_size(equation) == 1:
+                # An outer product is no faster in 16 bits, and often computes positions × slopes.
+                float32_ids[Float32Reason.NO_CONTRACTION].add(id(equation))
             else:
-                cast[id(equation)] = equation
+                to_cast[id(equation)] = equation
         return None
 
     propagate_labels(jaxpr, [frozenset({"weights"}) if x else NO_LABELS for x in is_weight], rule)
     lines = {
         reason: list(dict.fromkeys(_find_source_lines(jaxpr, ids, "an unknown line")))
-        for reason, ids in kept.items()
+        for reason, ids in float32_ids.items()
         if ids
     }
-    return PrecisionPlan(list(cast.values()), lines)
+    return PrecisionPlan(list(to_cast.values()), lines)
 
 
 def _find_source_lines(
     jaxpr: AnyJaxpr, equation_ids: Collection[int], caller_line: str
 ) -> Iterator[str]:
-    """The lines of the equations with these ids; one inside a library has that of its call."""
+    """Yields each given equation's source line, or its caller's if it is in library code."""
     for equation in jaxpr.eqns:
         if id(equation) in equation_ids:
             yield source_line(equation) or caller_line
@@ -147,10 +161,12 @@ def _is_float32_contraction(equation: JaxprEqn) -> bool:
 
 
 def _cast_contraction(equation: JaxprEqn, dtype: Precision) -> list[JaxprEqn]:
-    def product(left: jax.Array, right: jax.Array, *group_sizes: jax.Array) -> jax.Array:
-        # With a result in 16 bits, the matmuls of the backward pass get such operands too.
+    """Returns equations that compute the contraction in ``dtype`` and cast back to float32."""
+
+    def contract(left: jax.Array, right: jax.Array, *group_sizes: jax.Array) -> jax.Array:
+        # A 16-bit result has a 16-bit cotangent, so the backward matmuls also run in 16 bits.
         params = equation.params | {"preferred_element_type": jnp.dtype(dtype)}
         operands = left.astype(dtype), right.astype(dtype), *group_sizes
         return equation.primitive.bind(*operands, **params).astype(jnp.float32)
 
-    return trace_replacement(product, equation)
+    return trace_replacement(contract, equation)

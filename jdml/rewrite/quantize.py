@@ -1,4 +1,15 @@
-"""Quantized FSDP for an unchanged model: marks the weights, for ``jdml.sharding.quantized``."""
+"""Public entry point for quantizing FSDP's all-gathers and reduce-scatters.
+
+The collectives can only be inserted after differentiation, so this pass merely tags each
+floating-point weight with a *mark*, an identity primitive that carries the codec::
+
+    loss_fn(w, batch)        # before
+    loss_fn(mark(w), batch)  # after
+
+The training step finds the marks and inserts the quantized collectives
+(``jdml.sharding.quantized``). Otherwise the marks change no value, and computing a gradient warns
+that the codec is unused.
+"""
 
 from typing import Any
 
@@ -19,17 +30,17 @@ from jdml.tracing.interpret import evaluate
 def quantize_fsdp(
     loss_fn: Function, codec: Codec, *, gradients: Codec | None = None, axis: str = "fsdp"
 ) -> Function:
-    """Returns the same loss, whose step gathers weights and reduces gradients through a codec.
+    """Returns ``loss_fn``, marked so that FSDP sends weights and gradients through a codec.
 
     ``make_step`` and ``jit_step`` then quantize each sharded weight that they gather for a matmul,
-    a convolution or a look-up, with the formula and the bytes of
+    a convolution or an embedding lookup, with the same arithmetic and communication volume as
     :func:`jdml.communicate.compress_fsdp`. The stored weights stay exact, and so does an evaluation
-    by ``make_evaluate``. Batch statistics and dropout masks are those of the whole batch.
+    by ``make_evaluate``. Batch statistics and dropout masks still cover the global batch.
 
     Args:
       loss_fn: Any function that ``jax.jit`` can trace, with the weights or an NNX module as its
         first argument.
-      codec: A dense codec without random numbers, such as ``int8()``.
+      codec: A dense, deterministic codec, such as ``int8()``.
       gradients: Another such codec for the gradients, such as ``int4()``; None for ``codec``.
       axis: The mesh axis of FSDP, which shards both weights and batch.
 
@@ -41,8 +52,8 @@ def quantize_fsdp(
       UserWarning: when a step is compiled that sends nothing through the codec.
     """
     gradients = codec if gradients is None else gradients
-    for given in (codec, gradients):
-        check_fsdp_codec("quantize_fsdp", given)
+    for codec_to_check in (codec, gradients):
+        check_fsdp_codec("quantize_fsdp", codec_to_check)
     if isinstance(loss_fn, StagedLoss):
         raise ValueError(
             "quantize_fsdp: the loss is a pipeline, whose stages run in a shard_map. Use the rules "
@@ -54,7 +65,7 @@ def quantize_fsdp(
 
 
 def with_quantization_marks(loss_fn: Function, request: QuantizationRequest) -> Function:
-    """The loss, with a mark of this request on each floating-point weight."""
+    """Returns ``loss_fn`` with each floating-point weight marked with ``request``."""
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         if is_scan_overridden():
@@ -66,9 +77,11 @@ def with_quantization_marks(loss_fn: Function, request: QuantizationRequest) -> 
         def with_marks(*arguments: Any) -> list[Any]:
             inputs = list(arguments)
             positions = (position for position, flag in enumerate(is_weight) if flag)
-            for number, position in enumerate(positions):
+            for weight_index, position in enumerate(positions):
                 if jnp.issubdtype(inputs[position].dtype, jnp.floating):
-                    inputs[position] = mark_weight(inputs[position], WeightMark(request, number))
+                    inputs[position] = mark_weight(
+                        inputs[position], WeightMark(request, weight_index)
+                    )
             return evaluate(jaxpr, inputs)
 
         return jax.make_jaxpr(with_marks)(*jaxpr.in_avals)

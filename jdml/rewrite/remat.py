@@ -1,4 +1,15 @@
-"""Recomputation for an unchanged model: a ``jax.checkpoint`` around each traced layer."""
+"""Automatic rematerialization: wraps each layer of a traced loss in ``jax.checkpoint``.
+
+::
+
+    for w in weights: x = layer(w, x)                  # before
+    for w in weights: x = jax.checkpoint(layer)(w, x)  # after
+
+``jdml.tracing.remat_blocks`` finds the *blocks*: the sets of equations that make up the layers.
+This module chooses among them and inserts the checkpoints. If only some iterations of a scan are
+chosen, the scan is split in two. The loss and its gradients are preserved up to rounding. If no
+block would save memory, the jaxpr is left unchanged.
+"""
 
 import collections
 import logging
@@ -47,17 +58,17 @@ def remat_blocks(
     policy: Literal["full", "dots"] = "full",
     others: Literal["none", "dots"] = "none",
 ) -> Function:
-    """Returns the same loss, whose backward pass recomputes the model's layers to save memory.
+    """Returns ``loss_fn`` with its layers recomputed in the backward pass, to save memory.
 
-    The layers are found in the traced loss: the iterations of a Python loop or of a scan, and
-    elsewhere the cuts between matmuls that need the least memory. The backward pass keeps only the
-    inputs of a layer, and with FSDP it gathers the layer's weights again. This is also known as
-    gradient checkpointing. The loss and its gradients do not change, except by rounding. The
-    model's own calls of ``jax.checkpoint`` stay, and effects such as ``jax.debug.print`` run once.
+    The layers are found in the traced loss as the iterations of a Python loop or a scan. Other code
+    is split between matmuls, at the points that need the least memory. Only the inputs of a layer
+    are saved, and with FSDP the backward pass gathers the layer's weights again. This is also known
+    as gradient checkpointing. The loss and its gradients change only by rounding. Existing
+    ``jax.checkpoint`` calls are preserved, and effects such as ``jax.debug.print`` run once.
 
     The head after the last layer is not recomputed, because the backward pass begins with it. A
-    ``fraction`` makes two scans of one, which copy the weights' shards. On CPUs, compile the step
-    with :func:`remat_options`.
+    ``fraction`` below 1 can split a scan in two, which copies the weight shards. On CPUs, compile
+    the step with :func:`remat_options`.
 
     Examples:
       >>> import jax, jax.numpy as jnp
@@ -73,11 +84,11 @@ def remat_blocks(
     Args:
       loss_fn: Any function that ``jax.jit`` can trace, with the weights or an NNX module as its
         first argument. It may update the variables of NNX modules in its arguments.
-      fraction: The share of the layers that is recomputed, rounded up. Those that keep most memory
-        come first, and each iteration of a scan counts as a layer.
-      policy: ``"full"`` recomputes all of such a layer. ``"dots"`` also keeps the results of its
+      fraction: The fraction of layers to recompute, rounded up. Layers with the largest saved
+        activations come first, and each iteration of a scan counts as a layer.
+      policy: ``"full"`` recomputes the entire layer. ``"dots"`` also saves the results of its
         convolutions, fused attention and matmuls without batch dims, and recomputes the rest.
-      others: The policy of the layers beyond the fraction; ``"none"`` leaves them as they are.
+      others: The policy for the remaining layers; ``"none"`` leaves them unchanged.
 
     Raises:
       ValueError: the fraction is not from 0 to 1, a policy is unknown, or the loss is a pipeline;
@@ -111,15 +122,18 @@ def remat_blocks(
         if policy != others:
             counts = choose_remat_groups(groups, fraction)
             chosen |= {x: _BlockPolicies(policy, count, others) for x, count in counts.items()}
-        return _insert_checkpoints(
-            jaxpr, {x: chosen[group] for group in chosen for x in group.blocks}
-        )
+        block_policies = {x: chosen[group] for group in chosen for x in group.blocks}
+        return _insert_checkpoints(jaxpr, block_policies)
 
     return with_rewritten_jaxpr(loss_fn, rewrite) if fraction or others != "none" else loss_fn
 
 
 def dots_policy(primitive: Primitive, *operands: Any, **params: Any) -> bool:
-    """The policy ``"dots"``, for ``jax.checkpoint``. Attention's scores have batch dims."""
+    """Implements the ``"dots"`` policy for ``jax.checkpoint``.
+
+    It saves the outputs of convolutions, ragged matmuls, fused attention, and matmuls without batch
+    dims. Attention scores come from a batched matmul, so they are recomputed.
+    """
     policies = jax.checkpoint_policies
     return (
         primitive.name in ("conv_general_dilated", *RAGGED_MATMULS)
@@ -129,7 +143,7 @@ def dots_policy(primitive: Primitive, *operands: Any, **params: Any) -> bool:
 
 
 def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
-    """The compiler options that recomputation needs, for ``make_step`` and ``jax.jit``.
+    """Returns the compiler options that remat needs, to pass to ``make_step`` and ``jax.jit``.
 
     Before JAX 0.12, the compiler for CPUs undoes every ``jax.checkpoint`` outside of a scan. These
     options prevent that. Everywhere else they are empty.
@@ -144,14 +158,17 @@ def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
 
 
 class RematGroup(NamedTuple):
-    """Layers that are recomputed together: a single one, or all in an iteration of a scan."""
+    """Blocks that are rematerialized together: one block, or all blocks in the body of a scan.
+
+    ``iterations`` is the length of the scan, or 1 outside of a scan.
+    """
 
     blocks: tuple[TracedBlock, ...]
     iterations: int
 
 
 def find_remat_groups(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[RematGroup]:
-    """The layers whose recomputation saves memory; those that save most come first."""
+    """Returns the groups worth rematerializing, with the largest saving per iteration first."""
     blocks = find_blocks(jaxpr, is_weight)
     # The backward pass begins with the head, which would be recomputed right after it ran.
     if blocks and not blocks[-1].is_layer and _is_after_last_checkpoint(jaxpr, blocks[-1]):
@@ -161,20 +178,24 @@ def find_remat_groups(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[RematG
         depth = _find_scan_depth(block)
         by_loop[block if depth is None else block.path[: depth + 1]].append(block)
     groups = [
-        RematGroup(tuple(listed), 1 if isinstance(key, TracedBlock) else key[-1].length)
-        for key, listed in by_loop.items()
+        RematGroup(tuple(members), 1 if isinstance(key, TracedBlock) else key[-1].length)
+        for key, members in by_loop.items()
     ]
 
-    def saved_by_iteration(group: RematGroup) -> float:
+    def saved_bytes_per_iteration(group: RematGroup) -> float:
         saved = (x.num_runs * activation_bytes(x.residuals) for x in group.blocks)
         return sum(saved) / group.iterations
 
-    return sorted((x for x in groups if x.iterations), key=saved_by_iteration, reverse=True)
+    return sorted((x for x in groups if x.iterations), key=saved_bytes_per_iteration, reverse=True)
 
 
 def choose_remat_groups(groups: Sequence[RematGroup], fraction: float) -> dict[RematGroup, int]:
-    """The first groups, each with its number of recomputed iterations."""
-    # Rounding must not turn 3 / 10 of 10 layers into 4.
+    """Takes groups in order until they cover ``fraction`` of all iterations.
+
+    Returns:
+      The number of iterations to rematerialize in each chosen group.
+    """
+    # The inner round keeps floating-point error from turning 3/10 of 10 layers into 4.
     remaining = math.ceil(round(fraction * sum(x.iterations for x in groups), 6))
     chosen = {}
     for group in groups:
@@ -185,19 +206,19 @@ def choose_remat_groups(groups: Sequence[RematGroup], fraction: float) -> dict[R
 
 
 def _find_scan_depth(block: TracedBlock) -> int | None:
-    """The position of the outermost scan in the layer's path."""
+    """Returns the index of the outermost scan among the block's enclosing equations, or None."""
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
 def _is_after_last_checkpoint(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
-    """Whether no checkpoint of the model follows the layer."""
+    """Checks that no user-written ``jax.checkpoint`` follows the block."""
     first = block.path[0].equation_index if block.path else block.indices[-1]
     later = replace_equations(jaxpr, jaxpr.eqns[first + 1 :])
     return not any(map(is_checkpoint, walk_equations(later)))
 
 
 class _BlockPolicies(NamedTuple):
-    """A layer's policy in so many first iterations of its scan, and in the others."""
+    """A block's remat policy: ``first`` for its first ``iterations`` runs, then ``others``."""
 
     first: str
     iterations: int
@@ -207,75 +228,85 @@ class _BlockPolicies(NamedTuple):
 def _insert_checkpoints(
     jaxpr: JaxprT, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int = 0
 ) -> JaxprT:
-    """The jaxpr with checkpoints around these layers, whose paths reach it at ``depth``."""
-    inner: dict[int, dict[TracedBlock, _BlockPolicies]] = collections.defaultdict(dict)
+    """Returns the jaxpr with a checkpoint around each chosen block.
+
+    ``depth`` is the nesting level of ``jaxpr``, and indexes each block's path of enclosing
+    equations.
+    """
+    nested_blocks: dict[int, dict[TracedBlock, _BlockPolicies]] = collections.defaultdict(dict)
     for block, policies in chosen.items():
         if len(block.path) > depth:
-            inner[block.path[depth].equation_index][block] = policies
-    new = dict(enumerate(jaxpr.eqns))
-    for number, blocks in inner.items():
-        new[number] = _insert_checkpoints_in_bodies(new[number], blocks, depth)
+            nested_blocks[block.path[depth].equation_index][block] = policies
+    equations = dict(enumerate(jaxpr.eqns))
+    for index, blocks in nested_blocks.items():
+        equations[index] = _insert_checkpoints_in_bodies(equations[index], blocks, depth)
     last_read = {
         x: i for i, equation in enumerate(jaxpr.eqns) for x in filter_variables(equation.invars)
     }
     last_read |= dict.fromkeys(filter_variables(open_jaxpr(jaxpr).outvars), len(jaxpr.eqns))
-    own = [block for block in chosen if len(block.path) == depth]
-    for block in own:
-        *others, last = block.indices
-        made = (x for equation in block.equations for x in equation.outvars)
-        outputs = [x for x in made if last_read.get(x, -1) > last]
-        # XLA would merge the recomputation with the forward pass, unless they are in two loops. The
-        # barrier against that also makes it recompute the layers of one loop one after the other.
-        is_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
+    local_blocks = [block for block in chosen if len(block.path) == depth]
+    for block in local_blocks:
+        *earlier, last = block.indices
+        produced = (x for equation in block.equations for x in equation.outvars)
+        outputs = [x for x in produced if last_read.get(x, -1) > last]
+        # XLA would merge the recomputation with the forward pass (CSE), unless the two run in
+        # separate loops. A loop body with several blocks still needs the CSE barrier, which makes
+        # XLA recompute the blocks one at a time.
+        is_alone_in_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
         inputs = collect_inputs(block.equations)
         policy = dots_policy if chosen[block].first == "dots" else None
-        new[last] = checkpoint_around(
+        equations[last] = checkpoint_around(
             open_jaxpr(jaxpr),
             inputs,
             block.equations,
             outputs,
-            prevent_cse=not is_loop,
+            prevent_cse=not is_alone_in_loop,
             policy=policy,
         )
-        for number in others:
-            del new[number]
-    return replace_equations(jaxpr, list(new.values()))
+        for index in earlier:
+            del equations[index]
+    return replace_equations(jaxpr, list(equations.values()))
 
 
 def _insert_checkpoints_in_bodies(
     equation: JaxprEqn, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int
 ) -> JaxprEqn:
+    """Inserts checkpoints in an equation's bodies, and splits a scan that needs two policies."""
     new = equation
     for position, body in enumerate(get_bodies(equation)):
         inside = {x: chosen[x] for x in chosen if x.path[depth].body_index == position}
-        new = replace_body(
-            new, body._replace(jaxpr=_insert_checkpoints(body.jaxpr, inside, depth + 1))
-        )
+        new_body = body._replace(jaxpr=_insert_checkpoints(body.jaxpr, inside, depth + 1))
+        new = replace_body(new, new_body)
     block, (_, iterations, others) = next(iter(chosen.items()))
     if depth != _find_scan_depth(block) or iterations == equation.params["length"]:
         return new
     if others != "none":
-        throughout = _BlockPolicies(others, equation.params["length"])
-        equation = _insert_checkpoints_in_bodies(equation, dict.fromkeys(chosen, throughout), depth)
+        other_policies = _BlockPolicies(others, equation.params["length"])
+        equation = _insert_checkpoints_in_bodies(
+            equation, dict.fromkeys(chosen, other_policies), depth
+        )
     return _split_scan(new, equation, iterations)
 
 
 def _split_scan(first: JaxprEqn, second: JaxprEqn, count: int) -> JaxprEqn:
-    """An equation that runs ``count`` iterations of one scan, and the others of an equal one."""
+    """Returns one equation that runs two versions of a scan over different parts of its inputs.
+
+    ``first`` handles the first ``count`` entries of the scanned inputs, and ``second`` the rest.
+    """
     num_constants, num_carries = get_scan_counts(first)
-    num_whole, length = num_constants + num_carries, first.params["length"]
-    parts = [(first, count), (second, length - count)]
+    num_unscanned, length = num_constants + num_carries, first.params["length"]
+    scans = [(first, count), (second, length - count)]
     order = (1, 0) if first.params["reverse"] else (0, 1)
 
     def split_scan(*operands: Any) -> list[Any]:
-        constants, carries = operands[:num_constants], operands[num_constants:num_whole]
-        rows = [jax.lax.split(x, (count, length - count)) for x in operands[num_whole:]]
+        constants, carries = operands[:num_constants], operands[num_constants:num_unscanned]
+        split_inputs = [jax.lax.split(x, (count, length - count)) for x in operands[num_unscanned:]]
         stacked = {}
-        for part in order:
-            scan, iterations = parts[part]
-            arguments = [*constants, *carries, *(x[part] for x in rows)]
+        for index in order:
+            scan, iterations = scans[index]
+            arguments = [*constants, *carries, *(x[index] for x in split_inputs)]
             results = bind(scan, arguments, scan.params | {"length": iterations})
-            carries, stacked[part] = tuple(results[:num_carries]), results[num_carries:]
+            carries, stacked[index] = tuple(results[:num_carries]), results[num_carries:]
         return [*carries, *map(jnp.concatenate, zip(stacked[0], stacked[1], strict=True))]
 
     with first.ctx.manager:

@@ -132,7 +132,7 @@ CASES = {
 
 
 @pytest.fixture(autouse=True)
-def overlapping_strips(monkeypatch):
+def overlapping_query_blocks(monkeypatch):
     monkeypatch.setattr("jdml.rewrite.attention.unfused_fallback._QUERY_BLOCK_SIZE", 4)
 
 
@@ -144,17 +144,21 @@ def kernels_in(jaxpr):
             equation.params["kernel"],
             equation.params["tree"].unflatten(equation.invars)[1],
         )
-        is_own = hasattr(kernel, "own")
+        has_fallback = hasattr(kernel, "fallback")
         band, masks = (
-            (kernel.visible.band, kernel.visible.kinds) if is_own else (kernel.band, masks)
+            (kernel.mask.band, kernel.mask.placeholders) if has_fallback else (kernel.band, masks)
         )
-        words = {"own": is_own, "window": band.before, "causal": band.after == 0} | masks._asdict()
+        words = {
+            "own": has_fallback,
+            "window": band.before,
+            "causal": band.after == 0,
+        } | masks._asdict()
         found.append(" ".join(word for word, has in words.items() if has))
     return found
 
 
 def assert_same(attend, masks, arrays=X, plain=None, tolerance=2e-5):
-    """Sums of tens of terms near 1, in another order. NaN must be in the same places."""
+    """Compares results up to reordered sums of tens of terms. NaN must be in the same places."""
 
     def both_passes(function, arrays, ids):
         output, pull_back = jax.vjp(lambda x: jnp.float32(function(x, ids)), arrays)

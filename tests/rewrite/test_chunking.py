@@ -105,7 +105,7 @@ def assert_same_results(new, old):
 def test_the_results_stay_and_the_memory_falls(loss_fn):
     sites = []
     new, old = compiled(chunk_and_report(loss_fn, 14, sites.extend)), compiled(loss_fn)
-    assert [site.pieces for site in sites] == [14]
+    assert [site.num_chunks for site in sites] == [14]
     assert_same_results(new, old)
     assert new.memory_analysis().temp_size_in_bytes < old.memory_analysis().temp_size_in_bytes / 2
 
@@ -129,7 +129,7 @@ centering_the_gradient.defvjp(lambda x: (x, None), lambda _, y: (y - y.mean(),))
 @pytest.mark.parametrize(
     ("end", "words"),
     [
-        (lambda x: jnp.abs(x - x.mean()).sum(), "test_pieces.py:"),
+        (lambda x: jnp.abs(x - x.mean()).sum(), "test_chunking.py:"),
         (lambda x: centering_the_gradient(x).sum(), "needs all its rows"),
         (lambda x: x, "is returned"),
         (functools.partial(jax.debug.print, "{}"), "callback"),
@@ -154,7 +154,7 @@ def test_no_piece_normalizes_its_own_term_of_a_weights_gradient():
 
     sites = []
     jax.make_jaxpr(chunk_and_report(loss_fn, 7, sites.extend))(TABLE, TOKENS)
-    assert [site.pieces for site in sites] == [1]
+    assert [site.num_chunks for site in sites] == [1]
 
 
 def test_an_effect_between_two_results_stays_outside_the_loop():

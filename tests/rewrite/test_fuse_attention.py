@@ -35,7 +35,7 @@ def num_kernels(function, *args):
 
 
 def assert_same(loss, *args):
-    """Sums of tens of float32 terms near 1, in another order."""
+    """Compares fused and unfused results, allowing for reordered float32 sums of tens of terms."""
     both = jax.jit(
         lambda *args: [jax.value_and_grad(f)(*args) for f in (fuse_attention(loss), loss)]
     )
@@ -306,7 +306,7 @@ def test_dropout_and_statistics_of_a_module_stay():
 
 @pytest.mark.parametrize(("hidden_key", "is_causal"), [(17, True), (16, False), (0, False)])
 def test_a_large_mask_is_checked_in_all_its_parts(monkeypatch, hidden_key, is_causal):
-    """The three masks have one formula, so a remembered answer must not serve another."""
+    """The three masks share one expression, so the cache must also tell their constants apart."""
     monkeypatch.setattr("jdml.rewrite.attention.bands._PAIRS_AT_ONCE", 100)
 
     def attend(x):

@@ -1,4 +1,4 @@
-"""``quantize_fsdp``: one device's gradients, each weight sent once, and no codec that idles."""
+"""``quantize_fsdp`` matches one device's gradients, sends weights once, and warns if unused."""
 
 import collections
 
@@ -98,7 +98,7 @@ CASES = {  # model, shape, spec, mesh, options, gathers in a step
 @pytest.mark.parametrize("name", CASES)
 def test_gradients_and_bytes(name):
     model, shape, spec, sizes, options, num_gathers = CASES[name]
-    # int8 keeps these weights exact, so that only the gradient's terms are rounded.
+    # int8 keeps these weights exact, so that only the partial gradients are rounded.
     w = np.random.default_rng(1).choice(np.float32([-0.125, 0.125]), shape)
     loss_fn, mesh = loss_of(model), mesh_of(**sizes)
     (loss, _), gradient = jax.jit(jax.value_and_grad(loss_fn, has_aux=True))(w, X, None)

@@ -182,7 +182,7 @@ own_rule.defjvp(lambda primals, tangents: jax.jvp(plain, primals, tangents))
 @pytest.mark.parametrize(
     ("function", "dtype", "obstacle"),
     [
-        (own_rule, np.float32, "it lies in a custom derivative"),
+        (own_rule, np.float32, "it is inside a custom derivative"),
         (plain, np.int8, "it has the dtype int8"),
         (functools.partial(plain, group_offset=1), np.float32, "it has a group_offset"),
     ],

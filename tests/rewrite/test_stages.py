@@ -72,7 +72,7 @@ def product(rule):
 
 
 def with_rules(dense, weights, x, key):
-    """Rules of all layers, of a function of a weight, with samples, and shared with a penalty."""
+    """Custom derivatives on all layers, a derived weight, the examples, and a penalized weight."""
 
     @jax.checkpoint
     def layer(x, weight):
@@ -91,7 +91,7 @@ def with_rules(dense, weights, x, key):
 @pytest.mark.parametrize(("stack", "whole_batch"), [(list, False), (np.stack, True)])
 def test_a_custom_derivative_of_weights_gets_their_whole_gradient(stack, whole_batch):
     weights = {"table": WEIGHTS[0].T, "layers": stack(WEIGHTS)}
-    # Only a pipeline of the whole batch can divide a rule that also takes samples.
+    # Only whole_batch=True can split a custom derivative that also takes examples.
     dense = product(lambda gradient, x, w: gradient / jnp.linalg.norm(gradient) + w / 9)
     loss_fn = functools.partial(with_rules, dense if whole_batch else jnp.matmul)
     pipe = pipeline_layers(loss_fn, weights, VECTORS, stages(), whole_batch=whole_batch)
@@ -268,9 +268,9 @@ def numbering(x, number, key):
         ({"schedule": interleaved(3)}, "4 repeated layers, too few for 2 stages of 3 chunks"),
         ({"schedule": "gpipe"}, r"schedule.*gpipe\(\)"),
         ({"micro_batches": 3}, "3 micro-batches do not divide a batch of 16"),
-        ({"batch": (VECTORS, VECTORS[:2])}, "one number of samples"),
+        ({"batch": (VECTORS, VECTORS[:2])}, "the same batch size"),
         ({"loss_fn": chain(printing)}, r"test_stages.py:\d+ has a side effect"),
-        ({"loss_fn": chain(numbering)}, r"test_stages.py:\d+ numbers the samples"),
+        ({"loss_fn": chain(numbering)}, r"test_stages.py:\d+ uses sample indices"),
         ({"loss_fn": chain(lambda x, *_: x.reshape(16, 16))}, "fails for a micro-batch of 2"),
         ({"loss_fn": chain(end=lambda x: (x.mean(), {"x": x}))}, "metrics/x.*cannot be averaged"),
     ],

@@ -1,16 +1,27 @@
-"""Replaces the attention in a traced loss by fused attention, where both are provably the same.
+"""Replaces the attention in a traced loss with fused attention, where provably equivalent.
+
+::
+
+    # Before: stores an array of shape [batch, heads, queries, keys].
+    out = softmax(where(causal & is_real_key, scale * q @ k.T, -1e9)) @ v
+    # After (schematically): stores neither the scores nor the dense mask.
+    out = fused_attention(q, k, v, scale, causal=True, key_mask=is_real_key)
+
+Outputs and gradients are preserved up to rounding, even for queries whose keys are all masked.
+Attention that cannot be proved equivalent is left unchanged and reported with the reason.
 
 Reading order:
 
-1. ``fuse`` has the public functions, and ``search`` the pass over a jaxpr.
-2. ``scores`` follows the result of a matmul through the softmax, with ``labels`` for its dims.
-3. ``formulas`` records how all other arrays are computed, and ``constants`` evaluates some.
-4. ``proof`` checks the two matmuls, and ``logits`` what lies between them. ``cudnn_calls`` reads a
-   call of cuDNN instead.
-5. ``views`` splits a mask into factors, which ``masks`` and ``bands`` sort for the kernels.
-6. ``replacement`` builds the new equation. It computes the mask by ``expressions``, from arrays
-   that ``frames`` brings to it. ``own_rows`` covers the queries for which a kernel may differ.
-7. ``report`` says what was replaced, and why the rest was not.
+1. ``fuse`` has the public functions, and ``fusion_pass`` walks the jaxpr.
+2. ``scores`` tracks a matmul's result through the softmax, and ``dim_labels`` tracks its dims.
+3. ``symbolic_arrays`` records how other arrays are computed, and ``constants`` evaluates those
+   that do not depend on the inputs.
+4. ``matching`` checks the two matmuls, and ``logits`` the operations between them.
+   ``cudnn_calls`` matches a direct call of cuDNN instead.
+5. ``mask_views`` splits a mask into conditions, which ``masks`` and ``bands`` classify.
+6. ``replacement`` builds the new equation. ``mask_expressions`` recomputes the mask from the arrays
+   that ``mask_operands`` passes in. ``unfused_fallback`` corrects queries where a kernel differs.
+7. ``report`` lists what was fused, and why the rest was not.
 """
 
 from jdml.rewrite.attention.fuse import explain_attention as explain_attention

@@ -1,4 +1,10 @@
-"""Evaluates formulas that depend on none of the program's arguments, such as a causal mask."""
+"""Evaluates the input-independent arrays of a jaxpr, such as a causal mask, at trace time.
+
+The attention fusion pass needs a few facts about such arrays, for example that ``where(tril(ones),
+0, -1e9)`` contains only 0 and -1e9. The arrays can be huge, so this module compiles an array's
+expression graph (a ``SymbolicArray``) together with a reduction, and returns only the resulting
+scalars.
+"""
 
 import dataclasses
 import functools
@@ -16,7 +22,7 @@ from jdml.tracing.walk import get_shape
 
 
 class ConstantEvaluator:
-    """Answers questions about the constants of one program, each once."""
+    """A cache of scalar summaries of the constant arrays in one program."""
 
     def __init__(self) -> None:
         self._cache: dict[Hashable, Any] = {}
@@ -25,57 +31,60 @@ class ConstantEvaluator:
         self,
         summary_fn: Callable[..., Any],
         constant: SymbolicArray,
-        *more: Hashable,
+        *args: Hashable,
         num_chunks: int = 1,
     ) -> list[Any]:
-        """``question(array, part, *more)`` as Python numbers, for each number below ``parts``.
+        """Returns ``summary_fn(array, chunk_index, *args)`` for each chunk, as Python scalars.
 
-        The array is broadcast as in ``_compact``. Formula and question are compiled together, so
-        that of a large mask only the part that the question reads is computed.
+        ``array`` is the value of ``constant``, with its broadcast dims left at size 1. It is
+        compiled together with ``summary_fn``, so only the chunk that ``summary_fn`` reads is
+        computed.
         """
 
-        def answer() -> list[Any]:
-            def of_leaves(part: jax.Array, *values: jax.Array) -> Any:
+        def compile_and_run() -> list[Any]:
+            def summarize_chunk(chunk: jax.Array, *values: jax.Array) -> Any:
                 array = _evaluate_compact(constant, dict(zip(leaves, values, strict=True)))
-                return summary_fn(array, part, *more)
+                return summary_fn(array, chunk, *args)
 
             leaves = list(_collect_leaves(constant, {}))
             values = [x.value for x in leaves]
-            lowered = jax.jit(of_leaves).lower(0, *values)
+            lowered = jax.jit(summarize_chunk).lower(0, *values)
             if any(map(np.ndim, values)):
                 return _run_chunks(lowered, values, num_chunks)
-            identity = (summary_fn, more, lowered.as_text(), *(x.tobytes() for x in values))
-            return _run_chunks_cached(_SummaryProgram(identity, lowered, values), num_chunks)
+            cache_key = (summary_fn, args, lowered.as_text(), *(x.tobytes() for x in values))
+            return _run_chunks_cached(_SummaryProgram(cache_key, lowered, values), num_chunks)
 
         def in_thread(has_x64: bool) -> list[Any]:
-            with jax.enable_x64(has_x64):  # each thread has its own setting
-                return answer()
+            with jax.enable_x64(has_x64):  # This setting is thread-local.
+                return compile_and_run()
 
-        key = (summary_fn, constant, more, num_chunks)
+        key = (summary_fn, constant, args, num_chunks)
         if key not in self._cache:
-            # Another thread is outside the caller's trace, and outside its mesh, whose devices need
-            # not be attached.
+            # A new thread escapes the caller's trace and mesh context. The devices of that mesh may
+            # not be attached to this process.
             with ThreadPoolExecutor(1) as thread:
                 has_x64 = jax.config.values["jax_enable_x64"]
                 self._cache[key] = thread.submit(in_thread, has_x64).result()
         return self._cache[key]
 
     def find_distinct_values(self, constant: SymbolicArray) -> frozenset[Any] | None:
-        """The values of a constant that has one or two, and no NaN; else None."""
+        """Returns the constant's distinct values, or None if it has more than two or has a NaN."""
         if constant.equation is None and np.ndim(constant.value) == 0:
             return None if np.isnan(constant.value) else frozenset({constant.value.item()})
-        ((least, most, are_all),) = self.summarize(_summarize_extremes, constant)
-        return frozenset({least, most}) if are_all else None
+        ((minimum, maximum, has_no_others),) = self.summarize(_summarize_extremes, constant)
+        return frozenset({minimum, maximum}) if has_no_others else None
 
 
 def _run_chunks(lowered: jax.stages.Lowered, values: Sequence[Any], num_chunks: int) -> list[Any]:
     compiled = lowered.compile()
-    return [jax.tree.map(lambda x: x.item(), compiled(part, *values)) for part in range(num_chunks)]
+    return [
+        jax.tree.map(lambda x: x.item(), compiled(chunk, *values)) for chunk in range(num_chunks)
+    ]
 
 
 @dataclasses.dataclass(frozen=True)
 class _SummaryProgram:
-    """A question about a formula of scalars; ``identity`` determines the answers."""
+    """A lowered summary whose inputs are all scalars. ``cache_key`` determines its results."""
 
     cache_key: Hashable
     lowered: jax.stages.Lowered = dataclasses.field(compare=False)
@@ -84,18 +93,22 @@ class _SummaryProgram:
 
 @functools.lru_cache(maxsize=16)
 def _run_chunks_cached(program: _SummaryProgram, num_chunks: int) -> list[Any]:
-    """A loss is traced several times, and a mask of 32,768 positions takes seconds to check."""
+    """Runs a summary, caching the result across traces.
+
+    A loss is traced several times, and checking a mask of 32,768 positions takes seconds.
+    """
     return _run_chunks(program.lowered, program.values, num_chunks)
 
 
 def _summarize_extremes(x: jax.Array, _: jax.Array) -> tuple[jax.Array, ...]:
+    """Returns the minimum, the maximum, and whether every element equals one of the two."""
     return x.min(), x.max(), ((x == x.min()) | (x == x.max())).all()
 
 
 def _collect_leaves(
     constant: SymbolicArray, seen: dict[SymbolicArray, None]
 ) -> list[SymbolicArray]:
-    """The values in a formula, without those that were ``seen``."""
+    """Returns the concrete leaves of an expression graph, skipping the nodes in ``seen``."""
     if constant in seen:
         return []
     seen[constant] = None
@@ -105,11 +118,14 @@ def _collect_leaves(
 
 
 def _evaluate_compact(constant: SymbolicArray, known: dict[SymbolicArray, jax.Array]) -> jax.Array:
-    """The array of a constant, with size 1 along the dims in which the program only repeats it."""
+    """Evaluates a constant, leaving the dims along which it is only broadcast at size 1.
+
+    ``known`` memoizes the results, and must initially contain all leaves.
+    """
     if constant in known:
         return known[constant]
     equation, operands = constant.equation, [_evaluate_compact(x, known) for x in constant.operands]
-    assert equation is not None  # all values are known
+    assert equation is not None  # Leaves are already in ``known``.
     name, shape = name_of(equation), get_shape(equation.outvars[constant.index])
     params: Any = {key: None if "sharding" in key else x for key, x in equation.params.items()}
     bind = functools.partial(equation.primitive.bind, **params)
@@ -117,8 +133,8 @@ def _evaluate_compact(constant: SymbolicArray, known: dict[SymbolicArray, jax.Ar
         others = [dim for dim in range(len(shape)) if dim != params["dimension"]]
         result = jnp.expand_dims(jax.lax.iota(params["dtype"], shape[params["dimension"]]), others)
     elif name == "broadcast_in_dim":
-        new = [dim for dim in range(len(shape)) if dim not in params["broadcast_dimensions"]]
-        result = jnp.expand_dims(operands[0], new)
+        added_dims = [dim for dim in range(len(shape)) if dim not in params["broadcast_dimensions"]]
+        result = jnp.expand_dims(operands[0], added_dims)
     elif get_op_kind(equation) is OpKind.ANNOTATION:
         result = operands[constant.index]
     elif name in ("transpose", "squeeze"):

@@ -1,7 +1,9 @@
-"""Reads a model's own call of cuDNN's attention, so that jdml's call can take its place.
+"""Matches a model's direct call of cuDNN attention, so that jdml's wrapper can replace it.
 
-Both run the same kernel. JAX's call hides its heads and positions from the analysis of the loss,
-and cannot be partitioned where only some mesh axes are manual, as in a pipeline.
+Both calls run the same kernel. However, JAX's cuDNN primitive hides its head and sequence dims from
+jdml's analysis of the loss, and it cannot be partitioned when only some mesh axes are manual, as in
+a pipeline. This module translates the primitive's parameters to a ``FusedAttentionSpec`` for
+``fusion_pass``. A call with unsupported options is left unchanged.
 """
 
 import contextlib
@@ -33,18 +35,19 @@ from jdml.tracing.interpret import evaluate, trace_replacement
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import get_bodies, get_dtype, get_shape, get_size
 
+# Labels for the dims of the scores. _GROUP counts the query heads that share a key/value head.
 _BATCH, _KV_HEADS, _GROUP, _QUERIES, _KEYS = range(5)
 _POSITIONS_FIRST = 0
-"""JAX's number for the layout [batch, positions, heads, dim]; the other has the heads first."""
+"""JAX's code for [batch, positions, heads, dim]. The other layout has heads before positions."""
 
 
 def is_cudnn_attention(equation: JaxprEqn) -> bool:
-    """Whether the equation is the forward pass of cuDNN's attention."""
+    """Checks whether the equation is the forward pass of cuDNN attention."""
     return name_of(equation) == "dot_product_attention_fwd_wrapper"
 
 
 def unwrap_cudnn_vjp(call: JaxprEqn) -> JaxprEqn | None:
-    """JAX's ``custom_vjp`` around cuDNN as a ``jit`` of its body; None for any other equation."""
+    """Converts JAX's ``custom_vjp`` around cuDNN to a ``jit``. Returns None for other calls."""
     if name_of(call) != "custom_vjp_call" or not any(
         map(is_cudnn_attention, get_bodies(call)[0].jaxpr.eqns)
     ):
@@ -62,57 +65,61 @@ def unwrap_cudnn_vjp(call: JaxprEqn) -> JaxprEqn | None:
 def match_cudnn_call(
     equation: JaxprEqn, operands: Sequence[Any], constants: ConstantEvaluator
 ) -> AttentionMatch:
-    """The attention of cuDNN's forward pass, given what is known of its operands.
+    """Describes a cuDNN forward call as fused attention.
 
-    cuDNN leaves the result of a query that sees no key undefined. It gets that of JAX's other
-    implementation: 0 beyond the sequence's length, and otherwise the mean of all values.
+    cuDNN leaves the output of a fully masked query undefined. The replacement follows JAX's XLA
+    implementation: 0 beyond the sequence length, and otherwise the mean of all values.
+
+    Args:
+      equation: The call. Its operands begin with query, key, value, bias, query lengths and key
+        lengths.
+      operands: The fusion pass's record for each operand, usually a ``SymbolicArray``.
+      constants: The evaluator for constant masks.
 
     Raises:
-      NotProved: The call has an option that jdml's lacks.
+      CannotFuseError: The call uses an option that jdml's attention does not support.
     """
     params, (query, key, value) = equation.params, equation.invars[:3]
-    kind, window = params["mask_type"].name, params["sliding_window_length"]
+    mask_type, window = params["mask_type"].name, params["sliding_window_length"]
     require(not params["dropout_rate"], FusionObstacle.DROPOUT)
     require(get_shape(key) == get_shape(value), FusionObstacle.VALUE_WIDTH)
-    has_more = (
-        kind == "ALIBI"
-        or (window is not None and "CAUSAL" not in kind)
+    has_unsupported_option = (
+        mask_type == "ALIBI"
+        or (window is not None and "CAUSAL" not in mask_type)
         or params.get("score_mod") is not None
-        or len(equation.outvars) > 1  # the log-sum-exp
-        or any(get_size(x) for x in equation.invars[6:])  # offsets and pages
+        or len(equation.outvars) > 1  # The call also returns the log-sum-exp.
+        or any(get_size(x) for x in equation.invars[6:])  # It has offsets or page tables.
         or not all(isinstance(x, SymbolicArray) for x in operands[3:6])
     )
-    require(not has_more, FusionObstacle.OTHER)
+    require(not has_unsupported_option, FusionObstacle.OTHER)
 
     order = (0, 1, 2, 3) if params["layout"] == _POSITIONS_FIRST else (0, 2, 1, 3)
-    samples, num_queries, heads, depth = (get_shape(query)[i] for i in order)
+    batch_size, num_queries, heads, head_dim = (get_shape(query)[i] for i in order)
     _, num_keys, kv_heads, _ = (get_shape(key)[i] for i in order)
-    sizes = (samples, kv_heads, heads // kv_heads, num_queries, num_keys, depth)
+    sizes = (batch_size, kv_heads, heads // kv_heads, num_queries, num_keys, head_dim)
     layout = AttentionLayout(sizes, ((_BATCH,),), (_KV_HEADS,), (_GROUP,), _QUERIES, _KEYS)
-    of_query: DimLabels = ((_BATCH,), (_QUERIES,), (_KV_HEADS, _GROUP), (HEAD_DIM,))
-    of_key: DimLabels = ((_BATCH,), (_KEYS,), (_KV_HEADS,), (HEAD_DIM,))
-    of_query, of_key = (tuple(dims[i] for i in order) for dims in (of_query, of_key))
+    query_dims: DimLabels = ((_BATCH,), (_QUERIES,), (_KV_HEADS, _GROUP), (HEAD_DIM,))
+    key_dims: DimLabels = ((_BATCH,), (_KEYS,), (_KV_HEADS,), (HEAD_DIM,))
+    query_dims, key_dims = (tuple(dims[i] for i in order) for dims in (query_dims, key_dims))
 
     views, expressions = MaskViewFactory(sizes, constants), MaskExpressionBuilder(layout)
-    visible, bias = StructuredMask(), None
-    if params["variadic_args"][0]:  # whether it has a bias
-        visible, bias = _classify_bias(operands[3], views, expressions)
-    band = Band(None if window is None else window - 1, 0 if "CAUSAL" in kind else None)
-    visible = visible._replace(band=intersect_bands(visible.band, band))
+    mask, bias = StructuredMask(), None
+    if params["variadic_args"][0]:  # The call has a bias.
+        mask, bias = _classify_bias(operands[3], views, expressions)
+    band = Band(None if window is None else window - 1, 0 if "CAUSAL" in mask_type else None)
+    mask = mask._replace(band=intersect_bands(mask.band, band))
 
-    def within(lengths: SymbolicArray, of_queries: bool) -> MaskExpression:
+    def length_mask(lengths: SymbolicArray, for_queries: bool) -> MaskExpression:
         limit = expressions.from_view(views.get_view(lengths, layout.batch))
-        return MaskExpression(jnp.less, (make_positions(of_queries, lengths.aval.dtype), limit))
+        return MaskExpression(jnp.less, (make_positions(for_queries, lengths.aval.dtype), limit))
 
-    kept = None
-    if "PADDING" in kind:
-        kept = within(operands[4], of_queries=True)
-        visible = visible._replace(
-            keys=and_masks(visible.keys, within(operands[5], of_queries=False))
-        )
-    dims, scale = (of_query, of_key, of_key, of_query), float(params["scale"])
+    output_mask = None
+    if "PADDING" in mask_type:
+        output_mask = length_mask(operands[4], for_queries=True)
+        mask = mask._replace(keys=and_masks(mask.keys, length_mask(operands[5], for_queries=False)))
+    dims, scale = (query_dims, key_dims, key_dims, query_dims), float(params["scale"])
     attention = FusedAttentionSpec(
-        layout, dims, scale, visible, 1.0, get_dtype(query), output_mask=kept, bias=bias
+        layout, dims, scale, mask, 1.0, get_dtype(query), output_mask=output_mask, bias=bias
     )
     return AttentionMatch(attention, [query, key, value], expressions.sources)
 
@@ -120,7 +127,11 @@ def match_cudnn_call(
 def _classify_bias(
     bias: SymbolicArray, views: MaskViewFactory, expressions: MaskExpressionBuilder
 ) -> tuple[StructuredMask, MaskExpression | None]:
-    """The mask that JAX has turned into this bias, or else the bias itself."""
+    """Recovers the boolean mask that JAX converted to an additive bias, if possible.
+
+    Returns:
+      ``(mask, None)`` on success, and otherwise ``(a mask that allows everything, bias)``.
+    """
     dims: DimLabels = ((_BATCH,), (_KV_HEADS, _GROUP), (_QUERIES,), (_KEYS,))
     dims = tuple(tuple(label for label in dim if views.sizes[label] > 1) for dim in dims)
     dtype = bias.aval.dtype

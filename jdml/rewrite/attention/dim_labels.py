@@ -1,7 +1,11 @@
-"""Names for the dims of attention's arrays.
+"""Tracks the dims of attention's arrays through transposes and reshapes.
 
-Each dim of the first matmul's result gets a *label*, its position there, which it keeps through
-transposes and reshapes. Dims of size 1 have none.
+Models order and merge their batch, head and sequence dims in many ways. To identify them, the
+fusion pass gives each dim of ``q @ k.T`` an integer *label*, which is its index in that result.
+Dims of size 1 get no label. Any other array is described by the labels in each of its dims::
+
+    [batch, heads, queries, keys]   ->  ((0,), (1,), (2,), (3,))
+    [batch * heads, keys, queries]  ->  ((0, 1), (3,), (2,))
 """
 
 import math
@@ -15,31 +19,39 @@ DimLabels = tuple[tuple[int, ...], ...]
 """The labels in each dim of an array, from major to minor."""
 
 HEAD_DIM = -1
-"""The label of the dim that queries, keys, values and the output have, but not the scores."""
+"""The label of the feature dim of queries, keys, values and output, which the scores lack."""
 
 
 def flatten_labels(dims: Sequence[Sequence[int]]) -> list[int]:
-    """The labels of all dims, from major to minor."""
+    """Returns the labels of all dims, from major to minor."""
     return [label for dim in dims for label in dim]
 
 
 def reshape_labels(dims: DimLabels, sizes: Sequence[int], shape: Sequence[int]) -> DimLabels | None:
-    """The labels after a reshape; None if it divides one."""
-    labels, found = flatten_labels(dims), []
+    """Returns the labels after a reshape to ``shape``, or None if it splits a labeled dim.
+
+    ``sizes`` gives the size of each label.
+    """
+    labels, new_dims = flatten_labels(dims), []
     for size in shape:
         dim: list[int] = []
         while labels and math.prod(sizes[label] for label in dim) < size:
             dim.append(labels.pop(0))
         if math.prod(sizes[label] for label in dim) != size:
             return None
-        found.append(tuple(dim))
-    return tuple(found)
+        new_dims.append(tuple(dim))
+    return tuple(new_dims)
 
 
 class AttentionLayout(NamedTuple):
-    """The labels in the order of ``whole.attend``: [*batch, kv_heads, group, queries, keys].
+    """The role of each label in the kernels' layout, [*batch, kv_heads, group, queries, keys].
 
-    ``sizes`` has the size of each label; the last is that of ``DEPTH``.
+    Attributes:
+      sizes: The size of each label. The last entry is the size of ``HEAD_DIM``.
+      batch: The labels of each batch dim.
+      kv_heads: The labels of the key/value heads.
+      group: The labels of the query heads that share one key/value head.
+      queries, keys: The labels of the query positions and the key positions.
     """
 
     sizes: tuple[int, ...]
@@ -57,20 +69,23 @@ class AttentionLayout(NamedTuple):
     @property
     def qkv_dims(self) -> tuple[DimLabels, DimLabels, DimLabels]:
         """The dims of the queries, the keys and the values."""
-        of_keys = (*self.batch, self.kv_heads, (), (self.keys,), (HEAD_DIM,))
-        return (*self.score_dims[:-1], (HEAD_DIM,)), of_keys, of_keys
+        key_dims = (*self.batch, self.kv_heads, (), (self.keys,), (HEAD_DIM,))
+        return (*self.score_dims[:-1], (HEAD_DIM,)), key_dims, key_dims
 
     def shape(self, dims: DimLabels) -> list[int]:
-        """The shape of an array with these dims."""
+        """Returns the shape of an array whose dims have these labels."""
         return [math.prod(self.sizes[label] for label in dim) for dim in dims]
 
     def rearrange(self, x: jax.Array, dims: DimLabels, target_dims: DimLabels) -> jax.Array:
-        """``x`` with the ``wanted`` dims, and size 1 in those of which it has no label."""
-        own = flatten_labels(dims)
-        target_dims = tuple(dim if {*dim} & {*own} else () for dim in target_dims)
-        labels = [label for label in flatten_labels(target_dims) if label not in own] + own
-        x = x.reshape([self.sizes[label] for label in own])
+        """Transposes and reshapes ``x`` from ``dims`` to ``target_dims``.
+
+        A target dim gets size 1 if ``x`` has none of its labels. If ``x`` has only some of them, it
+        is broadcast along the others.
+        """
+        present = flatten_labels(dims)
+        target_dims = tuple(dim if {*dim} & {*present} else () for dim in target_dims)
+        labels = [label for label in flatten_labels(target_dims) if label not in present] + present
+        x = x.reshape([self.sizes[label] for label in present])
         x = jnp.broadcast_to(x, [self.sizes[label] for label in labels])
-        return x.transpose([labels.index(x) for x in flatten_labels(target_dims)]).reshape(
-            self.shape(target_dims)
-        )
+        permutation = [labels.index(x) for x in flatten_labels(target_dims)]
+        return x.transpose(permutation).reshape(self.shape(target_dims))

@@ -1,4 +1,8 @@
-"""The public functions, which replace the attention in a loss or report on it."""
+"""Public entry points of attention fusion: ``fuse_attention`` and ``explain_attention``.
+
+Both run the jaxpr pass in ``fusion_pass``. This module validates their arguments and decides when
+fusion is worthwhile. The Trainer uses the two variants at the end of the file.
+"""
 
 import contextlib
 import functools
@@ -26,31 +30,32 @@ def fuse_attention(
     device: Any = None,
     on_report: Callable[[AttentionReport], Any] | None = None,
 ) -> Function:
-    """Returns ``loss_fn`` with fused attention wherever that provably computes the same.
+    """Returns ``loss_fn`` with fused attention wherever that is provably equivalent.
 
     It replaces ``softmax(scale · q kᵀ) v`` with any mask, constant or from the batch, whether Flax,
-    JAX, cuDNN or the model's own einsums compute it, also inside ``jit``, ``scan``, ``cond`` and
-    ``jax.checkpoint``. The replacement is that of
-    :func:`jdml.models.attention.dot_product_attention`, which stores no scores. Loss and gradients
-    change only by rounding, and the result has first derivatives in reverse mode. All other
-    attention stays as it is; :func:`explain_attention` says why.
+    JAX, cuDNN or the model's own einsums compute it, including inside ``jit``, ``scan``, ``cond``
+    and ``jax.checkpoint``. The replacement uses the kernels of
+    :func:`jdml.models.attention.dot_product_attention`, which do not store the scores. Loss and
+    gradients change only by rounding, and the result supports first derivatives in reverse mode.
+    All other attention is left unchanged, and :func:`explain_attention` reports why.
 
-    No operand is rounded to fewer bits than the model gives it, so float32 gets no kernel on a GPU.
-    Scores are assumed never to outweigh a mask's filler of -1e6, or of half the range of float16.
-    With a weaker filler or an added mask, each step finds the queries that give weight to hidden
-    keys, and computes them with the model's own operations.
+    Operands are never downcast, so float32 attention gets no GPU kernel. A mask's fill value of
+    -1e6, or half of the lowest float16, is assumed to dominate any score. With a fill value closer
+    to 0 or an additive mask, each step detects the queries that may give weight to masked keys, and
+    recomputes them with the model's original operations.
 
     Args:
       loss_fn: Any function of arrays, pytrees and NNX modules. Floats outside its first argument
-        count as data where they form an added mask, and get no gradient through it.
-      min_length: Where the devices have no kernel, attention over fewer positions is left alone. A
-        loop over tiles saves little memory there, and takes longer.
-      device: One of these devices; by default one of the current mesh, or JAX's first.
-      on_report: Is called with the report whenever the result is traced.
+        are treated as data if they form an additive mask, and get no gradient through the mask.
+      min_length: On devices without a kernel, attention over fewer positions is left unchanged. For
+        short sequences, a loop over tiles saves little memory and is slower.
+      device: A device that will run the loss. Defaults to a device of the current mesh, or JAX's
+        first device.
+      on_report: A callback that receives the report each time the returned function is traced.
 
     Raises:
-      ValueError: ``loss_fn`` is a pipeline, or scans over layers in a step with ``in_backward``.
-        Apply ``fuse_attention`` to the function of a layer there.
+      ValueError: ``loss_fn`` is a pipeline, or scans over layers in a step with ``in_backward``. In
+        these cases, apply ``fuse_attention`` to the layer function.
     """
     if isinstance(loss_fn, StagedLoss):
         raise ValueError(
@@ -62,12 +67,11 @@ def fuse_attention(
     check_int("fuse_attention", "min_length", min_length, least=0)
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        found = fuse_jaxpr(
-            jaxpr, is_weight, _make_benefit_check(min_length, device or first_device())
-        )
+        check = _make_benefit_check(min_length, device or first_device())
+        result = fuse_jaxpr(jaxpr, is_weight, check)
         if on_report is not None:
-            on_report(AttentionReport.of(found.sites))
-        return found.jaxpr
+            on_report(AttentionReport.of(result.sites))
+        return result.jaxpr
 
     @functools.wraps(loss_fn)
     def checked(*args: Any, **kwargs: Any) -> ClosedJaxpr:
@@ -89,10 +93,10 @@ def _reject_in_backward(*_: Any) -> NoReturn:
 def explain_attention(
     loss_fn: Callable[..., Any], *args: PyTree, min_length: int = 0, device: Any = None
 ) -> AttentionReport:
-    """What :func:`fuse_attention` replaces in ``loss_fn(*args)``, and which lines keep scores.
+    """Reports which attention in ``loss_fn(*args)`` :func:`fuse_attention` would replace.
 
-    It only traces, so shapes suffice. Each line that keeps its scores comes with their bytes, the
-    reason, and the change that avoids them.
+    The loss is only traced, so shapes suffice. For each source line that cannot be fused, the
+    report gives the size of the stored scores, the reason, and a code change that avoids them.
 
     >>> import jax, jax.numpy as jnp
     >>> from jdml.rewrite import explain_attention
@@ -110,16 +114,19 @@ def explain_attention(
 def explain_traced_attention(
     jaxpr: ClosedJaxpr, weights: PyTree, min_length: int, device: Any
 ) -> AttentionReport:
-    """:func:`explain_attention` for a traced loss, whose first argument was ``weights``."""
+    """Runs :func:`explain_attention` on a traced loss whose first argument was ``weights``."""
     num_weights = len(jax.tree.leaves(weights))
     is_weight = [i < num_weights for i in range(len(jaxpr.in_avals))]
-    return AttentionReport.of(
-        fuse_jaxpr(jaxpr, is_weight, _make_benefit_check(min_length, device)).sites
-    )
+    check = _make_benefit_check(min_length, device)
+    return AttentionReport.of(fuse_jaxpr(jaxpr, is_weight, check).sites)
 
 
 def replace_cudnn_calls(loss_fn: Function, include_biased: bool) -> Function:
-    """Replaces only the loss's own calls of cuDNN; those with a bias only if ``takes_strips``."""
+    """Returns ``loss_fn`` with only its direct cuDNN calls replaced by jdml's attention.
+
+    Calls with a bias are replaced only if ``include_biased`` is set, because jdml computes them in
+    a slower loop over query blocks.
+    """
 
     def check(attention: FusedAttentionSpec, calls_cudnn: bool) -> None:
         require(calls_cudnn and (include_biased or attention.bias is None), FusionObstacle.OTHER)
@@ -130,8 +137,11 @@ def replace_cudnn_calls(loss_fn: Function, include_biased: bool) -> Function:
 
 
 def _make_benefit_check(min_length: int, device: Any) -> FusionCheck:
+    """Returns a check that rejects valid replacements that would bring no benefit."""
+
     def check(attention: FusedAttentionSpec, calls_cudnn: bool) -> None:
-        require(attention.bias is None, FusionObstacle.BIAS)  # strips are slower than cuDNN
+        # A bias needs a loop over query blocks, which is slower than cuDNN.
+        require(attention.bias is None, FusionObstacle.BIAS)
         is_long = attention.length >= min_length
         require(calls_cudnn or is_long or attention.has_kernel(device), FusionObstacle.SHORT)
 

@@ -1,4 +1,15 @@
-"""The pass that finds and replaces attention in a jaxpr, and in the bodies of its equations."""
+"""The jaxpr pass that replaces ``softmax(q @ k.T) @ v`` with one fused attention call.
+
+The pass walks the equations in order, recursing into calls, scans and conds, and records for each
+variable either:
+
+- ``TrackedScores``, if it derives from a batched matmul and so may be attention scores; or
+- a ``SymbolicArray``, the expression graph that computes it, in case it turns out to be a mask.
+
+When a softmax output reaches a second matmul, ``matching`` checks the pattern. On success that
+matmul is replaced, and dead code elimination removes the scores. Otherwise the equations are left
+unchanged and the reason is recorded. Results of unknown primitives are treated as opaque arrays.
+"""
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Generic, NamedTuple
@@ -55,16 +66,21 @@ from jdml.tracing.walk import (
 )
 
 VariableInfo = SymbolicArray | TrackedScores | None
-"""What the pass knows of a variable."""
+"""The pass's record for a variable, or None if it has no information."""
 
 FusionCheck = Callable[[FusedAttentionSpec, bool], None]
-"""``check(attention, calls_cudnn)`` raises ``NotProved`` if a replacement is not wanted."""
+"""``check(attention, calls_cudnn)`` raises ``CannotFuseError`` to veto a valid replacement."""
 
 
 class FusionResult(NamedTuple, Generic[JaxprT]):
-    """A rewritten jaxpr, what is known of its results, and the attention in it at any depth.
+    """The result of the pass for one jaxpr.
 
-    It reads the variables of ``captured``, which are not yet among its arguments.
+    Attributes:
+      jaxpr: The rewritten jaxpr.
+      results: The pass's record for each output.
+      sites: A report entry for each attention found, fused or not, at any nesting depth.
+      captured: Arrays of an enclosing jaxpr that the new equations read. The caller must add their
+        variables to the jaxpr's arguments.
     """
 
     jaxpr: JaxprT
@@ -74,9 +90,11 @@ class FusionResult(NamedTuple, Generic[JaxprT]):
 
 
 class _FusionCandidate(NamedTuple):
-    """The ``last`` equation of an attention, and either a ``new`` one or an ``obstacle``.
+    """One occurrence of attention, with either a replacement or the reason why it has none.
 
-    ``weights`` is the result of its softmax; a call of cuDNN has none.
+    Attributes:
+      last: The equation to replace: the second matmul, or a cuDNN call.
+      weights: The softmax output, or None for a cuDNN call.
     """
 
     last: JaxprEqn
@@ -96,14 +114,14 @@ class _FusionCandidate(NamedTuple):
 def fuse_jaxpr(
     jaxpr: JaxprT, is_weight: Sequence[bool], check: FusionCheck
 ) -> FusionResult[JaxprT]:
-    """Rewrites a traced loss; ``is_weight`` has an entry for each of its arguments."""
+    """Fuses the attention in a traced loss. ``is_weight`` has one flag per input of the jaxpr."""
     pairs = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
     arguments = [make_opaque_array(x.aval, 0, is_data=not is_trained) for x, is_trained in pairs]
     return _FusionPass(check).run(jaxpr, arguments, RewriteFrame())
 
 
 class _FusionPass:
-    """Carries formulas and scores through a jaxpr and into its calls."""
+    """An abstract interpreter whose caches are shared by a jaxpr and its nested bodies."""
 
     def __init__(self, check: FusionCheck) -> None:
         self._check = check
@@ -113,14 +131,15 @@ class _FusionPass:
     def run(
         self, jaxpr: JaxprT, arguments: Sequence[VariableInfo], frame: RewriteFrame
     ) -> FusionResult[JaxprT]:
-        """Rewrites a jaxpr, given what is known of its first arguments."""
+        """Rewrites one jaxpr. ``arguments`` describes its leading inputs; the rest are opaque."""
         known: dict[Var, VariableInfo] = {}
         producers = {x: equation for equation in jaxpr.eqns for x in equation.outvars}
 
         def write(variables: Sequence[Var], values: Sequence[VariableInfo]) -> None:
             for i, variable in enumerate(variables):
                 value = values[i] if i < len(values) else None
-                # What a call has computed from arrays of its own cannot be computed outside it.
+                # An expression over opaque arrays inside a call cannot be recomputed outside of
+                # that call, so it becomes opaque too.
                 if value is None or (
                     isinstance(value, SymbolicArray) and value.depth > frame.depth
                 ):
@@ -137,20 +156,20 @@ class _FusionPass:
         write(open_jaxpr(jaxpr).invars, arguments)
         for variable, value in get_constants(jaxpr).items():
             write([variable], [self._arrays.from_constant(value, variable.aval)])
-        endings, sites = [], []
+        candidates, sites = [], []
         for equation in jaxpr.eqns:
             operands = list(map(read, equation.invars))
             results: Sequence[VariableInfo] = ()
             is_matmul = name_of(equation) == "dot_general"
             if QUERY_BLOCKS_SCOPE in get_name_stack(equation):
-                pass  # jdml's own attention, which stores no scores
+                pass  # This is jdml's blockwise attention, which already stores no scores.
             elif get_op_kind(equation) in (OpKind.CALL, OpKind.SCAN, OpKind.COND):
-                equation, results, inside = self._rewrite_call(equation, operands, frame)
-                sites += inside
+                equation, results, inner_sites = self._rewrite_call(equation, operands, frame)
+                sites += inner_sites
             elif is_cudnn_attention(equation) or (
                 is_matmul and any(map(_is_softmax_output, operands))
             ):
-                endings.append(self._try_to_fuse(equation, operands, frame, producers))
+                candidates.append(self._try_to_fuse(equation, operands, frame, producers))
             elif is_matmul:
                 results = [scores.start_tracking(equation)]
             elif any(isinstance(x, TrackedScores) for x in operands):
@@ -160,89 +179,104 @@ class _FusionPass:
             frame.equations.append(equation)
             write(equation.outvars, results)
         outputs = open_jaxpr(jaxpr).outvars
-        endings = _reject_reused_scores(frame.equations, outputs, endings)
-        sites += [ending.site for ending in endings]
+        candidates = _reject_reused_scores(frame.equations, outputs, candidates)
+        sites += [candidate.site for candidate in candidates]
         if any(site.reason is None for site in sites):
-            jaxpr = replace_equations(jaxpr, _apply_replacements(frame.equations, outputs, endings))
+            jaxpr = replace_equations(
+                jaxpr, _apply_replacements(frame.equations, outputs, candidates)
+            )
         return FusionResult(jaxpr, list(map(read, outputs)), sites, frame.captured)
 
     def _try_to_fuse(
         self, last: JaxprEqn, operands: list[Any], frame: RewriteFrame, producers: Any
     ) -> _FusionCandidate:
+        """Builds the replacement for the attention that ends at ``last``, or records why not."""
         weights = None if is_cudnn_attention(last) else next(filter(_is_softmax_output, operands))
         try:
             if weights is None:
-                proved = match_cudnn_call(last, operands, self._constants)
+                match = match_cudnn_call(last, operands, self._constants)
             else:
-                proved = match_attention(
+                match = match_attention(
                     last, operands.index(weights), weights, self._constants, producers
                 )
-            require(proved.attention.length >= MIN_LENGTH, FusionObstacle.SHORT)
-            self._check(proved.attention, weights is None)
-            sources = [frame.materialize(view.array) for view in proved.sources]
+            require(match.attention.length >= MIN_LENGTH, FusionObstacle.SHORT)
+            self._check(match.attention, weights is None)
+            sources = [frame.materialize(view.array) for view in match.sources]
         except CannotFuseError as error:
             return _FusionCandidate(last, weights, obstacle=error.args[0])
-        return _FusionCandidate(last, weights, proved.make_equation(last, sources))
+        return _FusionCandidate(last, weights, match.make_equation(last, sources))
 
     def _rewrite_call(
         self, call: JaxprEqn, operands: Sequence[VariableInfo], frame: RewriteFrame
     ) -> tuple[JaxprEqn, Sequence[VariableInfo], list[Site]]:
-        """The equation with rewritten bodies, its results, and the attention in it."""
-        opened, kind, repeats = unwrap_cudnn_vjp(call) or call, get_op_kind(call), 1
-        if kind is OpKind.SCAN:  # only what every iteration gets unchanged stays known
+        """Rewrites the bodies of a call, scan or cond.
+
+        Returns:
+          The new equation, the records for its results (empty if unknown), and the report entries
+          for the attention inside it.
+        """
+        unwrapped, kind, repeats = unwrap_cudnn_vjp(call) or call, get_op_kind(call), 1
+        if kind is OpKind.SCAN:  # Only loop-invariant operands are tracked into the body.
             operands, repeats = operands[: get_scan_counts(call)[0]], call.params["length"]
         elif kind is OpKind.COND:
             operands = operands[1:]
-        elif not _is_transparent(opened):
+        elif not _is_transparent(unwrapped):
             return call, self._track_through_custom_derivative(call, operands, frame), []
-        outer = frame if can_add_operands(opened) else None
-        if outer is None:  # a mask from the batch is taken as it arrives
+        outer = frame if can_add_operands(unwrapped) else None
+        # If the call cannot take new operands, non-constant masks must be opaque inside it.
+        if outer is None:
             operands = [
                 x if not isinstance(x, SymbolicArray) or x.is_constant else None for x in operands
             ]
-        found = [
+        body_results = [
             self.run(x.jaxpr, operands, RewriteFrame(frame.depth + 1, outer))
-            for x in get_bodies(opened)
+            for x in get_bodies(unwrapped)
         ]
-        sites = [site for of_body in found for site in of_body.sites]
+        sites = [site for result in body_results for site in result.sites]
         if any(site.reason is None for site in sites):
-            call = self._rebuild_call(opened, found, len(operands), outer)
+            call = self._rebuild_call(unwrapped, body_results, len(operands), outer)
         line = source_line(call) if sites else ""
         sites = [x._replace(line=x.line or line, calls=x.calls * repeats) for x in sites]
-        return call, found[0].results if kind is OpKind.CALL else (), sites
+        return call, body_results[0].results if kind is OpKind.CALL else (), sites
 
     def _rebuild_call(
         self,
         call: JaxprEqn,
-        found: Sequence[FusionResult],
+        body_results: Sequence[FusionResult],
         num_shared: int,
         frame: RewriteFrame | None,
     ) -> JaxprEqn:
-        """The call of the rewritten bodies, without the shared operands that none of them reads."""
+        """Returns the call with its rewritten bodies and the operands that they now need.
+
+        Captured arrays become new operands. Of the first ``num_shared`` arguments, those that no
+        body reads are dropped. If ``frame`` is None, the operands are left unchanged.
+        """
         if frame is None:
-            for body, new in zip(get_bodies(call), found, strict=True):
-                call = replace_body(call, body._replace(jaxpr=self._deduplicate_body(new.jaxpr)))
+            for body, result in zip(get_bodies(call), body_results, strict=True):
+                call = replace_body(call, body._replace(jaxpr=self._deduplicate_body(result.jaxpr)))
             return call
         added: dict[SymbolicArray, Atom] = {}
         used: set[int] = set()
-        for new in found:
-            jaxpr = open_jaxpr(new.jaxpr)
+        for result in body_results:
+            jaxpr = open_jaxpr(result.jaxpr)
             read = set(collect_inputs(jaxpr.eqns, jaxpr.outvars))
-            added |= {x: frame.materialize(x) for x, inner in new.captured.items() if inner in read}
+            added |= {
+                x: frame.materialize(x) for x, inner in result.captured.items() if inner in read
+            }
             used |= {i for i, x in enumerate(jaxpr.invars) if x in read or i >= num_shared}
 
-        def closed(new: FusionResult) -> AnyJaxpr:
-            arguments = [new.captured.get(x) or Var(x.aval) for x in added]
+        def finish_body(result: FusionResult) -> AnyJaxpr:
+            arguments = [result.captured.get(x) or Var(x.aval) for x in added]
             return self._deduplicate_body(
-                replace_body_arguments(new.jaxpr, arguments, sorted(used))
+                replace_body_arguments(result.jaxpr, arguments, sorted(used))
             )
 
         return replace_call_operands(
-            call, list(map(closed, found)), list(added.values()), sorted(used)
+            call, list(map(finish_body, body_results)), list(added.values()), sorted(used)
         )
 
     def _deduplicate_body(self, body: AnyJaxpr) -> AnyJaxpr:
-        """Layers that shared a body go on sharing one, so that JAX still compiles it once."""
+        """Returns one shared object for equal bodies, so that JAX still compiles them once."""
         inner, constants = open_jaxpr(body), get_constants(body)
         program = program_signature([*constants, *inner.invars], inner.eqns, inner.outvars)
         return self._bodies.setdefault((type(body), program, *map(id, constants.values())), body)
@@ -250,17 +284,17 @@ class _FusionPass:
     def _track_through_custom_derivative(
         self, call: JaxprEqn, operands: Sequence[VariableInfo], frame: RewriteFrame
     ) -> list[VariableInfo]:
-        """The scores among the results of a call that is not rewritten, for the report."""
+        """Tracks scores through a call without rewriting it, so that the report can name it."""
 
-        def blocked(values: Sequence[VariableInfo]) -> list[VariableInfo]:
+        def mark_unfusable(values: Sequence[VariableInfo]) -> list[VariableInfo]:
             obstacle = FusionObstacle.CUSTOM_DERIVATIVE
             return [
                 x.with_obstacle(obstacle) if isinstance(x, TrackedScores) else None for x in values
             ]
 
-        if not any(arguments := blocked(operands)):
+        if not any(arguments := mark_unfusable(operands)):
             return []
-        return blocked(
+        return mark_unfusable(
             self.run(get_bodies(call)[0].jaxpr, arguments, RewriteFrame(frame.depth + 1)).results
         )
 
@@ -270,28 +304,32 @@ def _is_softmax_output(operand: VariableInfo) -> bool:
 
 
 def _is_transparent(call: JaxprEqn) -> bool:
-    """Whether the derivative of a call is that of its body."""
-    if is_jax_softmax(call):  # its custom derivative is the true one
+    """Checks whether differentiating the call is equivalent to differentiating its body."""
+    if is_jax_softmax(call):  # Its custom derivative equals the true derivative.
         return True
     return name_of(call) == "jit" or is_plain_call(call) or is_checkpoint(call)
 
 
 def _reject_reused_scores(
-    equations: Sequence[JaxprEqn], outputs: Sequence[Atom], endings: list[_FusionCandidate]
+    equations: Sequence[JaxprEqn], outputs: Sequence[Atom], candidates: list[_FusionCandidate]
 ) -> list[_FusionCandidate]:
-    """The endings, without a replacement for those whose scores would be computed anyway."""
-    remaining = set(map(id, _apply_replacements(equations, outputs, endings))) if endings else ()
+    """Cancels the replacements whose scores are also used elsewhere, and so would remain."""
+    remaining = (
+        set(map(id, _apply_replacements(equations, outputs, candidates))) if candidates else ()
+    )
     return [
         x._replace(replacement=None, obstacle=FusionObstacle.USED_ELSEWHERE)
         if x.replacement and x.weights and id(x.weights.matmul) in remaining
         else x
-        for x in endings
+        for x in candidates
     ]
 
 
 def _apply_replacements(
-    equations: Sequence[JaxprEqn], outputs: Sequence[Atom], endings: list[_FusionCandidate]
+    equations: Sequence[JaxprEqn], outputs: Sequence[Atom], candidates: list[_FusionCandidate]
 ) -> list[JaxprEqn]:
-    """The equations with the new endings, as far as an output or an effect needs them."""
-    new = {x.last: x.replacement for x in endings}
-    return remove_dead_code([new.get(x) or x for x in equations], outputs, lambda x: x.effects)
+    """Substitutes the replacement equations and removes dead code, keeping side effects."""
+    replacements = {x.last: x.replacement for x in candidates}
+    return remove_dead_code(
+        [replacements.get(x) or x for x in equations], outputs, lambda x: x.effects
+    )

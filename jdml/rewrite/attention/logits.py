@@ -1,14 +1,18 @@
-"""Proves that what a model does to its logits is a scale and a mask, for any batch.
+"""Verifies that the operations between attention's two matmuls amount to a scale and a mask.
 
-A query that sees a key gives no weight to the hidden ones, whatever low number fills their place.
-For a query that sees none, the result depends on how they were hidden:
+For example, ``softmax(where(m, scores / 8, -1e9))`` yields the scale 1/8 and the condition ``m``.
+The result must hold for any batch. Anything else, such as a bias or dropout, raises
+``CannotFuseError``, and the fusion pass leaves that attention unchanged.
 
-- ``where`` with one finite filler gives the mean of all values, and with -inf it gives NaN.
-- An added filler keeps the logits' gradient, and as much of their values as rounding spares.
-- Among several fillers the highest wins.
+The *fill value* is the large negative number that masks a logit. Its exact value is irrelevant if a
+query has at least one visible key. For a *fully masked* query, the output depends on the details:
 
-The last two have no simple formula, so ``own_rows`` repeats the model's operations for such
-queries. It also does so where the logits are large enough to outweigh a filler such as -10,000.
+- ``where`` with one finite fill value gives the mean of all values, and with -inf it gives NaN.
+- An additive mask preserves the gradient of the logits, and their values up to rounding.
+- With several different fill values, the highest one dominates the softmax.
+
+The last two cases have no simple formula, so ``unfused_fallback`` replays the model's operations
+for such queries. It also does so when the logits could outweigh a fill value such as -10,000.
 """
 
 import itertools
@@ -32,89 +36,93 @@ from jdml.rewrite.attention.scores import ScoreOp
 from jdml.rewrite.attention.unfused_fallback import FallbackOp, UnfusedFallback
 
 _STRONG_FILL = 1e6
-"""A filler that is this far below 0 hides any logit. In float16, half of its range does."""
+"""A fill value this far below 0 is assumed to mask any logit. In float16, half the range does."""
 _WEAKEST_FILL = 400.0
-"""A filler that is closer to 0 is no mask: ordinary logits would often outweigh it."""
+"""A fill value closer to 0 does not count as a mask, since logits would often outweigh it."""
 _ONE = frozenset({1})
 
 
 class LogitsAnalysis:
-    """What the terms between the two matmuls amount to; raises ``NotProved`` for any others.
+    """The scale and mask that are equivalent to a sequence of operations on attention scores.
 
     Attributes:
-      scale: The factor of the scores.
-      factors: The conditions under which a query sees a key.
-      is_strong: Whether the fillers hide their keys for any logits.
+      scale: The overall multiplier of the scores.
+      conditions: The conditions that must all hold for a query to attend to a key.
+      has_strong_fill: Whether the fill values are low enough to mask any logit.
+
+    Raises:
+      CannotFuseError: The operations do more than scale, mask and softmax.
     """
 
     def __init__(self, ops: Sequence[ScoreOp], views: MaskViewFactory) -> None:
         self._ops, self._views = ops, views
         self.scale, self.has_strong_fill = 1.0, True
         self.conditions: list[MaskCondition] = []
-        self._max_fill = -_STRONG_FILL  # the highest filler, as the softmax gets it
-        self._unverified_masks: list[tuple[MaskView, float]] = []  # as in ``OwnRows``
-        self._mask_indices: list[int] = []  # the positions of the terms that hide keys
-        self._softmax_index = [term.name for term in ops].index("softmax")
-        for i in reversed(
-            range(self._softmax_index)
-        ):  # ``scale`` is then the factor after the term
-            known = len(self.conditions)
+        self._max_fill = -_STRONG_FILL  # The highest fill value, after scaling.
+        # Additive masks whose values must be checked at run time, each with its threshold.
+        self._unverified_masks: list[tuple[MaskView, float]] = []
+        self._mask_indices: list[int] = []  # The indices of the ops that mask keys.
+        self._softmax_index = [op.name for op in ops].index("softmax")
+        # In reverse order, ``self.scale`` is always the scale that is applied after the current op.
+        for i in reversed(range(self._softmax_index)):
+            num_conditions = len(self.conditions)
             self._analyze_op(ops[i])
-            self._mask_indices += [i] * (len(self.conditions) > known)
+            self._mask_indices += [i] * (len(self.conditions) > num_conditions)
         self._post_softmax_conditions = {
-            x
-            for term in ops[self._softmax_index + 1 :]
-            for x in self._analyze_post_softmax_op(term)
+            x for op in ops[self._softmax_index + 1 :] for x in self._analyze_post_softmax_op(op)
         }
-        # Only the weights of hidden keys may be set to 0, which they are unless all are hidden.
+        # After the softmax, the model may only zero the weights of keys that it masked before.
+        # These weights are already 0 unless the query is fully masked.
         require(self._post_softmax_conditions <= {*self.conditions}, FusionObstacle.DROPOUT)
 
     def find_fully_masked_weight(self) -> float | None:
-        """The multiple of the values' mean that a query gets if it sees no key, if that is one."""
+        """Returns ``c`` such that a fully masked query outputs ``c * mean(values)``.
+
+        ``c`` is 0, 1 or NaN. Returns None if the output has no such form.
+        """
         self._require_stable_softmax()
         if any(self._ops[i].name in ("add", "sub") for i in self._mask_indices):
             return None
-        filler, *others = {self._compute_final_fill(i) for i in self._mask_indices}
+        fill, *others = {self._compute_final_fill(i) for i in self._mask_indices}
         if others:
             return None
         if self._post_softmax_conditions:
-            return (
-                0.0
-                if self._post_softmax_conditions == {*self.conditions} and math.isfinite(filler)
-                else None
-            )
-        return 1.0 if math.isfinite(filler) else math.nan
+            zeroes_all_masked = self._post_softmax_conditions == {*self.conditions}
+            return 0.0 if zeroes_all_masked and math.isfinite(fill) else None
+        return 1.0 if math.isfinite(fill) else math.nan
 
     def make_fallback(self, dtype: Any, expressions: MaskExpressionBuilder) -> UnfusedFallback:
-        """The model's operations on the first matmul's result, which has this dtype."""
+        """Returns a fallback that replays the ops. ``dtype`` is the dtype of ``q @ k.T``."""
         self._require_stable_softmax()
-        steps = [FallbackOp("convert", dtype)]
-        for term in self._ops:
-            operands = tuple(map(expressions.from_view, self._get_operands(term)))
-            steps.append(FallbackOp(term.name, term.dtype, operands))
-        unknown = tuple(
+        ops = [FallbackOp("convert", dtype)]
+        for op in self._ops:
+            operands = tuple(map(expressions.from_view, self._get_operands(op)))
+            ops.append(FallbackOp(op.name, op.dtype, operands))
+        unverified = tuple(
             (expressions.from_view(view), limit) for view, limit in self._unverified_masks
         )
-        return UnfusedFallback(tuple(steps), self._max_fill, unknown)
+        return UnfusedFallback(tuple(ops), self._max_fill, unverified)
 
-    def _get_operands(self, term: ScoreOp) -> list[MaskView]:
-        return [self._views.get_view(x, term.dims) for x in term.operands]
+    def _get_operands(self, op: ScoreOp) -> list[MaskView]:
+        return [self._views.get_view(x, op.dims) for x in op.operands]
 
-    def _analyze_op(self, term: ScoreOp) -> None:
-        operands = self._get_operands(term)
-        if term.name in ("mul", "div"):
-            number = operands[0].uniform_value or 0.0
-            require(0 < number < math.inf, FusionObstacle.OTHER)
-            self.scale *= number if term.name == "mul" else 1 / number
-        elif term.name in ("add", "sub"):
-            self._analyze_additive_mask(operands[0], 1 if term.name == "add" else -1)
-        elif term.name in ("keep", "hide") and (found := _split_where_condition(term, operands[0])):
-            self._record_fill(
-                operands[1].uniform_value or 0.0, term.dtype, FusionObstacle.WEAK_MASK
-            )
-            self.conditions += found
+    def _analyze_op(self, op: ScoreOp) -> None:
+        """Folds one pre-softmax op into the scale or the mask conditions."""
+        operands = self._get_operands(op)
+        if op.name in ("mul", "div"):
+            factor = operands[0].uniform_value or 0.0
+            require(0 < factor < math.inf, FusionObstacle.OTHER)
+            self.scale *= factor if op.name == "mul" else 1 / factor
+        elif op.name in ("add", "sub"):
+            self._analyze_additive_mask(operands[0], 1 if op.name == "add" else -1)
+        elif op.name in ("keep", "hide") and (
+            conditions := _split_where_condition(op, operands[0])
+        ):
+            self._record_fill(operands[1].uniform_value or 0.0, op.dtype, FusionObstacle.WEAK_MASK)
+            self.conditions += conditions
 
     def _analyze_additive_mask(self, view: MaskView, sign: int) -> None:
+        """Interprets ``scores + sign * view`` as a mask that allows keys where ``view`` is 0."""
         require(not view.array.has_gradient, FusionObstacle.BIAS)
         if view.possible_values is not None:
             for value in view.possible_values - ZERO:
@@ -124,56 +132,66 @@ class LogitsAnalysis:
             for operand in view.operands:
                 self._analyze_additive_mask(operand, sign)
         else:
-            # Nothing proves that the batch has only 0 and 1 in ``(1 - mask) * -1e9``, so each step
-            # checks that the product is 0 or at least half as low as the number.
-            numbers = [
+            # In ``(1 - mask) * -1e9``, a mask from the batch could hold values other than 0 and 1.
+            # Each step therefore checks that the product is either 0 or at most -1e9 / 2.
+            factors = [
                 x.uniform_value for x in view.operands if view.name == "mul" and x.uniform_value
             ]
-            limit = -abs(numbers[0]) / 2 if numbers else 0.0
+            limit = -abs(factors[0]) / 2 if factors else 0.0
             self._record_fill(limit, view.dtype, FusionObstacle.BIAS)
             self._unverified_masks.append((view, sign * limit))
             self.conditions.append(MaskCondition(view, ZERO))
             self.has_strong_fill = False
 
-    def _record_fill(self, filler: float, dtype: Any, obstacle: FusionObstacle) -> None:
-        filler *= self.scale
-        require(filler <= -_WEAKEST_FILL, obstacle)
-        self._max_fill = max(self._max_fill, filler)
-        self.has_strong_fill &= filler <= -min(_STRONG_FILL, float(jnp.finfo(dtype).max) / 2)
+    def _record_fill(self, fill: float, dtype: Any, obstacle: FusionObstacle) -> None:
+        """Records a fill value, or raises with ``obstacle`` if it is too high to mask a logit."""
+        fill *= self.scale
+        require(fill <= -_WEAKEST_FILL, obstacle)
+        self._max_fill = max(self._max_fill, fill)
+        self.has_strong_fill &= fill <= -min(_STRONG_FILL, float(jnp.finfo(dtype).max) / 2)
 
-    def _analyze_post_softmax_op(self, term: ScoreOp) -> list[MaskCondition]:
-        """The conditions under which a term after the softmax keeps a weight; it zeroes others."""
-        mask, *filler = self._get_operands(term)
-        if term.name == "mul":
+    def _analyze_post_softmax_op(self, op: ScoreOp) -> list[MaskCondition]:
+        """Returns the conditions under which the op keeps a weight. It must zero the others."""
+        mask, *fill = self._get_operands(op)
+        if op.name == "mul":
             require(
                 mask.possible_values is not None and mask.possible_values <= {0, 1},
                 FusionObstacle.DROPOUT,
             )
             return split_condition(mask, _ONE)
-        require(filler[0].uniform_value == 0, FusionObstacle.DROPOUT)
-        return _split_where_condition(term, mask)
+        require(fill[0].uniform_value == 0, FusionObstacle.DROPOUT)
+        return _split_where_condition(op, mask)
 
     def _compute_final_fill(self, position: int) -> float:
-        """A term's filler as the softmax gets it; a scale or a narrow dtype may make it -inf."""
-        filler = self._get_operands(self._ops[position])[1].uniform_value
-        for term in itertools.takewhile(lambda x: x.name != "peak", self._ops[position:]):
-            if term.name in ("mul", "div"):
-                number = self._get_operands(term)[0].uniform_value
-                filler = filler * number if term.name == "mul" else filler / number
+        """Returns an op's fill value after later scales and casts, which may overflow to -inf."""
+        fill = self._get_operands(self._ops[position])[1].uniform_value
+        for op in itertools.takewhile(lambda x: x.name != "peak", self._ops[position:]):
+            if op.name in ("mul", "div"):
+                factor = self._get_operands(op)[0].uniform_value
+                fill = fill * factor if op.name == "mul" else fill / factor
             with np.errstate(over="ignore"):
-                filler = float(np.float64(filler).astype(term.dtype))
-        return filler
+                fill = float(np.float64(fill).astype(op.dtype))
+        return fill
 
     def _require_stable_softmax(self) -> None:
-        """A row of fillers underflows, unless exactly its own maximum is subtracted."""
+        """Requires that the softmax subtracts exactly the maximum of each row.
+
+        Otherwise the exponentials of a fully masked row would underflow.
+        """
         *before, last = (x for x in self._ops[: self._softmax_index] if x.name != "convert")
-        is_last = last.name == "peak" and all(x.name not in ("peak", "shift") for x in before)
+        subtracts_max_last = last.name == "peak" and all(
+            x.name not in ("peak", "shift") for x in before
+        )
         floors = self._get_operands(last)
-        require(is_last and all(x.uniform_value == -math.inf for x in floors), FusionObstacle.OTHER)
+        require(
+            subtracts_max_last and all(x.uniform_value == -math.inf for x in floors),
+            FusionObstacle.OTHER,
+        )
 
 
-def _split_where_condition(term: ScoreOp, condition: MaskView) -> list[MaskCondition]:
-    return split_condition(condition, frozenset({term.name == "keep"}))
+def _split_where_condition(op: ScoreOp, condition: MaskView) -> list[MaskCondition]:
+    """Returns the conditions under which a ``where`` selects the score over the fill value."""
+    return split_condition(condition, frozenset({op.name == "keep"}))
 
 
 def _is_cast_from_float(view: MaskView) -> bool:

@@ -1,7 +1,12 @@
-"""Computes a mask, or some of its rows, from the small arrays that the model makes it of.
+"""Expression trees that recompute an attention mask from the small arrays it was built from.
 
-An expression holds no arrays, and refers to them by number. Equal layers therefore have equal
-expressions, and share one traced and compiled function.
+A model may build a dense [queries, keys] mask from positions and a padding vector. Fused attention
+receives only such *source* arrays, and evaluates a ``MaskExpression`` to get the mask for all
+queries or for one block of them. ``MaskExpressionBuilder`` derives the expression from a
+``MaskView``, the fusion pass's record of how the model computed the mask.
+
+An expression refers to its sources by index and holds no arrays. Identical layers therefore have
+equal expressions, and share one traced and compiled function.
 """
 
 import functools
@@ -18,7 +23,14 @@ from jdml.sharding.region import unify_varying_axes
 
 
 class MaskInputs(NamedTuple):
-    """The ``arrays`` of the expressions, which broadcast to the scores, and the wanted rows."""
+    """The run-time inputs of a ``MaskExpression``.
+
+    Attributes:
+      arrays: The source arrays, each broadcastable to the scores.
+      rank: The rank of the scores.
+      queries: The range of queries to compute the mask for.
+      num_keys: The number of key positions.
+    """
 
     arrays: Sequence[jax.Array]
     rank: int
@@ -29,38 +41,39 @@ class MaskInputs(NamedTuple):
     def for_all_queries(
         cls, arrays: Sequence[jax.Array], query: jax.Array, key: jax.Array
     ) -> "MaskInputs":
-        """The inputs for all rows."""
+        """Returns inputs that select every query."""
         return cls(arrays, query.ndim, Span(0, query.shape[-2]), key.shape[-2])
 
 
 class MaskExpression(NamedTuple):
-    """``function(*operands, *params)``; a function without operands gets the ``Inputs``."""
+    """A tree node that computes ``function(*operands, *params)``.
+
+    A leaf has no operands, and computes ``function(mask_inputs, *params)``.
+    """
 
     function: Callable[..., Any]
     operands: tuple["MaskExpression", ...] = ()
     params: tuple[Any, ...] = ()
 
     def __call__(self, inputs: MaskInputs) -> jax.Array:
-        """Its array, which has the rank of the scores and broadcasts to them."""
+        """Evaluates the tree. The result has the rank of the scores and broadcasts to them."""
         arguments: list[Any] = [x(inputs) for x in self.operands] or [inputs]
         return jax.lax.broadcast_to_rank(self.function(*arguments, *self.params), inputs.rank)
 
 
 class MaskExpressionBuilder:
-    """Translates the views of one attention, and collects the ``sources`` that they read."""
+    """A builder for the expressions of one attention, which collects their ``sources``."""
 
     def __init__(self, layout: AttentionLayout) -> None:
         self.layout = layout
         self.sources: list[MaskView] = []
 
     def from_view(self, view: MaskView) -> MaskExpression:
-        """The expression with the view's values."""
+        """Returns an expression that computes the view, adding to ``sources`` as needed."""
         if view.array.is_constant and not view.varying_labels and view.uniform_value is not None:
             return MaskExpression(_evaluate_scalar, params=(view.uniform_value, view.dtype))
-        if view.name == "iota" and view.varying_labels in (
-            {self.layout.queries},
-            {self.layout.keys},
-        ):
+        is_iota = view.name == "iota"
+        if is_iota and view.varying_labels in ({self.layout.queries}, {self.layout.keys}):
             return make_positions(self.layout.queries in view.varying_labels, view.dtype)
         if view.operands and not _has_full_size_source(view, frozenset(flatten_labels(view.dims))):
             equation = view.array.equation
@@ -74,29 +87,32 @@ class MaskExpressionBuilder:
         return MaskExpression(_read_source, params=(self.sources.index(view), varies))
 
     def from_condition(self, condition: MaskCondition) -> MaskExpression:
-        """True where the condition holds."""
+        """Returns a boolean expression that is True where the condition holds."""
         return MaskExpression(is_among, (self.from_view(condition.view),), condition[1:])
 
 
 def make_positions(for_queries: bool, dtype: Any) -> MaskExpression:
-    """The position of each query, or of each key."""
+    """Returns an expression for the position of each query, or else of each key."""
     return MaskExpression(_evaluate_positions, params=(for_queries, dtype))
 
 
 def and_masks(first: MaskExpression | None, second: MaskExpression) -> MaskExpression:
-    """True where both are; None is always true."""
+    """Returns the logical AND of two masks, treating None as all True."""
     return second if first is None else MaskExpression(jnp.logical_and, (first, second))
 
 
 def is_among(x: jax.Array, values: frozenset[Any], is_negated: bool) -> jax.Array:
-    """Evaluates a ``Factor``."""
+    """Tests elementwise whether ``x`` is in ``values``, or not in them if ``is_negated``."""
     tests = (x == jnp.asarray(value, x.dtype) for value in sorted(values))
-    found = functools.reduce(jnp.logical_or, tests)
-    return ~found if is_negated else found
+    is_member = functools.reduce(jnp.logical_or, tests)
+    return ~is_member if is_negated else is_member
 
 
 def _has_full_size_source(view: MaskView, labels: frozenset[int]) -> bool:
-    """Whether an array with all these labels enters the view, so that its parts are no smaller."""
+    """Checks whether the view reads an array that varies along all the dims in ``labels``.
+
+    If so, recomputing the view from its operands would save no memory.
+    """
     if view.operands:
         return any(
             x.varying_labels >= labels and _has_full_size_source(x, labels) for x in view.operands
@@ -105,8 +121,9 @@ def _has_full_size_source(view: MaskView, labels: frozenset[int]) -> bool:
 
 
 def _read_source(inputs: MaskInputs, index: int, varies: Sequence[bool]) -> jax.Array:
-    # An iota of the samples or the heads is repeated along its other dims.
-    x = inputs.arrays[index][..., *(slice(None if whole else 1) for whole in varies)]
+    """Returns a source for the selected queries, with size 1 in dims where it does not vary."""
+    # An iota over the batch or the heads arrives broadcast along its other dims.
+    x = inputs.arrays[index][..., *(slice(None if keep else 1) for keep in varies)]
     return inputs.queries.of(x, -2)
 
 
@@ -116,8 +133,8 @@ def _evaluate_scalar(_: MaskInputs, value: Any, dtype: Any) -> jax.Array:
 
 def _evaluate_positions(inputs: MaskInputs, for_queries: bool, dtype: Any) -> jax.Array:
     start, size = inputs.queries
-    found = start + jnp.arange(size)[:, None] if for_queries else jnp.arange(inputs.num_keys)
-    return found.astype(dtype)
+    positions = start + jnp.arange(size)[:, None] if for_queries else jnp.arange(inputs.num_keys)
+    return positions.astype(dtype)
 
 
 def _bind_primitive(*arguments: Any) -> jax.Array:

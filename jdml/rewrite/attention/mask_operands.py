@@ -1,7 +1,14 @@
-"""Brings the sources of a mask to the jaxpr in which the attention is.
+"""Makes the arrays that a mask is built from available inside nested jaxprs.
 
-A model often builds its mask once, and passes it to a scan or a checkpoint. The body then gets the
-padding or the segments as new operands, and loses the mask if nothing else in it reads that.
+A model often builds a dense mask once and passes it to a scan or a checkpoint. Fused attention
+inside that body needs the underlying padding or segment ids instead, so the fusion pass changes the
+call::
+
+    checkpoint(layer)(x, make_dense_mask(padding))  # before
+    checkpoint(fused_layer)(padding, x)             # after
+
+The dense mask is dropped only if nothing else in the body reads it. Arrays are identified across
+call boundaries by their ``SymbolicArray``, the expression graph that computes them.
 """
 
 from collections.abc import Sequence
@@ -25,13 +32,13 @@ from jdml.tracing.walk import (
 
 
 class RewriteFrame:
-    """A jaxpr while it is rewritten.
+    """The state of one jaxpr during the rewrite, linked to the frame of the enclosing jaxpr.
 
     Attributes:
-      depth: The number of calls and loops around it.
-      equations: Its equations so far.
-      variables: The variable that holds each formula after them.
-      captured: The new arguments, which the ``outer`` frame has to pass.
+      depth: The number of enclosing calls and loops.
+      equations: The equations emitted so far.
+      variables: The variable that holds each array computed so far.
+      captured: The new arguments that the ``outer`` frame must pass in.
     """
 
     def __init__(self, depth: int = 0, outer: "RewriteFrame | None" = None) -> None:
@@ -41,43 +48,52 @@ class RewriteFrame:
         self.captured: dict[SymbolicArray, Var] = {}
 
     def materialize(self, array: SymbolicArray) -> Atom:
-        """A variable with the formula's value; raises ``NotProved`` if there can be none."""
+        """Returns a variable or literal for the array, capturing or recomputing it if necessary.
+
+        Raises:
+          CannotFuseError: The array cannot be made available in this jaxpr.
+        """
         if array.value is not None and not array.aval.shape:
             return Literal(array.value, array.aval)
         if array in self.variables:
             return self.variables[array]
         if self._outer is not None and self._outer.is_available(array):
-            found = self.captured[array] = Var(array.aval)
-        elif array.equation is not None:  # it was computed inside a call that has returned
+            variable = self.captured[array] = Var(array.aval)
+        elif array.equation is not None:
+            # The array was computed inside a call that has returned, so recompute it here.
             operands = list(map(self.materialize, array.operands))
             results = [Var(x.aval) for x in array.equation.outvars]
             self.equations.append(array.equation.replace(invars=operands, outvars=results))
-            found = results[array.index]
+            variable = results[array.index]
         else:
             require(array.is_constant, FusionObstacle.SPLIT_ACROSS_CALLS)
-            # Such a call has closed over the array, and a new call does the same.
+            # An earlier call closed over this constant. Emit a new call that closes over it too,
+            # with max(x, x) as an identity.
             *_, call = traced_equations(jax.jit(lambda: jax.lax.max(array.value, array.value)))
             require(not call.invars, FusionObstacle.SPLIT_ACROSS_CALLS)
             self.equations.append(call)
-            (found,) = call.outvars
-        self.variables[array] = found
-        return found
+            (variable,) = call.outvars
+        self.variables[array] = variable
+        return variable
 
     def is_available(self, array: SymbolicArray) -> bool:
-        """Whether this frame or one around it has a variable for the formula."""
+        """Checks whether this frame or an enclosing one has a variable for the array."""
         return array in self.variables or (
             self._outer is not None and self._outer.is_available(array)
         )
 
 
 def can_add_operands(call: JaxprEqn) -> bool:
-    """Whether :func:`with_operands` can change the call. Effects name a ``jax.Ref`` by position."""
+    """Checks whether :func:`replace_call_operands` supports the call.
+
+    Calls that take a ``jax.Ref`` are excluded, because their effects refer to it by position.
+    """
     are_arrays = all(isinstance(x.aval, jax.core.ShapedArray) for x in call.invars)
     return are_arrays and name_of(call) in ("jit", "remat2", "scan", "cond")
 
 
 def replace_body_arguments(jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[int]) -> JaxprT:
-    """The body with the ``added`` arguments, followed by the old ones at the positions ``kept``."""
+    """Returns the body with the arguments ``added``, then the old ones at the indices ``kept``."""
     inner = open_jaxpr(jaxpr)
     changed = inner.replace(invars=[*added, *(inner.invars[i] for i in kept)])
     return changed if inner is jaxpr else jaxpr.replace(jaxpr=changed)
@@ -86,9 +102,9 @@ def replace_body_arguments(jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[
 def replace_call_operands(
     call: JaxprEqn, new_bodies: Sequence[AnyJaxpr], added: Sequence[Atom], kept: Sequence[int]
 ) -> JaxprEqn:
-    """The call of the ``new`` bodies, which come from :func:`with_arguments`."""
+    """Returns the call with bodies from :func:`replace_body_arguments` and matching operands."""
     name = name_of(call)
-    start = 1 if name == "cond" else 0  # its first operand selects the branch
+    start = 1 if name == "cond" else 0  # The first operand of a cond selects the branch.
     operands = [*call.invars[:start], *added, *(call.invars[start + i] for i in kept)]
     if name == "scan":
         params = params_of_scan(call, *get_scan_counts(call), len(operands) - len(call.invars))

@@ -1,8 +1,15 @@
-"""Reads a mask as an elementwise function of arrays whose dims are those of the scores.
+"""Decomposes an attention mask into simple conditions that must all hold.
 
-Broadcasts, transposes and reshapes disappear in this view. It knows the values that an array can
-have, such as 0 and -1e9 for ``(1 - is_real) * -1e9``, and splits a condition into the factors that
-must all hold. It does so by truth tables, so ``&``, ``*``, ``minimum`` and ``where`` are all alike.
+Fused kernels take causal masks, padding and segment ids separately, but models combine them into
+one array. :func:`split_condition` undoes this::
+
+    (1 - (causal & is_real)) * -1e9 == 0   ->   [causal is True, is_real is True]
+
+It works on a ``MaskView``, which presents the mask's expression graph as elementwise operations,
+skipping broadcasts, transposes and reshapes. Integer *labels* identify which dims of the scores
+each array spans. A view also infers its possible values, such as 0 and -1e9 above. The analysis
+uses truth tables, so ``&``, ``*``, ``minimum`` and ``where`` need no separate rules. The result of
+an unknown primitive is not decomposed, and remains a single condition.
 """
 
 import dataclasses
@@ -29,46 +36,46 @@ NUMPY_OPERATIONS: dict[str, Callable[..., Any]] = {
     "convert_element_type": np.asarray, "copy": np.asarray, "stop_gradient": np.asarray,
     "select_n": lambda which, *cases: cases[int(which)],
 }  # fmt: skip
-"""The primitives for which NumPy has the results of XLA."""
+"""NumPy implementations of the primitives for which NumPy and XLA give identical results."""
 
 _MAX_TRUTH_TABLE_SIZE = 64
-"""The length of the longest truth table."""
+"""The maximum number of operand combinations to enumerate."""
 
 ZERO = frozenset({0})
 
 
 class MaskViewFactory:
-    """Creates the views for scores whose labels have these ``sizes``."""
+    """A cache of the views for one attention. ``sizes`` gives the size of each dim label."""
 
     def __init__(self, sizes: tuple[int, ...], constants: ConstantEvaluator) -> None:
         self.sizes, self.constants = sizes, constants
         self._view = functools.cache(MaskView)
 
     def get_view(self, array: SymbolicArray, dims: DimLabels) -> "MaskView":
-        """The view of an array that broadcasts to these dims."""
-        pairs = zip(dims, array.aval.shape, strict=False)  # a scalar has no dims
+        """Returns the view of an array that broadcasts to ``dims``, skipping pure shape changes."""
+        pairs = zip(dims, array.aval.shape, strict=False)  # The lengths differ for a scalar.
         dims = tuple(dim if size > 1 else () for dim, size in pairs)
-        if (before := self._find_operand_dims(array, dims)) is not None:
-            return self.get_view(array.operands[array.index], before)
+        if (operand_dims := self._find_operand_dims(array, dims)) is not None:
+            return self.get_view(array.operands[array.index], operand_dims)
         return self._view(self, array, dims)
 
-    def _find_operand_dims(self, formula: SymbolicArray, dims: DimLabels) -> DimLabels | None:
-        """The dims of the operand, if the formula only moves its elements."""
-        if formula.equation is None:
+    def _find_operand_dims(self, array: SymbolicArray, dims: DimLabels) -> DimLabels | None:
+        """Returns the operand's labels if ``array`` only rearranges its operand, or else None."""
+        if array.equation is None:
             return None
-        name, params = name_of(formula.equation), formula.equation.params
+        name, params = name_of(array.equation), array.equation.params
         if name == "broadcast_in_dim":
             return tuple(dims[i] for i in params["broadcast_dimensions"])
         if name == "transpose":
             return tuple(dims[i] for i in np.argsort(params["permutation"]))
         if name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
-            return reshape_labels(dims, self.sizes, formula.operands[0].aval.shape)
-        return dims if get_op_kind(formula.equation) is OpKind.ANNOTATION else None
+            return reshape_labels(dims, self.sizes, array.operands[0].aval.shape)
+        return dims if get_op_kind(array.equation) is OpKind.ANNOTATION else None
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class MaskView:
-    """An array with the labels of its dims. Equal views are one object."""
+    """A symbolic array whose dims are labeled like the scores. Equal views are the same object."""
 
     factory: MaskViewFactory
     array: SymbolicArray
@@ -76,7 +83,7 @@ class MaskView:
 
     @property
     def name(self) -> str | None:
-        """The primitive that computes it."""
+        """The name of the primitive that computes the array, or None for a leaf."""
         return None if self.array.equation is None else name_of(self.array.equation)
 
     @property
@@ -86,24 +93,24 @@ class MaskView:
 
     @functools.cached_property
     def operands(self) -> tuple["MaskView", ...]:
-        """Those of an elementwise operation; none for any other, and for an activation."""
-        formula, equation = self.array, self.array.equation
-        if equation is None or formula.has_gradient or equation.primitive.multiple_results:
+        """The operands of an elementwise op; empty for other ops and for arrays with a gradient."""
+        array, equation = self.array, self.array.equation
+        if equation is None or array.has_gradient or equation.primitive.multiple_results:
             return ()
         if get_op_kind(equation) is not OpKind.ELEMENTWISE:
             return ()
-        return tuple(self.factory.get_view(x, self.dims) for x in formula.operands)
+        return tuple(self.factory.get_view(x, self.dims) for x in array.operands)
 
     @functools.cached_property
     def varying_labels(self) -> frozenset[int]:
-        """The labels along which its values may differ."""
+        """The labels of the dims along which the array may vary."""
         if self.array.equation and self.name == "iota":
             return frozenset(self.dims[self.array.equation.params["dimension"]])
         return frozenset(flatten_labels([[*x.varying_labels] for x in self.operands] or self.dims))
 
     @functools.cached_property
     def possible_values(self) -> frozenset[Any] | None:
-        """Some numbers among which all its elements are, for any batch; None if unknown."""
+        """A superset of the values that the array can contain for any batch, or None if unknown."""
         if self.dtype == jnp.bool_ and (self.varying_labels or not self.array.is_constant):
             return frozenset({False, True})
         if self.truth_table is not None:
@@ -116,7 +123,7 @@ class MaskView:
 
     @property
     def uniform_value(self) -> Any:
-        """The value of all its elements; None unless they are known to be equal."""
+        """The value of every element if all are known to be equal, or else None."""
         return (
             min(self.possible_values)
             if self.possible_values and len(self.possible_values) == 1
@@ -125,7 +132,7 @@ class MaskView:
 
     @functools.cached_property
     def truth_table(self) -> dict[tuple[Any, ...], Any] | None:
-        """Its value for each combination of its operands' values, if these are few."""
+        """The result for each combination of operand values, or None if not enumerable."""
         # Constants come last, because finding their values may compile a program.
         operands = sorted(self.operands, key=lambda x: x.array.is_constant)
         if (
@@ -139,7 +146,7 @@ class MaskView:
             return None
         operation, dtypes = NUMPY_OPERATIONS[self.name], [x.dtype for x in self.operands]
         try:
-            # NaN is invalid, and so is a float that the integers cannot hold.
+            # Give up if an operation produces NaN or casts an out-of-range float to an integer.
             with np.errstate(all="ignore", invalid="raise"):
                 results = [operation(*map(np.asarray, x, dtypes)).astype(self.dtype) for x in cases]
         except FloatingPointError:
@@ -149,43 +156,47 @@ class MaskView:
 
 
 class MaskCondition(NamedTuple):
-    """The condition that an array has one of some ``values``, or none of them if ``is_negated``."""
+    """The elementwise test ``view in values``, or ``view not in values`` if ``is_negated``."""
 
     view: MaskView
     values: frozenset[Any]
     is_negated: bool = False
 
 
-def split_condition(view: MaskView, wanted: frozenset[Any]) -> list[MaskCondition]:
-    """Conditions that hold together exactly where the array has one of the ``wanted`` values."""
-    if view.possible_values is not None and view.possible_values <= wanted:
+def split_condition(view: MaskView, allowed: frozenset[Any]) -> list[MaskCondition]:
+    """Returns conditions whose conjunction equals the elementwise test ``view in allowed``."""
+    if view.possible_values is not None and view.possible_values <= allowed:
         return []
-    if view.array.is_constant:  # it is evaluated as a whole
-        return [MaskCondition(view, wanted)]
+    if view.array.is_constant:  # A constant is evaluated directly, so it needs no splitting.
+        return [MaskCondition(view, allowed)]
     if view.truth_table is not None:
-        cases = [case for case, result in view.truth_table.items() if result in wanted]
-        columns = list(map(frozenset, zip(*cases, strict=True)))
-        # The operands can be tested one by one only if every combination is among the cases.
-        if len(cases) == math.prod(map(len, columns)):
-            return list(itertools.chain(*map(split_condition, view.operands, columns)))
-    elif (tested := _match_nonzero_test(view, wanted)) is not None:
+        cases = [case for case, result in view.truth_table.items() if result in allowed]
+        operand_values = list(map(frozenset, zip(*cases, strict=True)))
+        # The operands can be tested independently only if the cases form a Cartesian product.
+        if len(cases) == math.prod(map(len, operand_values)):
+            return list(itertools.chain(*map(split_condition, view.operands, operand_values)))
+    elif (tested := _match_nonzero_test(view, allowed)) is not None:
         return _split_nonzero_condition(tested)
-    return [MaskCondition(view, wanted)]
+    return [MaskCondition(view, allowed)]
 
 
-def _match_nonzero_test(view: MaskView, wanted: frozenset[Any]) -> MaskView | None:
-    """The product of integers, if the condition says that such a product is not 0."""
+def _match_nonzero_test(view: MaskView, allowed: frozenset[Any]) -> MaskView | None:
+    """Matches the integer tests ``a * b != 0`` and ``a & b != 0``, and returns the left side."""
     if view.dtype != jnp.bool_ or not view.operands:
         return None
     first, *others = view.operands
     if first.name not in ("mul", "and") or not jnp.issubdtype(first.dtype, jnp.integer):
         return None
-    is_test = view.name in ("convert_element_type", "ne", "eq") and wanted == {view.name != "eq"}
+    is_test = view.name in ("convert_element_type", "ne", "eq") and allowed == {view.name != "eq"}
     return first if is_test and all(x.uniform_value == 0 for x in others) else None
 
 
 def _split_nonzero_condition(view: MaskView) -> list[MaskCondition]:
-    """The factors of ``view != 0`` for integers. Two unknown ones may overflow to 0."""
+    """Splits the integer test ``view != 0`` into conditions.
+
+    Only operands known to be 0 or 1 are split off, because a product of two arbitrary nonzero
+    integers can overflow to 0.
+    """
     if view.name in ("mul", "and"):
         for flag, other in itertools.permutations(view.operands):
             if flag.possible_values is not None and flag.possible_values <= {0, 1}:

@@ -1,4 +1,10 @@
-"""Sorts the factors of a mask into what the kernels take: a band, padding, segments and a rest."""
+"""Classifies the conditions of an attention mask into the forms that fused kernels accept.
+
+The fusion pass first splits a model's mask into conditions that must all hold. For example, ``tril
+& is_real[None, :] & (ids[:, None] == ids[None, :])`` has three, which this module classifies as a
+causal band, key padding and segment ids. A condition that fits no special form goes into a dense
+[queries, keys] mask.
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -18,7 +24,15 @@ from jdml.rewrite.attention.mask_views import MaskCondition, MaskView
 
 
 class StructuredMask(NamedTuple):
-    """Which keys a query sees, as in ``Band`` and ``Masks``; none where ``queries`` is False."""
+    """An attention mask as a conjunction of components. None means that a component is absent.
+
+    Attributes:
+      band: The causal or sliding-window limits.
+      pairs: A general mask that is True where a query may attend to a key.
+      keys: A padding mask that is False for keys that no query attends to.
+      segments: Segment ids. A query attends only to keys with the same id.
+      queries: A mask that is False for queries that attend to no key.
+    """
 
     band: Band = Band()
     pairs: MaskExpression | None = None
@@ -28,51 +42,56 @@ class StructuredMask(NamedTuple):
 
     @property
     def placeholders(self) -> Masks:
-        """The expressions in place of their arrays, for code that asks only which masks exist."""
+        """``Masks`` with unevaluated entries, for callers that only test which masks exist."""
         return Masks._make((self.pairs, self.keys, self.segments))
 
     def evaluate(self, inputs: MaskInputs) -> Masks:
-        """The arrays for the kernels."""
+        """Computes the mask arrays to pass to a kernel."""
         return Masks(*(x and x(inputs) for x in (self.pairs, self.keys, self.segments)))
 
 
 def classify_conditions(
     conditions: Iterable[MaskCondition], expressions: MaskExpressionBuilder
 ) -> StructuredMask:
-    """The keys for which all factors hold."""
-    layout, found = expressions.layout, StructuredMask()
-    for factor in dict.fromkeys(conditions):
-        if factor.view.array.is_constant:
-            band, is_exact = find_band(factor, layout)
-            # Of other constants only a causal edge is kept. Any further one would cost a kernel.
+    """Returns the mask that allows exactly the (query, key) pairs that meet all conditions."""
+    layout, mask = expressions.layout, StructuredMask()
+    for condition in dict.fromkeys(conditions):
+        if condition.view.array.is_constant:
+            band, is_exact = find_band(condition, layout)
+            # If the constant is not exactly a band, use only its causal limit. Adding any other
+            # limit would rule out a kernel.
             band = band if is_exact else Band(after=0 if band.after == 0 else None)
-            found = found._replace(band=intersect_bands(found.band, band))
+            mask = mask._replace(band=intersect_bands(mask.band, band))
             if is_exact:
                 continue
-        labels = factor.view.varying_labels.difference(flatten_labels(layout.batch))
+        labels = condition.view.varying_labels.difference(flatten_labels(layout.batch))
         if layout.keys not in labels:
-            found = found._replace(
-                queries=and_masks(found.queries, expressions.from_condition(factor))
+            mask = mask._replace(
+                queries=and_masks(mask.queries, expressions.from_condition(condition))
             )
         elif labels == {layout.keys}:
-            found = found._replace(keys=and_masks(found.keys, expressions.from_condition(factor)))
-        elif found.segments is None and (ids := _match_segment_ids(factor, layout)):
-            numbers = MaskExpression(jnp.astype, (expressions.from_view(ids),), ("int32",))
-            found = found._replace(segments=numbers)
+            mask = mask._replace(keys=and_masks(mask.keys, expressions.from_condition(condition)))
+        elif mask.segments is None and (ids := _match_segment_ids(condition, layout)):
+            segment_ids = MaskExpression(jnp.astype, (expressions.from_view(ids),), ("int32",))
+            mask = mask._replace(segments=segment_ids)
         else:
-            found = found._replace(pairs=and_masks(found.pairs, expressions.from_condition(factor)))
-    return found
+            mask = mask._replace(pairs=and_masks(mask.pairs, expressions.from_condition(condition)))
+    return mask
 
 
-def _match_segment_ids(factor: MaskCondition, layout: AttentionLayout) -> MaskView | None:
-    """The queries' numbers, if the factor is ``ids[:, :, None] == ids[:, None, :]``."""
-    view = factor.view
-    if view.name not in ("eq", "ne") or factor.values != {view.name == "eq"}:
+def _match_segment_ids(condition: MaskCondition, layout: AttentionLayout) -> MaskView | None:
+    """Matches ``ids[:, :, None] == ids[:, None, :]``, and returns the query-side ids or None."""
+    view = condition.view
+    if view.name not in ("eq", "ne") or condition.values != {view.name == "eq"}:
         return None
-    ids, of_keys = sorted(view.operands, key=lambda x: layout.keys in x.varying_labels)
-    moved = tuple((layout.keys,) if dim == (layout.queries,) else dim for dim in ids.dims)
-    is_same = ids.array is of_keys.array and moved == of_keys.dims
-    is_of_queries = ids.varying_labels.difference(flatten_labels(layout.batch)) == {layout.queries}
-    # Floats and wider integers may become equal as int32.
-    fits = ids.dtype.kind in "biu" and ids.dtype.itemsize <= 4
-    return ids if is_same and is_of_queries and fits else None
+    ids, key_ids = sorted(view.operands, key=lambda x: layout.keys in x.varying_labels)
+    expected_key_dims = tuple(
+        (layout.keys,) if dim == (layout.queries,) else dim for dim in ids.dims
+    )
+    is_same = ids.array is key_ids.array and expected_key_dims == key_ids.dims
+    varies_by_query = ids.varying_labels.difference(flatten_labels(layout.batch)) == {
+        layout.queries
+    }
+    # Distinct floats or 64-bit integers could become equal when cast to int32.
+    fits_int32 = ids.dtype.kind in "biu" and ids.dtype.itemsize <= 4
+    return ids if is_same and varies_by_query and fits_int32 else None

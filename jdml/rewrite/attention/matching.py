@@ -1,4 +1,10 @@
-"""Checks that a softmax between two matmuls is attention."""
+"""Checks that a matmul, a softmax and a second matmul form attention that can be fused.
+
+``fusion_pass`` calls :func:`match_attention` when a softmax output reaches a matmul. For
+``softmax(q @ k.T / 8) @ v`` in any dim order, it identifies q, k and v, the role of each dim, the
+scale, the mask and the dtype. Dims are identified by integer *labels*: a label is the index of a
+dim in the first matmul's result, and ``HEAD_DIM`` labels the feature dim.
+"""
 
 import math
 from collections.abc import Mapping
@@ -30,17 +36,17 @@ def match_attention(
     constants: ConstantEvaluator,
     producers: Mapping[Atom, JaxprEqn],
 ) -> AttentionMatch:
-    """The attention that ends with this matmul.
+    """Returns a description of the attention that ends with ``matmul``.
 
     Args:
-      matmul: The ``dot_general`` of weights and values.
-      side: The position of the weights among its operands.
-      weights: What is known of them.
-      constants: Those of the program.
-      producers: The equation of each variable in the matmul's jaxpr.
+      matmul: The ``dot_general`` of the attention weights and the values.
+      side: The index of the attention weights among its operands, 0 or 1.
+      weights: The record of how the attention weights were computed from the first matmul.
+      constants: The evaluator for constant masks.
+      producers: The equation that computes each variable in the matmul's jaxpr.
 
     Raises:
-      NotProved: It may differ from fused attention.
+      CannotFuseError: The computation cannot be proved equal to fused attention.
     """
     if weights.obstacle is not None:
         raise CannotFuseError(weights.obstacle)
@@ -48,77 +54,91 @@ def match_attention(
         producers.get(weights.matmul.outvars[0]) is weights.matmul,
         FusionObstacle.SPLIT_ACROSS_CALLS,
     )
+    # The second matmul must contract exactly the dim that the softmax normalized: the keys.
     summed, _ = matmul.params["dimension_numbers"]
     contracted = flatten_labels([weights.dims[i] for i in summed[side]])
     require(len(contracted) == 1 and weights.reduced == {*contracted}, FusionObstacle.SOFTMAX_DIM)
-    (keys,), first, value = contracted, weights.matmul, matmul.invars[1 - side]
+    (keys,), qk_matmul, value = contracted, weights.matmul, matmul.invars[1 - side]
     require(math.prod(weights.sizes) == get_size(matmul.invars[side]), FusionObstacle.OTHER)
 
-    of_operands = _label_operands(first)
-    key_side = 0 if keys in flatten_labels(of_operands[0]) else 1
-    query, key = first.invars[1 - key_side], first.invars[key_side]
-    of_query, of_key = of_operands[1 - key_side], of_operands[key_side]
-    shared = sorted({*flatten_labels(of_query)} & {*flatten_labels(of_key)} - {HEAD_DIM})
-    own = [label for label in flatten_labels(of_query) if label not in (*shared, HEAD_DIM)]
+    # The operand of the first matmul that has this dim is the key, and the other is the query.
+    operand_dims = _label_operands(qk_matmul)
+    key_side = 0 if keys in flatten_labels(operand_dims[0]) else 1
+    query, key = qk_matmul.invars[1 - key_side], qk_matmul.invars[key_side]
+    query_dims, key_dims = operand_dims[1 - key_side], operand_dims[key_side]
+    shared = sorted({*flatten_labels(query_dims)} & {*flatten_labels(key_dims)} - {HEAD_DIM})
+    query_only = [label for label in flatten_labels(query_dims) if label not in (*shared, HEAD_DIM)]
     require(
-        sorted(flatten_labels(of_key)) == sorted([*shared, keys, HEAD_DIM]), FusionObstacle.OTHER
+        sorted(flatten_labels(key_dims)) == sorted([*shared, keys, HEAD_DIM]), FusionObstacle.OTHER
     )
-    require(bool(own) and keys not in shared, FusionObstacle.OTHER)
+    require(bool(query_only) and keys not in shared, FusionObstacle.OTHER)
 
-    of_value, of_result = _label_value_and_result(matmul, side, weights.dims)
+    value_dims, result_dims = _label_value_and_result(matmul, side, weights.dims)
     require(
-        sorted(flatten_labels(of_value)) == sorted(flatten_labels(of_key)), FusionObstacle.OTHER
+        sorted(flatten_labels(value_dims)) == sorted(flatten_labels(key_dims)), FusionObstacle.OTHER
     )
     require(get_size(value) == get_size(key), FusionObstacle.VALUE_WIDTH)
 
-    sizes = (*weights.sizes, get_shape(key)[of_key.index((HEAD_DIM,))])
+    sizes = (*weights.sizes, get_shape(key)[key_dims.index((HEAD_DIM,))])
     logits = LogitsAnalysis(weights.ops, MaskViewFactory(sizes, constants))
-    masked = {label for factor in logits.conditions for label in factor.view.varying_labels}
-    layout = _choose_layout(sizes, shared, own, keys, masked)
+    masked = {label for condition in logits.conditions for label in condition.view.varying_labels}
+    layout = _choose_layout(sizes, shared, query_only, keys, masked)
     expressions = MaskExpressionBuilder(layout)
-    visible = classify_conditions(logits.conditions, expressions)
-    blind = _choose_fully_masked_output(logits, visible, expressions, get_dtype(first.outvars[0]))
+    mask = classify_conditions(logits.conditions, expressions)
+    fully_masked = _choose_fully_masked_output(
+        logits, mask, expressions, get_dtype(qk_matmul.outvars[0])
+    )
 
     dtypes = [_find_lossless_dtype(x, producers) for x in (query, key)]
     dtype = jnp.result_type(*dtypes, *(get_dtype(x) for x in (*matmul.invars, *matmul.outvars)))
-    precision = _choose_precision(dtype, first, matmul)
-    dims = (of_query, of_key, of_value, of_result)
-    attention = FusedAttentionSpec(layout, dims, logits.scale, visible, blind, dtype, precision)
+    precision = _choose_precision(dtype, qk_matmul, matmul)
+    dims = (query_dims, key_dims, value_dims, result_dims)
+    attention = FusedAttentionSpec(layout, dims, logits.scale, mask, fully_masked, dtype, precision)
     return AttentionMatch(attention, [query, key, value], expressions.sources)
 
 
 def _choose_layout(
-    sizes: tuple[int, ...], shared: list[int], own: list[int], keys: int, masked: set[int]
+    sizes: tuple[int, ...], shared: list[int], query_only: list[int], keys: int, masked: set[int]
 ) -> AttentionLayout:
-    """Gives each label its role. Any choice is right, and the likely one has the simplest masks.
+    """Assigns a role to each label.
+
+    Every assignment gives a correct result, but the one that the model intended has the simplest
+    masks.
 
     Args:
-      sizes, keys: As in ``Layout``.
-      shared: The labels of both queries and keys, which are samples and heads.
-      own: Those of the queries alone, which are positions and heads that share their keys.
-      masked: Those along which the mask differs.
+      sizes: The size of each label.
+      shared: The labels that query and key have in common: batch dims and key/value heads.
+      query_only: The other labels of the query: positions, and heads that share their keys.
+      keys: The label of the key positions.
+      masked: The labels along which the mask varies.
     """
 
-    def likelihood(label: int) -> tuple[int, ...]:
+    def query_likelihood(label: int) -> tuple[int, ...]:
         size = sizes[label]
         return size == sizes[keys], size >= MIN_LENGTH, label in masked, size
 
-    queries = max(own, key=likelihood)
-    # The kernels' padding and segments are equal for all heads.
+    queries = max(query_only, key=query_likelihood)
+    # Kernels use the same padding and segment ids for all heads, so a dim along which the mask
+    # varies must be a batch dim.
     heads = tuple(label for label in shared if label not in masked)[-1:]
     batch = tuple((label,) for label in shared if label not in heads)
-    return AttentionLayout(sizes, batch, heads, tuple(sorted({*own} - {queries})), queries, keys)
+    return AttentionLayout(
+        sizes, batch, heads, tuple(sorted({*query_only} - {queries})), queries, keys
+    )
 
 
 def _choose_fully_masked_output(
-    logits: LogitsAnalysis, visible: StructuredMask, expressions: MaskExpressionBuilder, dtype: Any
+    logits: LogitsAnalysis, mask: StructuredMask, expressions: MaskExpressionBuilder, dtype: Any
 ) -> float | UnfusedFallback:
-    """What the model gives a query that sees no key, as in ``Attention``."""
+    """Decides how to reproduce the model's output for a query whose keys are all masked.
+
+    Returns:
+      The multiple of the mean of the values that such a query gets (1 if no such query can occur),
+      or a fallback that replays the model's operations.
+    """
     lengths = expressions.layout.shape(expressions.layout.score_dims[-2:])
     if logits.has_strong_fill:
-        if visible.queries is None and not may_be_blind(
-            visible.band, visible.placeholders, *lengths
-        ):
+        if mask.queries is None and not may_be_blind(mask.band, mask.placeholders, *lengths):
             return 1.0
         if (weight := logits.find_fully_masked_weight()) is not None:
             return weight
@@ -126,53 +146,62 @@ def _choose_fully_masked_output(
 
 
 def _label_operands(matmul: JaxprEqn) -> list[DimLabels]:
-    """The labels of the first matmul's operands: its result has batch dims, then each one's own."""
+    """Returns the dim labels of the first matmul's two operands.
+
+    The result of a ``dot_general`` has the batch dims first, then each operand's free dims.
+    """
     summed, batched = matmul.params["dimension_numbers"]
     free_labels = iter(range(len(batched[0]), get_aval(matmul.outvars[0]).ndim))
-    found: list[DimLabels] = []
-    for operand, (depth,), batch in zip(matmul.invars, summed, batched, strict=True):
-        known = {depth: HEAD_DIM} | {dim: label for label, dim in enumerate(batch)}
+    operand_dims: list[DimLabels] = []
+    for operand, (head_dim,), batch in zip(matmul.invars, summed, batched, strict=True):
+        known = {head_dim: HEAD_DIM} | {dim: label for label, dim in enumerate(batch)}
         labels = [
             known[i] if i in known else next(free_labels) for i in range(get_aval(operand).ndim)
         ]
         pairs = zip(labels, get_shape(operand), strict=True)
-        found.append(tuple((label,) if size > 1 else () for label, size in pairs))
-    return found
+        operand_dims.append(tuple((label,) if size > 1 else () for label, size in pairs))
+    return operand_dims
 
 
 def _label_value_and_result(
-    matmul: JaxprEqn, side: int, of_weights: DimLabels
+    matmul: JaxprEqn, side: int, weight_dims: DimLabels
 ) -> tuple[DimLabels, DimLabels]:
-    """The labels of the second matmul's other operand, and of its result."""
+    """Returns the dim labels of the second matmul's value operand and of its result."""
     summed, batched = matmul.params["dimension_numbers"]
-    paired, of_value_paired = ((*summed[i], *batched[i]) for i in (side, 1 - side))
-    known = dict(zip(of_value_paired, (of_weights[i] for i in paired), strict=True))
+    paired, value_paired = ((*summed[i], *batched[i]) for i in (side, 1 - side))
+    known = dict(zip(value_paired, (weight_dims[i] for i in paired), strict=True))
     shape = get_shape(matmul.invars[1 - side])
-    of_value = tuple(known.get(i, (HEAD_DIM,) if size > 1 else ()) for i, size in enumerate(shape))
-    own = [
-        [dim for i, dim in enumerate(of_weights) if i not in paired],
-        [dim for i, dim in enumerate(of_value) if i not in of_value_paired],
+    value_dims = tuple(
+        known.get(i, (HEAD_DIM,) if size > 1 else ()) for i, size in enumerate(shape)
+    )
+    free_dims = [
+        [dim for i, dim in enumerate(weight_dims) if i not in paired],
+        [dim for i, dim in enumerate(value_dims) if i not in value_paired],
     ]
-    return of_value, (*(of_weights[i] for i in batched[side]), *own[side], *own[1 - side])
+    return value_dims, (
+        *(weight_dims[i] for i in batched[side]),
+        *free_dims[side],
+        *free_dims[1 - side],
+    )
 
 
 def _find_lossless_dtype(variable: Atom, producers: Mapping[Atom, JaxprEqn]) -> Any:
-    """A dtype that holds the variable's values: its own, or one from which they were converted."""
+    """Returns the 16-bit dtype that the variable was upcast from, or else its current dtype."""
     dtype, equation = get_dtype(variable), producers.get(variable)
     while equation is not None and len(equation.invars) == 1:
         name, (source,) = name_of(equation), equation.invars
-        moves = get_op_kind(equation) is OpKind.REARRANGE and get_dtype(source) == dtype
+        only_rearranges = get_op_kind(equation) is OpKind.REARRANGE and get_dtype(source) == dtype
         if name == "convert_element_type" and get_dtype(source) in (jnp.bfloat16, jnp.float16):
             return get_dtype(source) if dtype.itemsize > 2 else dtype
-        equation = producers.get(source) if moves and get_shape(source) else None
+        equation = producers.get(source) if only_rearranges and get_shape(source) else None
     return dtype
 
 
 def _choose_precision(dtype: Any, *matmuls: JaxprEqn) -> str | None:
-    """A precision that is at least that of the matmuls; None for the default."""
-    if dtype.itemsize == 2:  # every precision multiplies 16-bit floats exactly
+    """Returns a precision at least as high as the matmuls request, or None for the default."""
+    if dtype.itemsize == 2:  # Every precision multiplies 16-bit floats exactly.
         return None
-    asked = {x.params["precision"] for x in matmuls} - {None, (Precision.DEFAULT,) * 2}
-    are_levels = all(isinstance(x, tuple) and isinstance(x[0], Precision) for x in asked)
+    requested = {x.params["precision"] for x in matmuls} - {None, (Precision.DEFAULT,) * 2}
+    are_levels = all(isinstance(x, tuple) and isinstance(x[0], Precision) for x in requested)
     require(dtype == jnp.float32 and are_levels, FusionObstacle.PRECISION)
-    return "highest" if asked else None
+    return "highest" if requested else None

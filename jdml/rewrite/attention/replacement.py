@@ -1,4 +1,10 @@
-"""The equation that takes the place of attention which was found in a program."""
+"""Builds the fused attention equation that replaces the attention matched in a jaxpr.
+
+The new equation is a ``jit`` call. It takes the model's query, key and value, plus the *sources* of
+the mask (such as padding or segment ids). It rearranges them to the kernels' layout, runs the
+kernel, and restores the model's layout and dtype. Integer *labels* identify the dims
+(``dim_labels``).
+"""
 
 import dataclasses
 import functools
@@ -22,19 +28,19 @@ from jdml.tracing.walk import Atom
 
 @dataclasses.dataclass(frozen=True)
 class FusedAttentionSpec:
-    """Attention as a function of the model's query, key and value, and of its mask's sources.
+    """A static, hashable description of one attention computation.
 
     Attributes:
-      layout: The labels as the kernels take them.
-      dims: The labels of the model's queries, keys, values and output.
-      scale: The factor of the scores.
-      visible: The mask.
-      blind: What a query gets that sees no key: this multiple of the values' mean, or the result
-        of the model's own operations.
-      dtype: The dtype of the computation, which loses nothing of the model's.
-      precision: That of its matmuls, if the model asks for more than the default.
-      kept: False for the queries whose output is 0.
-      bias: What is added to the scores, which are then computed in strips.
+      layout: The order of the dim labels that the kernels expect.
+      dims: The dim labels of the model's query, key, value and output.
+      scale: The multiplier of the scores.
+      mask: The mask, split into the components that the kernels accept.
+      fully_masked: The output of a query whose keys are all masked: either this multiple of the
+        mean of the values, or a fallback that replays the model's operations.
+      dtype: The compute dtype, which holds the model's operands without loss.
+      precision: The matmul precision, if the model requests more than the default.
+      output_mask: False for the queries whose output is set to 0.
+      bias: An array added to the scores. With a bias, attention runs in a loop over query blocks.
     """
 
     layout: AttentionLayout
@@ -53,34 +59,38 @@ class FusedAttentionSpec:
         return min(self.layout.shape(self.layout.score_dims[-2:]))
 
     def has_kernel(self, device: Any) -> bool:
-        """Whether the device has a kernel for it."""
+        """Checks whether the device has a custom kernel for these shapes, dtype and masks."""
         shapes = map(self.layout.shape, self.layout.qkv_dims)
         arrays: Any = [jax.ShapeDtypeStruct(shape, self.dtype) for shape in shapes]
         return self._kernel.is_custom_call(device, arrays, self.mask.placeholders, None)
 
     def compute(
-        self, result: Any, of_sources: Sequence[DimLabels], *operands: jax.Array
+        self, out_aval: Any, source_dims: Sequence[DimLabels], *operands: jax.Array
     ) -> jax.Array:
-        """The model's output, which has the type ``result``."""
-        layout, visible = self.layout, self.mask
+        """Computes the attention output in the model's layout.
+
+        Args:
+          out_aval: The abstract value of the model's output.
+          source_dims: The dim labels of each mask source.
+          *operands: The query, key and value, followed by the mask sources.
+        """
+        layout, mask = self.layout, self.mask
         arrays: Any = map(layout.rearrange, operands, self.dims, layout.qkv_dims)
         arrays = tuple(x.astype(self.dtype) for x in arrays)
-        pairs = zip(operands[3:], of_sources, strict=True)
+        pairs = zip(operands[3:], source_dims, strict=True)
         sources = [layout.rearrange(x, dims, layout.score_dims) for x, dims in pairs]
         inputs = MaskInputs.for_all_queries(sources, *arrays[:2])
         if isinstance(self.fully_masked, UnfusedFallback):
-            output = self.fully_masked.attend(self._kernel, visible, arrays, sources)
+            output = self.fully_masked.attend(self._kernel, mask, arrays, sources)
         elif self.bias is not None:
-            masks, bias = visible.evaluate(inputs), self.bias(inputs)
-            output, _ = attend_in_strips(arrays, masks, visible.band, self.scale, bias=bias)
+            masks, bias = mask.evaluate(inputs), self.bias(inputs)
+            output, _ = attend_in_strips(arrays, masks, mask.band, self.scale, bias=bias)
         else:
-            queries = None if visible.queries is None else visible.queries(inputs)
-            output = attend(
-                self._kernel, arrays, visible.evaluate(inputs), queries, self.fully_masked
-            )
+            queries = None if mask.queries is None else mask.queries(inputs)
+            output = attend(self._kernel, arrays, mask.evaluate(inputs), queries, self.fully_masked)
         if self.output_mask is not None:
             output = jnp.where(self.output_mask(inputs), output, 0)
-        return layout.rearrange(output, layout.qkv_dims[0], self.dims[3]).astype(result.dtype)
+        return layout.rearrange(output, layout.qkv_dims[0], self.dims[3]).astype(out_aval.dtype)
 
     @property
     def _kernel(self) -> Pass:
@@ -88,33 +98,39 @@ class FusedAttentionSpec:
 
 
 class AttentionMatch(NamedTuple):
-    """Attention, the variables of its query, key and value, and the arrays that its mask reads."""
+    """Attention found in a jaxpr: its spec, its q, k and v variables, and its mask sources."""
 
     attention: FusedAttentionSpec
     qkv: Sequence[Atom]
     sources: Sequence[MaskView]
 
     def make_equation(self, last: JaxprEqn, sources: Sequence[Atom]) -> JaxprEqn:
-        """The equation that replaces the model's ``last`` one, given the sources' variables."""
+        """Returns the replacement for the attention's ``last`` equation.
+
+        ``sources`` has the variable for each entry of ``self.sources``.
+        """
         operands, dims = [*self.qkv, *sources], tuple(x.dims for x in self.sources)
         with last.ctx.manager:
             template = _trace_replacement(
                 self.attention, dims, *(x.aval for x in (*last.outvars, *operands))
             )
-        place: dict[str, Any] = {"source_info": last.source_info, "ctx": last.ctx}
-        return template.replace(invars=operands, outvars=last.outvars, **place)
+        context: dict[str, Any] = {"source_info": last.source_info, "ctx": last.ctx}
+        return template.replace(invars=operands, outvars=last.outvars, **context)
 
 
 @functools.lru_cache(maxsize=64)
 def _trace_replacement(
-    attention: FusedAttentionSpec, of_sources: Sequence[DimLabels], result: Any, *operands: Any
+    attention: FusedAttentionSpec, source_dims: Sequence[DimLabels], out_aval: Any, *operands: Any
 ) -> JaxprEqn:
-    """One ``jit`` equation, whose body equal layers share, so that JAX differentiates it once."""
+    """Traces the attention to a single ``jit`` equation.
+
+    The cache makes identical layers share one body, which JAX then differentiates only once.
+    """
 
     @jax.jit
     def fused_attention(*arrays: jax.Array) -> jax.Array:
-        compute = functools.partial(attention.compute, result, of_sources)
-        return with_auto_axes(compute, result)(*arrays)
+        compute = functools.partial(attention.compute, out_aval, source_dims)
+        return with_auto_axes(compute, out_aval)(*arrays)
 
     (equation,) = traced_equations(fused_attention, *operands)
     return equation

@@ -1,4 +1,8 @@
-"""What ``fuse_attention`` replaced, and why the other attention keeps its scores."""
+"""The report of ``fuse_attention``: which attention was fused, and why the rest was not.
+
+Unfused attention stores its [queries, keys] scores for the backward pass. For each such source
+line, the report gives their size, the obstacle to fusion, and a suggested code change.
+"""
 
 import collections
 import dataclasses
@@ -14,7 +18,7 @@ from jdml.tracing.walk import get_frames
 
 
 class FusionObstacle(enum.Enum):
-    """Why attention is not replaced."""
+    """The reason why an attention is not fused, as worded in the report."""
 
     WEAK_MASK = "its mask does not make the logits low enough to hide them"
     BIAS = "a bias is added to its scores"
@@ -31,17 +35,17 @@ class FusionObstacle(enum.Enum):
 
 
 class CannotFuseError(Exception):
-    """Raised with the ``Obstacle`` as its argument."""
+    """The signal to abandon one fusion attempt. Its argument is the ``FusionObstacle``."""
 
 
 def require(condition: bool, obstacle: FusionObstacle) -> None:
-    """Raises ``NotProved`` unless the condition holds."""
+    """Raises ``CannotFuseError(obstacle)`` unless the condition holds."""
     if not condition:
         raise CannotFuseError(obstacle)
 
 
 REMAT_ADVICE = "wrap the attention in jax.checkpoint, which computes them again"
-"""The change for attention that jdml's functions cannot compute."""
+"""The suggestion for attention that jdml's attention functions cannot express."""
 
 _UNSUPPORTED_BY_JDML_ATTENTION = (
     FusionObstacle.SOFT_CAP,
@@ -59,14 +63,14 @@ _SUGGESTED_ARGUMENTS = {
 
 
 class Site(NamedTuple):
-    """Attention at one line of the model.
+    """The attention at one source line of the model.
 
     Attributes:
       line: ``file:line``.
-      scores_bytes: Bytes of the scores of one call, for the whole batch; 0 for a call of cuDNN.
-      reason: Why it keeps its scores; None if it was replaced.
-      change: A change of that line that stores no scores, if there is one.
-      calls: How often the loss runs it.
+      scores_bytes: The size of one call's scores for the global batch, or 0 for a cuDNN call.
+      reason: The reason why the attention was not fused, or None if it was.
+      change: A suggested code change that avoids storing the scores, if there is one.
+      calls: The number of times the loss runs this line.
     """
 
     line: str
@@ -77,17 +81,17 @@ class Site(NamedTuple):
 
     @property
     def calls_cudnn(self) -> bool:
-        """Whether the model calls cuDNN itself there."""
+        """Whether this line calls cuDNN directly."""
         return not self.scores_bytes
 
 
 @dataclasses.dataclass(frozen=True)
 class AttentionReport:
-    """The attention of a loss; ``print`` shows it.
+    """A printable summary of the attention in a loss.
 
     Attributes:
-      replaced: The lines whose attention is fused, with ``line``, ``scores_bytes`` and ``calls``.
-      kept: Those that keep their scores, which also have a ``reason`` and a ``change``.
+      replaced: The sites that were fused, each with ``line``, ``scores_bytes`` and ``calls``.
+      kept: The sites that were left unchanged, which also have a ``reason`` and a ``change``.
     """
 
     replaced: tuple[Site, ...] = ()
@@ -95,7 +99,7 @@ class AttentionReport:
 
     @classmethod
     def of(cls, sites: Iterable[Site]) -> "AttentionReport":
-        """The report with one entry for equal sites, such as those of a model's layers."""
+        """Builds a report, merging equal sites (as from repeated layers) into one entry."""
         calls: collections.Counter[Site] = collections.Counter()
         for site in sites:
             calls[site._replace(calls=1)] += site.calls
@@ -105,44 +109,47 @@ class AttentionReport:
         return cls(replaced, tuple(site for site in merged if site.reason is not None))
 
     def lines(self, num_devices: int = 1) -> list[str]:
-        """A line for each site, the replaced ones first, with one device's share of the bytes."""
+        """Returns one message per site, fused sites first, with sizes per device."""
 
-        def size(site: Site) -> str:
-            each = " on each device" if num_devices > 1 else ""
+        def format_size(site: Site) -> str:
+            per_device = " on each device" if num_devices > 1 else ""
             scores = format_bytes(site.scores_bytes // num_devices)
-            return f"{site.calls} × {scores} of scores{each}"
+            return f"{site.calls} × {scores} of scores{per_device}"
 
-        def outcome(site: Site) -> str:
+        def format_outcome(site: Site) -> str:
             if site.calls_cudnn:
                 how = f"by itself: {site.reason}" if site.reason else "through jdml"
                 return f"calls cuDNN {how}"
             if site.reason is None:
-                return f"is fused, saving {size(site)}"
+                return f"is fused, saving {format_size(site)}"
             change = f"; to store none, {site.change}" if site.change else ""
-            return f"keeps {size(site)}: {site.reason}{change}"
+            return f"keeps {format_size(site)}: {site.reason}{change}"
 
-        return [f"the attention at {x.line} {outcome(x)}" for x in (*self.replaced, *self.kept)]
+        return [
+            f"the attention at {x.line} {format_outcome(x)}" for x in (*self.replaced, *self.kept)
+        ]
 
     def __str__(self) -> str:
         return "\n".join(self.lines()) or "the loss has no attention that stores its scores"
 
 
 def suggest_change(matmul: JaxprEqn, obstacle: FusionObstacle) -> str | None:
-    """The change of one line that avoids the scores of the attention with this second matmul."""
+    """Suggests a one-line change that avoids storing the scores, given the second matmul."""
     if obstacle is FusionObstacle.SHORT:
         return None
     if obstacle in _UNSUPPORTED_BY_JDML_ATTENTION:
         return REMAT_ADVICE
-    in_flax = [
+    flax_functions = [
         frame.function_name
         for frame in get_frames(matmul)
         if "flax" in frame.file_name.split(os.sep) and frame.file_name.endswith("attention.py")
     ]
-    if any(name.endswith("__call__") for name in in_flax):
+    if any(name.endswith("__call__") for name in flax_functions):
         return "give the layer attention_fn=jdml.models.attention.flax_attention"
-    needs_flax = in_flax or obstacle in (FusionObstacle.DROPOUT, FusionObstacle.PRECISION)
+    needs_flax = flax_functions or obstacle in (FusionObstacle.DROPOUT, FusionObstacle.PRECISION)
     function = "flax_attention" if needs_flax else "dot_product_attention"
+    arguments = _SUGGESTED_ARGUMENTS.get(obstacle, "")
     return (
-        f"call jdml.models.attention.{function}(q, k, v{_SUGGESTED_ARGUMENTS.get(obstacle, '')}) with arrays "
+        f"call jdml.models.attention.{function}(q, k, v{arguments}) with arrays "
         "of [batch, positions, heads, dim], and pass on any mask, bias or dropout that it has now"
     )

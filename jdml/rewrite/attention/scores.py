@@ -1,8 +1,16 @@
-"""Follows the result of a batched matmul through scale, mask and softmax.
+"""Tracks the result of a batched matmul through scaling, masking and softmax.
 
-A softmax is recognized by its arithmetic: the logits, less any maximum of their row, are
-exponentiated and divided by their sum. Operations that may be a scale or a mask are recorded, and
-every other is an obstacle. The scores are followed beyond it, so that the report can name it.
+A jaxpr has no softmax primitive, so the attention fusion pass recognizes the arithmetic. It calls
+:func:`propagate` for each equation, which advances a small state machine::
+
+    s = q @ k.T * scale    # LOGITS, records "mul"
+    m = max(s, axis=-1)    # ROW_MAX
+    e = exp(s - m)         # EXPONENTIALS, records "peak"
+    w = e / sum(e, -1)     # WEIGHTS, records "softmax"
+
+Operations that could be a scale or a mask are recorded for ``logits`` to verify. Any other
+elementwise or rearranging operation is an *obstacle* to fusion. Tracking continues past an obstacle
+so that the report can name it, and ends at an unknown primitive.
 """
 
 import dataclasses
@@ -22,7 +30,7 @@ from jdml.tracing.walk import get_aval, get_dtype, get_shape
 
 
 class SoftmaxStage(enum.IntEnum):
-    """How far the softmax has come. ``PEAK`` and ``SUM`` have one number for each row."""
+    """An intermediate value of a softmax. Where operands differ, the highest stage is followed."""
 
     ROW_MAX = 1
     ROW_SUM = 2
@@ -32,15 +40,15 @@ class SoftmaxStage(enum.IntEnum):
 
 
 class ScoreOp(NamedTuple):
-    """An operation of the scores in a ``dtype``, with ``operands`` that broadcast to ``dims``.
+    """An operation applied to the scores in ``dtype``. Its ``operands`` broadcast to ``dims``.
 
-    Its ``name`` is one of
+    ``name`` is one of:
 
     - ``"mul"``, ``"div"``, ``"add"``, ``"sub"``, ``"convert"`` or ``"softmax"``;
-    - ``"keep"`` or ``"hide"``, for what happens to a score where the first operand is True, when
-      the hidden ones become the second;
-    - ``"peak"``, which subtracts the maximum of the row and the operands, or ``"shift"``, which
-      subtracts some other number from each row.
+    - ``"keep"``: ``where(operands[0], scores, operands[1])``;
+    - ``"hide"``: ``where(operands[0], operands[1], scores)``;
+    - ``"peak"``: subtracts from each row the maximum of that row and the operands;
+    - ``"shift"``: subtracts some other number from each row.
     """
 
     name: str
@@ -51,18 +59,18 @@ class ScoreOp(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class TrackedScores:
-    """An array that is computed from the result of ``matmul``.
+    """The history of an array that derives from a candidate ``q @ k.T``.
 
     Attributes:
-      matmul: The equation.
-      dims: The labels of the array's dims.
-      stage: What the array holds.
-      terms: What was done to the scores.
-      floors: The scalars that a maximum includes besides its row.
+      matmul: The ``q @ k.T`` equation.
+      dims: The labels of the array's dims. A label is the index of a dim in the matmul's result.
+      stage: The intermediate value of the softmax that the array holds.
+      ops: The operations applied so far.
+      floors: Scalar lower bounds on a row maximum, as in ``max(x, initial=-inf)``.
       reduced: The labels over which a maximum or a sum was taken.
-      logits: What was exponentiated.
-      num_bytes: Bytes of the exponentials.
-      obstacle: The first operation that fused attention does not have.
+      logits: The input of the exponential, once it has been applied.
+      num_bytes: The size of the exponentials.
+      obstacle: The first reason found why the attention cannot be fused.
     """
 
     matmul: JaxprEqn
@@ -81,22 +89,22 @@ class TrackedScores:
         return get_shape(self.matmul.outvars[0])
 
     def replace(self, **fields: Any) -> "TrackedScores":
-        """A copy with other fields."""
+        """Returns a copy with the given fields replaced."""
         return dataclasses.replace(self, **fields)
 
     def with_op(self, name: str, dtype: Any, *operands: SymbolicArray) -> "TrackedScores":
-        """A copy with one more term."""
-        return self.replace(terms=(*self.ops, ScoreOp(name, dtype, operands, self.dims)))
+        """Returns a copy with one more recorded operation."""
+        return self.replace(ops=(*self.ops, ScoreOp(name, dtype, operands, self.dims)))
 
     def with_obstacle(self, obstacle: FusionObstacle | None) -> "TrackedScores":
-        """A copy with this obstacle, unless it has one."""
+        """Returns a copy with this obstacle, unless an earlier one is already recorded."""
         return self.replace(obstacle=self.obstacle or obstacle)
 
 
 def start_tracking(equation: JaxprEqn) -> TrackedScores | None:
-    """The result of a ``dot_general``, if queries and keys could be its operands.
+    """Starts tracking a ``dot_general`` if it could be ``q @ k.T``, or else returns None.
 
-    They have a dim of samples or heads in common, which a layer's weights and inputs do not.
+    Queries and keys share a batch or head dim, whereas a dense layer's weights and inputs do not.
     """
     (summed, _), (batched, _) = equation.params["dimension_numbers"]
     result = get_aval(equation.outvars[0])
@@ -108,7 +116,10 @@ def start_tracking(equation: JaxprEqn) -> TrackedScores | None:
 
 
 def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | None:
-    """The result of an equation on scores and formulas, if it is scores."""
+    """Returns the record for the result of an equation on scores, or None to stop tracking.
+
+    Each operand is a ``TrackedScores`` (at least one must be), a ``SymbolicArray`` or None.
+    """
     name, kind, params = name_of(equation), get_op_kind(equation), equation.params
     scores = max((x for x in operands if isinstance(x, TrackedScores)), key=lambda x: x.stage)
     if len(equation.outvars) != 1:
@@ -140,54 +151,66 @@ def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedSc
     labels = {label for i in axes for label in scores.dims[i]}
     is_max = name_of(equation) == "reduce_max"
     is_expected = scores.stage is (SoftmaxStage.LOGITS if is_max else SoftmaxStage.EXPONENTIALS)
-    has_copies = math.prod(shape[i] for i in axes) != math.prod(scores.sizes[x] for x in labels)
+    reduces_broadcast = math.prod(shape[i] for i in axes) != math.prod(
+        scores.sizes[x] for x in labels
+    )
     return scores.replace(
         dims=tuple(dim for i, dim in enumerate(scores.dims) if i not in axes),
         stage=SoftmaxStage.ROW_MAX if is_max else SoftmaxStage.ROW_SUM,
         reduced=scores.reduced | labels,
-    ).with_obstacle(None if is_expected and labels and not has_copies else FusionObstacle.OTHER)
+    ).with_obstacle(
+        None if is_expected and labels and not reduces_broadcast else FusionObstacle.OTHER
+    )
 
 
 def _propagate_elementwise(
     equation: JaxprEqn, operands: Sequence[Any], scores: TrackedScores
 ) -> TrackedScores:
     name, stage, result = name_of(equation), scores.stage, get_aval(equation.outvars[0])
-    if len(scores.dims) != result.ndim:  # a scalar
+    if len(scores.dims) != result.ndim:  # The tracked operand is a scalar that is being broadcast.
         return scores.replace(dims=((),) * result.ndim).with_obstacle(FusionObstacle.OTHER)
     others = [x for x in operands if x is not scores]
-    are_formulas = len(others) == len(operands) - 1 and all(
+    others_are_symbolic = len(others) == len(operands) - 1 and all(
         isinstance(x, SymbolicArray) for x in others
     )
     is_first = operands[0] is scores
 
     if name in ("convert_element_type", "copy"):
-        is_wide = jnp.issubdtype(result.dtype, jnp.floating) and result.dtype.itemsize >= 2
-        # Rounding changes the fillers, and with them the result of a query that sees no key.
-        if stage in (SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX) and result.dtype != get_dtype(
-            equation.invars[0]
-        ):
+        is_supported_float = (
+            jnp.issubdtype(result.dtype, jnp.floating) and result.dtype.itemsize >= 2
+        )
+        # Casts are recorded because rounding changes the mask's fill values, and with them the
+        # output of a fully masked query.
+        is_before_exp = stage in (SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX)
+        if is_before_exp and result.dtype != get_dtype(equation.invars[0]):
             scores = scores.with_op("convert", result.dtype)
-        return scores.with_obstacle(None if is_wide else FusionObstacle.OTHER)
-    # Any number may be subtracted from a row, and its gradient cancels.
+        return scores.with_obstacle(None if is_supported_float else FusionObstacle.OTHER)
+    # Softmax is invariant to shifting a row, so the gradient through the maximum cancels anyway.
     if stage is SoftmaxStage.ROW_MAX and name == "stop_gradient":
         return scores
-    if stage is SoftmaxStage.ROW_MAX and name == "max" and are_formulas:
-        is_number = others[0].is_constant and not others[0].aval.shape
+    if stage is SoftmaxStage.ROW_MAX and name == "max" and others_are_symbolic:
+        is_scalar_constant = others[0].is_constant and not others[0].aval.shape
         scores = scores.replace(floors=(*scores.floors, *others))
-        return scores.with_obstacle(None if is_number else FusionObstacle.OTHER)
+        return scores.with_obstacle(None if is_scalar_constant else FusionObstacle.OTHER)
     if stage is SoftmaxStage.LOGITS and name == "exp":
         num_bytes = result.size * result.dtype.itemsize
         return scores.replace(stage=SoftmaxStage.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
-    if is_first and len(others) == 1 and isinstance(rows := others[0], TrackedScores):
-        if (name, stage, rows.stage) == ("sub", SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX):
-            term = "peak" if rows.ops == scores.ops else "shift"
-            return _combine_with_row_statistic(scores, rows).with_op(
-                term, result.dtype, *rows.floors
+    if is_first and len(others) == 1 and isinstance(statistic := others[0], TrackedScores):
+        if (name, stage, statistic.stage) == ("sub", SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX):
+            op_name = "peak" if statistic.ops == scores.ops else "shift"
+            return _combine_with_row_statistic(scores, statistic).with_op(
+                op_name, result.dtype, *statistic.floors
             )
-        if (name, stage, rows.stage) == ("div", SoftmaxStage.EXPONENTIALS, SoftmaxStage.ROW_SUM):
-            weights = _combine_with_row_statistic(scores, rows).replace(stage=SoftmaxStage.WEIGHTS)
+        if (name, stage, statistic.stage) == (
+            "div",
+            SoftmaxStage.EXPONENTIALS,
+            SoftmaxStage.ROW_SUM,
+        ):
+            weights = _combine_with_row_statistic(scores, statistic).replace(
+                stage=SoftmaxStage.WEIGHTS
+            )
             return weights.with_op("softmax", result.dtype)
-    if stage in (SoftmaxStage.LOGITS, SoftmaxStage.WEIGHTS) and are_formulas:
+    if stage in (SoftmaxStage.LOGITS, SoftmaxStage.WEIGHTS) and others_are_symbolic:
         if name == "select_n" and get_dtype(equation.invars[0]) == jnp.bool_:
             where_true = "keep" if operands[2] is scores else "hide"
             return scores.with_op(where_true, result.dtype, *others)
@@ -197,21 +220,26 @@ def _propagate_elementwise(
     return scores.with_obstacle(_classify_obstacle(name, stage))
 
 
-def _combine_with_row_statistic(scores: TrackedScores, rows: TrackedScores) -> TrackedScores:
-    """Scores after an operation with the maxima or the sums of their rows."""
-    # With as many keys as queries, the rows' numbers could also be broadcast along the wrong dim.
-    expected = tuple(() if rows.reduced.issuperset(dim) else dim for dim in scores.dims)
-    is_own = rows.matmul is scores.matmul and rows.logits is scores.logits
-    scores = scores.with_obstacle(rows.obstacle).replace(reduced=scores.reduced | rows.reduced)
-    return scores.with_obstacle(None if is_own and rows.dims == expected else FusionObstacle.OTHER)
+def _combine_with_row_statistic(scores: TrackedScores, statistic: TrackedScores) -> TrackedScores:
+    """Merges in a row maximum or sum, adding an obstacle unless it belongs to these scores."""
+    # With square scores, the statistic could be broadcast along the wrong dim without an error.
+    expected = tuple(() if statistic.reduced.issuperset(dim) else dim for dim in scores.dims)
+    is_same_source = statistic.matmul is scores.matmul and statistic.logits is scores.logits
+    scores = scores.with_obstacle(statistic.obstacle).replace(
+        reduced=scores.reduced | statistic.reduced
+    )
+    return scores.with_obstacle(
+        None if is_same_source and statistic.dims == expected else FusionObstacle.OTHER
+    )
 
 
 def _classify_obstacle(name: str, stage: SoftmaxStage) -> FusionObstacle:
+    """Guesses the purpose of an unsupported elementwise primitive, for the report."""
     if stage is SoftmaxStage.WEIGHTS and name in ("mul", "div", "select_n"):
         return FusionObstacle.DROPOUT
-    of_logits = {"add": FusionObstacle.BIAS, "tanh": FusionObstacle.SOFT_CAP}
+    by_primitive = {"add": FusionObstacle.BIAS, "tanh": FusionObstacle.SOFT_CAP}
     return (
-        of_logits.get(name, FusionObstacle.OTHER)
+        by_primitive.get(name, FusionObstacle.OTHER)
         if stage is SoftmaxStage.LOGITS
         else FusionObstacle.OTHER
     )

@@ -1,6 +1,11 @@
-"""How the arrays of a traced program are computed, across the boundaries of calls and loops.
+"""Records how the arrays of a jaxpr are computed, as expression graphs that span nested calls.
 
-Equal formulas are one object, so the masks of all layers are checked once.
+The attention fusion pass uses these graphs to find out how a mask was built, even if that happened
+outside the scan or ``jit`` that contains the attention. For example, ``tokens != 0`` becomes a
+``ne`` node with an opaque leaf (``tokens``) and a constant leaf (0). Results of unknown primitives
+become opaque leaves.
+
+Equal expressions are interned as one object, so a mask that every layer builds is analyzed once.
 """
 
 import dataclasses
@@ -27,12 +32,17 @@ _PURE_KINDS = (
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class SymbolicArray:
-    """Result number ``index`` of an ``equation`` on ``operands``, a ``value``, or an unknown array.
+    """A node of an expression graph: a constant leaf, an opaque leaf, or an equation's result.
 
     Attributes:
-      is_constant: Whether it depends on no unknown array.
-      has_gradient: Whether a gradient may flow through it to the weights.
-      depth: The number of calls and loops around the innermost unknown array in it.
+      aval: The array's abstract value.
+      value: The concrete value of a constant leaf, or else None.
+      equation: The equation that computes the array, or None for a leaf.
+      operands: The nodes for the equation's operands.
+      index: The array's index among the equation's results.
+      is_constant: Whether the expression has no opaque leaf.
+      has_gradient: Whether a gradient may flow through the array to the weights.
+      depth: The number of calls and loops that enclose its most deeply nested opaque leaf.
     """
 
     aval: Any
@@ -46,20 +56,20 @@ class SymbolicArray:
 
 
 def make_opaque_array(aval: Any, depth: int, is_data: bool = False) -> SymbolicArray | None:
-    """An array that may have any values; None for a key, a token or a ``jax.Ref``."""
+    """Returns a leaf with unknown values, or None for a PRNG key, a token or a ``jax.Ref``."""
     if not _is_numeric_array(aval):
         return None
     return SymbolicArray(aval, has_gradient=is_float(aval) and not is_data, depth=depth)
 
 
 class SymbolicArrayFactory:
-    """Creates the formulas of one program."""
+    """A factory that interns the symbolic arrays of one program."""
 
     def __init__(self) -> None:
         self._interned: dict[Hashable, SymbolicArray] = {}
 
     def from_constant(self, value: Any, aval: Any) -> SymbolicArray | None:
-        """The constant for a literal or an array that the program closed over, unless traced."""
+        """Returns the leaf for a literal or closed-over array, or None if traced or not numeric."""
         if isinstance(value, jax.core.Tracer) or not _is_numeric_array(aval):
             return None
         value = value if aval.shape else np.asarray(value, aval.dtype)
@@ -67,15 +77,15 @@ class SymbolicArrayFactory:
         return self._interned.setdefault(key, SymbolicArray(aval, value, is_constant=True))
 
     def from_equation(self, equation: JaxprEqn, operands: Sequence[Any]) -> list[SymbolicArray]:
-        """The results of an equation that may be repeated elsewhere; none for any other."""
-        kind, types = get_op_kind(equation), [x.aval for x in equation.outvars]
-        is_annotation = kind is OpKind.ANNOTATION and len(operands) == len(types)
+        """Returns a node per result, or an empty list if the equation cannot be replayed safely."""
+        kind, avals = get_op_kind(equation), [x.aval for x in equation.outvars]
+        is_annotation = kind is OpKind.ANNOTATION and len(operands) == len(avals)
         is_pure = kind in _PURE_KINDS or is_annotation or name_of(equation) == "iota"
-        if not is_pure or None in operands or not all(map(_is_numeric_array, types)):
+        if not is_pure or None in operands or not all(map(_is_numeric_array, avals)):
             return []
         key = (equation.primitive, *equation.params.items(), *operands)
 
-        def result(index: int, aval: Any) -> SymbolicArray:
+        def make_node(index: int, aval: Any) -> SymbolicArray:
             return SymbolicArray(
                 aval,
                 equation=equation,
@@ -86,7 +96,7 @@ class SymbolicArrayFactory:
                 depth=max((x.depth for x in operands), default=0),
             )
 
-        return [self._interned.setdefault((key, i), result(i, x)) for i, x in enumerate(types)]
+        return [self._interned.setdefault((key, i), make_node(i, x)) for i, x in enumerate(avals)]
 
 
 def _is_numeric_array(aval: Any) -> bool:

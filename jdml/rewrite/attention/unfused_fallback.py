@@ -1,8 +1,17 @@
-"""Fused attention that repeats the model's own operations for the queries where it may differ.
+"""Runs a fused attention kernel, then recomputes the queries where the model would differ.
 
-These are the queries whose hidden keys may get weight (see ``logits``). Each device finds its own
-after the kernel has run, and computes the scores of only those strips that have one. All of this is
-inside one ``call_kernel``, so every analysis of the loss still sees independent samples.
+A fused kernel gives masked keys a weight of exactly 0. A model that masks with a finite *fill
+value*, as in ``scores + (1 - mask) * -10000``, can give them weight: when all keys of a query are
+masked, or when a score is large enough to outweigh the fill value. To preserve the results of such
+a model, the attention fusion pass uses this fallback. At run time, each device:
+
+1. runs the fused kernel;
+2. flags the queries whose masked keys might get weight, using the kernel's log-sum-exp;
+3. recomputes the flagged queries with the model's original, unfused operations. It does so one
+   block of queries at a time, and skips blocks without a flagged query.
+
+A custom VJP corrects the gradients in the same way. All steps run inside one ``call_kernel``
+primitive, so jdml's analyses of the loss still see that the examples are independent.
 """
 
 import dataclasses
@@ -24,7 +33,7 @@ from jdml.sharding.kernel import call_kernel
 from jdml.sharding.region import unify_varying_axes
 
 _QUERY_BLOCK_SIZE = 64
-"""The number of queries whose scores exist at once."""
+"""The number of queries whose scores are materialized at a time."""
 _MARGIN = 50.0
 """A logit that is this far below the log-sum-exp of its row has a weight below 1e-21."""
 
@@ -34,15 +43,16 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     "div": jnp.divide,
     "add": jnp.add,
     "sub": jnp.subtract,
-    "keep": lambda x, mask, filler: jnp.where(mask, x, filler),
-    "hide": lambda x, mask, filler: jnp.where(mask, filler, x),
+    "keep": lambda x, mask, fill: jnp.where(mask, x, fill),
+    "hide": lambda x, mask, fill: jnp.where(mask, fill, x),
     "peak": lambda x, *_: x - jax.lax.stop_gradient(x.max(axis=-1, keepdims=True)),
     "softmax": lambda x: jnp.exp(x) / jnp.exp(x).sum(axis=-1, keepdims=True),
 }
+"""The implementation of each ``FallbackOp`` name. The caller performs the cast of "convert"."""
 
 
 class FallbackOp(NamedTuple):
-    """A ``scores.Term`` whose operands are expressions."""
+    """One of the model's operations on the scores, with expressions for its other operands."""
 
     name: str
     dtype: Any
@@ -50,12 +60,13 @@ class FallbackOp(NamedTuple):
 
 
 class UnfusedFallback(NamedTuple):
-    """The model's operations, and what tells the queries that need them.
+    """The model's unfused computation, and the thresholds that decide which queries need it.
 
     Attributes:
-      steps: The operations between the two matmuls.
-      ceiling: The highest filler of a hidden logit.
-      unknown: Added arrays, each with a limit. Only 0 and the numbers beyond it make a mask.
+      ops: The operations between the two matmuls.
+      max_fill: The highest fill value of a masked logit, after scaling.
+      unverified_masks: ``(additive mask, limit)`` pairs whose values are only known at run time. A
+        query is flagged unless each of its mask entries is 0 or reaches the limit.
     """
 
     ops: tuple[FallbackOp, ...]
@@ -63,101 +74,124 @@ class UnfusedFallback(NamedTuple):
     unverified_masks: tuple[tuple[MaskExpression, float], ...]
 
     def attend(
-        self, fused: Pass, visible: StructuredMask, arrays: Arrays, sources: Sequence[jax.Array]
+        self, fused: Pass, mask: StructuredMask, qkv: Arrays, sources: Sequence[jax.Array]
     ) -> jax.Array:
-        """The model's attention; ``sources`` are the arrays that the expressions read."""
-        kernel = _KernelWithFallback(fused, visible, self, tuple(x.dtype for x in sources))
-        query, key, value, *bits = unify_varying_axes(*arrays, *map(_bitcast_to_int, sources))
-        return _attend(kernel, (query, key, value), bits)
+        """Computes attention with the ``fused`` kernel and this fallback.
+
+        ``sources`` are the arrays, such as padding, from which the mask expressions are evaluated.
+        """
+        kernel = _KernelWithFallback(fused, mask, self, tuple(x.dtype for x in sources))
+        query, key, value, *source_bits = unify_varying_axes(*qkv, *map(_bitcast_to_int, sources))
+        return _attend(kernel, (query, key, value), source_bits)
 
 
 def _bitcast_to_int(x: jax.Array) -> jax.Array:
-    """The floats of a kernel are split by their positions, but masks have to stay whole."""
+    """Reinterprets a float mask source as integers.
+
+    A kernel's float operands can be sharded along the sequence, but masks must stay unsharded.
+    """
     is_float = jnp.issubdtype(x.dtype, jnp.floating)
     return x.view(f"int{8 * x.dtype.itemsize}") if is_float else x
 
 
 @dataclasses.dataclass(frozen=True)
 class _KernelWithFallback:
-    """A kernel like ``Pass``. A log-sum-exp of ``HUGE`` marks the model's own rows."""
+    """A kernel for ``call_kernel`` that wraps ``fused`` and corrects the flagged queries.
+
+    The forward pass communicates the flags to the backward pass by setting the saved log-sum-exp of
+    flagged queries to the sentinel ``HUGE``.
+    """
 
     fused: Pass
     mask: StructuredMask
     fallback: UnfusedFallback
     source_dtypes: tuple[Any, ...]
 
-    def results(self, arrays: Arrays, _: Any, saved: Saved | None) -> list[Any]:
-        return self.fused.results(arrays, self.mask.placeholders, saved)
+    def results(self, qkv: Arrays, _: Any, saved: Saved | None) -> list[Any]:
+        return self.fused.results(qkv, self.mask.placeholders, saved)
 
-    def is_custom_call(self, device: Any, arrays: Arrays, _: Any, saved: Any) -> bool:
-        return self.fused.is_custom_call(device, arrays, self.mask.placeholders, saved)
+    def is_custom_call(self, device: Any, qkv: Arrays, _: Any, saved: Any) -> bool:
+        return self.fused.is_custom_call(device, qkv, self.mask.placeholders, saved)
 
     def run(
-        self, device: Any, on_shards: bool, arrays: Arrays, bits: Any, saved: Saved | None
+        self, device: Any, on_shards: bool, qkv: Arrays, source_bits: Any, saved: Saved | None
     ) -> list[jax.Array]:
-        pairs = zip(bits, self.source_dtypes, strict=True)
-        inputs = MaskInputs.for_all_queries(
-            [x if x.dtype == to else x.view(to) for x, to in pairs], *arrays[:2]
-        )
+        """Returns ``[output, log_sum]`` if ``saved`` is None, or else the q, k and v gradients."""
+        pairs = zip(source_bits, self.source_dtypes, strict=True)
+        sources = [x if x.dtype == dtype else x.view(dtype) for x, dtype in pairs]
+        inputs = MaskInputs.for_all_queries(sources, *qkv[:2])
         masks = self.mask.evaluate(inputs)
-        run = functools.partial(self.fused.run, device, on_shards, arrays, masks)
+        run = functools.partial(self.fused.run, device, on_shards, qkv, masks)
         if saved is None:
-            return self._correct_output(arrays, inputs, *run(None))
-        is_own = saved.log_sum[..., None] == HUGE
-        # These rows may hold NaN, which their weights of 0 in the kernel would not remove.
-        output, gradient = (jnp.where(is_own, 0, x) for x in (saved.output, saved.gradient))
-        of_others = run(Saved(output, saved.log_sum, gradient))
-        return self._correct_gradients(arrays, inputs, is_own, saved.gradient, of_others)
+            return self._correct_output(qkv, inputs, *run(None))
+        flagged = saved.log_sum[..., None] == HUGE
+        # The kernel gives flagged queries zero weights, but 0 * NaN is NaN, so zero them here.
+        output, gradient = (jnp.where(flagged, 0, x) for x in (saved.output, saved.gradient))
+        kernel_grads = run(Saved(output, saved.log_sum, gradient))
+        return self._correct_gradients(qkv, inputs, flagged, saved.gradient, kernel_grads)
 
     def _correct_output(
-        self, arrays: Arrays, inputs: MaskInputs, output: jax.Array, log_sum: jax.Array
+        self, qkv: Arrays, inputs: MaskInputs, output: jax.Array, log_sum: jax.Array
     ) -> list[jax.Array]:
-        query, key, value = arrays
+        """Overwrites the kernel's output and log-sum-exp for the queries that need the fallback."""
+        query, key, value = qkv
 
-        def replace(rows: Span, is_own: jax.Array, output: jax.Array) -> jax.Array:
+        def replace(block: Span, flagged: jax.Array, output: jax.Array) -> jax.Array:
             new = self._attend_unfused(
-                inputs._replace(queries=rows), rows.of(query, -2), key, value
+                inputs._replace(queries=block), block.of(query, -2), key, value
             )
-            return _update_flagged_queries(output, rows, is_own, new)
+            return _update_flagged_queries(output, block, flagged, new)
 
-        is_own = ~self._is_kernel_exact(arrays, inputs, log_sum[..., None])
+        flagged = ~self._is_kernel_exact(qkv, inputs, log_sum[..., None])
         return [
-            _loop_over_flagged_blocks(is_own, replace, output),
-            jnp.where(is_own[..., 0], HUGE, log_sum),
+            _loop_over_flagged_blocks(flagged, replace, output),
+            jnp.where(flagged[..., 0], HUGE, log_sum),
         ]
 
     def _correct_gradients(
-        self, arrays: Arrays, inputs: MaskInputs, is_own: jax.Array, gradient: jax.Array, start: Any
+        self,
+        qkv: Arrays,
+        inputs: MaskInputs,
+        flagged: jax.Array,
+        gradient: jax.Array,
+        kernel_grads: Any,
     ) -> list[jax.Array]:
-        query, key, value = arrays
+        """Adds the contribution of the flagged queries to the kernel's q, k and v gradients."""
+        query, key, value = qkv
 
-        def add(rows: Span, is_own: jax.Array, sums: Any) -> list[jax.Array]:
-            of_strip = functools.partial(self._attend_unfused, inputs._replace(queries=rows))
-            _, pull_back = jax.vjp(of_strip, rows.of(query, -2), key, value)
-            of_query, *others = pull_back(jnp.where(is_own, rows.of(gradient, -2), 0))
-            others = [x + jnp.float32(new) for x, new in zip(sums[1:], others, strict=True)]
-            return [_update_flagged_queries(sums[0], rows, is_own, of_query), *others]
+        def add(block: Span, flagged: jax.Array, grads: Any) -> list[jax.Array]:
+            attend_block = functools.partial(self._attend_unfused, inputs._replace(queries=block))
+            _, pull_back = jax.vjp(attend_block, block.of(query, -2), key, value)
+            query_grad, *kv_grads = pull_back(jnp.where(flagged, block.of(gradient, -2), 0))
+            kv_grads = [x + jnp.float32(new) for x, new in zip(grads[1:], kv_grads, strict=True)]
+            return [_update_flagged_queries(grads[0], block, flagged, query_grad), *kv_grads]
 
-        sums = _loop_over_flagged_blocks(is_own, add, [start[0], *map(jnp.float32, start[1:])])
-        return [x.astype(query.dtype) for x in sums]
+        grads = _loop_over_flagged_blocks(
+            flagged, add, [kernel_grads[0], *map(jnp.float32, kernel_grads[1:])]
+        )
+        return [x.astype(query.dtype) for x in grads]
 
-    def _is_kernel_exact(self, arrays: Arrays, inputs: MaskInputs, log_sum: jax.Array) -> jax.Array:
-        """For each query, whether the model gives its hidden keys no weight."""
-        query, key = (jnp.linalg.norm(jnp.float32(x), axis=-1, keepdims=True) for x in arrays[:2])
-        largest = self.fused.scale * query * key.max(axis=-2, keepdims=True)  # Cauchy-Schwarz
-        # The ceiling may have been rounded to 16 bits.
-        is_proved = log_sum > largest + 0.98 * self.fallback.max_fill + _MARGIN
+    def _is_kernel_exact(self, qkv: Arrays, inputs: MaskInputs, log_sum: jax.Array) -> jax.Array:
+        """Returns True for each query whose masked keys provably get a negligible weight."""
+        query_norm, key_norm = (
+            jnp.linalg.norm(jnp.float32(x), axis=-1, keepdims=True) for x in qkv[:2]
+        )
+        # By the Cauchy-Schwarz inequality, no score of a query exceeds this bound.
+        max_score = self.fused.scale * query_norm * key_norm.max(axis=-2, keepdims=True)
+        # The factor 0.98 allows for the rounding of the fill value to 16 bits.
+        is_exact = log_sum > max_score + 0.98 * self.fallback.max_fill + _MARGIN
         if self.mask.queries is not None:
-            is_proved &= self.mask.queries(inputs)
-        for added, limit in self.fallback.unverified_masks:
-            x = added(inputs)
+            is_exact &= self.mask.queries(inputs)
+        for additive_mask, limit in self.fallback.unverified_masks:
+            x = additive_mask(inputs)
             is_mask = (x == 0) | (x <= limit if limit < 0 else x >= limit)
-            is_proved &= is_mask.all(axis=-1, keepdims=True)
-        return is_proved
+            is_exact &= is_mask.all(axis=-1, keepdims=True)
+        return is_exact
 
     def _attend_unfused(
         self, inputs: MaskInputs, query: jax.Array, key: jax.Array, value: jax.Array
     ) -> jax.Array:
+        """Computes attention for one block of queries with the model's original operations."""
         key, value = key[..., 0, :, :], value[..., 0, :, :]
         with jax.default_matmul_precision(self.fused.precision):
             x = jnp.einsum("...gtd,...sd->...gts", query, key, preferred_element_type=jnp.float32)
@@ -166,45 +200,54 @@ class _KernelWithFallback:
             return jnp.einsum("...gts,...sd->...gtd", x.astype(value.dtype), value)
 
 
-def _loop_over_flagged_blocks(is_own: jax.Array, update: Callable[..., Any], start: Any) -> Any:
-    """``state = update(rows, their marks, state)`` until each marked row was passed once."""
-    length = is_own.shape[-2]
+def _loop_over_flagged_blocks(
+    flagged: jax.Array, update: Callable[..., Any], initial_state: Any
+) -> Any:
+    """Runs ``state = update(block, block_flags, state)`` on blocks with flagged queries.
+
+    Each block starts at the first unprocessed flagged query, or earlier if it would run past the
+    end. Each query is flagged in at most one call. Returns the final state.
+    """
+    length = flagged.shape[-2]
     size = min(_QUERY_BLOCK_SIZE, length)
 
-    def next_strip(carry: Any) -> Any:
-        is_waiting, state = carry
-        rows = Span(jnp.minimum(is_waiting.argmax(), length - size), size)
-        # The last strip may overlap the one before it.
-        marks = rows.of(is_own, -2) & rows.of(is_waiting, -2)
-        is_later = jnp.arange(length).reshape(is_waiting.shape) >= rows.start + size
-        return is_waiting & is_later, update(rows, marks, state)
+    def process_block(carry: Any) -> Any:
+        is_pending, state = carry
+        block = Span(jnp.minimum(is_pending.argmax(), length - size), size)
+        # The last block may overlap the previous one, so exclude queries that are already done.
+        block_flags = block.of(flagged, -2) & block.of(is_pending, -2)
+        is_later = jnp.arange(length).reshape(is_pending.shape) >= block.start + size
+        return is_pending & is_later, update(block, block_flags, state)
 
-    is_waiting = is_own.any(axis=tuple(range(is_own.ndim - 2)), keepdims=True)
-    return jax.lax.while_loop(lambda carry: carry[0].any(), next_strip, (is_waiting, start))[1]
+    is_pending = flagged.any(axis=tuple(range(flagged.ndim - 2)), keepdims=True)
+    return jax.lax.while_loop(
+        lambda carry: carry[0].any(), process_block, (is_pending, initial_state)
+    )[1]
 
 
 def _update_flagged_queries(
-    x: jax.Array, rows: Span, is_own: jax.Array, new: jax.Array
+    x: jax.Array, block: Span, flagged: jax.Array, new: jax.Array
 ) -> jax.Array:
-    new = jnp.where(is_own, new, rows.of(x, -2))
-    return jax.lax.dynamic_update_slice_in_dim(x, new, rows.start, x.ndim - 2)
+    """Returns ``x`` with the flagged queries of one block replaced by ``new``."""
+    new = jnp.where(flagged, new, block.of(x, -2))
+    return jax.lax.dynamic_update_slice_in_dim(x, new, block.start, x.ndim - 2)
 
 
-def _attend_fwd(kernel: _KernelWithFallback, arrays: Arrays, bits: Any) -> Any:
-    results = call_kernel(kernel, arrays[0].ndim - 2, arrays, bits, None)
+def _attend_fwd(kernel: _KernelWithFallback, qkv: Arrays, source_bits: Any) -> Any:
+    results = call_kernel(kernel, qkv[0].ndim - 2, qkv, source_bits, None)
     output, log_sum = checkpoint_name(results, KEPT)
-    return output, (arrays, bits, output, log_sum)
+    return output, (qkv, source_bits, output, log_sum)
 
 
-def _attend_bwd(kernel: _KernelWithFallback, kept: Any, gradient: jax.Array) -> Any:
-    arrays, bits, output, log_sum = kept
+def _attend_bwd(kernel: _KernelWithFallback, residuals: Any, gradient: jax.Array) -> Any:
+    qkv, source_bits, output, log_sum = residuals
     saved = Saved(output, log_sum, gradient)
-    return tuple(call_kernel(kernel, output.ndim - 2, arrays, bits, saved)), None
+    return tuple(call_kernel(kernel, output.ndim - 2, qkv, source_bits, saved)), None
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _attend(kernel: _KernelWithFallback, arrays: Arrays, bits: Any) -> jax.Array:
-    return _attend_fwd(kernel, arrays, bits)[0]
+def _attend(kernel: _KernelWithFallback, qkv: Arrays, source_bits: Any) -> jax.Array:
+    return _attend_fwd(kernel, qkv, source_bits)[0]
 
 
 _attend.defvjp(_attend_fwd, _attend_bwd)

@@ -1,4 +1,14 @@
-"""Proves a region for parts of its rows, and computes one part or several at once."""
+"""Proves that the equations around a huge array can be computed in slices, and evaluates them.
+
+A *region* is a matmul with a huge result plus the equations that consume it. The chunking pass
+proposes to split that result along one dim into equal *slices*. ``ChunkedRegion`` propagates the
+split through the region. For ``logsumexp(x @ w, axis=1).sum()`` split along dim 0, it finds that
+each slice needs some rows of ``x`` and all of ``w``, and produces a partial sum. An unknown
+primitive in the region is an obstacle to chunking.
+
+An array's *form* describes what one slice holds: part of a dim (``SplitDim``), a partial sum,
+maximum or minimum (``PartialReduction``), or the full array (None).
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -21,82 +31,102 @@ Arrays = list[Any]
 
 
 class ChunkedRegion:
-    """The proofs of a region whose first array has ``count`` parts along a dim."""
+    """The analysis of a region whose first huge array is split into slices along ``dim``."""
 
     def __init__(
-        self, region: HugeArrayRegion, dim: int, count: int, numbers: IndexEvaluator
+        self, region: HugeArrayRegion, dim: int, num_slices: int, index_evaluator: IndexEvaluator
     ) -> None:
-        self.region, self.num_slices = region, count
-        given = {region.array: SplitDim(dim)}
-        self.labels = SplitAnalysis(
-            region.extended_equations, given, count, numbers, split_with_derivatives
+        self.region, self.num_slices = region, num_slices
+        initial_forms = {region.array: SplitDim(dim)}
+        self.analysis = SplitAnalysis(
+            region.extended_equations,
+            initial_forms,
+            num_slices,
+            index_evaluator,
+            split_with_derivatives,
         )
-        self.labels.propagate({})
+        self.analysis.propagate({})
 
     def find_obstacle(self, equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
-        """The first of these equations that needs more of the region than its part, or None."""
+        """Returns the first equation that a slice cannot compute independently, or None."""
         for equation in equations:
-            proof = self.labels.splits.get(equation)
-            own = (
-                x for x in get_operand_forms(equation, proof) if self.labels.get_form(x[0]) != x[1]
+            split = self.analysis.splits.get(equation)
+            # An operand from inside the region is only available in the form it was produced in.
+            mismatched = (
+                x
+                for x in get_operand_forms(equation, split)
+                if self.analysis.get_form(x[0]) != x[1]
             )
-            if proof is None or not self.region.produced.isdisjoint(
-                filter_variables(x for x, _ in own)
+            if split is None or not self.region.produced.isdisjoint(
+                filter_variables(x for x, _ in mismatched)
             ):
                 return equation
-            # Each part would apply such a rule to its own term of a gradient.
+            # A nonlinear custom derivative of weights needs their full gradient, but each slice
+            # would apply it to a partial gradient.
             if not all(
-                rule.depends_on_batch for rule in find_nonlinear_rules_in_split(equation, proof)
+                rule.depends_on_batch for rule in find_nonlinear_rules_in_split(equation, split)
             ):
                 return equation
         return None
 
 
 class SliceEvaluator:
-    """Computes parts of some arrays of a region, whose equations have no obstacle.
+    """An evaluator for slices of ``outputs``, whose equations must have no obstacle.
 
     Attributes:
-      count: The number of parts.
-      inputs: The variables that it reads; one that it needs in two forms is listed twice.
-      input_forms, output_forms: What a part holds of each input and output.
+      num_slices: The number of slices.
+      inputs: The variables read from outside the region. A variable that is needed in two forms is
+        listed twice.
+      input_forms, output_forms: The form of each input and output.
     """
 
-    def __init__(self, proved: ChunkedRegion, outputs: Sequence[Atom]) -> None:
-        region, labels, self.num_slices = proved.region, proved.labels, proved.num_slices
-        self.output_forms = list(map(labels.get_form, outputs))
+    def __init__(self, chunked: ChunkedRegion, outputs: Sequence[Atom]) -> None:
+        region, analysis, self.num_slices = chunked.region, chunked.analysis, chunked.num_slices
+        self.output_forms = list(map(analysis.get_form, outputs))
         wanted = list(zip(outputs, self.output_forms, strict=True))
-        # A mask without a proof is computed whole, outside of the parts.
+        # A mask whose computation cannot be split is computed in full and passed as an input.
         self._program = ChunkProgram(
             region.extended_equations,
-            labels.splits,
+            analysis.splits,
             wanted,
-            lambda held: not isinstance(held[1], PartialReduction),
+            lambda pair: not isinstance(pair[1], PartialReduction),
         )
         self.inputs = [x for x, _ in self._program.inputs]
         self.input_forms = [form for _, form in self._program.inputs]
         assert region.produced.isdisjoint(self.inputs)
 
     def split(self, arrays: Sequence[Any]) -> tuple[Arrays, Arrays]:
-        """The inputs that all parts share; and the parts' numbers with their stacked rows."""
-        pairs = list(zip(arrays, self.input_forms, strict=True))
-        rows = [form.split(x, self.num_slices) for x, form in pairs if isinstance(form, SplitDim)]
-        numbers = jnp.arange(self.num_slices, dtype=jnp.uint32)
-        return [x for x, form in pairs if form is None], [numbers, *rows]
+        """Splits the values of ``inputs`` into slices.
 
-    def run_slice(self, shared: Arrays, own: Arrays) -> Arrays:
-        """The outputs of one part."""
-        whole, rows = iter(shared), iter(own[1:])
-        inputs = {(x, form): next(rows if form else whole) for x, form in self._program.inputs}
-        return self._program.run(BatchChunk(own[0], self.num_slices), inputs)
+        Returns:
+          ``(shared, stacked)``. ``shared`` has the inputs that every slice reads in full.
+          ``stacked`` has the slice indices and then the split inputs, each with a leading dim of
+          ``num_slices``.
+        """
+        pairs = list(zip(arrays, self.input_forms, strict=True))
+        split_inputs = [
+            form.split(x, self.num_slices) for x, form in pairs if isinstance(form, SplitDim)
+        ]
+        indices = jnp.arange(self.num_slices, dtype=jnp.uint32)
+        return [x for x, form in pairs if form is None], [indices, *split_inputs]
+
+    def run_slice(self, shared: Arrays, sliced: Arrays) -> Arrays:
+        """Returns one slice's outputs, given its entry of each stacked array of :meth:`split`."""
+        shared_inputs, split_inputs = iter(shared), iter(sliced[1:])
+        inputs = {
+            (x, form): next(split_inputs if form else shared_inputs)
+            for x, form in self._program.inputs
+        }
+        return self._program.run(BatchChunk(sliced[0], self.num_slices), inputs)
 
     def run_slices(self, shared: Arrays, stacked: Arrays) -> Arrays:
-        """The stacked outputs of any number of parts."""
-        # With the parts beside their rows, the huge arrays need no transposition.
-        before = [0, *(form.dim for form in self.input_forms if isinstance(form, SplitDim))]
-        after = list(map(_get_split_dim, self.output_forms))
-        moved = [jnp.moveaxis(x, 0, dim) for x, dim in zip(stacked, before, strict=True)]
-        results = jax.vmap(self.run_slice, (None, before), after)(shared, moved)
-        return [jnp.moveaxis(x, dim, 0) for x, dim in zip(results, after, strict=True)]
+        """Returns the outputs of several slices, stacked along a leading dim."""
+        # Placing the mapped dim next to the split dim avoids transposing the huge arrays.
+        in_axes = [0, *(form.dim for form in self.input_forms if isinstance(form, SplitDim))]
+        out_axes = list(map(_get_split_dim, self.output_forms))
+        moved = [jnp.moveaxis(x, 0, dim) for x, dim in zip(stacked, in_axes, strict=True)]
+        results = jax.vmap(self.run_slice, (None, in_axes), out_axes)(shared, moved)
+        return [jnp.moveaxis(x, dim, 0) for x, dim in zip(results, out_axes, strict=True)]
 
 
 def _get_split_dim(form: ChunkForm) -> int:

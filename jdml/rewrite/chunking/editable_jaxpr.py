@@ -1,4 +1,9 @@
-"""A jaxpr without plain calls, in which some arrays can be computed in another way."""
+"""A mutable jaxpr in which the computation of chosen variables can be replaced.
+
+The chunking pass uses it to substitute a loop for the equations around a huge array. Plain calls
+such as ``jit`` are inlined, so a replacement can span them. Scans, conds and checkpoints that
+contain matmuls get nested ``EditableJaxpr`` objects for their bodies.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -22,31 +27,35 @@ from jdml.tracing.walk import AnyJaxpr, get_bodies, substitute_variables
 
 
 class EditableJaxpr:
-    """A jaxpr, whose arguments ``data`` are no weights. Calling it evaluates it.
+    """An editable list of equations. Calling it evaluates the edited program.
+
+    Args:
+      jaxpr: The original jaxpr, which is not modified.
+      data: The input variables that hold data, as opposed to weights.
 
     Attributes:
-      equations, constants, outputs: As for ``Unnested``, after the replacements.
+      equations, constants, outputs: The inlined program, including all replacements so far.
     """
 
     def __init__(self, jaxpr: AnyJaxpr, data: Sequence[Var]) -> None:
         flat = InlinedJaxpr(jaxpr, is_plain_call)
         self.equations, self.constants, self.outputs = flat.equations, flat.constants, flat.outputs
         self._inputs, self._data, self._has_replaced = flat.inputs, data, False
-        with_data = self.find_data_dependents()
+        from_data = self.find_data_dependents()
         self._inner = {
             x: [
-                EditableJaxpr(body.jaxpr, find_body_arguments(x, body.jaxpr, with_data))
+                EditableJaxpr(body.jaxpr, find_body_arguments(x, body.jaxpr, from_data))
                 for body in get_bodies(x)
             ]
             for x in filter(_has_editable_bodies, self.equations)
         }
 
     def find_data_dependents(self) -> set[Var]:
-        """The variables that depend on data."""
+        """Returns the variables that depend on the data inputs."""
         return find_dependents(self.equations, self._data)
 
     def walk(self) -> Iterator["EditableJaxpr"]:
-        """This scope, and then those of the scans, branches and checkpoints that it still has."""
+        """Yields this jaxpr and then, recursively, the editable bodies that it still contains."""
         yield self
         for equation in self.equations:
             for inner in self._inner.get(equation, ()):
@@ -55,12 +64,12 @@ class EditableJaxpr:
     @property
     def is_changed(self) -> bool:
         """Whether anything was replaced, at any depth."""
-        return any(scope._has_replaced for scope in self.walk())
+        return any(body._has_replaced for body in self.walk())
 
     def find_reordered_effect(self, outputs: Sequence[Var]) -> JaxprEqn | None:
-        """An effect that would change places with another if the outputs were replaced, or None."""
-        before, waiting, _ = self._partition_equations(outputs)
-        moved = filter(has_effects, [*before, *waiting])
+        """Returns an effectful equation that replacing ``outputs`` would reorder, or None."""
+        before, deferred, _ = self._partition_equations(outputs)
+        moved = filter(has_effects, [*before, *deferred])
         pairs = zip(filter(has_effects, self.equations), moved, strict=False)
         return next((old for old, new in pairs if old is not new), None)
 
@@ -71,28 +80,38 @@ class EditableJaxpr:
         inputs: Sequence[Var],
         like: JaxprEqn,
     ) -> None:
-        """Computes the outputs as ``function(*inputs)``, at the line of the equation ``like``."""
+        """Redefines ``outputs`` as ``function(*inputs)`` and removes the resulting dead code.
+
+        The new equations take their source location and context from the equation ``like``.
+        """
         with like.ctx.manager, source_info_util.user_context(like.source_info.traceback):
             traced = jax.make_jaxpr(lambda *xs: function(*xs))(*(x.aval for x in inputs))
         new = InlinedJaxpr(traced, is_plain_call)
-        names = dict(zip((*new.inputs, *new.outputs), (*inputs, *outputs), strict=True))
-        assert len(names) == len(inputs) + len(outputs)
-        added = [substitute_variables(x, names) for x in new.equations]
-        before, waiting, after = self._partition_equations(outputs)
-        self.equations = remove_dead_code([*before, *added, *waiting, *after], self.outputs)
+        substitutions = dict(zip((*new.inputs, *new.outputs), (*inputs, *outputs), strict=True))
+        assert len(substitutions) == len(inputs) + len(outputs)
+        added = [substitute_variables(x, substitutions) for x in new.equations]
+        before, deferred, after = self._partition_equations(outputs)
+        self.equations = remove_dead_code([*before, *added, *deferred, *after], self.outputs)
         self.constants |= new.constants
         self._has_replaced = True
 
     def _partition_equations(
         self, outputs: Sequence[Var]
     ) -> tuple[list[JaxprEqn], list[JaxprEqn], list[JaxprEqn]]:
-        """The other equations: before the last output, waiting for an output, and after it."""
-        replaced, later = set(outputs), find_dependents(self.equations, outputs)
+        """Orders the remaining equations around a replacement of ``outputs``.
+
+        The replacement is inserted where the last of the outputs was computed.
+
+        Returns:
+          ``(before, deferred, after)``: the earlier equations that can stay in place, the earlier
+          ones that depend on an output and must follow the replacement, and the later ones.
+        """
+        replaced, dependents = set(outputs), find_dependents(self.equations, outputs)
         last = max(i for i, x in enumerate(self.equations) if not replaced.isdisjoint(x.outvars))
         others = [x for x in self.equations[:last] if replaced.isdisjoint(x.outvars)]
-        before = [x for x in others if later.isdisjoint(filter_variables(x.invars))]
-        waiting = [x for x in others if not later.isdisjoint(filter_variables(x.invars))]
-        return before, waiting, self.equations[last + 1 :]
+        before = [x for x in others if dependents.isdisjoint(filter_variables(x.invars))]
+        deferred = [x for x in others if not dependents.isdisjoint(filter_variables(x.invars))]
+        return before, deferred, self.equations[last + 1 :]
 
     def __call__(self, *arguments: Any) -> list[Any]:
         values = self.constants | dict(zip(self._inputs, arguments, strict=True))
@@ -101,15 +120,17 @@ class EditableJaxpr:
         )
 
     def _bind_with_edited_bodies(self, equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
+        """Evaluates an equation with edited bodies. Returns None to evaluate others as usual."""
         inner = self._inner.get(equation, [])
-        if not any(scope.is_changed for scope in inner):
+        if not any(body.is_changed for body in inner):
             return None
         with equation.ctx.manager, use_source_info(equation):
             return bind_with_bodies(equation, inner, operands)
 
 
 def _has_editable_bodies(equation: JaxprEqn) -> bool:
-    if equation.params.get("branches_platforms"):  # a plain switch would compile them all
+    # A platform-dependent cond would be rebuilt as a plain switch, which compiles all branches.
+    if equation.params.get("branches_platforms"):
         return False
     has_bodies = get_op_kind(equation) in (OpKind.SCAN, OpKind.COND) or is_checkpoint(equation)
     return has_bodies and num_matmuls(equation) > 0

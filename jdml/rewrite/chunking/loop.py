@@ -1,4 +1,14 @@
-"""The loop over the pieces of a region; the backward pass computes each piece again."""
+"""Builds the rematerialized loop that computes a huge array and its consumers in chunks.
+
+The equations to be chunked (the *region*) have been proved to split into equal, independent
+*slices*. A *chunk* is the work of one loop iteration, normally one slice. If the dim has no
+suitable divisor, each row is a slice and a chunk holds several. The loop body is checkpointed, so
+the backward pass recomputes each chunk.
+
+After the loop, each output is assembled according to its *form*: slices of a dim are joined
+(``SplitDim``), partial results are reduced (``PartialReduction``), and an output that is the same
+in all slices (None) is taken from the first.
+"""
 
 import math
 from collections.abc import Collection
@@ -15,27 +25,31 @@ from jdml.tracing.remat_blocks import CHUNK_LOOP_SCOPE
 from jdml.tracing.walk import get_dtype, get_size
 
 _MAX_16_BIT_SUMMANDS = 64
-"""A sum of so many gradients in bfloat16 is off by about 1 %, like a backward pass in it."""
+"""Summing this many gradients in bfloat16 errs by about 1 %, like a bfloat16 backward pass."""
 
 
-def choose_slice_count(length: int, wanted: int) -> tuple[int, int]:
-    """The number of parts, which divides the length, and how many of them make a piece."""
-    for count in range(wanted, 2 * wanted):
+def choose_slice_count(length: int, target_chunks: int) -> tuple[int, int]:
+    """Returns ``(num_slices, slices_per_chunk)`` for about ``target_chunks`` chunks.
+
+    ``num_slices`` always divides ``length``.
+    """
+    for count in range(target_chunks, 2 * target_chunks):
         if length % count == 0:
             return count, 1
-    return length, math.ceil(length / wanted)  # such as the 8,191 targets of 8,192 tokens
+    # There is no suitable divisor, as with the 8,191 targets of 8,192 tokens.
+    return length, math.ceil(length / target_chunks)
 
 
-def find_uncombinable_output(proved: ChunkedRegion) -> JaxprEqn | None:
-    """The first equation with an output that the loop cannot put together, or None."""
-    region = proved.region
+def find_uncombinable_output(chunked: ChunkedRegion) -> JaxprEqn | None:
+    """Returns the first equation with an output that the loop cannot assemble, or None."""
+    region = chunked.region
     for equation in region.equations:
         for x in set(equation.outvars).intersection(region.outputs):
-            form = proved.labels.get_form(x)
-            # The loop stacks what each part adds to a sum.
-            if not isinstance(form, SplitDim) and 2 * proved.num_slices * get_size(x) > get_size(
-                region.array
-            ):
+            form = chunked.analysis.get_form(x)
+            # The loop stacks the partial results of all slices. They must not exceed half the size
+            # of the huge array, or chunking would save too little.
+            is_split = isinstance(form, SplitDim)
+            if not is_split and 2 * chunked.num_slices * get_size(x) > get_size(region.array):
                 return equation
             if _needs_tie_count(x, form) and name_of(equation) not in ("reduce_max", "reduce_min"):
                 return equation
@@ -43,72 +57,87 @@ def find_uncombinable_output(proved: ChunkedRegion) -> JaxprEqn | None:
 
 
 class ChunkLoop:
-    """Computes the outputs of a proved region from ``inputs``, in ``count`` pieces.
+    """A function from the values of ``inputs`` to a region's outputs, in ``num_chunks`` chunks.
 
     Args:
-      proved: The region.
-      width: The number of parts in a piece.
-      data: The variables that are no weights.
+      chunked: The region and its split into slices.
+      slices_per_chunk: The number of slices per loop iteration.
+      data: The variables that depend on data, as opposed to weights alone.
     """
 
-    def __init__(self, proved: ChunkedRegion, width: int, data: Collection[Var]) -> None:
-        self._outputs, self._slices_per_chunk, self._data = proved.region.outputs, width, data
-        makers = {x: equation for equation in proved.region.equations for x in equation.outvars}
+    def __init__(
+        self, chunked: ChunkedRegion, slices_per_chunk: int, data: Collection[Var]
+    ) -> None:
+        self._outputs, self._slices_per_chunk, self._data = (
+            chunked.region.outputs,
+            slices_per_chunk,
+            data,
+        )
+        producers = {x: equation for equation in chunked.region.equations for x in equation.outvars}
         self._min_max_equations = {
-            position: makers[x]
+            position: producers[x]
             for position, x in enumerate(self._outputs)
-            if _needs_tie_count(x, proved.labels.get_form(x))
+            if _needs_tie_count(x, chunked.analysis.get_form(x))
         }
         compared = [equation.invars[0] for equation in self._min_max_equations.values()]
-        self._evaluator = SliceEvaluator(proved, [*self._outputs, *compared])
-        self.inputs, self.num_chunks = self._evaluator.inputs, math.ceil(proved.num_slices / width)
+        self._evaluator = SliceEvaluator(chunked, [*self._outputs, *compared])
+        self.inputs, self.num_chunks = (
+            self._evaluator.inputs,
+            math.ceil(chunked.num_slices / slices_per_chunk),
+        )
 
     def __call__(self, *arrays: Any) -> Arrays:
-        parts = self._evaluator
-        shared, stacked = parts.split(arrays)
-        whole = [x for x, form in zip(parts.inputs, parts.input_forms, strict=True) if not form]
+        evaluator = self._evaluator
+        shared, stacked = evaluator.split(arrays)
+        shared_variables = [
+            x for x, form in zip(evaluator.inputs, evaluator.input_forms, strict=True) if not form
+        ]
+        # Upcasting outside the loop and downcasting inside it leaves the values unchanged, but
+        # makes the backward loop accumulate their gradients in the wider dtype.
         wide = [
-            _cast(x, self._choose_gradient_dtype(of)) for x, of in zip(shared, whole, strict=True)
+            _cast(x, self._choose_gradient_dtype(variable))
+            for x, variable in zip(shared, shared_variables, strict=True)
         ]
 
-        def piece(own: Arrays) -> tuple[Arrays, dict[int, Any]]:
+        def run_chunk(chunk: Arrays) -> tuple[Arrays, dict[int, Any]]:
             narrow = [_cast(x, old.dtype) for x, old in zip(wide, shared, strict=True)]
-            results = (parts.run_slice if self._slices_per_chunk == 1 else parts.run_slices)(
-                narrow, own
-            )
+            run = evaluator.run_slice if self._slices_per_chunk == 1 else evaluator.run_slices
+            results = run(narrow, chunk)
             return results[: len(self._outputs)], self._count_ties(results)
 
-        pieces = list(map(self._group_into_chunks, stacked))
+        chunks = list(map(self._group_into_chunks, stacked))
         with jax.named_scope(CHUNK_LOOP_SCOPE):
-            found = jax.lax.map(jax.checkpoint(piece, prevent_cse=False), pieces)
-        results, ties = jax.tree.map(self._ungroup_chunks, found)
+            chunk_results = jax.lax.map(jax.checkpoint(run_chunk, prevent_cse=False), chunks)
+        results, ties = jax.tree.map(self._ungroup_chunks, chunk_results)
         return [
-            _combine_slices(x, parts.output_forms[i], ties.get(i)) for i, x in enumerate(results)
+            _combine_slices(x, evaluator.output_forms[i], ties.get(i))
+            for i, x in enumerate(results)
         ]
 
     def _choose_gradient_dtype(self, shared: Var) -> Any:
-        """The dtype in which the pieces add up the gradient of an input."""
+        """Returns the dtype in which to accumulate a shared input's gradient over the chunks."""
         dtype = get_dtype(shared)
-        # In float32, the gradient of a vocabulary's table would outweigh all pieces.
-        is_worth_it = shared in self._data or self.num_chunks > _MAX_16_BIT_SUMMANDS
-        return jnp.float32 if dtype in (jnp.bfloat16, jnp.float16) and is_worth_it else dtype
+        # Weights are upcast only if necessary, because the float32 gradient of an embedding table
+        # would take more memory than the chunks.
+        needs_float32 = shared in self._data or self.num_chunks > _MAX_16_BIT_SUMMANDS
+        return jnp.float32 if dtype in (jnp.bfloat16, jnp.float16) and needs_float32 else dtype
 
-    def _group_into_chunks(self, parts: jax.Array) -> jax.Array:
+    def _group_into_chunks(self, slices: jax.Array) -> jax.Array:
         if self._slices_per_chunk == 1:
-            return parts
-        # Real rows fill the last piece, because zeros could give gradients that are not finite.
-        filled = jnp.concatenate([parts, parts[: -len(parts) % self._slices_per_chunk]])
-        return SplitDim(0).split(filled, self.num_chunks)
+            return slices
+        # Pad the last chunk with real rows, because zeros could produce non-finite gradients.
+        padded = jnp.concatenate([slices, slices[: -len(slices) % self._slices_per_chunk]])
+        return SplitDim(0).split(padded, self.num_chunks)
 
-    def _ungroup_chunks(self, pieces: jax.Array) -> jax.Array:
+    def _ungroup_chunks(self, chunks: jax.Array) -> jax.Array:
         return (
-            pieces
+            chunks
             if self._slices_per_chunk == 1
-            else SplitDim(0).join(pieces)[: self._evaluator.num_slices]
+            else SplitDim(0).join(chunks)[: self._evaluator.num_slices]
         )
 
     def _count_ties(self, results: Arrays) -> dict[int, jax.Array]:
-        """For each maximum or minimum over the rows, how many elements of a part reach its own."""
+        """Counts the elements that attain each slice's maximum or minimum, by output index."""
         ties = {}
         for position, x in zip(self._min_max_equations, results[len(self._outputs) :], strict=True):
             dims = [
@@ -125,23 +154,25 @@ def _cast(x: jax.Array, dtype: Any) -> jax.Array:
 
 
 def _needs_tie_count(output: Var, form: ChunkForm) -> bool:
-    return form in (PartialReduction.MAX, PartialReduction.MIN) and jnp.issubdtype(
-        get_dtype(output), jnp.inexact
-    )
+    """Checks whether the output is a differentiable maximum or minimum across slices."""
+    is_min_or_max = form in (PartialReduction.MAX, PartialReduction.MIN)
+    return is_min_or_max and jnp.issubdtype(get_dtype(output), jnp.inexact)
 
 
-def _combine_slices(parts: jax.Array, form: ChunkForm, ties: jax.Array | None) -> jax.Array:
+def _combine_slices(slices: jax.Array, form: ChunkForm, ties: jax.Array | None) -> jax.Array:
+    """Assembles a full output from the stacked results of all slices."""
     if isinstance(form, SplitDim):
-        return form.join(parts)
+        return form.join(slices)
     if form is None:
-        return parts[0]
+        return slices[0]
     if form is PartialReduction.SUM:
-        return _cast(parts.sum(0), parts.dtype)
-    fixed = jax.lax.stop_gradient(parts)
-    extreme = fixed.max(0) if form is PartialReduction.MAX else fixed.min(0)
+        return _cast(slices.sum(0), slices.dtype)
+    detached = jax.lax.stop_gradient(slices)
+    extreme = detached.max(0) if form is PartialReduction.MAX else detached.min(0)
     if ties is None:
         return extreme
-    # JAX shares the gradient equally among the tied elements, and not among their parts.
-    ties = jnp.where(fixed == extreme[None], ties, 0)
-    shares = (ties / ties.sum(0, keepdims=True)).astype(parts.dtype)
-    return extreme + (shares * jnp.where(jnp.isfinite(fixed), parts - fixed, 0)).sum(0)
+    # JAX divides the gradient equally among tied elements, so each slice is weighted by its number
+    # of ties. The added term is 0, and only carries that gradient.
+    ties = jnp.where(detached == extreme[None], ties, 0)
+    shares = (ties / ties.sum(0, keepdims=True)).astype(slices.dtype)
+    return extreme + (shares * jnp.where(jnp.isfinite(detached), slices - detached, 0)).sum(0)

@@ -1,4 +1,14 @@
-"""Moves a slice such as ``logits[:, :-1]`` before the matmul, where it shifts only small arrays."""
+"""Moves a slice of a huge array to before the matmul that produces the array.
+
+::
+
+    (x @ table)[:, :-1]  # before
+    x[:, :-1] @ table    # after
+
+A slice along the chunked dim prevents chunking, because the rows of its input and output do not
+line up. After this rewrite only small arrays are sliced, and the chunking pass tries again. Values
+are preserved. If the rows cannot be proved independent, the jaxpr is left unchanged.
+"""
 
 from typing import Any
 
@@ -17,49 +27,55 @@ from jdml.tracing.walk import get_aval, get_shape
 
 
 def hoist_slice(
-    scope: EditableJaxpr, region: HugeArrayRegion, dim: int, equation: JaxprEqn, rows: ChunkForm
+    program: EditableJaxpr, region: HugeArrayRegion, dim: int, equation: JaxprEqn, form: ChunkForm
 ) -> bool:
-    """Computes only the rows that a slice keeps; returns whether that is proved and done.
+    """Rewrites the jaxpr to compute only the rows that a slice keeps, if that is provably safe.
 
     Args:
-      scope: Is changed.
-      region: A region of it.
-      dim: The dim of the region's first array that has the rows.
-      equation: The slice.
-      rows: Where its operand has these rows.
+      program: The jaxpr, which is edited in place.
+      region: The equations around the huge array.
+      dim: The dim of ``region.array`` that is being chunked.
+      equation: The ``slice`` equation.
+      form: The way that chunking would split the slice's operand.
+
+    Returns:
+      Whether the jaxpr was changed.
     """
     (operand,), params = equation.invars, equation.params
-    if not isinstance(rows, SplitDim):
+    if not isinstance(form, SplitDim):
         return False
-    length = get_shape(operand)[rows.dim]
-    if get_shape(region.array)[dim] % length or get_shape(equation.outvars[0])[rows.dim] == length:
+    length = get_shape(operand)[form.dim]
+    if get_shape(region.array)[dim] % length or get_shape(equation.outvars[0])[form.dim] == length:
         return False
-    proved = ChunkedRegion(region, dim, length, IndexEvaluator(scope.equations, scope.constants))
-    has_single_rows = proved.labels.get_form(operand) == SplitDim(rows.dim)
+    # Check that every row can be computed independently of the others.
+    chunked = ChunkedRegion(
+        region, dim, length, IndexEvaluator(program.equations, program.constants)
+    )
+    has_single_rows = chunked.analysis.get_form(operand) == SplitDim(form.dim)
     if (
         not has_single_rows
-        or proved.find_obstacle(find_needed_equations(region.equations, [operand])) is not None
+        or chunked.find_obstacle(find_needed_equations(region.equations, [operand])) is not None
     ):
         return False
-    # A loss and an accuracy that each take this slice still share one matmul.
+    # Replace identical slices together, so that a loss and an accuracy still share one matmul.
     slices = (x for x in region.equations if name_of(x) == "slice" and x.invars[0] is operand)
     outputs = [x.outvars[0] for x in slices if x.params == params]
-    if scope.find_reordered_effect(outputs) is not None:
+    if program.find_reordered_effect(outputs) is not None:
         return False
-    parts, strides = (
-        SliceEvaluator(proved, [operand]),
+    evaluator, strides = (
+        SliceEvaluator(chunked, [operand]),
         params["strides"] or [1] * get_aval(operand).ndim,
     )
     bounds = list(zip(params["start_indices"], params["limit_indices"], strides, strict=True))
 
-    def sliced(*arrays: Any) -> Arrays:
-        shared, stacked = parts.split(arrays)
-        (kept,) = parts.run_slices(
-            shared, [jax.lax.slice_in_dim(x, *bounds[rows.dim]) for x in stacked]
+    def compute_kept_rows(*arrays: Any) -> Arrays:
+        shared, stacked = evaluator.split(arrays)
+        (kept,) = evaluator.run_slices(
+            shared, [jax.lax.slice_in_dim(x, *bounds[form.dim]) for x in stacked]
         )
-        others = [(0, len(kept), 1) if i == rows.dim else x for i, x in enumerate(bounds)]
-        result = jax.lax.slice(SplitDim(rows.dim).join(kept), *zip(*others, strict=True))
+        remaining_bounds = [(0, len(kept), 1) if i == form.dim else x for i, x in enumerate(bounds)]
+        result = jax.lax.slice(SplitDim(form.dim).join(kept), *zip(*remaining_bounds, strict=True))
         return [result, *(jnp.copy(result) for _ in outputs[1:])]
 
-    scope.replace(outputs, sliced, parts.inputs, like=equation)
+    program.replace(outputs, compute_kept_rows, evaluator.inputs, like=equation)
     return True

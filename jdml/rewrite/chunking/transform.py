@@ -1,4 +1,9 @@
-"""Puts a loop in the place of each huge array that is proved, and reports the others."""
+"""``in_pieces``: the pass that computes huge arrays, such as logits, in chunks.
+
+For each matmul with a huge result, the pass collects the equations that consume it (a *region*),
+looks for a dim along which they are provably independent, and replaces them with a rematerialized
+loop over chunks. A region that cannot be chunked is left unchanged and reported with the reason.
+"""
 
 import math
 import statistics
@@ -22,11 +27,20 @@ from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import describe_location, get_dtype, get_shape, get_size, open_jaxpr
 
 _ORDINARY_SIZE_RATIO = 4
-"""Up to so many times the usual input of a matmul, no result is huge, not even an adapter's."""
+"""Results up to this multiple of the median matmul input size are never considered huge.
+
+This excludes low-rank adapters, whose results are large only relative to their tiny inputs.
+"""
 
 
 class ChunkingSite(NamedTuple):
-    """A huge array with its line, and its number of pieces; or 1, with the reason."""
+    """A report entry for one huge array.
+
+    Attributes:
+      array: The array's dtype, shape and source line.
+      num_chunks: The number of chunks, or 1 if the array was not chunked.
+      reason: The reason why the array was not chunked, or "".
+    """
 
     array: str
     num_chunks: int
@@ -34,24 +48,24 @@ class ChunkingSite(NamedTuple):
 
 
 def in_pieces(loss_fn: Function, count: int = 16) -> Function:
-    """Returns the same loss, which computes huge arrays such as logits and scores in pieces.
+    """Returns ``loss_fn`` with huge arrays, such as logits and scores, computed in chunks.
 
-    A loop over the rows takes the place of a matmul whose result is far larger than its input, and
-    of all that follows until the arrays are small again. The backward pass computes each piece
-    again. Results, gradients and random bits do not change, except by rounding. An array stays
-    whole unless its rows are proved independent. Apply this after :func:`fuse_attention`, which is
+    A loop over chunks of rows replaces each matmul whose result is far larger than its input, along
+    with the following operations until the arrays are small again. The backward pass recomputes
+    each chunk. Results, gradients and random bits are preserved up to rounding. An array is chunked
+    only if its rows are provably independent. Apply this after :func:`fuse_attention`, which is
     faster where it applies, and before :func:`remat_blocks`.
 
     A matmul qualifies if its result has at least 12 times the elements of its input, also inside
-    ``jit``, ``scan``, ``cond`` and ``jax.checkpoint``. These arrays stay whole:
+    ``jit``, ``scan``, ``cond`` and ``jax.checkpoint``. The following are not chunked:
 
-    - one inside ``shard_map``, ``while_loop`` or a custom derivative;
-    - one that the function, a scan or a checkpoint returns;
-    - a mask or a bias that is passed into a scan or a checkpoint, and the random bits of another
-      generator than JAX's default. The scores that use them are still computed in pieces.
+    - an array inside ``shard_map``, ``while_loop`` or a custom derivative;
+    - an array that the function, a scan or a checkpoint returns;
+    - a mask or a bias that is passed into a scan or a checkpoint, and the random bits of a
+      non-default generator. The scores that use them are still chunked.
 
-    For a weight in 16 bits, up to 64 pieces add their gradients in 16 bits, and more pieces in
-    float32. The result may not support forward-mode derivatives.
+    The gradient of a 16-bit weight is accumulated in 16 bits for up to 64 chunks, and in float32
+    for more. The result may not support forward-mode derivatives.
 
     Examples:
       >>> import jax, jax.numpy as jnp
@@ -65,10 +79,11 @@ def in_pieces(loss_fn: Function, count: int = 16) -> Function:
     Args:
       loss_fn: Any function that ``jax.jit`` can trace, with the weights or an NNX module as its
         first argument, and the batch among the others.
-      count: About how many pieces the largest array has. Smaller arrays get pieces of that size.
+      count: The approximate number of chunks for the largest array. Smaller arrays use chunks of
+        the same size.
 
     Raises:
-      ValueError: the count is no positive integer, or the loss is a pipeline; or, when it is
+      ValueError: the count is not a positive integer, or the loss is a pipeline; or, when it is
         traced, the step has ``in_backward``.
     """
     check_int("in_pieces", "count", count)
@@ -82,76 +97,86 @@ def in_pieces(loss_fn: Function, count: int = 16) -> Function:
 def chunk_and_report(
     function: Function, count: int, report: Callable[[Sequence[ChunkingSite]], None]
 ) -> Function:
-    """:func:`in_pieces`, which reports the huge arrays whenever it is traced."""
+    """Applies :func:`in_pieces`, and calls ``report`` with the huge arrays on every trace."""
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         if is_scan_overridden():
             raise ValueError("in_pieces does not work with in_backward; leave out one of them.")
         arguments = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
-        top = EditableJaxpr(jaxpr, [x for x, flag in arguments if not flag])
-        report(list(_chunk_all_regions(top, count)))
-        return jax.make_jaxpr(top)(*jaxpr.in_avals) if top.is_changed else jaxpr
+        root = EditableJaxpr(jaxpr, [x for x, flag in arguments if not flag])
+        report(list(_chunk_all_regions(root, count)))
+        return jax.make_jaxpr(root)(*jaxpr.in_avals) if root.is_changed else jaxpr
 
     return with_rewritten_jaxpr(function, rewrite)
 
 
-def _chunk_all_regions(top: EditableJaxpr, count: int) -> Iterator[ChunkingSite]:
-    inputs = [
+def _chunk_all_regions(root: EditableJaxpr, count: int) -> Iterator[ChunkingSite]:
+    """Chunks the huge arrays of a jaxpr and its bodies in place, yielding an entry for each."""
+    input_sizes = [
         n
-        for x in top.walk()
+        for x in root.walk()
         for n in get_matmul_input_sizes(x.equations, x.find_data_dependents()).values()
     ]
-    ordinary = _ORDINARY_SIZE_RATIO * statistics.median_low(inputs or [0])
-    matmuls = (x for scope in top.walk() for x in _find_huge_matmuls(scope, ordinary))
-    piece = math.ceil(max((get_size(x.outvars[0]) for x in matmuls), default=0) / count)
-    for scope in top.walk():
+    ordinary_size = _ORDINARY_SIZE_RATIO * statistics.median_low(input_sizes or [0])
+    matmuls = (x for program in root.walk() for x in _find_huge_matmuls(program, ordinary_size))
+    chunk_size = math.ceil(max((get_size(x.outvars[0]) for x in matmuls), default=0) / count)
+    for program in root.walk():
         tried: set[JaxprEqn] = set()
-        while left := [
-            x for x in _find_huge_matmuls(scope, max(ordinary, piece)) if x not in tried
+        while remaining := [
+            x for x in _find_huge_matmuls(program, max(ordinary_size, chunk_size)) if x not in tried
         ]:
-            region = HugeArrayRegion(scope.equations, scope.outputs, left)
-            if site := _chunk_region(scope, region, math.ceil(get_size(region.array) / piece)):
+            region = HugeArrayRegion(program.equations, program.outputs, remaining)
+            if site := _chunk_region(
+                program, region, math.ceil(get_size(region.array) / chunk_size)
+            ):
                 tried.update(region.matmuls)
                 yield site
 
 
-def _find_huge_matmuls(scope: EditableJaxpr, above: int) -> Iterator[JaxprEqn]:
-    for matmul, size in get_matmul_input_sizes(
-        scope.equations, scope.find_data_dependents()
-    ).items():
-        if get_size(matmul.outvars[0]) >= max(HUGE_RATIO * size, above + 1):
+def _find_huge_matmuls(program: EditableJaxpr, threshold: int) -> Iterator[JaxprEqn]:
+    """Yields the matmuls whose result is huge relative to the input and exceeds ``threshold``."""
+    input_sizes = get_matmul_input_sizes(program.equations, program.find_data_dependents())
+    for matmul, size in input_sizes.items():
+        if get_size(matmul.outvars[0]) >= max(HUGE_RATIO * size, threshold + 1):
             yield matmul
 
 
 def _chunk_region(
-    scope: EditableJaxpr, region: HugeArrayRegion, wanted: int
+    program: EditableJaxpr, region: HugeArrayRegion, target_chunks: int
 ) -> ChunkingSite | None:
-    """Replaces the region if it can. None says that a slice has moved instead."""
+    """Replaces the region with a loop if possible.
+
+    Returns:
+      The report entry, or None if a slice was hoisted instead and the caller should try again.
+    """
     shape = [size for size in get_shape(region.array) if size > 1]
     name = f"{get_dtype(region.array)}{shape} at {describe_location(region.matmuls[0])}"
     if not region.huge.isdisjoint(region.outputs) or not region.outputs:
         return ChunkingSite(name, 1, "an array of its size is returned, or passed to a callback")
-    if (effect := scope.find_reordered_effect(region.outputs)) is not None:
+    if (effect := program.find_reordered_effect(region.outputs)) is not None:
         return ChunkingSite(
             name, 1, f"the {name_of(effect)} at {describe_location(effect)} would run too late"
         )
-    data, numbers, obstacles = (
-        scope.find_data_dependents(),
-        IndexEvaluator(scope.equations, scope.constants),
+    data, index_evaluator, obstacles = (
+        program.find_data_dependents(),
+        IndexEvaluator(program.equations, program.constants),
         [],
     )
-    for dim in region.rank_dims(data, wanted):
-        count, width = choose_slice_count(region.get_split_length(dim, wanted), wanted)
-        proved = ChunkedRegion(region, dim, count, numbers)
-        obstacle = proved.find_obstacle(region.equations) or find_uncombinable_output(proved)
+    for dim in region.rank_dims(data, target_chunks):
+        num_slices, slices_per_chunk = choose_slice_count(
+            region.get_split_length(dim, target_chunks), target_chunks
+        )
+        chunked = ChunkedRegion(region, dim, num_slices, index_evaluator)
+        obstacle = chunked.find_obstacle(region.equations) or find_uncombinable_output(chunked)
         if obstacle is None:
-            loop = ChunkLoop(proved, width, data)
-            scope.replace(region.outputs, loop, loop.inputs, like=region.matmuls[0])
+            loop = ChunkLoop(chunked, slices_per_chunk, data)
+            program.replace(region.outputs, loop, loop.inputs, like=region.matmuls[0])
             return ChunkingSite(name, loop.num_chunks)
-        rows = proved.labels.get_form(obstacle.invars[0])
-        if name_of(obstacle) == "slice" and hoist_slice(scope, region, dim, obstacle, rows):
+        form = chunked.analysis.get_form(obstacle.invars[0])
+        if name_of(obstacle) == "slice" and hoist_slice(program, region, dim, obstacle, form):
             return None
         obstacles.append(obstacle)
+    # Report the obstacle of the dim that got furthest.
     last = max(obstacles, key=region.equations.index, default=region.matmuls[0])
     return ChunkingSite(
         name, 1, f"the {name_of(last)} at {describe_location(last)} needs all its rows"

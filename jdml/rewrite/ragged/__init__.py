@@ -1,4 +1,5 @@
-"""Gives ``jax.lax.ragged_dot`` the grouped matmuls of jdml's decoder, outside of TPUs.
+"""Replaces ``jax.lax.ragged_dot`` with efficient grouped matmuls on CPUs and GPUs.
 
-``group`` replaces the equations of a loss, and ``primitive`` is what takes their place.
+``group`` is the pass over a loss, and ``primitive`` defines the replacement primitive. It uses the
+same grouped matmuls as the mixture-of-experts layers of jdml's decoder.
 """

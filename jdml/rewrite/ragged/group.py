@@ -1,4 +1,13 @@
-"""Replaces the ragged matmuls of a loss, and says which of them have to stay."""
+"""Replaces the ragged matmuls of a loss with grouped matmuls, for mixture-of-experts models.
+
+::
+
+    ragged_dot(rows, kernels, sizes)   # before: XLA multiplies each row by every kernel
+    grouped_dot(rows, kernels, sizes)  # after: each row is multiplied by its group's kernel
+
+Values and gradients are preserved up to rounding. Nothing is replaced on TPUs. Unsupported calls
+are left unchanged, and the Trainer uses :func:`find_ragged_dots` to report them.
+"""
 
 import functools
 from collections.abc import Iterator
@@ -35,7 +44,7 @@ _SUPPORTED_PARAMS = (
     "preferred_element_type",
     "out_sharding",
 )
-"""The parameters that may have a value."""
+"""The equation parameters that the replacement supports. All others must be None."""
 
 
 def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
@@ -43,7 +52,7 @@ def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
 
     Outside of TPUs, XLA multiplies every row with the kernels of all E groups, and copies the rows
     E times. The replacement pads each group to whole blocks, as the experts of jdml's decoder do;
-    on GPUs that takes up to twice the operations of the rows themselves. In a step of jdml, each
+    on GPUs the padding at most doubles the number of operations. In a jdml training step, each
     device multiplies only its own rows. Loss and gradients change only by rounding.
 
     It covers ``ragged_dot_general`` of floats with 16 bits or more, also inside ``jit``, ``scan``,
@@ -58,8 +67,8 @@ def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
 
     Args:
       loss_fn: Any function of arrays, pytrees and NNX modules.
-      device: One of the devices; by default one of the current mesh, or JAX's first. For a TPU,
-        which has an instruction for these matmuls, nothing is replaced.
+      device: A device that will run the loss. Defaults to a device of the current mesh, or JAX's
+        first device. Nothing is replaced for a TPU, which supports ragged matmuls natively.
 
     Raises:
       ValueError: ``loss_fn`` is a pipeline.
@@ -83,7 +92,7 @@ def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
 
 
 class RaggedDotSite(NamedTuple):
-    """A ragged matmul of JAX: its line, its number of groups, and why it stays, or ``""``."""
+    """One ``ragged_dot`` call. ``obstacle`` is the reason why it cannot be replaced, or ""."""
 
     line: str
     num_groups: int
@@ -91,30 +100,35 @@ class RaggedDotSite(NamedTuple):
 
 
 def find_ragged_dots(jaxpr: AnyJaxpr) -> Iterator[RaggedDotSite]:
-    """What :func:`group_ragged_dots` does with a traced function, outside of TPUs."""
-    for *around, equation in walk_equation_paths(jaxpr):
+    """Yields each ``ragged_dot`` in the jaxpr, with any obstacle to replacing it outside TPUs."""
+    for *enclosing, equation in walk_equation_paths(jaxpr):
         if _is_nonempty_ragged_dot(equation) and (ragged := describe_ragged_matmul(equation)):
-            is_hidden = any(map(_has_custom_rules, around))
-            obstacle = "it lies in a custom derivative" if is_hidden else _find_obstacle(equation)
-            yield RaggedDotSite(describe_location(*around, equation), ragged.num_groups, obstacle)
+            in_custom_rule = any(map(_has_custom_rules, enclosing))
+            obstacle = (
+                "it is inside a custom derivative" if in_custom_rule else _find_obstacle(equation)
+            )
+            yield RaggedDotSite(
+                describe_location(*enclosing, equation), ragged.num_groups, obstacle
+            )
 
 
 def _is_nonempty_ragged_dot(equation: JaxprEqn) -> bool:
-    """Whether the equation is a ragged matmul of JAX that has anything to multiply."""
+    """Checks whether the equation is a JAX ragged matmul without empty operands."""
     return name_of(equation) == RAGGED_DOT and all(map(get_size, equation.invars))
 
 
 def _has_custom_rules(equation: JaxprEqn) -> bool:
-    """Whether the equation's body is not what runs under ``jax.grad`` or ``jax.vmap``."""
+    """Checks whether ``jax.grad`` or ``jax.vmap`` would use a custom rule instead of the body."""
     return name_of(equation) in (*CUSTOM_DERIVATIVES, "custom_vmap_call")
 
 
 def _find_obstacle(equation: JaxprEqn) -> str:
+    """Returns the reason why a ragged matmul's parameters or dtypes are unsupported, or ""."""
     for name, value in equation.params.items():
         if name not in _SUPPORTED_PARAMS and value is not None:
             return f"it has a {name}"
     if isinstance(equation.params["precision"], jax.lax.DotAlgorithm):
-        return "its precision is a DotAlgorithm and no preset"
+        return "its precision is a DotAlgorithm rather than a preset"
     dtypes = map(get_dtype, (*equation.invars[:2], *equation.outvars))
     return next((f"it has the dtype {x}" for x in dtypes if x not in _FLOATS), "")
 
@@ -127,11 +141,11 @@ def _replace_ragged_dot(platform: str, equation: JaxprEqn) -> list[JaxprEqn]:
     ):
         return [equation]
     result = get_aval(equation.outvars[0])
-    product = functools.partial(
+    matmul = functools.partial(
         grouped_dot,
         indices=ragged.indices,
         platform=platform,
         precision=equation.params["precision"],
         preferred_element_type=result.dtype,
     )
-    return trace_replacement(with_auto_axes(product, result), equation)
+    return trace_replacement(with_auto_axes(matmul, result), equation)

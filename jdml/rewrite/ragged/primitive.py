@@ -1,9 +1,13 @@
 """The primitive ``jdml_grouped_dot``: a ragged matmul that is lowered to grouped matmuls.
 
-It stays one equation until it is lowered. So every analysis of a loss sees a matmul of rows, and
-not the sorting and padding behind it, and the backward pass keeps no padding. Its derivatives and
-its ``vmap`` are the same primitive with other indices. On a mesh, ``jdml.sharding.xla_workarounds`` runs it
-on each device's shards.
+``group_ragged_dots`` substitutes it for ``jax.lax.ragged_dot``. It remains a single equation until
+lowering, so jdml's analyses see a matmul instead of the sorting and padding that implement it, and
+the backward pass saves no padded arrays. On a mesh, ``jdml.sharding.xla_workarounds`` runs it on
+each device's shards.
+
+The ``indices`` parameter names the dims of the operands and the result, as in an einsum. ``ROW`` is
+the ragged dim and ``GROUP`` the dim of the groups. The derivative and batching rules bind the same
+primitive with different indices.
 """
 
 import functools
@@ -32,7 +36,7 @@ def grouped_dot(
     precision: Any,
     preferred_element_type: Any,
 ) -> jax.Array:
-    """What ``jax.lax.ragged_dot_general`` computes, in the way that suits the platform."""
+    """Computes ``jax.lax.ragged_dot_general`` with an implementation suited to ``platform``."""
     return _grouped_dot_p.bind(
         *unify_varying_axes(left, right, sizes),
         indices=indices,
@@ -47,39 +51,47 @@ def _abstract_eval(
 ) -> Any:
     lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
     # Updating an operand's type keeps its mesh, and the axes over which it varies.
-    like = left.update(sharding=left.sharding.update(spec=P()), weak_type=False)
+    template = left.update(sharding=left.sharding.update(spec=P()), weak_type=False)
     shape = tuple(lengths[x] for x in indices.result)
-    return like.update(shape=shape, dtype=params["preferred_element_type"])
+    return template.update(shape=shape, dtype=params["preferred_element_type"])
 
 
 def _transpose_rule(
-    gradient: Any, left: Any, right: Any, sizes: jax.Array, *, indices: RaggedIndices, **params: Any
+    cotangent: Any,
+    left: Any,
+    right: Any,
+    sizes: jax.Array,
+    *,
+    indices: RaggedIndices,
+    **params: Any,
 ) -> tuple[Any, Any, None]:
-    """The gradient of an operand is the product of the other one and the result's gradient."""
+    """Computes an operand's cotangent by contracting the other operand with ``cotangent``."""
     is_left = ad.is_undefined_primal(left)
-    wanted, other = (left, right) if is_left else (right, left)
-    of_wanted, of_other = indices[:2] if is_left else indices[1::-1]
-    params["indices"] = RaggedIndices(of_other, indices.result, of_wanted, indices.sizes)
-    params["preferred_element_type"] = wanted.aval.dtype
-    found = grouped_dot(other, ad.instantiate_zeros(gradient), sizes, **params)
-    return (found, None, None) if is_left else (None, found, None)
+    linear, other = (left, right) if is_left else (right, left)
+    linear_names, other_names = indices[:2] if is_left else indices[1::-1]
+    params["indices"] = RaggedIndices(other_names, indices.result, linear_names, indices.sizes)
+    params["preferred_element_type"] = linear.aval.dtype
+    result = grouped_dot(other, ad.instantiate_zeros(cotangent), sizes, **params)
+    return (result, None, None) if is_left else (None, result, None)
 
 
 def _batching_rule(
     arrays: Sequence[jax.Array], dims: Sequence[Any], *, indices: RaggedIndices, **params: Any
 ) -> tuple[jax.Array, int]:
-    """The rule for ``vmap``: the mapped dim becomes a new first index."""
+    """Implements ``vmap`` by adding the mapped dim as a new leading index."""
     size = next(x.shape[dim] for x, dim in zip(arrays, dims, strict=True) if dim is not None)
-    new = f"mapped {len(indices.result)}"
-    while new in sum(indices, ()):
-        new += "'"
+    new_index = f"mapped {len(indices.result)}"
+    while new_index in sum(indices, ()):
+        new_index += "'"
     moved, names = [], []
-    for x, dim, own in zip(arrays, dims, (*indices[:2], indices.sizes), strict=True):
-        if dim is None and dims[2] is not None and ROW in own:  # each element groups its own rows
+    for x, dim, operand_names in zip(arrays, dims, (*indices[:2], indices.sizes), strict=True):
+        # If the group sizes are mapped, each element groups the rows differently, so every operand
+        # with rows must be mapped too.
+        if dim is None and dims[2] is not None and ROW in operand_names:
             x, dim = jnp.broadcast_to(x, (size, *x.shape)), 0
         moved.append(x if dim is None else jnp.moveaxis(x, dim, 0))
-        names.append(own if dim is None else (new, *own))
-    mapped = RaggedIndices(names[0], names[1], (new, *indices.result), names[2])
+        names.append(operand_names if dim is None else (new_index, *operand_names))
+    mapped = RaggedIndices(names[0], names[1], (new_index, *indices.result), names[2])
     return grouped_dot(*moved, indices=mapped, **params), 0
 
 
@@ -93,58 +105,68 @@ def _compute_grouped_dot(
     precision: Any,
     preferred_element_type: Any,
 ) -> jax.Array:
-    """Merges the dims of each role, and runs a grouped matmul for each independent product."""
+    """Lowers the primitive: flattens the dims by role, and vmaps a grouped matmul over the batch.
+
+    If an operand has the group dim, each row is multiplied by its group's kernel. Otherwise the
+    rows are contracted within each group, as in the gradient of the kernels.
+    """
     lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
     batch, rows, inputs, outputs = indices.split_by_role()
-    common = jnp.promote_types(left.dtype, right.dtype)
-    operands = [(left.astype(common), indices.left), (right.astype(common), indices.right)]
-    (x, of_x), (other, of_other) = sorted(operands, key=lambda pair: GROUP in pair[1])
+    common_dtype = jnp.promote_types(left.dtype, right.dtype)
+    operands = [
+        (left.astype(common_dtype), indices.left),
+        (right.astype(common_dtype), indices.right),
+    ]
+    (x, x_names), (other, other_names) = sorted(operands, key=lambda pair: GROUP in pair[1])
     options: dict[str, Any] = {
         "on": platform,
         "is_sorted": all(lengths[name] == 1 for name in rows if name != ROW),
     }
-    product: Callable[..., jax.Array]
-    if GROUP in of_other:
-        other = _merge_dims(other, of_other, batch, (GROUP,), inputs, outputs)
-        product = functools.partial(times_kernels, dtype=preferred_element_type, **options)
+    matmul: Callable[..., jax.Array]
+    if GROUP in other_names:
+        other = _merge_dims(other, other_names, batch, (GROUP,), inputs, outputs)
+        matmul = functools.partial(times_kernels, dtype=preferred_element_type, **options)
         order = (*batch, *rows, *outputs)
     else:
-        other = _merge_dims(other, of_other, batch, rows, outputs)
-        product = functools.partial(sums_of_groups, num_groups=lengths[GROUP], **options)
+        other = _merge_dims(other, other_names, batch, rows, outputs)
+        matmul = functools.partial(sums_of_groups, num_groups=lengths[GROUP], **options)
         order = (*batch, GROUP, *inputs, *outputs)
     groups = _compute_group_ids(
         sizes, indices.sizes, {name: lengths[name] for name in (*batch, *rows)}
     )
     x, groups = (
-        _merge_dims(x, of_x, batch, rows, inputs),
+        _merge_dims(x, x_names, batch, rows, inputs),
         _merge_dims(groups, (*batch, *rows), batch, rows),
     )
     with jax.default_matmul_precision(_get_precision_name(precision)):
-        result = jax.vmap(product)(x, other, groups)
+        result = jax.vmap(matmul)(x, other, groups)
     result = result.astype(preferred_element_type).reshape([lengths[name] for name in order])
     return result.transpose([order.index(name) for name in indices.result])
 
 
 def _compute_group_ids(
-    sizes: jax.Array, of_sizes: IndexNames, lengths: Mapping[str, int]
+    sizes: jax.Array, size_names: IndexNames, lengths: Mapping[str, int]
 ) -> jax.Array:
-    """The group of each row, with a dim for each of the ``lengths``; E after the last group."""
+    """Returns the group index of each row, broadcast to the dims in ``lengths``.
+
+    Rows beyond the last group get the number of groups as their index.
+    """
     ends = jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[..., None]
     groups = jnp.sum(jnp.arange(lengths[ROW], dtype=jnp.int32) >= ends, axis=-2, dtype=jnp.int32)
-    names = (*of_sizes[:-1], ROW)
+    names = (*size_names[:-1], ROW)
     in_order = _merge_dims(groups, names, *((name,) * (name in names) for name in lengths))
     return jnp.broadcast_to(in_order, tuple(lengths.values()))
 
 
-def _merge_dims(x: jax.Array, names: IndexNames, *parts: IndexNames) -> jax.Array:
-    """The array whose dims have these names, with one dim for each part."""
-    dims = [[names.index(name) for name in part] for part in parts]
-    shape = [math.prod(x.shape[dim] for dim in part) for part in dims]
-    return x.transpose([dim for part in dims for dim in part]).reshape(shape)
+def _merge_dims(x: jax.Array, names: IndexNames, *merged: IndexNames) -> jax.Array:
+    """Rearranges ``x``, whose dims are ``names``, to have one dim per tuple in ``merged``."""
+    dims = [[names.index(name) for name in members] for members in merged]
+    shape = [math.prod(x.shape[dim] for dim in members) for members in dims]
+    return x.transpose([dim for members in dims for dim in members]).reshape(shape)
 
 
 def _get_precision_name(precision: Any) -> str | None:
-    """For ``jax.default_matmul_precision``; of the operands' two precisions, the higher one."""
+    """Converts a precision for ``jax.default_matmul_precision``, using the higher of a pair."""
     if isinstance(precision, tuple):
         return max(precision, key=lambda x: x.value).name.lower()
     return None if precision is None else precision.name

@@ -1,9 +1,14 @@
-"""Packs the activations that pass from part to part into a message of one fixed form.
+"""Packs the activations that pass between pipeline layers into a message of fixed structure.
 
-Equal layers run one program, so they must find their activations in the same arrays of the message.
-These arrays are the *channels*. The residual stream is one, which each layer overwrites, and a
-conditioning vector is one that passes through. A channel has rows if it holds several activations
-at once, such as the auxiliary losses of all layers so far.
+A pipelined model is a sequence of *segments*: the code before the layers, each layer, and the code
+after them. Every segment passes the same list of arrays, the *message*, to the next. This module
+assigns activations to these arrays, much like a register allocator.
+
+Each array of the message is a *channel*. Identical layers run one program, so their corresponding
+activations must use the same channel. For example, every layer overwrites the channel of the
+residual stream, while a conditioning vector passes through unchanged. If several activations of a
+channel are live at once, such as the auxiliary losses of all layers so far, the channel gets a
+leading dim with one *slot* for each.
 """
 
 import dataclasses
@@ -25,102 +30,108 @@ Message = list[jax.Array]
 
 @dataclasses.dataclass
 class _Channel:
-    """One of its activations, and for each row the borders between parts at which it is in use."""
+    """One array of the message.
+
+    Attributes:
+      prototype: An activation in the channel, which determines its shape and dtype.
+      slots: For each slot, the boundaries at which it is occupied. Boundary i follows segment i.
+    """
 
     prototype: Var
     slots: list[set[int]]
 
 
 class MessageLayout:
-    """The place of each activation in the message.
+    """The assignment of each activation to a channel and a slot.
 
     Args:
-      parts: All parts.
-      kinds: The same parts, in groups that run one program.
+      segments: All segments, in execution order.
+      variants: The same segments, in groups that run one program.
 
     Attributes:
-      writes: The activations that each part puts into the message.
-      rows: The row of each activation in its channel.
+      writes: The activations that each segment writes to the message.
+      slots: The slot of each activation within its channel.
     """
 
     def __init__(
-        self, parts: Sequence[ModelSegment], kinds: Sequence[Sequence[ModelSegment]]
+        self, segments: Sequence[ModelSegment], variants: Sequence[Sequence[ModelSegment]]
     ) -> None:
-        last_read = {x: number for number, part in enumerate(parts) for x in part.reads}
+        last_read = {x: index for index, segment in enumerate(segments) for x in segment.reads}
         self.writes: dict[ModelSegment, list[Var]] = {}
+        # Peers are the corresponding variables of identical segments. They must share a channel.
         peers: list[tuple[Var, ...]] = []
-        for kind in kinds:
-            results = zip(*(part.results for part in kind), strict=True)
+        for variant in variants:
+            results = zip(*(segment.results for segment in variant), strict=True)
             written = [xs for xs in results if not last_read.keys().isdisjoint(xs)]
-            self.writes |= {part: [xs[i] for xs in written] for i, part in enumerate(kind)}
-            peers += [*written, *zip(*(part.reads for part in kind), strict=True)]
-        # A layer also writes what only its peers' successors read, and needs a free row for that.
-        borders = {
-            x: set(range(number, last_read.get(x, number + 1)))
-            for number, part in enumerate(parts)
-            for x in self.writes[part]
+            self.writes |= {segment: [xs[i] for xs in written] for i, segment in enumerate(variant)}
+            peers += [*written, *zip(*(segment.reads for segment in variant), strict=True)]
+        # Identical layers all write an output if it is read from any of them. An unread output
+        # therefore still occupies a slot for one boundary.
+        live_ranges = {
+            x: set(range(index, last_read.get(x, index + 1)))
+            for index, segment in enumerate(segments)
+            for x in self.writes[segment]
         }
         self.slots: dict[Var, int] = {}
         self._channel_indices: dict[Var, int] = {}
         self._channels: list[_Channel] = []
-        for group in find_components(list(borders), peers):
-            rows: list[set[int]] = []
+        for group in find_components(list(live_ranges), peers):
+            slots: list[set[int]] = []
             for x in group:
-                free = (i for i, used in enumerate(rows) if used.isdisjoint(borders[x]))
-                self.slots[x] = next(free, len(rows))
-                if self.slots[x] == len(rows):
-                    rows.append(set())
-                rows[self.slots[x]] |= borders[x]
+                free = (i for i, used in enumerate(slots) if used.isdisjoint(live_ranges[x]))
+                self.slots[x] = next(free, len(slots))
+                if self.slots[x] == len(slots):
+                    slots.append(set())
+                slots[self.slots[x]] |= live_ranges[x]
             self._channel_indices |= dict.fromkeys(
-                group, self._allocate_channel(_Channel(group[0], rows))
+                group, self._allocate_channel(_Channel(group[0], slots))
             )
 
     def _allocate_channel(self, new: _Channel) -> int:
-        """The number of a channel for these rows; an earlier one if they are free in it."""
-        for number, old in enumerate(self._channels):
-            is_alike = get_shape_and_dtype(old.prototype) == get_shape_and_dtype(
-                new.prototype
-            ) and len(old.slots) == len(new.slots)
-            if is_alike and all(map(set.isdisjoint, old.slots, new.slots)):
+        """Returns the index of a channel for ``new``, reusing a compatible one that is free."""
+        for index, old in enumerate(self._channels):
+            has_same_type = get_shape_and_dtype(old.prototype) == get_shape_and_dtype(new.prototype)
+            is_compatible = has_same_type and len(old.slots) == len(new.slots)
+            if is_compatible and all(map(set.isdisjoint, old.slots, new.slots)):
                 old.slots = list(map(set.union, old.slots, new.slots))
-                return number
+                return index
         self._channels.append(new)
         return len(self._channels) - 1
 
     @property
     def shapes(self) -> list[jax.ShapeDtypeStruct]:
-        """The arrays of a message."""
-        found = []
+        """The shape and dtype of each array of the message."""
+        shapes = []
         for channel in self._channels:
-            one = jax.eval_shape(
+            activation = jax.eval_shape(
                 unwrap_keys, jax.ShapeDtypeStruct(*get_shape_and_dtype(channel.prototype))
             )
-            rows = (len(channel.slots),) if len(channel.slots) > 1 else ()
-            found.append(jax.ShapeDtypeStruct((*rows, *one.shape), one.dtype))
-        return found
+            slot_dims = (len(channel.slots),) if len(channel.slots) > 1 else ()
+            shapes.append(jax.ShapeDtypeStruct((*slot_dims, *activation.shape), activation.dtype))
+        return shapes
 
-    def read(self, message: Message, variable: Var, row: Any) -> jax.Array:
-        """An activation in the variable's channel."""
-        number = self._channel_indices[variable]
-        has_rows = len(self._channels[number].slots) > 1
-        return rewrap_keys(get_at(message[number], row) if has_rows else message[number], variable)
+    def read(self, message: Message, variable: Var, slot: Any) -> jax.Array:
+        """Reads a slot of the variable's channel. ``slot`` may be traced."""
+        index = self._channel_indices[variable]
+        has_slots = len(self._channels[index].slots) > 1
+        return rewrap_keys(get_at(message[index], slot) if has_slots else message[index], variable)
 
-    def write(self, message: Message, variable: Var, row: Any, value: jax.Array) -> None:
-        """Puts an activation into the variable's channel."""
-        number = self._channel_indices[variable]
-        value = jnp.asarray(unwrap_keys(value), message[number].dtype)
-        has_rows = len(self._channels[number].slots) > 1
-        message[number] = put_at(message[number], value, row) if has_rows else value
+    def write(self, message: Message, variable: Var, slot: Any, value: jax.Array) -> None:
+        """Writes a slot of the variable's channel, updating the ``message`` list in place."""
+        index = self._channel_indices[variable]
+        value = jnp.asarray(unwrap_keys(value), message[index].dtype)
+        has_slots = len(self._channels[index].slots) > 1
+        message[index] = put_at(message[index], value, slot) if has_slots else value
 
 
 def unwrap_keys(x: Any) -> jax.Array:
-    """The array, or the bits of random keys, which can be padded and sent."""
+    """Converts PRNG keys to raw data that can be padded and sent. Other arrays are unchanged."""
     x = jnp.asarray(x)
     return jax.random.key_data(x) if is_prng_key(x) else x
 
 
 def rewrap_keys(x: jax.Array, variable: Var) -> jax.Array:
-    """The inverse of :func:`as_numbers`, for a value of this variable."""
+    """Undoes :func:`unwrap_keys` if ``variable`` has a PRNG key dtype."""
     if not is_prng_key(variable.aval):
         return x
     return jax.random.wrap_key_data(x, dtype=get_dtype(variable))

@@ -1,10 +1,21 @@
-"""Lets the stages run the trunk of a loss, so that a pipeline has the whole batch's results.
+"""Makes a pipeline compute the exact loss and gradients of the global batch.
 
-A pipeline starts a micro-batch's backward pass before it has seen the others. So the tail's
-gradient by the trunk's results must be known beforehand, as for any mean or sum. The loss of a
-micro-batch is then the dot product of its results with that gradient.
+A pipeline averages the losses of its micro-batches, which is wrong for a loss such as a masked
+mean. For ``pipeline_layers(whole_batch=True)``, the loss is therefore split in three (by
+``jdml.partition.accumulation``), and only the body runs in the pipeline::
 
-See also ``jdml.partition.accumulation``.
+    count = mask.sum()                   # prologue: runs once, before the pipeline
+    total = (token_losses * mask).sum()  # per-example body: runs on each micro-batch
+    loss = total / count                 # epilogue: runs once, after the pipeline
+
+A pipeline starts one micro-batch's backward pass before it has seen the others, so the cotangents
+of the body's outputs (here ``1 / count``) must be known in advance. This holds if the loss is
+linear in these outputs. Each micro-batch then differentiates a *surrogate loss*, the dot product of
+its outputs and their cotangents. The outputs reach the epilogue encoded as pipeline metrics. If the
+loss does not qualify, ``obstacle`` gives the reason, and the caller falls back to averaging.
+
+An array's *form* describes what one micro-batch holds: a slice (``SplitDim``), a partial sum,
+maximum or minimum (``PartialReduction``), or the full array (None).
 """
 
 import functools
@@ -44,56 +55,62 @@ from jdml.tracing.walk import describe_location, get_shape
 
 
 class GlobalBatchSplit:
-    """A loss that is cut for ``count`` micro-batches. It holds for the mesh of its trace."""
+    """A loss split into prologue, body and epilogue, for ``count`` micro-batches.
+
+    It is valid only in the mesh context in which it was traced.
+    """
 
     def __init__(self, call: PipelineLossCall, count: int) -> None:
         self._call, self._micro_batches, self._global_trace = call, count, call.trace()
         num_weights = len(jax.tree.leaves((call.params, call.model_state)))
-        enter = functools.partial(split_with_derivatives, may_defer=True)
+        split_bodies = functools.partial(split_with_derivatives, may_defer=True)
         flow = BatchFlow(
-            self._global_trace.jaxpr, num_weights, call.sample_dims, count, split_bodies=enter
+            self._global_trace.jaxpr,
+            num_weights,
+            call.sample_dims,
+            count,
+            split_bodies=split_bodies,
         )
         self._split, self._program = LossSplit(flow, ()), flow.program
         self._params = flow.weights[: len(jax.tree.leaves(call.params))]
 
     @functools.cached_property
     def obstacle(self) -> str:
-        """Why a pipeline cannot have the whole batch's results, or ""."""
-        cut = self._split
-        if not cut.report.is_exact:
-            return cut.report.reason
-        if len(cut.passes) != 1 or self._program.effects:
+        """The reason why a pipeline cannot reproduce the global batch's results, or ""."""
+        split = self._split
+        if not split.report.is_exact:
+            return split.report.reason
+        if len(split.passes) != 1 or self._program.effects:
             return "the loss has a side effect, or no layers"
-        # A pipeline has no gradients by its batch, and all stages store its metrics.
-        trained = find_dependents(cut.passes[0].prologue, self._params)
-        if not trained.isdisjoint([*self._shared_inputs, *(x for x, _ in self._batched_inputs)]):
-            return "weights meet the whole batch before the layers"
-        if (
-            sum(num_bytes(x) for x, _ in filter_split_arrays(self._body.outputs))
-            > LARGE_FIXED_BYTES
+        # The prologue's results enter the pipeline as data, so no gradient flows back to them.
+        weight_dependent = find_dependents(split.passes[0].prologue, self._params)
+        if not weight_dependent.isdisjoint(
+            [*self._shared_inputs, *(x for x, _ in self._batched_inputs)]
         ):
-            return cut.describe_mixing(cut.epilogue)
+            return "a computation on the whole batch uses weights before the layers"
+        # The body's outputs leave the pipeline as metrics, which every stage stores.
+        output_bytes = sum(num_bytes(x) for x, _ in filter_split_arrays(self._body.outputs))
+        if output_bytes > LARGE_FIXED_BYTES:
+            return split.describe_mixing(split.epilogue)
         if not self._is_epilogue_linear():
-            return cut.describe_mixing(self._loss_epilogue)
+            return split.describe_mixing(self._loss_epilogue)
         if (call := self._find_weight_derivative_in_stages()) is not None:
             return f"the custom derivative at {describe_location(call)} needs the whole batch"
         return ""
 
     def _find_weight_derivative_in_stages(self) -> JaxprEqn | None:
-        """A rule of weights alone that cannot run before the stages, as in a loop over time."""
-        # Most models have none, and need not be cut for this question.
+        """Finds a nonlinear custom derivative of weights that cannot be hoisted, or returns None.
+
+        Such a rule needs the full gradient, but must run inside the stages if, for example, it is
+        in a loop over time.
+        """
+        # Most models have no such rule, and this check avoids the cost of segmenting them.
         if not any(
-            find_nonlinear_rules_in_split(x, proof) for x, proof in self._body.steps if proof
+            find_nonlinear_rules_in_split(x, split) for x, split in self._body.steps if split
         ):
             return None
-        return next(
-            (
-                x.call
-                for x in self.segment_body().find_per_micro_batch_derivatives()
-                if not x.depends_on_batch
-            ),
-            None,
-        )
+        rules = self.segment_body().find_per_micro_batch_derivatives()
+        return next((x.call for x in rules if not x.depends_on_batch), None)
 
     @property
     def _body(self) -> ChunkProgram:
@@ -101,36 +118,41 @@ class GlobalBatchSplit:
 
     @functools.cached_property
     def _batched_inputs(self) -> list[tuple[Var, SplitDim]]:
+        """The body's inputs that are split among the micro-batches."""
         return filter_split_arrays(self._body.inputs)
 
     @functools.cached_property
     def _shared_inputs(self) -> list[Var]:
-        """What all micro-batches read, apart from parameters and constants."""
+        """The inputs that every micro-batch reads in full, other than parameters and constants."""
         constants = self._program.constants.items()
         known = {*self._params, *(x for x, c in constants if not isinstance(c, jax.core.Tracer))}
         return [x for x, form in self._body.inputs if form is None and x not in known]
 
     @functools.cached_property
     def _loss_epilogue(self) -> list[Any]:
+        """The equations of the epilogue that the scalar loss depends on."""
         return find_needed_equations(self._split.epilogue, self._program.outputs[:1])
 
     @functools.cached_property
     def _differentiated_outputs(self) -> list[AtomWithForm]:
-        """The trunk's results through which the loss has a gradient."""
+        """The body's outputs through which the gradient of the loss flows."""
         used = find_differentiated_variables(self._loss_epilogue, self._program.outputs[0])
         return [(x, form) for x, form in self._body.outputs if x in used]
 
     @functools.cached_property
     def _custom_derivative_weights(self) -> list[Var]:
-        """Weights after a custom derivative, which needs the gradients of both trunk and tail."""
-        tail = set(self._split.epilogue)
-        in_both = (x for x, proof in self._body.steps if proof is None and x in tail)
+        """The outputs of nonlinear custom derivatives of weights that body and epilogue share.
+
+        They must be computed only once, so that the rule receives the sum of both gradients.
+        """
+        epilogue = set(self._split.epilogue)
+        in_both = (x for x, split in self._body.steps if split is None and x in epilogue)
         return collect_outputs(
             x for x in in_both if find_nonlinear_rules(x, [FROM_WEIGHTS] * len(x.invars))
         )
 
     def find_mixing_derivatives(self) -> list[JaxprEqn]:
-        """The custom derivatives that combine the activations or gradients of several samples."""
+        """Returns the custom derivatives that mix activations or gradients across examples."""
         flow = self._split.flow
         paths = [
             (equation, *inside)
@@ -138,152 +160,177 @@ class GlobalBatchSplit:
             if equation not in flow.analysis.splits
             and not flow.activations.isdisjoint(equation.outvars)
         ]
-        # Of a kernel nothing is known.
+        # An opaque kernel cannot be analyzed, so it is not reported as mixing examples.
         known = (
             path for path in paths if get_op_kind(path[-1]) not in (OpKind.OPAQUE, OpKind.UNKNOWN)
         )
         return [x for path in known for x in path[:-1] if name_of(x) in CUSTOM_DERIVATIVES]
 
     def _compute_cotangents(self, values: Environment) -> list[jax.Array]:
-        """The gradient of the loss by each of its terms."""
-        terms = [x for x, _ in self._differentiated_outputs]
+        """Returns the gradient of the loss with respect to each differentiated body output."""
+        outputs = [x for x, _ in self._differentiated_outputs]
 
-        def loss(given: list[jax.Array]) -> jax.Array:
-            found = run_equations(
-                self._loss_epilogue, values | dict(zip(terms, given, strict=True))
+        def loss(output_values: list[jax.Array]) -> jax.Array:
+            results = run_equations(
+                self._loss_epilogue, values | dict(zip(outputs, output_values, strict=True))
             )
-            return found[self._program.outputs[0]]
+            return results[self._program.outputs[0]]
 
-        return jax.grad(loss)(read_values(values, terms))
+        return jax.grad(loss)(read_values(values, outputs))
 
     def _is_epilogue_linear(self) -> bool:
+        """Checks that the cotangents of the body's outputs do not depend on those outputs."""
         if any(
             form in (PartialReduction.MAX, PartialReduction.MIN)
             for _, form in self._differentiated_outputs
         ):
             return False
         inputs = collect_inputs(self._loss_epilogue, self._program.outputs[:1])
-        slopes = jax.make_jaxpr(
+        cotangent_jaxpr = jax.make_jaxpr(
             lambda *xs: self._compute_cotangents(dict(zip(inputs, xs, strict=True))),
             axis_env=[(name, 1) for name in self._call.axis_names],
         )(*(x.aval for x in inputs))
-        of_trunk = {x for x, _ in self._body.outputs}
-        return not any(propagate_labels(slopes, [frozenset({x} & of_trunk) for x in inputs]))
+        body_outputs = {x for x, _ in self._body.outputs}
+        return not any(
+            propagate_labels(cotangent_jaxpr, [frozenset({x} & body_outputs) for x in inputs])
+        )
 
     def make_body_call(
-        self, values: Environment | None = None, slopes: Environment | None = None
+        self, values: Environment | None = None, cotangents: Environment | None = None
     ) -> PipelineLossCall:
-        """The loss that the stages run, with these arrays or with shapes."""
-        whole_terms = [
+        """Returns the surrogate loss that the stages run, together with its arguments.
+
+        Inputs and cotangents that are split among the micro-batches are passed as the batch. The
+        shared ones are passed as the model state.
+
+        Args:
+          values: The values of the variables after the prologue, or None to use only shapes.
+          cotangents: The cotangent of each differentiated body output, or None to use only shapes.
+        """
+        unsplit_outputs = [
             x for x, form in self._differentiated_outputs if not isinstance(form, SplitDim)
         ]
-        row_terms = filter_split_arrays(self._differentiated_outputs)
-        rows = [*self._batched_inputs, *row_terms]
+        split_outputs = filter_split_arrays(self._differentiated_outputs)
+        batched = [*self._batched_inputs, *split_outputs]
 
-        def arguments(values: Environment, slopes: Environment) -> tuple[PyTree, PyTree]:
+        def pack_arguments(values: Environment, cotangents: Environment) -> tuple[PyTree, PyTree]:
             arrays = [
                 *(values[x] for x, _ in self._batched_inputs),
-                *(slopes[x] for x, _ in row_terms),
+                *(cotangents[x] for x, _ in split_outputs),
             ]
             batch = [
-                _reshape_to_stride_1(x, form) for x, (_, form) in zip(arrays, rows, strict=True)
+                _reshape_to_stride_1(x, form) for x, (_, form) in zip(arrays, batched, strict=True)
             ]
             return (
                 read_values(values, self._shared_inputs),
-                read_values(slopes, whole_terms),
+                read_values(cotangents, unsplit_outputs),
             ), batch
 
-        def loss(params: PyTree, shared: PyTree, batch: PyTree, key: Any, number: Any) -> Any:
-            part, split = (
-                BatchChunk(number.reshape(()), self._micro_batches),
+        def loss(params: PyTree, shared: PyTree, batch: PyTree, key: Any, index: Any) -> Any:
+            micro_batch, num_inputs = (
+                BatchChunk(index.reshape(()), self._micro_batches),
                 len(self._batched_inputs),
             )
-            pairs = zip(batch, rows, strict=True)
+            pairs = zip(batch, batched, strict=True)
             batch = [
-                y.reshape(form.chunk_shape(get_shape(x), part.count)) for y, (x, form) in pairs
+                y.reshape(form.chunk_shape(get_shape(x), micro_batch.count))
+                for y, (x, form) in pairs
             ]
-            given = zip(
+            shared_values = zip(
                 (*self._params, *self._shared_inputs),
                 jax.tree.leaves((params, shared[0])),
                 strict=True,
             )
             inputs: Environment = {
-                (x, None): y for x, y in (*self._program.constants.items(), *given)
+                (x, None): y for x, y in (*self._program.constants.items(), *shared_values)
             }
-            inputs.update(zip(self._batched_inputs, batch[:split], strict=True))
-            terms = (*whole_terms, *(x for x, _ in row_terms))
+            inputs.update(zip(self._batched_inputs, batch[:num_inputs], strict=True))
+            outputs = (*unsplit_outputs, *(x for x, _ in split_outputs))
             return self._compute_surrogate_loss(
-                part, inputs, dict(zip(terms, (*shared[1], *batch[split:]), strict=True))
+                micro_batch,
+                inputs,
+                dict(zip(outputs, (*shared[1], *batch[num_inputs:]), strict=True)),
             )
 
-        if values is None or slopes is None:
+        if values is None or cotangents is None:
             inputs = self._body.inputs
             shared, batch = jax.eval_shape(
-                lambda: arguments(_make_zeros(inputs), _make_zeros(self._differentiated_outputs))
+                lambda: pack_arguments(
+                    _make_zeros(inputs), _make_zeros(self._differentiated_outputs)
+                )
             )
         else:
-            shared, batch = arguments(values, slopes)
-        dims = [form.dim for _, form in rows]
+            shared, batch = pack_arguments(values, cotangents)
+        dims = [form.dim for _, form in batched]
         return self._call._replace(
             loss=loss, model_state=shared, batch=batch, sample_dims=dims, is_per_example_body=True
         )
 
     def segment_body(self) -> SegmentedModel:
-        """The layers of :meth:`part_call`."""
+        """Traces the surrogate loss and splits it into layers."""
         call = self.make_body_call()
         return SegmentedModel(call, self._micro_batches, call.trace(self._micro_batches))
 
     def _compute_surrogate_loss(
-        self, part: BatchChunk, inputs: Environment, slopes: Environment
+        self, micro_batch: BatchChunk, inputs: Environment, cotangents: Environment
     ) -> Any:
-        """A loss and metrics whose means over the micro-batches hold all that is needed.
+        """Runs the body on one micro-batch.
 
-        The weights that the tail shares take the place of the state.
+        Returns:
+          ``(surrogate loss, (metrics, weights))``. The metrics encode the body's outputs. The
+          ``_custom_derivative_weights`` take the place of the new model state.
         """
         outputs = self._body.outputs
         arrays = self._body.run(
-            part, inputs, extra_outputs=[(x, None) for x in self._custom_derivative_weights]
+            micro_batch, inputs, extra_outputs=[(x, None) for x in self._custom_derivative_weights]
         )
         results = dict(zip(outputs, arrays, strict=False))
         loss = jnp.zeros((), jnp.float32)
         for x, form in self._differentiated_outputs:
-            # An entry that the loss does not select may be infinite, as a masked logit is.
-            selected = jnp.where(slopes[x] == 0, 0, _upcast(results[x, form]))
-            term = jnp.sum(selected * _upcast(slopes[x])).real
-            loss += term * (part.count if form else 1)
+            # An entry with a zero cotangent may be infinite, like a masked logit, and 0 * inf is
+            # NaN.
+            selected = jnp.where(cotangents[x] == 0, 0, _upcast(results[x, form]))
+            term = jnp.sum(selected * _upcast(cotangents[x])).real
+            # The factor turns the pipeline's mean over micro-batches into a sum.
+            loss += term * (micro_batch.count if form else 1)
         metrics = [
-            _encode_as_metric(jax.lax.stop_gradient(y), form, part)
+            _encode_as_metric(jax.lax.stop_gradient(y), form, micro_batch)
             for (_, form), y in results.items()
         ]
         return loss, (metrics, arrays[len(outputs) :])
 
-    def run(self, in_stages: Callable[[PipelineLossCall], Any]) -> Any:
-        """The results of the loss; ``in_stages`` averages those of :meth:`part_call`."""
+    def run(self, run_pipeline: Callable[[PipelineLossCall], Any]) -> Any:
+        """Runs prologue, body and epilogue, and returns the results of the original loss.
+
+        ``run_pipeline`` must evaluate a loss call and average its results over the micro-batches.
+        """
         call, program = self._call, self._program
         arguments = jax.tree.leaves(call.arguments)
         values = program.constants | dict(zip(program.inputs[:-1], arguments, strict=True))
         run_equations(self._split.passes[0].prologue, values)
         outputs = self._body.outputs
-        # The slopes do not depend on the trunk's results, so zeros stand in for these.
-        slopes = jax.lax.stop_gradient(self._compute_cotangents(_make_zeros(outputs) | values))
-        by_term = {
-            x: slope for (x, _), slope in zip(self._differentiated_outputs, slopes, strict=True)
+        # The cotangents do not depend on the body's outputs, so zeros can stand in for them.
+        cotangents = jax.lax.stop_gradient(self._compute_cotangents(_make_zeros(outputs) | values))
+        by_output = {
+            x: cotangent
+            for (x, _), cotangent in zip(self._differentiated_outputs, cotangents, strict=True)
         }
-        product, (means, weights) = in_stages(self.make_body_call(values, by_term))
+        surrogate, (means, weights) = run_pipeline(self.make_body_call(values, by_output))
         for (x, form), mean in zip(outputs, jax.lax.stop_gradient(means), strict=True):
             values[x] = _decode_from_mean(mean, x.aval, form, self._micro_batches)
         values.update(zip(self._custom_derivative_weights, weights, strict=True))
-        tail = find_needed_equations(
+        epilogue = find_needed_equations(
             self._split.epilogue, program.outputs, self._custom_derivative_weights
         )
-        loss, *others = read_values(run_equations(tail, values), program.outputs)
-        loss += _zero_with_gradient(product).astype(loss.dtype)
+        loss, *others = read_values(run_equations(epilogue, values), program.outputs)
+        # The epilogue provides the value of the loss, and the surrogate the body's gradient.
+        loss += _zero_with_gradient(surrogate).astype(loss.dtype)
         return self._global_trace.rebuild([loss, *map(jnp.asarray, others)])
 
 
 @jax.custom_jvp
 def _zero_with_gradient(x: jax.Array) -> jax.Array:
-    """0 with the gradient of ``x``, also if ``x`` is not finite."""
+    """Returns 0 with the gradient of ``x``, even if ``x`` is not finite."""
     return jnp.zeros_like(x)
 
 
@@ -298,26 +345,32 @@ def _upcast(x: jax.Array) -> jax.Array:
     return jnp.asarray(x, get_accumulator_dtype(jnp.result_type(x)))
 
 
-def _reshape_to_stride_1(x: jax.Array, rows: SplitDim) -> jax.Array:
-    """A pipeline deals out the indices of a dim one by one."""
-    before, after = x.shape[: rows.dim], x.shape[rows.dim + 1 :]
-    return x if rows.stride == 1 else jnp.reshape(x, (*before, -1, rows.stride, *after))
+def _reshape_to_stride_1(x: jax.Array, split: SplitDim) -> jax.Array:
+    """Moves the stride to a separate dim, since a pipeline assigns single indices round-robin."""
+    before, after = x.shape[: split.dim], x.shape[split.dim + 1 :]
+    return x if split.stride == 1 else jnp.reshape(x, (*before, -1, split.stride, *after))
 
 
-def _encode_as_metric(x: jax.Array, form: ChunkForm, part: BatchChunk) -> jax.Array:
-    """An array from whose mean over the micro-batches :func:`_unpacked` gets the whole result."""
+def _encode_as_metric(x: jax.Array, form: ChunkForm, micro_batch: BatchChunk) -> jax.Array:
+    """Encodes a body output so that it can be recovered from a mean over the micro-batches.
+
+    Floating-point partial sums and shared values can be averaged directly. For other outputs, each
+    micro-batch fills its entry of a new leading dim and leaves the other entries zero.
+    """
     x = jax.random.key_data(x) if is_prng_key(x) else jnp.asarray(x)
     if form in (PartialReduction.SUM, None) and jnp.issubdtype(x.dtype, jnp.inexact):
         return _upcast(x)
-    if jnp.issubdtype(x.dtype, jnp.integer):  # the mean is of floats, which keep a byte exactly
+    # Integers are split into bytes, which can be recovered exactly from a floating-point mean.
+    if jnp.issubdtype(x.dtype, jnp.integer):
         x = jax.lax.bitcast_convert_type(x, jnp.uint8)
     if form is None:
         return _upcast(x)
-    places = jax.lax.broadcasted_iota(part.number.dtype, (part.count, *x.shape), 0)
-    return jnp.where(places == part.number, _upcast(x)[None], 0)
+    indices = jax.lax.broadcasted_iota(micro_batch.number.dtype, (micro_batch.count, *x.shape), 0)
+    return jnp.where(indices == micro_batch.number, _upcast(x)[None], 0)
 
 
 def _decode_from_mean(mean: jax.Array, aval: Any, form: ChunkForm, count: int) -> jax.Array:
+    """Recovers the global batch's value from the mean of ``count`` encoded outputs."""
     x = mean * count if form else mean
     if jnp.issubdtype(aval.dtype, jnp.inexact):
         x = x.astype(aval.dtype)

@@ -1,4 +1,11 @@
-"""The loss of an unchanged model, run as a pipeline."""
+"""``pipeline_layers``: runs the loss of a single-device model as a pipeline.
+
+:func:`pipeline_layers` traces the loss once to find its layers, choose the parameter shardings and
+warn about problems. It returns a :class:`LayerPipeline`, which is called like the original loss.
+Each call splits the traced loss into layers and runs them with ``jdml.partition.pipeline``. The
+results are either averaged over the micro-batches, or exactly those of the global batch
+(``GlobalBatchSplit``).
+"""
 
 import contextlib
 import copy
@@ -45,10 +52,10 @@ AXIS = "stage"
 _BATCH_AXES = ("data", "fsdp")
 
 _MICRO_BATCHES_PER_STAGE = 4
-"""The default, if the batch allows it. The bubble is then below a fifth."""
+"""The default, if the batch size allows it. It keeps the pipeline bubble below 20 %."""
 
 MIN_MEMORY_GAIN = 0.5
-"""A model gains little if a stage is spared less than this share of what FSDP would spare it."""
+"""The fraction of FSDP's parameter memory saving that a worthwhile pipeline must reach."""
 
 
 def pipeline_layers(
@@ -66,13 +73,13 @@ def pipeline_layers(
     sample_dims: PyTree = 0,
     whole_batch: bool = False,
 ) -> "LayerPipeline":
-    """Returns the same loss, which runs the model's repeated layers as a pipeline over ``stage``.
+    """Returns ``loss_fn`` with its repeated layers pipelined over the mesh axis ``stage``.
 
     The layers of Python loops and of scans are found in the traced loss. The parameters keep their
     tree, and every sample gets the random numbers that it gets on one device. Without
     ``whole_batch``, the loss, its metrics and the state that it computes from the batch are means
     over the micro-batches, weighted by the count if the loss returns one. A custom derivative of
-    weights gets their whole gradient. Apply ``fuse_attention`` and ``remat_blocks`` first.
+    weights gets their full gradient. Apply ``fuse_attention`` and ``remat_blocks`` first.
 
     Examples:
       >>> import jax, jax.numpy as jnp, optax
@@ -93,7 +100,7 @@ def pipeline_layers(
     Args:
       loss_fn: ``(params, batch, key) -> (loss, metrics)``, as for ``make_step``.
       params: A pytree of arrays; shapes suffice.
-      batch: The batch of all devices, or its shapes. ``data`` and ``fsdp`` divide its samples.
+      batch: The global batch, or its shapes. It is sharded over the axes ``data`` and ``fsdp``.
       mesh: A mesh with the axis ``"stage"``.
       micro_batches: By default the largest number up to 4 × stages that divides the batch, or
         else the next larger one.
@@ -101,9 +108,9 @@ def pipeline_layers(
       specs: The parameters' specs over the other axes; by default those of ``infer_specs``.
       model_state: State without gradients, for a ``loss_fn(params, model_state, batch, key)``.
       sample_dims: The dim of the samples in each leaf of the batch, as for ``make_step``.
-      whole_batch: Whether loss, gradients, metrics and state are those of the whole batch. That
-        holds for a loss that is linear in sums over its samples, such as a masked mean. Any other
-        is averaged over the micro-batches, with a warning.
+      whole_batch: Whether to reproduce the loss, gradients, metrics and state of the global batch.
+        This requires a loss that is linear in sums over its samples, such as a masked mean. Any
+        other loss is averaged over the micro-batches, with a warning.
 
     Raises:
       ValueError: the model has too few repeated layers, the micro-batches do not divide the batch,
@@ -128,26 +135,28 @@ def pipeline_layers(
     call = PipelineLossCall(loss, params, model_state, batch, key, dims, mesh.axis_names)
     micro_batches = choose_micro_batches(call.num_samples, mesh.shape, schedule, micro_batches)
     with no_mesh():
-        trunk = GlobalBatchSplit(call, micro_batches) if whole_batch else None
-        if trunk is not None and not trunk.obstacle:
-            model = trunk.segment_body()
+        exact_split = GlobalBatchSplit(call, micro_batches) if whole_batch else None
+        if exact_split is not None and not exact_split.obstacle:
+            model = exact_split.segment_body()
         else:
             model = SegmentedModel(call, micro_batches, call.trace())
-    division = _assign_layers_to_stages(model, mesh, schedule)
-    _warn_of_little_gain(model, division)
+    assignment = _assign_layers_to_stages(model, mesh, schedule)
+    _warn_of_little_gain(model, assignment)
     with no_mesh():
-        if trunk is None:
+        if exact_split is None:
             _warn_of_sums(call, micro_batches)
             _warn_of_custom_derivatives(model, (), micro_batches)
-        elif trunk.obstacle:
+        elif exact_split.obstacle:
             _warn_of_differences(call, micro_batches)
-            _warn_of_custom_derivatives(model, trunk.find_mixing_derivatives(), micro_batches)
+            _warn_of_custom_derivatives(model, exact_split.find_mixing_derivatives(), micro_batches)
 
     if specs is None and any(mesh.shape.get(axis, 1) > 1 for axis in ("fsdp", "model")):
-        given = {"model_state": model_state, "sample_dims": sample_dims}
-        specs = infer_specs(loss_fn, params, batch, mesh, **given)
-    flat = [remove_spec_axes(x or P(), frozenset({AXIS})) for x in broadcast_specs(specs, params)]
-    layout = StageWeightLayout(model, division, params, flat, mesh, AXIS)
+        options = {"model_state": model_state, "sample_dims": sample_dims}
+        specs = infer_specs(loss_fn, params, batch, mesh, **options)
+    leaf_specs = [
+        remove_spec_axes(x or P(), frozenset({AXIS})) for x in broadcast_specs(specs, params)
+    ]
+    layout = StageWeightLayout(model, assignment, params, leaf_specs, mesh, AXIS)
     structure = jax.tree.structure(params)
     return LayerPipeline(
         loss_fn=loss_fn,
@@ -157,12 +166,12 @@ def pipeline_layers(
         codec=codec,
         ends_codec=ends_codec,
         sample_dims=sample_dims,
-        division=division,
-        share=model.compute_stage_share(division),
+        division=assignment,
+        share=model.compute_stage_share(assignment),
         specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=True)),
         spread_specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=False)),
         whole_batch=whole_batch,
-        obstacle=trunk.obstacle if trunk else "",
+        obstacle=exact_split.obstacle if exact_split else "",
         has_weight_rules=any(
             model.program.nonlinear_rule_results.intersection(x.inputs) for x in model.layers
         ),
@@ -172,19 +181,19 @@ def pipeline_layers(
 
 @dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class LayerPipeline(StagedLoss):
-    """The result of :func:`pipeline_layers`: a loss with the arguments of the given one.
+    """A pipelined loss from :func:`pipeline_layers`, which is called like the original loss.
 
-    ``print`` shows its stages and their bubble.
+    Printing it shows the layers per stage and the size of the pipeline bubble.
 
     Attributes:
       specs: The parameters' specs, for ``make_step``.
-      spread_specs: Specs in which the stages share every layer, as with FSDP. They suit programs
-        that call the model without a pipeline.
-      division: The number of layers in each part.
-      share: The share of the parameters that each stage holds.
-      obstacle: Why ``whole_batch`` cannot be met, with ``file:line``; or "".
-      has_weight_rules: Whether weights of the layers pass through a nonlinear custom derivative.
-        That runs outside the stages, so that it gets the whole gradient.
+      spread_specs: Specs that shard every layer across the stages, as FSDP would. They suit
+        programs that call the model without a pipeline.
+      division: The number of layers in each stage, or in each chunk of an interleaved schedule.
+      share: The fraction of the parameters that each stage holds.
+      obstacle: The reason why ``whole_batch`` cannot be honored, with ``file:line``, or "".
+      has_weight_rules: Whether layer weights pass through a nonlinear custom derivative. Such a
+        rule runs outside the stages, so that it receives the full gradient.
     """
 
     loss_fn: Callable[..., Any]
@@ -206,12 +215,12 @@ class LayerPipeline(StagedLoss):
 
     @property
     def is_exact(self) -> bool:
-        """Whether it has the whole batch's results, and not means over the micro-batches."""
+        """Whether the results are those of the global batch, not means over micro-batches."""
         return self.whole_batch and not self.obstacle
 
     def __str__(self) -> str:
-        division, stages = self.division, self.division.num_stages
-        counts = " + ".join(str(sum(division.layers[i::stages])) for i in range(stages))
+        assignment, stages = self.division, self.division.num_stages
+        counts = " + ".join(str(sum(assignment.layers[i::stages])) for i in range(stages))
         bubble = self.schedule.bubble(stages, self.micro_batches, 1, 1, 1)
         return (
             f"{stages} stages run {counts} layers, and each holds {100 * self.share:.0f} % of the "
@@ -220,7 +229,7 @@ class LayerPipeline(StagedLoss):
         )
 
     def __call__(self, params: PyTree, *arguments: PyTree) -> tuple[jax.Array, Any]:
-        """The loss of ``(params, batch, key)``, or of ``(params, model_state, batch, key)``."""
+        """Evaluates the loss on ``(params, batch, key)`` or ``(params, state, batch, key)``."""
         *states, batch, key = arguments
         model_state = states[0] if states else None
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
@@ -233,20 +242,23 @@ class LayerPipeline(StagedLoss):
     def without_stages(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, Any]:
-        """``(loss, metrics)`` of the given loss."""
+        """Returns ``(loss, metrics)`` from the original, unpipelined loss."""
         value, (metrics, _) = self.plain_results(params, model_state, batch, key)
         return value, metrics
 
     def plain_results(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, tuple[Any, PyTree]]:
-        """``(loss, (metrics, new model state))`` of the given loss."""
+        """Returns ``(loss, (metrics, new model state))`` from the original, unpipelined loss."""
         loss = with_model_state(self.loss_fn, bool(jax.tree.leaves(model_state)))
-        # New containers, because NNX lets only the trace that created a variable change it.
+        # Copy the containers, because NNX lets only the trace that created a variable mutate it.
         return loss(params, jax.tree.map(lambda x: x, model_state), batch, key)
 
     def in_rounds(self, rounds: int) -> Self | None:
-        """The same pipeline, which runs its schedule this many times before the tail."""
+        """Returns a pipeline that accumulates gradients over ``rounds`` runs of the schedule.
+
+        The final loss is computed once, after all runs. Returns None unless ``is_exact``.
+        """
         if not self.is_exact:
             return None
         longer = copy.copy(self)
@@ -255,40 +267,47 @@ class LayerPipeline(StagedLoss):
         return longer
 
     def for_batch(self, params: PyTree, model_state: PyTree, batch: PyTree) -> Self:
-        """The pipeline with micro-batches for a batch of other shapes; an exact one stays exact."""
+        """Returns the pipeline adapted to a new batch shape. An exact pipeline stays exact."""
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
         loss = with_model_state(self.loss_fn, model_state is not None)
         key = jax.eval_shape(jax.random.key, 0)
         call = PipelineLossCall(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
-        rows, parts = call.num_samples, math.prod(self.mesh.shape.get(x, 1) for x in _BATCH_AXES)
+        batch_size, num_shards = (
+            call.num_samples,
+            math.prod(self.mesh.shape.get(x, 1) for x in _BATCH_AXES),
+        )
         stages, count = self.division.num_stages, self.micro_batches
-        if rows % parts:  # the devices of a stage repeat each other's work on the fewest samples
-            count = rows
-        elif rows // parts < stages:
-            count = rows // parts
-        elif rows % (count * parts):
-            count = choose_micro_batches(rows, self.mesh.shape, self.schedule)
+        # If the batch cannot be sharded evenly, the devices of a stage duplicate their work. Use
+        # the smallest possible micro-batches in that case.
+        if batch_size % num_shards:
+            count = batch_size
+        elif batch_size // num_shards < stages:
+            count = batch_size // num_shards
+        elif batch_size % (count * num_shards):
+            count = choose_micro_batches(batch_size, self.mesh.shape, self.schedule)
         with no_mesh():
             if self.is_exact and GlobalBatchSplit(call, count).obstacle:
                 count = 1
         if count == self.micro_batches:
             return self
-        # An interleaved schedule has arranged the layers, so it cannot be replaced.
+        # An interleaved schedule determines the placement of the layers, so it must be kept.
         is_short = count < stages and self.schedule.chunks == 1
         schedule = ShortGPipe() if is_short else self.schedule
         return dataclasses.replace(self, micro_batches=count, schedule=schedule)
 
     @property
     def stacks(self) -> tuple[StackedWeight, ...]:
-        """The weights of the layers of Python loops."""
+        """The weights of Python-loop layers that the pipeline stacks across the layers."""
         layout = self._layout.with_specs(jax.tree.leaves(self._within.specs))
         return tuple(stack for stack in jax.tree.leaves(layout.stacks) if stack.paths)
 
     @property
     def _within(self) -> IntraStageLayout:
+        """The sharding over the mesh axes within each stage."""
         return self.within or IntraStageLayout(self.specs, _BATCH_AXES)
 
     def _run(self, call: PipelineLossCall) -> tuple[jax.Array, tuple[Any, PyTree]]:
+        """Runs the pipeline, with exact global-batch results if requested and possible."""
         if call.num_samples % self.micro_batches:
             raise ValueError(
                 f"pipeline: {self.micro_batches} micro-batches do not divide a batch of "
@@ -296,28 +315,40 @@ class LayerPipeline(StagedLoss):
             )
         count = self.micro_batches
         if self.is_exact:
-            trunk = GlobalBatchSplit(call, count)
-            if not trunk.obstacle:
-                return trunk.run(
-                    lambda part: self._run_averaged(
-                        part,
-                        part.trace(count),
+            exact_split = GlobalBatchSplit(call, count)
+            if not exact_split.obstacle:
+                return exact_split.run(
+                    lambda body_call: self._run_averaged(
+                        body_call,
+                        body_call.trace(count),
                         lambda: GlobalBatchSplit(call, count).segment_body(),
                     )
                 )
-            if count > 1:  # this batch is cut in another way than the example
+            if count > 1:  # The example batch could be split exactly, but this batch cannot.
                 _warn_of_differences(call, count)
-        whole = call.trace()
+        reference = call.trace()
         return self._run_averaged(
-            call, whole, functools.partial(SegmentedModel, call, count, whole)
+            call, reference, functools.partial(SegmentedModel, call, count, reference)
         )
 
     def _run_averaged(
-        self, call: PipelineLossCall, whole: TracedCall, cut: Callable[[], SegmentedModel]
+        self,
+        call: PipelineLossCall,
+        reference: TracedCall,
+        split_again: Callable[[], SegmentedModel],
     ) -> Any:
-        """The means of the results over the micro-batches; ``cut`` runs inside the stages."""
-        model = SegmentedModel(call, self.micro_batches, whole)
-        functions = StageFunctions(model, cut, [*(x for x in call.sample_dims if x is not None), 0])
+        """Runs the pipeline and averages its results over the micro-batches.
+
+        Args:
+          call: The loss and its arguments.
+          reference: The trace that defines the shapes of the outputs and of the random draws.
+          split_again: A function that retraces and segments the loss. It is called inside the
+            stages, where the mesh context differs.
+        """
+        model = SegmentedModel(call, self.micro_batches, reference)
+        functions = StageFunctions(
+            model, split_again, [*(x for x in call.sample_dims if x is not None), 0]
+        )
         pipe = pipeline(
             functions.first,
             functions.blocks,
@@ -333,7 +364,7 @@ class LayerPipeline(StagedLoss):
         layout = StageWeightLayout(model, pipe.division, call.params, specs, self.mesh, AXIS)
         pipe = pipe.placed(self._within._replace(specs=layout.pipeline_specs))
 
-        # What depends on no sample is computed once, outside the stages.
+        # Values that do not depend on the batch are computed once, outside the stages.
         program = model.program
         outside = {i: x for i, x in enumerate(program.outputs) if i not in model.averaged_outputs}
         arguments = jax.tree.leaves(call.arguments)
@@ -346,10 +377,11 @@ class LayerPipeline(StagedLoss):
         leaves = zip(jax.tree.leaves(call.batch), call.sample_dims, strict=True)
         samples = [jnp.moveaxis(x, dim, 0) for x, dim in leaves if dim is not None]
         positions = jnp.arange(call.num_positions(self.micro_batches), dtype=jnp.uint32)
-        # What only metrics read must get no gradient of zeros, as in ``Functions``.
+        # Stop the gradient of inputs that only metrics use. Their zero cotangents could become NaN
+        # where a derivative is infinite.
         computed = (x for x in layout.variables if x in program.producers)
-        unused = [x for x in computed if x not in model.differentiated]
-        inputs = values | {x: jax.lax.stop_gradient(values[x]) for x in unused}
+        metric_only = [x for x in computed if x not in model.differentiated]
+        inputs = values | {x: jax.lax.stop_gradient(values[x]) for x in metric_only}
         loss, metrics = pipe(layout.make_pipeline_params(inputs), [*samples, positions], call.key)
 
         means, count = split_count(metrics)
@@ -357,36 +389,45 @@ class LayerPipeline(StagedLoss):
         outputs[next(iter(model.averaged_outputs))] = loss
         if model.count_output is not None:
             outputs[model.count_output] = count
-        return whole.rebuild(
-            [_restore_dtype(outputs[i], x) for i, x in enumerate(whole.jaxpr.out_avals)]
+        return reference.rebuild(
+            [_restore_dtype(outputs[i], x) for i, x in enumerate(reference.jaxpr.out_avals)]
         )
 
 
 def choose_micro_batches(
     num_samples: int, sizes: Mapping[str, int], schedule: Schedule, given: int | None = None
 ) -> int:
-    """The number of micro-batches on a mesh with these sizes; refuses a given one that fails."""
-    stages, parts = sizes[AXIS], math.prod(sizes.get(axis, 1) for axis in _BATCH_AXES)
+    """Returns a micro-batch count that suits the batch, the mesh axis ``sizes`` and the schedule.
+
+    Raises:
+      ValueError: No count is valid, or the user's count ``given`` is not.
+    """
+    stages, num_shards = sizes[AXIS], math.prod(sizes.get(axis, 1) for axis in _BATCH_AXES)
     if given is not None:
         check_int("pipeline", "micro_batches", given)
         schedule.check(stages, given)
-    aim = _MICRO_BATCHES_PER_STAGE * stages
-    numbers = [*range(aim, 0, -1), *range(aim + 1, num_samples + 1)] if given is None else [given]
-    for number in numbers:
-        if num_samples % (number * parts) == 0:
+    preferred = _MICRO_BATCHES_PER_STAGE * stages
+    candidates = (
+        [*range(preferred, 0, -1), *range(preferred + 1, num_samples + 1)]
+        if given is None
+        else [given]
+    )
+    for count in candidates:
+        if num_samples % (count * num_shards) == 0:
             with contextlib.suppress(ValueError):
-                schedule.check(stages, number)
-                return number
+                schedule.check(stages, count)
+                return count
     least = given or stages
-    devices = f", each split over {parts} devices," if parts > 1 else ""
+    devices = f", each split over {num_shards} devices," if num_shards > 1 else ""
     raise ValueError(
         f"pipeline: {least} micro-batches{devices} do not divide a batch of {num_samples} samples. "
-        f"Use a multiple of {least * parts} samples{', or leave out micro_batches=' * bool(given)}."
+        f"Use a multiple of {least * num_shards} samples"
+        f"{', or leave out micro_batches=' * bool(given)}."
     )
 
 
 def with_model_state(loss_fn: Callable[..., Any], has_state: bool) -> Callable[..., Any]:
-    """A loss of ``make_step`` in the form that takes and returns a state, which may be None."""
+    """Adapts a ``make_step`` loss to always take and return a model state, which may be None."""
 
     def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: Any) -> Any:
         results = loss_fn(params, *[model_state] * has_state, batch, key)
@@ -398,7 +439,7 @@ def with_model_state(loss_fn: Callable[..., Any], has_state: bool) -> Callable[.
 
 
 def _restore_dtype(x: Any, aval: Any) -> jax.Array:
-    """A float output in the loss's own dtype; the mean of an integer metric stays a float."""
+    """Casts a float output to its original dtype. The mean of an integer metric stays a float."""
     return jnp.asarray(x, aval.dtype if jnp.issubdtype(aval.dtype, jnp.floating) else None)
 
 
@@ -417,23 +458,23 @@ def _assign_layers_to_stages(
     return assign_layers(num_layers, stages, schedule.chunks)
 
 
-def _warn_of_little_gain(model: SegmentedModel, division: LayerAssignment) -> None:
-    share, stages = model.compute_stage_share(division), division.num_stages
+def _warn_of_little_gain(model: SegmentedModel, assignment: LayerAssignment) -> None:
+    share, stages = model.compute_stage_share(assignment), assignment.num_stages
     if 1 - share < MIN_MEMORY_GAIN * (1 - 1 / stages):
         warn_once_per_job(
             f"pipeline: this model gains little. Each of {stages} stages holds {100 * share:.0f} % "
-            "of its parameters, because only equal, repeated layers can be divided. With FSDP, "
-            f"mesh={{'fsdp': {stages}}}, a device holds about {100 / stages:.0f} %."
+            "of its parameters, because only repeated layers can be split among stages. "
+            f"With FSDP, mesh={{'fsdp': {stages}}}, a device holds about {100 / stages:.0f} %."
         )
 
 
 def _warn_of_differences(call: PipelineLossCall, micro_batches: int) -> None:
-    if found := select_for_report(call.find_differences()):
+    if differences := select_for_report(call.find_differences()):
         warn_once_per_job(
-            f"pipeline: {'; '.join(map(str, found))}, but {micro_batches} micro-batches each "
-            "compute it on their own part of the batch, so the results are not those of one "
-            "device. To get these, use FSDP instead of the pipeline. If each part is meant to have "
-            "a loss of its own, give the Trainer loss_per_part=True."
+            f"pipeline: {'; '.join(map(str, differences))}, but {micro_batches} micro-batches "
+            "each compute it on their own part of the batch, so the results differ from a "
+            "single-device run. To match it, use FSDP instead of the pipeline. If a separate loss "
+            "per micro-batch is intended, give the Trainer loss_per_part=True."
         )
 
 
@@ -444,9 +485,9 @@ def _warn_of_custom_derivatives(
     if lines := list(dict.fromkeys(map(describe_location, calls))):
         warn_once_per_job(
             f"pipeline: the custom derivative at {abridged(lines, 3)} may need the gradient of the "
-            f"whole batch, but {micro_batches} micro-batches each apply it to their own, so the "
-            "gradients can differ from those of one device. Give weights a rule of their own, "
-            "outside of loops over time and of branches, or use FSDP instead of the pipeline."
+            f"whole batch, but {micro_batches} micro-batches each apply it to a partial gradient, "
+            "so the gradients can differ from a single-device run. Apply the rule to the weights "
+            "alone, outside of loops over time and branches, or use FSDP instead of the pipeline."
         )
 
 

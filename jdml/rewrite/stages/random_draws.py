@@ -1,9 +1,16 @@
-"""Gives each micro-batch the random numbers that its samples get in the whole batch.
+"""Gives each pipeline micro-batch the random numbers that its examples get in the global batch.
 
-The loss is traced for the whole batch and for a micro-batch. A draw whose shape differs between the
-two has a dim of samples, as a dropout mask or the noise of a diffusion model does. JAX's default
-generator hashes the key with the index of each element, so a micro-batch can compute just its rows.
-A draw without such a dim is the same in all micro-batches, as it is for all samples on one device.
+Otherwise all micro-batches would draw the same dropout mask or diffusion noise from the same key.
+The loss is traced for both batch sizes, and a random draw whose shape differs between the traces is
+rewritten::
+
+    bits(key, (micro_batch_size, d))              # before
+    bits(key, (global_batch_size, d))[positions]  # after
+
+``positions`` holds the indices of the micro-batch's examples. JAX's default generator hashes the
+key with each element's index, so only the selected rows are computed. Other generators draw the
+full array. A draw without a batch dim is left unchanged, since all examples share it on one device
+too. A draw that cannot be rewritten raises ``ValueError``.
 """
 
 import functools
@@ -29,66 +36,79 @@ from jdml.tracing.walk import (
 )
 
 _GLOBAL_SHAPE_PARAM = "whole_shape"
-"""An added parameter of the draws that have a dim of samples."""
+"""A temporary equation parameter that marks a draw with its shape for the global batch."""
 
 Shapes = list[tuple[int, ...]]
 
 
 def get_draw_shapes(jaxpr: AnyJaxpr) -> Shapes:
-    """The shape of every draw, at any depth."""
+    """Returns the shape of every random draw, including those in nested jaxprs."""
     return [
         tuple(x.params["shape"]) for x in walk_equations(jaxpr) if name_of(x) in DRAW_PRIMITIVES
     ]
 
 
-def check_folded_keys(whole: ClosedJaxpr, micro: ClosedJaxpr, is_sample: Sequence[bool]) -> None:
-    """Refuses keys that number the samples from 0, which each micro-batch would do again."""
+def check_folded_keys(
+    global_jaxpr: ClosedJaxpr, micro_jaxpr: ClosedJaxpr, is_sample: Sequence[bool]
+) -> None:
+    """Rejects per-example keys made by folding ``arange(batch_size)`` into a key.
 
-    def folded(jaxpr: AnyJaxpr) -> list[JaxprEqn]:
-        found = []
+    Every micro-batch would count from 0 again and get the same keys. ``is_sample`` flags the inputs
+    of the jaxprs that have a batch dim.
+    """
+
+    def find_batch_independent_folds(jaxpr: AnyJaxpr) -> list[JaxprEqn]:
+        folds = []
 
         def rule(equation: JaxprEqn, operands: list[Labels]) -> None:
             if name_of(equation) == "random_fold_in" and not any(operands):
-                found.append(equation)
+                folds.append(equation)
 
         propagate_labels(jaxpr, [frozenset({"samples"} if x else ()) for x in is_sample], rule)
-        return found
+        return folds
 
-    for large, small in zip(folded(whole), folded(micro), strict=False):
+    for large, small in zip(
+        find_batch_independent_folds(global_jaxpr),
+        find_batch_independent_folds(micro_jaxpr),
+        strict=False,
+    ):
         if get_shape(large.invars[1]) != get_shape(small.invars[1]):
             raise ValueError(
-                f"pipeline: the fold_in at {source_line(small)} numbers the samples, so all "
+                f"pipeline: the fold_in at {source_line(small)} uses sample indices, so all "
                 "micro-batches would get the same keys. Use jax.random.split(key, len(batch))."
             )
 
 
 def slice_global_draws(
-    jaxpr: ClosedJaxpr, whole_shapes: Shapes, axis_names: Sequence[str]
+    jaxpr: ClosedJaxpr, global_shapes: Shapes, axis_names: Sequence[str]
 ) -> ClosedJaxpr:
-    """A micro-batch's jaxpr, whose draws are rows of those with ``whole_shapes``.
+    """Rewrites a micro-batch's jaxpr so that its draws are slices of the global batch's draws.
 
-    Its last argument holds the positions of the micro-batch's samples in the whole batch.
+    Args:
+      jaxpr: The traced loss. Its last input holds the examples' positions in the global batch.
+      global_shapes: The result of :func:`get_draw_shapes` for the global batch.
+      axis_names: The axes that the loss may use in collectives.
     """
     shapes = get_draw_shapes(jaxpr)
-    if shapes == whole_shapes:
+    if shapes == global_shapes:
         return jaxpr
-    if list(map(len, shapes)) != list(map(len, whole_shapes)):
+    if list(map(len, shapes)) != list(map(len, global_shapes)):
         raise ValueError(
-            f"pipeline: the loss draws random numbers {len(whole_shapes)} times for the batch, but "
-            f"{len(shapes)} times or in other ranks for a micro-batch. Draw those of all samples "
-            "at once, without a Python loop over the samples."
+            f"pipeline: the loss draws random numbers {len(global_shapes)} times for the batch, "
+            f"but {len(shapes)} times or with different ranks for a micro-batch. Draw them for all "
+            "samples at once, without a Python loop over the samples."
         )
-    remaining = iter(whole_shapes)
+    remaining = iter(global_shapes)
 
-    def marked(equation: JaxprEqn) -> list[JaxprEqn]:
+    def mark_draw(equation: JaxprEqn) -> list[JaxprEqn]:
         if (
             name_of(equation) in DRAW_PRIMITIVES
-            and (whole := next(remaining)) != equation.params["shape"]
+            and (global_shape := next(remaining)) != equation.params["shape"]
         ):
-            return [equation.replace(params=equation.params | {_GLOBAL_SHAPE_PARAM: whole})]
+            return [equation.replace(params=equation.params | {_GLOBAL_SHAPE_PARAM: global_shape})]
         return [equation]
 
-    with_marks = rewrite_jaxpr(jaxpr, marked)
+    with_marks = rewrite_jaxpr(jaxpr, mark_draw)
     axes = [(name, 1) for name in axis_names]
     return jax.make_jaxpr(
         lambda *xs: _evaluate_with_sliced_draws(with_marks, xs[-1], *xs), axis_env=axes
@@ -98,7 +118,7 @@ def slice_global_draws(
 def _evaluate_with_sliced_draws(
     jaxpr: AnyJaxpr, positions: jax.Array, *arguments: Any
 ) -> list[Any]:
-    """Evaluates a jaxpr; calls and loops with a marked draw are traced again."""
+    """Evaluates a jaxpr, slicing marked draws and retracing the calls and loops around them."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
         if _GLOBAL_SHAPE_PARAM in equation.params:
@@ -122,18 +142,20 @@ def _evaluate_with_sliced_draws(
 
 
 def _draw_slice(equation: JaxprEqn, key: jax.Array, positions: jax.Array) -> jax.Array:
-    """The part of the whole batch's draw that belongs to the samples at these positions."""
+    """Returns the slice of the global draw that belongs to the examples at ``positions``."""
     params = dict(equation.params)
-    whole, shape = params.pop(_GLOBAL_SHAPE_PARAM), params["shape"]
+    global_shape, shape = params.pop(_GLOBAL_SHAPE_PARAM), params["shape"]
     indices = {}
-    for dim, (size, whole_size) in enumerate(zip(shape, whole, strict=True)):
-        if size != whole_size:  # the dim may be merged with later ones, as [samples × tokens] is
-            each = -(-size // len(positions))
-            within = jnp.arange(each, dtype=positions.dtype)
-            indices[dim] = (positions[:, None] * each + within).ravel()[:size]
+    for dim, (size, global_size) in enumerate(zip(shape, global_shape, strict=True)):
+        if size != global_size:
+            # The batch dim may be merged with later dims, as in [batch × tokens].
+            per_example = -(-size // len(positions))
+            offsets = jnp.arange(per_example, dtype=positions.dtype)
+            indices[dim] = (positions[:, None] * per_example + offsets).ravel()[:size]
     if hashes_indices(key):
-        return rows_of_draw(equation, key, whole, indices)
-    (drawn,) = bind(equation, [key], params | {"shape": whole})  # most numbers are dropped
+        return rows_of_draw(equation, key, global_shape, indices)
+    # Other generators must draw the full array, most of which is then discarded.
+    (drawn,) = bind(equation, [key], params | {"shape": global_shape})
     for dim, index in indices.items():
         drawn = drawn[(*[slice(None)] * (key.ndim + dim), index)]
     return drawn

@@ -1,4 +1,17 @@
-"""A loss that is traced on one micro-batch and cut into parts, and where its weights lie."""
+"""Traces a loss on one micro-batch and splits it into the segments that a pipeline runs.
+
+``SegmentedModel`` is the analysis behind ``pipeline_layers``, and the planner uses it too. It
+relies on these terms:
+
+- A *segment* is the code before the layers, one layer, or the code after the layers.
+- A *group* is a set of layers whose weights have the same shapes, and so can be stacked.
+- A *variant* is a set of layers within a group that run an identical program.
+- A *column* lists the corresponding input variable of every layer in a group, such as each layer's
+  query projection. The pipeline stacks each column into one array.
+
+For example, a transformer that alternates local and global attention has one group with two
+variants.
+"""
 
 import collections
 import functools
@@ -34,18 +47,18 @@ from jdml.tracing.walk import get_aval, get_shape, get_size, source_line
 
 
 class NoLayersError(ValueError):
-    """The model has no stack of layers that stages could share."""
+    """The model has no repeated layers to distribute over pipeline stages."""
 
 
 class PipelineLossCall(NamedTuple):
-    """A loss with the shapes of its arguments.
+    """A loss function together with its arguments, which may be arrays or shapes.
 
     Attributes:
       loss: ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``.
-      sample_dims: The dim of the samples in each leaf of the batch, or None.
-      axis_names: Axes that the loss may use in collectives, besides those of surrounding maps.
-      is_trunk: Whether the loss is a ``Trunk``'s. It then takes only a micro-batch, and its number
-        as a fifth argument.
+      sample_dims: The batch dim of each leaf of the batch, or None for a leaf without one.
+      axis_names: Axes that the loss may use in collectives, besides those of enclosing maps.
+      is_per_example_body: Whether the loss comes from a ``GlobalBatchSplit``. Such a loss accepts
+        only a micro-batch, and takes the micro-batch's index as a fifth argument.
     """
 
     loss: Callable[..., Any]
@@ -59,13 +72,13 @@ class PipelineLossCall(NamedTuple):
 
     @property
     def num_samples(self) -> int:
-        """The number of samples, which must be the same in all leaves that have samples."""
+        """The batch size, which must be the same in all leaves that have a batch dim."""
         leaves = zip(leaves_with_paths(self.batch), self.sample_dims, strict=True)
         sizes = {x.shape[dim]: path for (path, x), dim in leaves if dim is not None}
         if len(sizes) != 1:
             listed = abridged([f"{size} in {path!r}" for size, path in sizes.items()], 3) or "none"
             raise ValueError(
-                f"pipeline: micro-batches need one number of samples, but the batch has {listed}. "
+                f"pipeline: all leaves need the same batch size, but the batch has {listed}. "
                 "Give sample_dims=None for leaves that all samples share."
             )
         return next(iter(sizes))
@@ -76,17 +89,20 @@ class PipelineLossCall(NamedTuple):
         return self.params, self.model_state, self.batch, self.key
 
     def find_differences(self) -> Iterator[AveragingDifference]:
-        """The results whose means over micro-batches are not those of the whole batch."""
+        """Yields the results whose mean over micro-batches differs from the global-batch value."""
         return find_differences(
             self.loss, self.arguments, self.sample_dims, AveragingSetup(), self.axis_names
         )
 
     def num_positions(self, micro_batches: int) -> int:
-        """How many positions are dealt out. The only one of a trunk's micro-batch is its number."""
+        """Returns the length of the index array that is split among micro-batches with the data.
+
+        The array has one index per example, or one per micro-batch if ``is_per_example_body``.
+        """
         return micro_batches if self.is_per_example_body else self.num_samples
 
     def trace(self, micro_batches: int = 1) -> TracedCall:
-        """The trace for a micro-batch; it also takes the positions of its samples in the batch."""
+        """Traces the loss on one micro-batch, with its slice of the index array as a last input."""
 
         def shape(x: Any, dim: int | None = None) -> jax.ShapeDtypeStruct:
             sizes = [n // micro_batches if i == dim else n for i, n in enumerate(jnp.shape(x))]
@@ -104,18 +120,23 @@ class PipelineLossCall(NamedTuple):
 
 
 class ParameterOrigin(NamedTuple):
-    """The parameter whose layout a variable has, and which of its dims the variable has."""
+    """The parameter from which a variable inherits its sharding.
+
+    Attributes:
+      leaf: The parameter's index in the flattened tree.
+      dims: For each dim of the variable, the corresponding dim of the parameter.
+    """
 
     leaf: int
     dims: tuple[int, ...]
 
 
 class LayerVariant(NamedTuple):
-    """Layers that run one program.
+    """Layers that run an identical program.
 
     Attributes:
-      layers: The layers, by their positions among all.
-      inputs: For each input of the first of them, the number of its column in their kind.
+      layers: The layers, keyed by their index in the model.
+      inputs: For each input variable of the first layer, the index of its column in the group.
     """
 
     layers: dict[int, ModelSegment]
@@ -123,12 +144,12 @@ class LayerVariant(NamedTuple):
 
 
 class LayerGroup(NamedTuple):
-    """Layers with weights of the same shapes, which therefore share their room on a stage.
+    """Layers with weights of the same shapes, which share stacked arrays on the stages.
 
     Attributes:
-      numbers: Their positions among all layers.
-      columns: For each input that is not one constant for all, its variable in each layer.
-      variants: Their programs.
+      layer_indices: The indices of the layers in the model.
+      columns: For each input other than a shared constant, its variable in every layer.
+      variants: The distinct programs that these layers run.
     """
 
     layer_indices: list[int]
@@ -137,45 +158,48 @@ class LayerGroup(NamedTuple):
 
 
 class _OutputPlaceholder:
-    """Stands for an output of the trace in the loss's results."""
+    """A pytree leaf that stands for the jaxpr output with index ``number``."""
 
-    def __init__(self, number: int) -> None:
-        self.number = number
+    def __init__(self, index: int) -> None:
+        self.number = index
 
 
 class SegmentedModel:
-    """The parts of a loss. It holds for one shape of the batch, and the mesh of its trace.
+    """A loss split into segments, valid for one batch shape and the mesh context of its trace.
 
     Args:
       call: The loss and its arguments.
       micro_batches: The number of micro-batches.
-      whole: ``call.traced()``, the trace for the whole batch; for a trunk, that of a micro-batch.
-      part: ``call.traced(micro_batches)``, if the caller has it.
+      reference: ``call.trace()``, the trace for the global batch. If ``call.is_per_example_body``,
+        pass the trace for a micro-batch.
+      micro_trace: ``call.trace(micro_batches)``, if the caller already has it.
 
     Attributes:
-      program: The flat program for one micro-batch.
-      batch: The variables of the batch's leaves with samples, and of the samples' positions.
-      averaged: The names of the outputs that the last part computes, by number; the loss is first.
-      count: The number of the output that the loss has reported as its count, if it is averaged.
-      with_gradient: The variables by which the loss has a gradient.
-      first, layers, last: The parts.
-      kinds: The kinds of layers.
-      ends: The inputs of the first and the last part, except for constants.
+      program: The inlined and unrolled program for one micro-batch.
+      batch: The input variables that have a batch dim, ending with the examples' indices.
+      averaged_outputs: The pytree path of each output that the last segment computes, keyed by
+        output index. The loss comes first.
+      count_output: The index of the output that weights the average, such as a token count, or
+        None.
+      differentiated: The variables through which the gradient of the loss flows.
+      first, layers, last: The segments.
+      groups: The layer groups.
+      end_inputs: The non-constant inputs of the first and last segments.
 
     Raises:
-      ValueError: the loss has no layers, or cannot be computed in micro-batches.
+      ValueError: The loss has no layers, or cannot be computed in micro-batches.
     """
 
     def __init__(
         self,
         call: PipelineLossCall,
         micro_batches: int,
-        whole: TracedCall,
-        part: TracedCall | None = None,
+        reference: TracedCall,
+        micro_trace: TracedCall | None = None,
     ) -> None:
         try:
             self.jaxpr = (
-                whole if call.is_per_example_body else part or call.trace(micro_batches)
+                reference if call.is_per_example_body else micro_trace or call.trace(micro_batches)
             ).jaxpr
         except (TypeError, ValueError, AssertionError) as error:
             raise ValueError(
@@ -188,35 +212,37 @@ class SegmentedModel:
         )
         is_sample = [False] * (num_params + num_states)
         is_sample += [dim is not None for dim in call.sample_dims] + [False] * num_keys + [True]
-        is_weight = [number < num_params for number in range(len(is_sample))]
-        check_folded_keys(whole.jaxpr, self.jaxpr, is_sample)
-        jaxpr = slice_global_draws(self.jaxpr, get_draw_shapes(whole.jaxpr), call.axis_names)
+        is_weight = [index < num_params for index in range(len(is_sample))]
+        check_folded_keys(reference.jaxpr, self.jaxpr, is_sample)
+        jaxpr = slice_global_draws(self.jaxpr, get_draw_shapes(reference.jaxpr), call.axis_names)
         self.program = program = FlatProgram(jaxpr, is_weight, is_sample)
         self.batch = [x for x in program.inputs if x in program.from_batch]
-        self._leaf_indices = {x: number for number, x in enumerate(program.inputs[:num_params])}
+        self._leaf_indices = {x: index for index, x in enumerate(program.inputs[:num_params])}
         if effect := next(filter(has_effects, program.instructions), None):
             raise ValueError(
                 f"pipeline: the {name_of(effect)} at {source_line(effect)} has a side effect, "
                 "which a stage cannot have. Remove it, and return what you want to see as a metric."
             )
-        if not (owned := find_layers(program)):
+        if not (assigned := find_layers(program)):
             raise NoLayersError(
                 "pipeline: the model has no repeated layers with weights of their own, so every "
                 "stage would hold 100 % of its parameters. Use FSDP: the mesh axis 'fsdp'."
             )
-        self._classify_outputs(whole)
+        self._classify_outputs(reference)
         results = [program.outputs[i] for i in self.averaged_outputs]
         self.differentiated = find_differentiated_variables(program.instructions, results[0])
-        parts = build_segments(program, owned, results)
-        self.first, *self.layers, self.last = parts
+        segments = build_segments(program, assigned, results)
+        self.first, *self.layers, self.last = segments
         self.groups = self._group_layers()
-        of_ends = dict.fromkeys((*self.first.inputs, *self.last.inputs))
-        self.end_inputs = [x for x in of_ends if not self._is_constant((x,))]
+        end_inputs = dict.fromkeys((*self.first.inputs, *self.last.inputs))
+        self.end_inputs = [x for x in end_inputs if not self._is_constant((x,))]
 
-    def _classify_outputs(self, whole: TracedCall) -> None:
-        """Notes the outputs that depend on samples; the others are computed outside the stages."""
+    def _classify_outputs(self, reference: TracedCall) -> None:
+        """Records the batch-dependent outputs. The others are computed outside the stages."""
         outputs = self.program.outputs
-        loss, (metrics, state) = whole.rebuild([_OutputPlaceholder(i) for i in range(len(outputs))])
+        loss, (metrics, state) = reference.rebuild(
+            [_OutputPlaceholder(i) for i in range(len(outputs))]
+        )
         named = leaves_with_paths({"loss": loss, "metrics": metrics, "state": state})
         self.averaged_outputs = {
             x.number: path
@@ -226,52 +252,56 @@ class SegmentedModel:
         }
         count = getattr(split_count(metrics)[1], "number", None)
         self.count_output = count if count in self.averaged_outputs else None
-        for number, path in self.averaged_outputs.items():
-            aval = whole.jaxpr.out_avals[number]
+        for index, path in self.averaged_outputs.items():
+            aval = reference.jaxpr.out_avals[index]
             is_counter = path.startswith("state") and not jnp.issubdtype(aval.dtype, jnp.floating)
-            if is_counter or aval.shape != get_shape(outputs[number]):
+            if is_counter or aval.shape != get_shape(outputs[index]):
                 raise ValueError(
                     f"pipeline: the loss returns {path}, a {aval.dtype}{list(aval.shape)} that "
                     "cannot be averaged over micro-batches. Return only means over the samples."
                 )
 
     def _group_layers(self) -> list[LayerGroup]:
+        """Groups the layers by the shapes and dtypes of their weights."""
         groups: dict[Hashable, list[list[int]]] = collections.defaultdict(list)
-        for numbers in group_identical_layers(self.layers, self.batch, self.differentiated):
-            weights = filter(self._is_weight, self.layers[numbers[0]].inputs)
-            # The rows of a scan's array stay on their stages only in a column of their own.
-            kinds = tuple(
+        for indices in group_identical_layers(self.layers, self.batch, self.differentiated):
+            weights = filter(self._is_weight, self.layers[indices[0]].inputs)
+            # The key includes the array that a scanned weight is sliced from. Its slices can only
+            # stay on their stages if no other weights join their column.
+            weight_types = tuple(
                 (get_shape_and_dtype(x), *(self.program.match_indexing(x) or ())[:1])
                 for x in weights
             )
-            groups[kinds or numbers[0]].append(numbers)
+            groups[weight_types or indices[0]].append(indices)
         return list(map(self._make_group, groups.values()))
 
-    def _make_group(self, groups: list[list[int]]) -> LayerGroup:
-        """The kind of these groups of equal layers; their n-th weights lie in one column."""
+    def _make_group(self, identical_layers: list[list[int]]) -> LayerGroup:
+        """Builds a group from lists of identical layers. Their n-th weights form one column."""
         columns: dict[Hashable, dict[int, Any]] = {}
         variants = []
-        for group in groups:
-            variant, weights = (
-                LayerVariant({i: self.layers[i] for i in group}, {}),
+        for members in identical_layers:
+            variant, weight_counter = (
+                LayerVariant({i: self.layers[i] for i in members}, {}),
                 itertools.count(),
             )
             for xs in zip(*(layer.inputs for layer in variant.layers.values()), strict=True):
                 if not self._is_constant(xs):
-                    name = next(weights) if self._is_weight(xs[0]) else (group[0], xs[0])
-                    columns.setdefault(name, {}).update(zip(group, xs, strict=True))
-                    variant.inputs[xs[0]] = list(columns).index(name)
+                    column_key = (
+                        next(weight_counter) if self._is_weight(xs[0]) else (members[0], xs[0])
+                    )
+                    columns.setdefault(column_key, {}).update(zip(members, xs, strict=True))
+                    variant.inputs[xs[0]] = list(columns).index(column_key)
             variants.append(variant)
-        numbers = sorted(number for group in groups for number in group)
-        # A layer that lacks an input gets another layer's, and does not read it.
-        filled = [tuple(xs.get(i, xs[min(xs)]) for i in numbers) for xs in columns.values()]
-        return LayerGroup(numbers, filled, variants)
+        indices = sorted(index for members in identical_layers for index in members)
+        # A layer that lacks an input gets another layer's input as an unused placeholder.
+        filled = [tuple(xs.get(i, xs[min(xs)]) for i in indices) for xs in columns.values()]
+        return LayerGroup(indices, filled, variants)
 
     def _is_weight(self, variable: Var) -> bool:
         return variable in self.program.from_weights
 
     def _is_constant(self, variables: Sequence[Var]) -> bool:
-        """Whether all variables are the same constant, which a part can close over."""
+        """Checks whether all variables are the same constant, which a segment can close over."""
         values = [self.program.constants.get(x) for x in variables]
         if any(x is None or isinstance(x, jax.core.Tracer) for x in values):
             return False
@@ -279,27 +309,30 @@ class SegmentedModel:
 
     @functools.cached_property
     def message_layout(self) -> MessageLayout:
-        """The form of the message between the parts."""
-        equal = (list(x.layers.values()) for kind in self.groups for x in kind.variants)
-        kinds = [[self.first], *equal, [self.last]]
-        return MessageLayout([self.first, *self.layers, self.last], kinds)
+        """The layout of the activations that are sent between segments."""
+        identical = (list(x.layers.values()) for group in self.groups for x in group.variants)
+        variants = [[self.first], *identical, [self.last]]
+        return MessageLayout([self.first, *self.layers, self.last], variants)
 
     def find_per_micro_batch_derivatives(self) -> list[NonlinearRule]:
-        """The custom derivatives that get one micro-batch's term of a gradient, but need all."""
-        parts = (self.first, *self.layers, self.last)
-        inside = dict.fromkeys(x for part in parts for x in part.instructions)
+        """Returns the custom derivatives that need the full gradient but run per micro-batch."""
+        segments = (self.first, *self.layers, self.last)
+        inside = dict.fromkeys(x for segment in segments for x in segment.instructions)
         trained = (x for x in inside if not self.differentiated.isdisjoint(x.outvars))
         return [rule for x in trained for rule in self.program.find_nonlinear_rules(x)]
 
-    # Where the weights lie
+    # The following methods map variables back to the parameters that they come from.
 
     def find_column_leaves(self, column: Sequence[Any]) -> list[int] | None:
-        """The numbers of the parameters in a column, if it has nothing else: a Python loop."""
+        """Returns a column's parameter indices, or None unless every entry is a parameter.
+
+        This recognizes the weights of layers in a Python loop.
+        """
         leaves = list(map(self._find_leaf, column))
         return None if None in leaves else cast(list[int], leaves)
 
     def _find_leaf(self, variable: Var) -> int | None:
-        """The number of the parameter that a variable is, also after a custom derivative."""
+        """Returns a variable's parameter index, looking through a custom derivative, or None."""
         origin = (
             self.find_origin(variable) if variable in self.program.nonlinear_rule_results else None
         )
@@ -308,50 +341,63 @@ class SegmentedModel:
         return self._leaf_indices.get(variable)
 
     def find_stacked_array(self, column: Sequence[Any]) -> Any:
-        """The variable whose rows are the column, in order, or None: a scan."""
-        rows = [self.program.match_indexing(x) for x in column]
-        if rows[0] is None:
+        """Returns ``a`` if the column is ``a[0], ..., a[-1]``, as in a scan, or else None."""
+        slices = [self.program.match_indexing(x) for x in column]
+        if slices[0] is None:
             return None
-        array = rows[0][0]
-        return array if rows == [(array, i) for i in range(get_shape(array)[0])] else None
+        array = slices[0][0]
+        return array if slices == [(array, i) for i in range(get_shape(array)[0])] else None
 
     def find_origin(self, variable: Var) -> ParameterOrigin | None:
-        """The parameter whose elements the variable holds, or an elementwise function of them."""
+        """Traces a variable back to a parameter, or returns None.
+
+        The search passes through indexing, transposes and shape-preserving operations.
+        """
         if variable in self._leaf_indices:
             return ParameterOrigin(
                 self._leaf_indices[variable], tuple(range(get_aval(variable).ndim))
             )
-        maker, order = self.program.producers.get(variable), range(get_aval(variable).ndim)
-        if row := self.program.match_indexing(variable):
-            source, order = row[0], range(1, get_aval(variable).ndim + 1)
-        elif maker is not None and name_of(maker) == "transpose":
-            source, order = maker.invars[0], maker.params["permutation"]
-        elif maker is not None and (alike := self._find_same_shape_weights(variable, maker)):
-            source = alike[0]
+        producer, order = self.program.producers.get(variable), range(get_aval(variable).ndim)
+        if indexing := self.program.match_indexing(variable):
+            source, order = indexing[0], range(1, get_aval(variable).ndim + 1)
+        elif producer is not None and name_of(producer) == "transpose":
+            source, order = producer.invars[0], producer.params["permutation"]
+        elif producer is not None and (
+            candidates := self._find_same_shape_weights(variable, producer)
+        ):
+            source = candidates[0]
         else:
             return None
-        found = self.find_origin(source)
-        return found and found._replace(dims=tuple(found.dims[i] for i in order))
+        origin = self.find_origin(source)
+        return origin and origin._replace(dims=tuple(origin.dims[i] for i in order))
 
-    def _find_same_shape_weights(self, result: Var, maker: FlatInstruction) -> list[Var]:
-        """The operands that may have the layout of a result. A wrong guess changes no value."""
-        keeps_dims = get_op_kind(maker) in (OpKind.ELEMENTWISE, OpKind.ANNOTATION, OpKind.CALL)
-        if not keeps_dims or not get_shape(result):  # a scalar may be a sum of thousands of terms
+    def _find_same_shape_weights(self, result: Var, producer: FlatInstruction) -> list[Var]:
+        """Returns the weight operands that ``result`` is likely to be sharded like.
+
+        A wrong guess affects only the sharding, never a value.
+        """
+        keeps_dims = get_op_kind(producer) in (OpKind.ELEMENTWISE, OpKind.ANNOTATION, OpKind.CALL)
+        # Scalars are skipped, because one may be a sum of thousands of terms to recurse through.
+        if not keeps_dims or not get_shape(result):
             return []
         # A function of several arrays usually returns them in their order.
-        operands = maker.invars[maker.params.get("num_consts", 0) + maker.outvars.index(result) :]
+        operands = producer.invars[
+            producer.params.get("num_consts", 0) + producer.outvars.index(result) :
+        ]
         return [x for x in operands if self._is_weight(x) and get_shape(x) == get_shape(result)]
 
-    def compute_stage_share(self, division: LayerAssignment) -> float:
-        """The share of the parameters that each stage holds, with its room for other layers."""
+    def compute_stage_share(self, assignment: LayerAssignment) -> float:
+        """Returns the fraction of the parameters that each stage stores, including padding."""
         in_layers: set[int] = set()
-        held = 0
-        for kind in self.groups:
-            room = division.chunks * division.among(kind.layer_indices).size
-            for column in kind.columns:
+        stored = 0
+        for group in self.groups:
+            layers_per_stage = assignment.chunks * assignment.among(group.layer_indices).size
+            for column in group.columns:
                 if origins := list(filter(None, map(self.find_origin, column))):
                     in_layers.update(x.leaf for x in origins)
-                    held += room * column[0].aval.size
+                    stored += layers_per_stage * column[0].aval.size
         in_layers -= {x.leaf for x in map(self.find_origin, self.end_inputs) if x}
-        held += sum(get_size(x) for x, leaf in self._leaf_indices.items() if leaf not in in_layers)
-        return held / sum(get_size(x) for x in self._leaf_indices)
+        stored += sum(
+            get_size(x) for x, leaf in self._leaf_indices.items() if leaf not in in_layers
+        )
+        return stored / sum(get_size(x) for x in self._leaf_indices)

@@ -1,9 +1,14 @@
-"""Completes each part of a model to a function, and finds the layers that are equal.
+"""Builds the runnable segments of a pipelined model, and groups the layers that are identical.
 
-Besides activations and the batch, a part takes *inputs*, which are known before the pipeline runs:
-weights, state, constants, and the random keys and scalars that follow from them. So a layer's
-dropout key is stacked like its weights, and an L2 penalty reaches the last part as one number.
-A weight's nonlinear custom derivative also runs before the pipeline, to get the whole gradient.
+A *segment* is the code before the layers, one layer, or the code after the layers. ``layers``
+assigns each segment the instructions (jaxpr equations) that compute its activations. This module
+adds the instructions that these depend on, such as mask construction.
+
+Besides the batch and earlier activations, a segment takes *inputs* that are computed before the
+pipeline runs: weights, state, constants, and the PRNG keys and scalars derived from them. A layer's
+dropout key is therefore stacked like its weights, and an L2 penalty reaches the last segment as one
+scalar. A nonlinear custom derivative of a weight also runs outside the pipeline, so that it
+receives the full gradient.
 """
 
 import collections
@@ -29,14 +34,14 @@ from jdml.tracing.walk import get_size
 
 @dataclasses.dataclass(eq=False)
 class ModelSegment:
-    """What runs before the layers, one layer, or what runs after them.
+    """The code before the layers, one layer, or the code after the layers.
 
-    Equal layers list their instructions and variables in the same order.
+    Identical layers list their instructions and variables in the same order.
 
     Attributes:
-      instructions: Each with the checkpoint in which it runs.
-      inputs: The variables that are known before the pipeline runs.
-      reads: The activations of earlier parts.
+      instructions: The instructions in order, each mapped to its ``jax.checkpoint`` call or None.
+      inputs: The variables that are computed before the pipeline runs.
+      reads: The activations that the segment reads from earlier segments.
     """
 
     instructions: dict[FlatInstruction, CheckpointCall | None] = dataclasses.field(
@@ -47,21 +52,26 @@ class ModelSegment:
 
     @property
     def results(self) -> list[Var]:
-        """All variables that it computes."""
+        """All variables that the segment computes."""
         return collect_outputs(self.instructions)
 
     def run(
         self, values: Environment, wanted: Sequence[Var], checkpoints: bool = True
     ) -> list[Any]:
-        """The wanted variables, from those that the part takes, with or without its checkpoints."""
+        """Evaluates the segment on ``values`` and returns the ``wanted`` variables.
+
+        If ``checkpoints`` is False, the model's ``jax.checkpoint`` calls are not reapplied.
+        """
         values = dict(values)
         groups = [list(x) for _, x in itertools.groupby(self.instructions, self.instructions.get)]
-        for number, group in enumerate(groups):
+        for index, group in enumerate(groups):
             if (checkpoint := self.instructions[group[0]]) is None or not checkpoints:
                 run_equations(group, values)
                 continue
-            later = set(collect_inputs([x for rest in groups[number + 1 :] for x in rest], wanted))
-            outputs = [x for instruction in group for x in instruction.outvars if x in later]
+            needed_later = set(
+                collect_inputs([x for rest in groups[index + 1 :] for x in rest], wanted)
+            )
+            outputs = [x for instruction in group for x in instruction.outvars if x in needed_later]
             values |= _run_checkpointed(group, values, outputs, checkpoint)
         return [values[x] for x in wanted]
 
@@ -80,77 +90,87 @@ def _run_checkpointed(
 
 
 def build_segments(
-    program: FlatProgram, owned: list[list[FlatInstruction]], results: Sequence[Var]
+    program: FlatProgram, assigned: list[list[FlatInstruction]], results: Sequence[Var]
 ) -> list[ModelSegment]:
-    """The parts that run these instructions and what they need; the last also gives ``results``."""
-    owners = {x: i for i, part in enumerate(owned) for one in part for x in one.outvars}
-    inputs = _find_precomputed_inputs(program, owned)
-    parts = []
-    for number, instructions in enumerate(owned):
-        part, known = ModelSegment(), set()
+    """Builds each segment from its ``assigned`` instructions and their dependencies.
+
+    The last segment also computes ``results``.
+    """
+    owners = {
+        x: i for i, segment in enumerate(assigned) for member in segment for x in member.outvars
+    }
+    inputs = _find_precomputed_inputs(program, assigned)
+    segments = []
+    for index, instructions in enumerate(assigned):
+        segment, known = ModelSegment(), set()
         goals = [(x.outvars[0], x.checkpoint) for x in instructions]
-        goals += [(x, None) for x in results if number == len(owned) - 1]
-        # A search in depth lists a mask where it is first read, wherever the model computes it.
-        waiting = goals[::-1]
-        while waiting:
-            x, checkpoint = waiting.pop()
-            maker = program.producers.get(x)
+        goals += [(x, None) for x in results if index == len(assigned) - 1]
+        # A depth-first search emits a value such as a mask just before its first use, regardless of
+        # where the model computed it. Identical layers thus get the same instruction order.
+        pending = goals[::-1]
+        while pending:
+            x, checkpoint = pending.pop()
+            producer = program.producers.get(x)
             if x in known:
                 continue
-            if owners.get(x, number) < number:
-                part.reads.append(x)
+            if owners.get(x, index) < index:
+                segment.reads.append(x)
             elif x in inputs and x not in owners:
-                part.inputs.append(x)
-            elif maker is not None:
-                if missing := [y for y in maker.invars if y not in known]:
-                    waiting += [(y, checkpoint) for y in (x, *reversed(missing))]
+                segment.inputs.append(x)
+            elif producer is not None:
+                if missing := [y for y in producer.invars if y not in known]:
+                    pending += [(y, checkpoint) for y in (x, *reversed(missing))]
                     continue
-                part.instructions[maker] = checkpoint
-                known.update(maker.outvars)
+                segment.instructions[producer] = checkpoint
+                known.update(producer.outvars)
             known.add(x)
-        parts.append(part)
-    return parts
+        segments.append(segment)
+    return segments
 
 
-def _find_precomputed_inputs(program: FlatProgram, owned: list[list[FlatInstruction]]) -> set[Var]:
-    """The variables that are computed before the pipeline, and not in the parts that read them."""
+def _find_precomputed_inputs(
+    program: FlatProgram, assigned: list[list[FlatInstruction]]
+) -> set[Var]:
+    """Returns the variables to compute before the pipeline instead of in the segments."""
     from_arguments = find_dependents(program.instructions, program.inputs)
-    found = {*program.inputs, *program.constants, *program.nonlinear_rule_results}
-    found |= {x for x in program.producers if is_prng_key(x.aval)}
-    found |= {x for x in from_arguments if get_size(x) == 1}
-    found -= program.from_batch
+    precomputed = {*program.inputs, *program.constants, *program.nonlinear_rule_results}
+    precomputed |= {x for x in program.producers if is_prng_key(x.aval)}
+    precomputed |= {x for x in from_arguments if get_size(x) == 1}
+    precomputed -= program.from_batch
 
     readers: dict[Var, set[int]] = collections.defaultdict(set)
-    owners = {instruction: i for i, part in enumerate(owned) for instruction in part}
+    owners = {instruction: i for i, segment in enumerate(assigned) for instruction in segment}
     for instruction in reversed(program.instructions):
         if instruction in owners:
-            parts = {owners[instruction]}
+            segments = {owners[instruction]}
         else:
-            parts = set().union(*(readers[x] for x in instruction.outvars if x not in found))
+            segments = set().union(
+                *(readers[x] for x in instruction.outvars if x not in precomputed)
+            )
         for x in instruction.invars:
-            readers[x] |= parts
-    # A layer takes its own row of an array whose other rows go to other layers.
+            readers[x] |= segments
+    # If other segments also read a stacked array, pass a layer only its slice of the array.
     for x in program.producers.keys() - program.from_batch:
-        if (row := program.match_indexing(x)) and readers[x] < readers[row[0]]:
-            found.add(x)
-    return found
+        if (indexing := program.match_indexing(x)) and readers[x] < readers[indexing[0]]:
+            precomputed.add(x)
+    return precomputed
 
 
 def group_identical_layers(
-    layers: Sequence[ModelSegment], batch: Sequence[Var], with_gradient: set[Var]
+    layers: Sequence[ModelSegment], batch: Sequence[Var], differentiated: set[Var]
 ) -> list[list[int]]:
-    """The numbers of the layers, in groups that have the same forward and backward pass."""
+    """Returns lists of the indices of layers that have identical forward and backward passes."""
     signatures: dict[int, Hashable] = {}
 
-    def operation(instruction: FlatInstruction) -> Hashable:
-        key = id(instruction.equation)  # the layers of a scan share their equations
+    def get_signature(instruction: FlatInstruction) -> Hashable:
+        key = id(instruction.equation)  # The layers of a scan share their equations.
         if key not in signatures:
             signatures[key] = equation_signature(instruction.equation, with_gradient=True)
-        return signatures[key], with_gradient.isdisjoint(instruction.outvars)
+        return signatures[key], differentiated.isdisjoint(instruction.outvars)
 
-    kinds: dict[Hashable, list[int]] = collections.defaultdict(list)
-    for number, layer in enumerate(layers):
-        taken = (*batch, *layer.inputs, *layer.reads)
-        program = dataflow_signature(taken, list(layer.instructions), (), operation)
-        kinds[tuple(map(get_shape_and_dtype, layer.inputs)), program].append(number)
-    return list(kinds.values())
+    groups: dict[Hashable, list[int]] = collections.defaultdict(list)
+    for index, layer in enumerate(layers):
+        arguments = (*batch, *layer.inputs, *layer.reads)
+        program = dataflow_signature(arguments, list(layer.instructions), (), get_signature)
+        groups[tuple(map(get_shape_and_dtype, layer.inputs)), program].append(index)
+    return list(groups.values())

@@ -1,10 +1,19 @@
-"""Finds layers that use their weights alike, and differ between these uses, as in their window.
+"""Finds layer boundaries when the layers of a Python loop are similar but not identical.
 
-Their instructions do not repeat one by one. But each use of a weight is reached by the same calls
-of Python in all of them. A wrong guess here only costs memory, because any cut has the same result.
+Automatic pipelining normally finds layers as exact repeats in the traced list of instructions
+(jaxpr equations). That fails if, for example, only some layers use a sliding window. This module
+compares only the *uses* of weights, that is, the instructions that read a weight. Each use is
+identified by its Python call stack and operand shapes, which are the same in every layer::
 
-Fusion makes equal layers differ, because it shares their masks and chooses a kernel for each. It
-keeps the order of their uses of weights and of their attention.
+    instructions:  qkv window softmax out | qkv softmax out | qkv window softmax out
+    weight uses:   qkv                out | qkv         out | qkv                out
+
+Attention fusion also makes identical layers differ, because it shares their masks and chooses a
+kernel for each layer. It preserves the order of weight uses and attention, so that order is matched
+as well if the program contains kernels.
+
+This is a heuristic, which ignores all other instructions. A poor boundary only costs memory,
+because any split of the program computes the same result.
 """
 
 import collections
@@ -25,79 +34,100 @@ from jdml.tracing.walk import (
 )
 
 _MIN_MATMULS_PER_LAYER = 2
-"""A layer has at least so many matmuls with weights."""
+"""The minimum number of matmuls for a repeating unit to count as a layer."""
 
 
-def find_similar_layers(program: FlatProgram, run: Sequence[FlatInstruction]) -> list[range]:
-    """The positions of each layer of the longest such stack in a run; empty if there is none."""
-    # Masks and rotary tables need no weights, and may be computed anywhere.
-    positions = [i for i, x in enumerate(run) if x.outvars[0] in program.from_weights]
-    active = [run[i] for i in positions]
-    found = [
+def find_similar_layers(
+    program: FlatProgram, instructions: Sequence[FlatInstruction]
+) -> list[range]:
+    """Finds the longest sequence of similar layers among consecutive instructions.
+
+    Returns:
+      One range of indices into ``instructions`` per layer, or an empty list if none are found.
+    """
+    # Ignore values that do not depend on weights, such as masks and rotary tables, because the
+    # model may compute them anywhere.
+    positions = [i for i, x in enumerate(instructions) if x.outvars[0] in program.from_weights]
+    dependent = [instructions[i] for i in positions]
+    candidates = [
         (repeat, uses)
-        for repeat, uses in _find_candidate_repeats(program, active)
+        for repeat, uses in _find_candidate_repeats(program, dependent)
         if repeat
-        and sum(num_matmuls(active[uses[i]]) for i in repeat.copies[0]) >= _MIN_MATMULS_PER_LAYER
+        and sum(num_matmuls(dependent[uses[i]]) for i in repeat.copies[0]) >= _MIN_MATMULS_PER_LAYER
     ]
-    if not found:
+    if not candidates:
         return []
-    repeat, uses = max(found, key=lambda pair: pair[0].count)
-    # A layer ends where least is passed on, between its last use of a weight and the next one.
-    live = compute_live_bytes(active, size=get_size)
-    last, following = uses[repeat.copies[0][-1]], uses[repeat.copies[1][0]]
-    cut = min(range(following, last, -1), key=live.__getitem__)
+    repeat, uses = max(candidates, key=lambda pair: pair[0].count)
+    # Between the first layer's last use and the second layer's first use, place the boundary where
+    # the fewest array elements are live.
+    live_sizes = compute_live_bytes(dependent, size=get_size)
+    last_use, next_use = uses[repeat.copies[0][-1]], uses[repeat.copies[1][0]]
+    boundary = min(range(next_use, last_use, -1), key=live_sizes.__getitem__)
+    # Apply the same offsets to the other boundaries, without crossing a neighboring use.
     earliest = uses[repeat.start - 1] + 1 if repeat.start else 0
-    start, uses = max(uses[repeat.start] - (following - cut), earliest), [*uses, len(active)]
-    ends = [min(uses[copy[-1]] + cut - last, uses[copy.stop]) for copy in repeat.copies]
-    borders = [positions[start], *(positions[end - 1] + 1 for end in ends)]
-    return [range(*pair) for pair in itertools.pairwise(borders)]
+    start, uses = max(uses[repeat.start] - (next_use - boundary), earliest), [*uses, len(dependent)]
+    ends = [min(uses[layer[-1]] + boundary - last_use, uses[layer.stop]) for layer in repeat.copies]
+    boundaries = [positions[start], *(positions[end - 1] + 1 for end in ends)]
+    return [range(*pair) for pair in itertools.pairwise(boundaries)]
 
 
 def _find_candidate_repeats(
-    program: FlatProgram, active: Sequence[FlatInstruction]
+    program: FlatProgram, instructions: Sequence[FlatInstruction]
 ) -> Iterator[tuple[RepeatedLayers | None, list[int]]]:
-    """The candidates, the best first; each with the positions of the uses that it numbers."""
-    of_weights = [i for i, x in enumerate(active) if program.has_weight(x.invars)]
-    yield _find_longest_repeat([_get_call_site(active[i]) for i in of_weights]), of_weights
-    if not any(map(_has_kernel, active)):
+    """Yields ``(repeat, uses)`` candidates, the most reliable first.
+
+    ``uses`` holds the indices of the instructions that were compared. ``repeat`` is the repeating
+    pattern found among them, or None; its ``copies`` are ranges of indices into ``uses``.
+    """
+    weight_uses = [i for i, x in enumerate(instructions) if program.has_weight(x.invars)]
+    yield _find_longest_repeat([_get_call_site(instructions[i]) for i in weight_uses]), weight_uses
+    if not any(map(_has_kernel, instructions)):
         return
     # The matmuls between two uses of weights count as one attention, whether it is fused or not.
-    gaps = itertools.pairwise([*of_weights, len(active)])
-    between = ([i for i in range(start + 1, end) if num_matmuls(active[i])] for start, end in gaps)
-    attention = {matmuls[-1] for matmuls in between if matmuls}
-    uses = sorted({*of_weights, *attention})
-    for with_lines in (True, False):  # layers may also be called from lines of their own
-        places = [None if i in attention else _get_call_site(active[i], with_lines) for i in uses]
-        repeat = _find_longest_repeat(places, places.index(None) if attention else 0)
+    gaps = itertools.pairwise([*weight_uses, len(instructions)])
+    gap_matmuls = (
+        [i for i in range(start + 1, end) if num_matmuls(instructions[i])] for start, end in gaps
+    )
+    attention = {matmuls[-1] for matmuls in gap_matmuls if matmuls}
+    uses = sorted({*weight_uses, *attention})
+    # Retry without source lines, because each layer may be called from a different line.
+    for with_lines in (True, False):
+        sites = [
+            None if i in attention else _get_call_site(instructions[i], with_lines) for i in uses
+        ]
+        repeat = _find_longest_repeat(sites, sites.index(None) if attention else 0)
         if repeat and any(uses[i] in attention for i in repeat.copies[0]):
             yield repeat, uses
 
 
 def _has_kernel(instruction: FlatInstruction) -> bool:
+    """Checks whether the instruction is, or contains, a kernel call such as fused attention."""
     inner = (x for body in get_bodies(instruction) for x in walk_equations(body.jaxpr))
     return any(get_op_kind(x) is OpKind.KERNEL for x in (instruction, *inner))
 
 
 def _get_call_site(instruction: FlatInstruction, with_lines: bool = True) -> Hashable:
+    """Returns a key made of the primitive, the user's call stack, and the operand shapes."""
     frames = get_frames(instruction) if with_lines else ()
-    calls = tuple((x.file_name, x.line_num) for x in frames if is_user_file(x.file_name))
-    return name_of(instruction), calls, *map(get_shape, instruction.invars)
+    call_stack = tuple((x.file_name, x.line_num) for x in frames if is_user_file(x.file_name))
+    return name_of(instruction), call_stack, *map(get_shape, instruction.invars)
 
 
-def _find_longest_repeat(places: Sequence[Hashable], before: int = 0) -> RepeatedLayers | None:
-    """The longest run of equal copies, with its shortest period.
+def _find_longest_repeat(sites: Sequence[Hashable], start_before: int = 0) -> RepeatedLayers | None:
+    """Finds the longest back-to-back repetition in ``sites``, preferring the shortest period.
 
-    It begins with a new place, or anywhere ``before`` this position.
+    For example, ``x a b a b a b y`` gives start 1, period 2 and count 3. A repetition must start at
+    the first occurrence of an element, or at any index below ``start_before``.
     """
     occurrences = collections.defaultdict(list)
-    for number, place in enumerate(places):
-        occurrences[place].append(number)
-    found = []
-    for start in sorted({*range(before), *(numbers[0] for numbers in occurrences.values())}):
-        for period in (number - start for number in occurrences[places[start]] if number > start):
-            first, count = places[start : start + period], 1
-            while places[start + count * period : start + (count + 1) * period] == first:
+    for index, site in enumerate(sites):
+        occurrences[site].append(index)
+    candidates = []
+    for start in sorted({*range(start_before), *(indices[0] for indices in occurrences.values())}):
+        for period in (index - start for index in occurrences[sites[start]] if index > start):
+            pattern, count = sites[start : start + period], 1
+            while sites[start + count * period : start + (count + 1) * period] == pattern:
                 count += 1
             if count > 1:
-                found.append(RepeatedLayers(start, period, count))
-    return max(found, key=lambda x: (x.period * x.count, x.count, -x.start), default=None)
+                candidates.append(RepeatedLayers(start, period, count))
+    return max(candidates, key=lambda x: (x.period * x.count, x.count, -x.start), default=None)

@@ -1,4 +1,13 @@
-"""The parts of a cut model as the three functions of ``jdml.partition.pipeline``."""
+"""Adapts a ``SegmentedModel`` to the functions that ``jdml.partition.pipeline`` calls.
+
+The pipeline engine needs ``first`` (the code before the layers), one block function per kind of
+layer, and ``last`` (the code after the layers). Each function here interprets the corresponding
+*segment* of the traced loss. Activations pass between segments in a *message*, a fixed list of
+arrays.
+
+Layers with the same weight shapes form a *group*, which gets one block function. If they run
+different programs (*variants*), that function switches on the layer index.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -23,22 +32,28 @@ Arrays = list[jax.Array]
 
 
 class StageFunctions:
-    """Runs the parts. A batch is a list: the leaves with samples in dim 0, and their positions.
+    """The ``first``, ``blocks`` and ``last`` arguments of a pipeline.
 
-    A jaxpr holds only for the mesh in which it was traced, and inside the pipeline the stage axis
-    is manual. So the loss is cut once more there.
+    Their ``batch`` is a list of the batched leaves, with the batch dim first, followed by the
+    examples' indices. Their ``key`` is unused, since the loss's PRNG keys arrive as inputs.
+
+    A jaxpr is valid only in the mesh context of its trace, and the stage axis is manual inside the
+    pipeline. The loss is therefore traced and segmented again there.
 
     Args:
-      outside: The model as it was cut outside the pipeline, which has laid out the weights.
-      cut: Cuts it again.
-      sample_dims: The dim in which the loss expects the samples of each array of the batch.
+      outer_model: The model as segmented outside the pipeline, which determined the weight layout.
+      split_again: A function that traces and segments the loss again.
+      sample_dims: The batch dim that the loss expects in each array of ``batch``.
     """
 
     def __init__(
-        self, outside: SegmentedModel, cut: Callable[[], SegmentedModel], sample_dims: Sequence[int]
+        self,
+        outer_model: SegmentedModel,
+        split_again: Callable[[], SegmentedModel],
+        sample_dims: Sequence[int],
     ) -> None:
-        self._outer_model = outside
-        self._split_again = cut
+        self._outer_model = outer_model
+        self._split_again = split_again
         self._sample_dims = sample_dims
 
     @functools.cached_property
@@ -53,14 +68,14 @@ class StageFunctions:
 
     @property
     def blocks(self) -> list[LayerKind]:
-        """One for each kind of layer; its entry of the stack is a list with the kind's columns."""
+        """One block per layer group. A block's parameters are the list of one layer's inputs."""
         return [
-            LayerKind(functools.partial(self._run_layer, number), kind.layer_indices, str(number))
-            for number, kind in enumerate(self._outer_model.groups)
+            LayerKind(functools.partial(self._run_layer, index), group.layer_indices, str(index))
+            for index, group in enumerate(self._outer_model.groups)
         ]
 
     def first(self, others: PyTree, batch: Arrays, key: Any) -> Message:
-        """What comes before the layers; ``others["ends"]`` are the values of ``CutModel.ends``."""
+        """Runs the code before the layers. ``others["ends"]`` holds the model's ``end_inputs``."""
         model = self._model
         values = self._bind_inputs(model.end_inputs, others["ends"], batch)
         return self._run_segment(
@@ -68,31 +83,35 @@ class StageFunctions:
         )
 
     def _run_layer(
-        self, kind_number: int, inputs: Arrays, x: Message, batch: Arrays, key: Any, number: Any
+        self, group_index: int, inputs: Arrays, x: Message, batch: Arrays, key: Any, index: Any
     ) -> Message:
+        """Runs one layer of a group. ``index`` is the layer's traced index in the model."""
+
         def run(variant: LayerVariant) -> Message:
-            own = [inputs[column] for column in variant.inputs.values()]
-            values = self._bind_inputs(list(variant.inputs), own, batch)
+            variant_inputs = [inputs[column] for column in variant.inputs.values()]
+            values = self._bind_inputs(list(variant.inputs), variant_inputs, batch)
             return self._run_segment(
-                variant.layers, number, values, x, checkpoints=len(variants) == 1
+                variant.layers, index, values, x, checkpoints=len(variants) == 1
             )
 
-        variants = self._model.groups[kind_number].variants
+        variants = self._model.groups[group_index].variants
         if len(variants) == 1:
             return run(variants[0])
-        table = np.zeros(len(self._model.layers), np.int32)
+        variant_by_layer = np.zeros(len(self._model.layers), np.int32)
         for position, variant in enumerate(variants):
-            table[list(variant.layers)] = position
+            variant_by_layer[list(variant.layers)] = position
         branches = [functools.partial(run, variant) for variant in variants]
-        switch = functools.partial(jax.lax.switch, get_at(jnp.asarray(table), number), branches)
-        # Without a checkpoint around it, a switch keeps copies of its weights for each micro-batch.
+        switch = functools.partial(
+            jax.lax.switch, get_at(jnp.asarray(variant_by_layer), index), branches
+        )
+        # Without a checkpoint, the switch would save copies of its weights for each micro-batch.
         return jax.checkpoint(switch, policy=_get_remat_policy(variants))()
 
     def last(self, others: PyTree, x: Message, batch: Arrays, key: Any) -> tuple[jax.Array, Any]:
-        """The loss, and the other averaged outputs as metrics, under their numbers."""
-        model, channels = self._model, self._model.message_layout
+        """Returns the loss, and the other averaged outputs as metrics keyed by output index."""
+        model, layout = self._model, self._model.message_layout
         values = self._bind_inputs(model.end_inputs, others["ends"], batch)
-        values |= {read: channels.read(x, read, channels.slots[read]) for read in model.last.reads}
+        values |= {read: layout.read(x, read, layout.slots[read]) for read in model.last.reads}
         results = model.last.run(values, [model.program.outputs[i] for i in model.averaged_outputs])
         loss, *rest = (jnp.asarray(x, get_accumulator_dtype(jnp.result_type(x))) for x in results)
         metrics = dict(zip(map(str, list(model.averaged_outputs)[1:]), rest, strict=True))
@@ -102,6 +121,7 @@ class StageFunctions:
         return loss, with_count(metrics, count)
 
     def _bind_inputs(self, variables: Sequence[Var], inputs: Arrays, batch: Arrays) -> Environment:
+        """Returns an environment with the constants, a segment's inputs, and the batch."""
         model = self._model
         values = dict(model.program.constants)
         values |= zip(variables, map(rewrap_keys, inputs, variables), strict=True)
@@ -111,47 +131,59 @@ class StageFunctions:
 
     def _run_segment(
         self,
-        parts: dict[int, ModelSegment],
-        number: Any,
+        segments: dict[int, ModelSegment],
+        index: Any,
         values: Environment,
         x: Message,
         checkpoints: bool = True,
     ) -> Message:
-        """Runs ``parts[number]`` by the instructions of the first of these equal parts."""
-        channels, message = self._model.message_layout, list(x)
+        """Runs ``segments[index]`` and returns the updated message.
 
-        def row_among(peers: Sequence[Var]) -> Any:
-            rows = [channels.slots[variable] for variable in peers]
-            if len(set(rows)) == 1:
-                return rows[0]
-            table = np.zeros(max(parts) + 1, np.int32)
-            table[list(parts)] = rows
-            return get_at(jnp.asarray(table), number)
+        The segments are identical, so the instructions of the first one serve for all. Only the
+        message slots that they read and write depend on ``index``, which may be traced.
+        """
+        layout, message = self._model.message_layout, list(x)
 
-        for peers in zip(*(part.reads for part in parts.values()), strict=True):
-            values[peers[0]] = channels.read(x, peers[0], row_among(peers))
-        writes = list(zip(*(channels.writes[part] for part in parts.values()), strict=True))
-        results = parts[min(parts)].run(values, [peers[0] for peers in writes], checkpoints)
+        def select_slot(peers: Sequence[Var]) -> Any:
+            """Returns the running segment's slot, given the corresponding variable of each."""
+            slots = [layout.slots[variable] for variable in peers]
+            if len(set(slots)) == 1:
+                return slots[0]
+            slot_by_layer = np.zeros(max(segments) + 1, np.int32)
+            slot_by_layer[list(segments)] = slots
+            return get_at(jnp.asarray(slot_by_layer), index)
+
+        for peers in zip(*(segment.reads for segment in segments.values()), strict=True):
+            values[peers[0]] = layout.read(x, peers[0], select_slot(peers))
+        writes = list(zip(*(layout.writes[segment] for segment in segments.values()), strict=True))
+        results = segments[min(segments)].run(values, [peers[0] for peers in writes], checkpoints)
         for peers, result in zip(writes, results, strict=True):
-            # A gradient of zeros for a metric would become NaN at a slope such as that of sqrt(0).
+            # A value that only metrics use would get a zero cotangent, which becomes NaN at an
+            # infinite derivative such as that of sqrt(0).
             if self._model.differentiated.isdisjoint(peers):
                 result = jax.lax.stop_gradient(result)
-            channels.write(message, peers[0], row_among(peers), result)
+            layout.write(message, peers[0], select_slot(peers), result)
         return message
 
 
 def _get_remat_policy(variants: Sequence[LayerVariant]) -> Any:
-    """That of the layers' own checkpoint; without one, the results of their weights are kept."""
-    parts = (part for variant in variants for part in variant.layers.values())
-    own = next((x for part in parts for x in part.instructions.values() if x is not None), None)
-    return own.policy if own else jax.checkpoint_policies.dots_with_no_batch_dims_saveable
+    """Returns the layers' existing checkpoint policy, or else one that saves dense matmuls."""
+    segments = (segment for variant in variants for segment in variant.layers.values())
+    checkpoint = next(
+        (x for segment in segments for x in segment.instructions.values() if x is not None), None
+    )
+    return (
+        checkpoint.policy
+        if checkpoint
+        else jax.checkpoint_policies.dots_with_no_batch_dims_saveable
+    )
 
 
 def _describe_interface(model: SegmentedModel) -> Any:
-    """What two cuts of a loss must share, so that one can take the other's inputs."""
+    """Returns the input structure, which must match between two traces of the same loss."""
 
-    def described(variables: Sequence[Var]) -> Any:
+    def describe(variables: Sequence[Var]) -> Any:
         return [(get_shape_and_dtype(x), model.find_origin(x)) for x in variables]
 
-    kinds = [(kind.layer_indices, list(map(described, kind.columns))) for kind in model.groups]
-    return described(model.end_inputs), kinds
+    groups = [(group.layer_indices, list(map(describe, group.columns))) for group in model.groups]
+    return describe(model.end_inputs), groups

@@ -1,4 +1,13 @@
-"""Lays out the parameters of a cut model: between steps, and for the pipeline."""
+"""Shards the parameters of an automatically pipelined model.
+
+Between steps, the parameters keep the user's pytree structure, and ``specs_with_stages`` gives
+their sharding. The pipeline engine instead needs the weights stacked across layers, with each layer
+on its stage. ``make_pipeline_params`` performs that conversion.
+
+Layers with the same weight shapes form a *group*. A *column* lists the corresponding input variable
+of each layer in a group, and becomes one stacked array. The *ends* are the code before and after
+the layers, whose inputs are replicated across the stages.
+"""
 
 import copy
 import functools
@@ -25,27 +34,27 @@ from jdml.tracing.signature import equation_signature, is_prng_key
 
 
 class StageWeightLayout:
-    """The parameters of a model on a mesh with stages.
+    """The sharding of a model's parameters on a mesh with a stage axis.
 
     Args:
-      model: The cut model.
-      division: Its layers in each part.
+      model: The loss, split into layers.
+      assignment: The assignment of layers to stages.
       params: The parameters, or their shapes.
-      specs: The spec of each of their leaves, in order.
-      mesh, axis: The mesh and its stage axis.
+      specs: The spec of each parameter leaf, in order.
+      mesh, axis: The mesh and the name of its stage axis.
     """
 
     def __init__(
         self,
         model: SegmentedModel,
-        division: LayerAssignment,
+        assignment: LayerAssignment,
         params: PyTree,
         specs: Sequence[P],
         mesh: Mesh,
         axis: str,
     ) -> None:
         self._model = model
-        self._assignment = division
+        self._assignment = assignment
         self._mesh = mesh
         self._axis = axis
         self._paths = [path for path, _ in leaves_with_paths(params)]
@@ -57,41 +66,45 @@ class StageWeightLayout:
         return [(*spec, *[None] * (len(shape) - len(spec))) for spec, shape in pairs]
 
     def with_specs(self, specs: Sequence[P]) -> "StageWeightLayout":
-        """The same parameters with other specs."""
+        """Returns a copy with different parameter specs."""
         new = copy.copy(self)
         new._spec_entries = self._pad_specs(specs)
         return new
 
     def specs_with_stages(self, by_layer: bool) -> list[P]:
-        """The specs, with the stage axis added to the parameters of the layers.
+        """Returns the spec of each leaf, with the stage axis added to the layers' parameters.
 
-        With ``by_layer``, the weights of a scan are split by layer if that puts each on its stage.
-        All others are spread (see ``jdml.partition.pipeline.stacked_weights``).
+        If ``by_layer`` is set, scanned weights are sharded along their layer dim, provided that
+        this puts each layer on its stage. Other weights are sharded along one of their own dims, as
+        in FSDP (see ``jdml.partition.pipeline.stacked_weights``).
         """
         model, specs = self._model, [P(*entries) for entries in self._spec_entries]
-        of_ends = {origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin}
-        for kind in model.groups:
-            division = self._assignment.among(kind.layer_indices)
-            for column in kind.columns:
+        end_leaves = {origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin}
+        for group in model.groups:
+            assignment = self._assignment.among(group.layer_indices)
+            for column in group.columns:
                 array, leaves = model.find_stacked_array(column), model.find_column_leaves(column)
-                whole = None if array is None else model.find_origin(array)
-                if whole and by_layer and division.equal and division.chunks == 1:
-                    specs[whole.leaf] = self._add_stage_axis(whole.leaf, whole.dims[:1])
+                scanned = None if array is None else model.find_origin(array)
+                if scanned and by_layer and assignment.equal and assignment.chunks == 1:
+                    specs[scanned.leaf] = self._add_stage_axis(scanned.leaf, scanned.dims[:1])
                     continue
                 for leaf, dims in filter(None, map(model.find_origin, column)):
-                    # All layers get the spec of the first. Vectors are too small to be worth it.
-                    if leaf not in of_ends:
-                        like = leaves[0] if leaves else leaf
-                        specs[leaf] = self._add_stage_axis(like, dims if len(dims) > 1 else ())
+                    # All layers use the first layer's spec. Vectors are too small to shard.
+                    if leaf not in end_leaves:
+                        template = leaves[0] if leaves else leaf
+                        specs[leaf] = self._add_stage_axis(template, dims if len(dims) > 1 else ())
         return specs
 
     def _add_stage_axis(self, leaf: int, dims: Sequence[int]) -> P:
-        """The leaf's spec with the stage axis on one of these dims, if it divides any."""
+        """Returns the leaf's spec with the stage axis on one of ``dims``, if any is divisible.
+
+        Dims that are not sharded yet are preferred, and then larger ones.
+        """
         entries, shape = list(self._spec_entries[leaf]), self._shapes[leaf]
         sizes = {dim: shape[dim] // count_shards(entries[dim], self._mesh) for dim in dims}
-        fitting = [dim for dim in dims if sizes[dim] % self._assignment.num_stages == 0]
-        if fitting:
-            dim = max(fitting, key=lambda dim: (entries[dim] is None, sizes[dim]))
+        divisible = [dim for dim in dims if sizes[dim] % self._assignment.num_stages == 0]
+        if divisible:
+            dim = max(divisible, key=lambda dim: (entries[dim] is None, sizes[dim]))
             entries[dim] = axes_to_entry((*entry_to_axes(entries[dim]), self._axis))
         return P(*entries)
 
@@ -100,20 +113,22 @@ class StageWeightLayout:
             return P()
         return P(*(self._spec_entries[origin.leaf][dim] for dim in origin.dims))
 
-    def _describe_stack(self, kind: LayerGroup, column: Sequence[Any]) -> StackedWeight:
+    def _describe_stack(self, group: LayerGroup, column: Sequence[Any]) -> StackedWeight:
         paths = tuple(self._paths[leaf] for leaf in self._model.find_column_leaves(column) or ())
-        division = self._assignment.among(kind.layer_indices)
-        return StackedWeight(division, self._get_spec(column[0]), self._mesh, self._axis, paths)
+        assignment = self._assignment.among(group.layer_indices)
+        return StackedWeight(assignment, self._get_spec(column[0]), self._mesh, self._axis, paths)
 
     @property
     def stacks(self) -> dict[str, list[StackedWeight]]:
-        """The stack of each column, by the number of its kind."""
-        kinds = enumerate(self._model.groups)
-        return {str(i): [self._describe_stack(kind, x) for x in kind.columns] for i, kind in kinds}
+        """The description of each column's stacked array, keyed by group index."""
+        groups = enumerate(self._model.groups)
+        return {
+            str(i): [self._describe_stack(group, x) for x in group.columns] for i, group in groups
+        }
 
     @property
     def pipeline_specs(self) -> PyTree:
-        """The specs of :meth:`for_pipeline`."""
+        """The specs for the result of :meth:`make_pipeline_params`."""
         ends = [
             remove_spec_axes(self._get_spec(x), frozenset({self._axis}))
             for x in self._model.end_inputs
@@ -122,45 +137,47 @@ class StageWeightLayout:
 
     @property
     def variables(self) -> list[Any]:
-        """The variables whose values :meth:`for_pipeline` needs."""
-        found = list(self._model.end_inputs)
-        for column in (x for kind in self._model.groups for x in kind.columns):
+        """The variables whose values :meth:`make_pipeline_params` needs."""
+        variables = list(self._model.end_inputs)
+        for column in (x for group in self._model.groups for x in group.columns):
             array = self._model.find_stacked_array(column)
-            found += column if array is None else [array]
-        return found
+            variables += column if array is None else [array]
+        return variables
 
     def make_pipeline_params(self, values: Environment) -> PyTree:
-        """The parameters of the pipeline, with every layer's inputs on its stage."""
+        """Returns the engine's parameter tree, with each layer's inputs placed on its stage."""
         layers = {
-            str(number): [self._place_column(kind, column, values) for column in kind.columns]
-            for number, kind in enumerate(self._model.groups)
+            str(index): [self._place_column(group, column, values) for column in group.columns]
+            for index, group in enumerate(self._model.groups)
         }
         return {"ends": [unwrap_keys(values[x]) for x in self._model.end_inputs], "layers": layers}
 
     def _place_column(
-        self, kind: LayerGroup, column: Sequence[Any], values: Environment
+        self, group: LayerGroup, column: Sequence[Any], values: Environment
     ) -> jax.Array:
-        stack, array = self._describe_stack(kind, column), self._model.find_stacked_array(column)
-        if stack.paths:
+        """Stacks one column and shards it so that each stage holds its layers."""
+        stack, array = self._describe_stack(group, column), self._model.find_stacked_array(column)
+        if stack.paths:  # Each layer has a separate parameter, as in a Python loop.
             return stack_weights(stack, [unwrap_keys(values[x]) for x in column])
-        if array is None:
+        if array is None:  # The values are computed per layer, like dropout keys.
             return stack.arrange(unwrap_keys(self._stack_column(column, values)))
         layers = unwrap_keys(values[array])
-        if self._axis in entry_to_axes(
-            next(iter(self._get_spec(array)), None)
-        ):  # on their stages already
+        layer_dim_axes = entry_to_axes(next(iter(self._get_spec(array)), None))
+        if self._axis in layer_dim_axes:  # The scanned weights are already on their stages.
             return stack.constrain(stack.division.arrange(layers), stack.spec)
         return stack.arrange(layers)
 
     def _stack_column(self, column: Sequence[Any], values: Environment) -> jax.Array:
-        """The column as one array ``[layers, ...]``."""
-        makers = list(filter(None, map(self._model.program.producers.get, column)))
-        folds = [equation_signature(x) for x in makers if name_of(x) == "random_fold_in"]
+        """Returns the column's values as one array of shape ``[layers, ...]``."""
+        producers = list(filter(None, map(self._model.program.producers.get, column)))
+        folds = [equation_signature(x) for x in producers if name_of(x) == "random_fold_in"]
         if len(folds) < len(column) or len(set(folds)) > 1:
-            rows = [jnp.asarray(values[x], x.aval.dtype) for x in column]
-            # The compiler for GPUs would spend minutes on fusing the hashes of all keys into one.
-            return jnp.stack(jax.lax.optimization_barrier(rows) if is_prng_key(rows[0]) else rows)
-        # Flax derives each layer's dropout keys in this way, and one hash can serve all layers.
-        operands = zip(*(maker.invars for maker in makers), strict=True)
-        fold_all = jax.vmap(functools.partial(bind, makers[0]))
+            arrays = [jnp.asarray(values[x], x.aval.dtype) for x in column]
+            # Without the barrier, the GPU compiler spends minutes fusing the hashes of all keys.
+            return jnp.stack(
+                jax.lax.optimization_barrier(arrays) if is_prng_key(arrays[0]) else arrays
+            )
+        # Flax derives each layer's dropout key with fold_in, so one vmapped call serves all layers.
+        operands = zip(*(producer.invars for producer in producers), strict=True)
+        fold_all = jax.vmap(functools.partial(bind, producers[0]))
         return fold_all([self._stack_column(x, values) for x in operands])[0]

@@ -1,20 +1,28 @@
-"""Sends FSDP's gathers and reductions of an unchanged model through a codec.
+"""Quantizes FSDP's weight all-gathers and gradient reduce-scatters, without model changes.
 
-For ``y = x @ w`` and its gradient, with the samples split over n devices::
+With the batch sharded over n devices, the pass rewrites a matmul and its gradient::
 
-    y = x @ gather(w)                            # also in the backward pass
-    terms = [x[k].T @ dy[k] for k in devices]    # [n, *w.shape]; each term stays on its device
-    dw = sum_scattered(terms)
+    # Before: XLA inserts exact collectives.
+    y = x @ w
+    dw = x.T @ dy
+    # After
+    y = x @ codec.gather(w)                       # also in the backward pass
+    partials = [x[k].T @ dy[k] for k in devices]  # [n, *w.shape]; each stays on its device
+    dw = codec.sum_scattered(partials)
 
-``jdml.sharding.gathered`` does the same for a model that asks for it. Here a step rewrites its
-jaxpr after differentiation. Custom derivatives are then plain matmuls, and the analyses of blocks,
-of mixed samples and of activations have seen the model as it was written.
+Values change only by the codec's rounding, and the stored weights stay exact. Weights that the pass
+cannot handle keep XLA's exact collectives, and it warns if a codec that the user requested is
+unused.
+
+``jdml.sharding.gathered`` does the same for models that call it explicitly. Here the training step
+rewrites its jaxpr after differentiation. By then custom derivatives are plain matmuls, and the
+analyses of layers, example mixing and activations have seen the unmodified model.
 
 Reading order:
 
-1. ``marks``: how a loss tells its step about the codec.
-2. ``costs``: which weights are worth gathering, now that it is cheaper.
-3. ``layouts``: how the arrays between a stored weight and its matmuls are sharded.
-4. ``regions``: what each device computes and sends.
-5. ``rewrite``: the pass; ``jdml.sharding.partial_gradients`` keeps the terms of the gradients apart for it.
+1. ``marks``: tags weights so that the step can find them and their codec.
+2. ``costs``: decides which weights to gather, given that quantized gathers are cheaper.
+3. ``layouts``: tracks the sharding between a stored weight and its matmuls.
+4. ``codec_collectives``: implements the quantized all-gather and reduce-scatter.
+5. ``rewrite``: the pass. It uses ``jdml.sharding.partial_gradients`` to keep gradients unreduced.
 """

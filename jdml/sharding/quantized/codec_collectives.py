@@ -1,4 +1,8 @@
-"""What each device computes and sends for a weight and its gradient, with all axes manual."""
+"""The quantized all-gather and reduce-scatter that the quantized FSDP pass inserts.
+
+Each function runs the codec's collective in a ``shard_map`` over all mesh axes. ``layout`` lists
+the mesh axes that shard each dim of the stored weight, and ``codec.axis`` is the FSDP axis.
+"""
 
 import functools
 
@@ -15,28 +19,47 @@ from jdml.sharding.xla_workarounds.sharding_estimate import Axes, AxesPerDim, wi
 # With jit, equal layers are traced and lowered once.
 @functools.partial(jax.jit, static_argnums=(1, 2, 3))
 def gather_weight(weight: jax.Array, layout: AxesPerDim, codec: FsdpCodec, mesh: Mesh) -> jax.Array:
-    """A weight of this layout, decoded on all devices along the codec's axis."""
-    dim, whole = find_sharded_dim(layout, codec.axis), without_axes(layout, (codec.axis,))
+    """All-gathers the encoded shards of a weight over the FSDP axis, and decodes them."""
+    dim, gathered_layout = find_sharded_dim(layout, codec.axis), without_axes(layout, (codec.axis,))
     assert dim is not None
-    weight = map_over_shards(lambda shard: codec.gather(shard, dim), mesh, [layout], whole)(weight)
-    # The guard reads layouts from constraints, and not from regions.
-    return constrain_to_spec(weight, layout_to_spec(whole), mesh)
+    weight = map_over_shards(
+        lambda shard: codec.gather(shard, dim), mesh, [layout], gathered_layout
+    )(weight)
+    # The XLA workaround pass reads layouts from sharding constraints, not from shard_map specs.
+    return constrain_to_spec(weight, layout_to_spec(gathered_layout), mesh)
 
 
 @functools.partial(jax.jit, static_argnums=(1, 2, 3, 4, 5))
 def reduce_gradient(
-    terms: jax.Array, axes: Axes, last: Axes, layout: AxesPerDim, codec: FsdpCodec, mesh: Mesh
+    partials: jax.Array,
+    axes: Axes,
+    deferred_axes: Axes,
+    layout: AxesPerDim,
+    codec: FsdpCodec,
+    mesh: Mesh,
 ) -> jax.Array:
-    """The sum of the terms of the devices along ``axes``, as a gradient of this layout.
+    """Sums per-device partial gradients into one gradient that is sharded like its weight.
 
-    The sum over the other axes than the codec's is exact, and sends only the shards. A later pass
-    can put off its part along ``last``.
+    Only the reduce-scatter over the FSDP axis is quantized. The sum over the other axes follows it,
+    is exact, and sends only the shards.
+
+    Args:
+      partials: The partial gradients, stacked along a leading dim.
+      axes: The mesh axes that shard that leading dim, including the FSDP axis.
+      deferred_axes: The axes to reduce over last, in a separate sum that a later pass can defer.
+      layout, codec, mesh: As for :func:`gather_weight`.
     """
-    dim, others = find_sharded_dim(layout, codec.axis), tuple(x for x in axes if x != codec.axis)
-    assert dim is not None
-    before, after = (axes, *without_axes(layout, axes)), (others, *without_axes(layout, others))
-    scatter = map_over_shards(
-        lambda own: codec.sum_scattered(own[0], dim)[None], mesh, [before], after
+    dim, other_axes = (
+        find_sharded_dim(layout, codec.axis),
+        tuple(x for x in axes if x != codec.axis),
     )
-    gradient = sum_in_two_stages(scatter(terms), others, last, mesh)
+    assert dim is not None
+    in_layout, out_layout = (
+        (axes, *without_axes(layout, axes)),
+        (other_axes, *without_axes(layout, other_axes)),
+    )
+    scatter = map_over_shards(
+        lambda local: codec.sum_scattered(local[0], dim)[None], mesh, [in_layout], out_layout
+    )
+    gradient = sum_in_two_stages(scatter(partials), other_axes, deferred_axes, mesh)
     return constrain_to_spec(gradient, layout_to_spec(layout), mesh)

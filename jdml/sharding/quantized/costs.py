@@ -1,4 +1,9 @@
-"""Divides the contractions of a step whose weights travel through a codec."""
+"""Adapts the cost model of automatic sharding to quantized FSDP.
+
+For each matmul, automatic sharding either gathers the weight or exchanges activations, whichever
+sends fewer bytes. A codec makes gathering the weight cheaper, so the comparison must use the
+encoded sizes.
+"""
 
 import dataclasses
 import logging
@@ -16,7 +21,7 @@ _log = logging.getLogger("jdml.sharding")
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _CodecCosts(ReshardCosts):
-    """The costs with the codec's bytes for each weight that is gathered."""
+    """Resharding costs that count gathered weights and their gradients at their encoded size."""
 
     request: QuantizationRequest
 
@@ -27,52 +32,55 @@ class _CodecCosts(ReshardCosts):
         is_gathered = axis in placement.get_default_layout(array) and axis not in split
         if not (is_gathered and placement.is_weight_like(array)):
             return super().compute_bytes(array, split, dividing)
-        # The shard moves along the other axes as if it stayed in place along this one.
-        others = super().compute_bytes(
+        # First count the traffic over the other axes, as if the FSDP axis needed no gather.
+        other_bytes = super().compute_bytes(
             array, split | {axis: placement.get_default_layout(array)[axis]}, dividing
         )
         elements = placement.shard_bytes(array, split) / array.dtype.itemsize
         sent = elements * (1 - 1 / placement.sizes[axis])
         return ReshardBytes(
-            others.forward + sent * self.request.weight_bytes,
-            others.backward + sent * self.request.gradient_bytes,
+            other_bytes.forward + sent * self.request.weight_bytes,
+            other_bytes.backward + sent * self.request.gradient_bytes,
         )
 
 
 def find_cheapest_partitioning(costs: ReshardCosts) -> ContractionPartitioning:
-    """The division for these costs, or for those of the codec that the loss asks for."""
+    """Returns the cheapest partitioning of the matmuls, allowing for the loss's codec if any."""
     request = find_request(costs.placement.graph)
     if request is None or request.codec.axis not in costs.placement.fsdp_axes:
         return ContractionPartitioning(costs)
-    division = _partition_with_codec(costs, request)
-    if request.is_optional or _gathers_weights(division):
-        return division
-    # A trial with a small batch should still show what the codec does to the loss.
-    division = _partition_with_codec(
+    partitioning = _partition_with_codec(costs, request)
+    if request.is_optional or _gathers_weights(partitioning):
+        return partitioning
+    # The batch is too small for any gather to pay off. Treat the codec's traffic as free, so that a
+    # small trial run still shows how the user's codec affects the loss.
+    partitioning = _partition_with_codec(
         costs, dataclasses.replace(request, weight_bytes=0, gradient_bytes=0)
     )
-    if _gathers_weights(division):
+    if _gathers_weights(partitioning):
         log_once_per_job(
             _log,
             "The batch is so small that a step would send fewer bytes without the codec of FSDP, "
             "by exchanging activations in place of weights.",
         )
-    return division
+    return partitioning
 
 
 def _partition_with_codec(
     costs: ReshardCosts, request: QuantizationRequest
 ) -> ContractionPartitioning:
-    division = ContractionPartitioning(_CodecCosts(**vars(costs), request=request))
-    # Some weights stay exact, so the check of the step's traffic goes by the exact costs.
-    division.costs = costs
-    return division
+    partitioning = ContractionPartitioning(_CodecCosts(**vars(costs), request=request))
+    # Some weights are still sent unquantized, so the later traffic check uses the original costs.
+    partitioning.costs = costs
+    return partitioning
 
 
-def _gathers_weights(division: ContractionPartitioning) -> bool:
-    placement = division.placement
+def _gathers_weights(partitioning: ContractionPartitioning) -> bool:
+    """Checks whether any contraction gathers a sharded weight."""
+    placement = partitioning.placement
     return any(
-        placement.get_default_layout(weight) and not division.get_array_layout(weight, product)
-        for product in division.contractions
-        for weight in filter(placement.is_weight_like, product.arrays)
+        placement.get_default_layout(weight)
+        and not partitioning.get_array_layout(weight, contraction)
+        for contraction in partitioning.contractions
+        for weight in filter(placement.is_weight_like, contraction.arrays)
     )

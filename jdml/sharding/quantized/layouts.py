@@ -1,7 +1,14 @@
-"""Follows the sharding of each marked weight to its matmuls, and that of its gradient back.
+"""Tracks FSDP sharding forward from each weight, and backward from each weight's gradient.
 
-The classes of dims do not suffice here: the square kernels of an attention layer have the same two
-classes, and FSDP may split either. A wrong layout would cost bytes, but change no value.
+The quantized FSDP pass must know which dim to gather or scatter, even after a weight is cast,
+transposed or reshaped. A *layout* lists the mesh axes that shard each dim. For example, if ``w``
+has the layout ``(("fsdp",), ())``, then ``w.T.astype(bfloat16)`` has ``((), ("fsdp",))``. Tracking
+starts at the *marks* with which ``quantize_fsdp`` tags weights and gradients, and stops at any
+primitive that is not elementwise, a rearrangement or an annotation.
+
+The dimension groups that ``ShardingEstimate`` relies on are not enough here: the square kernels of
+an attention layer have the same two groups, and FSDP may shard either. A wrong layout would cause
+extra communication, but change no value.
 """
 
 import collections
@@ -18,20 +25,29 @@ from jdml.tracing.primitives import OpKind, name_of
 Layouts = dict[GraphArray, AxesPerDim]
 
 _Edge = tuple[GraphArray, GraphArray, GraphNode]
+"""``(source, target, node)``: a step through a node, in either direction."""
 
 
 def is_constraint(node: GraphNode) -> bool:
-    """Whether the node is a sharding constraint."""
+    """Checks whether the node is a sharding constraint."""
     return name_of(node.equations[-1]) == "sharding_constraint"
 
 
 def find_sharded_dim(layout: AxesPerDim, axis: str) -> int | None:
-    """The dim whose shards a gather over this axis concatenates, if there is one."""
+    """Returns the dim that has ``axis`` as its minor-most mesh axis, or None.
+
+    A gather over ``axis`` concatenates adjacent shards of that dim.
+    """
     return next((dim for dim, axes in enumerate(layout) if axes[-1:] == (axis,)), None)
 
 
 def find_fsdp_layouts(estimate: ShardingEstimate, axis: str) -> tuple[Layouts, Layouts]:
-    """The layouts of the arrays that ``axis`` shards: those made of weights, and of gradients."""
+    """Finds the weight and gradient arrays that are sharded over the FSDP ``axis``.
+
+    Returns:
+      The layouts of the arrays derived from marked weights, and the layouts of the arrays that flow
+      into their gradients.
+    """
     graph, marks = estimate.graph, find_marks(estimate.graph)
     edges = [
         (operand, result, node)
@@ -60,22 +76,22 @@ def find_fsdp_layouts(estimate: ShardingEstimate, axis: str) -> tuple[Layouts, L
         {x: estimate.get_layout(x) for x in graph.weights}, edges, forward, axis
     )
     weights = {x.params["mark"]: x.results[0] for x in marks if not x.params["is_gradient"]}
-    of_gradients = {}
+    gradient_layouts = {}
     for node in (x for x in marks if x.params["is_gradient"]):
         weight, (gradient,) = weights.get(node.params["mark"]), node.operands
-        # Under a vmap over the samples there is a gradient for each, and no sum to send.
+        # The shapes differ for per-example gradients under a vmap, which have no sum to send.
         if weight in stored and weight.shape == gradient.shape:
-            of_gradients[gradient] = stored[weight]
-    of_weights = {x: stored[x] for x in weights.values() if x in stored}
+            gradient_layouts[gradient] = stored[weight]
+    weight_layouts = {x: stored[x] for x in weights.values() if x in stored}
     reversed_edges = [(result, operand, node) for operand, result, node in edges]
     return (
-        _propagate_layouts(of_weights, edges, forward, axis),
-        _propagate_layouts(of_gradients, reversed_edges, backward, axis),
+        _propagate_layouts(weight_layouts, edges, forward, axis),
+        _propagate_layouts(gradient_layouts, reversed_edges, backward, axis),
     )
 
 
 def get_constraint_layout(constraint: GraphNode, estimate: ShardingEstimate) -> AxesPerDim:
-    """The axes that a constraint names."""
+    """Returns the layout that a sharding constraint specifies."""
     spec = getattr(constraint.equations[-1].params["sharding"], "spec", P())
     return estimate.spec_to_layout(spec, len(constraint.results[0].dims))
 
@@ -83,34 +99,34 @@ def get_constraint_layout(constraint: GraphNode, estimate: ShardingEstimate) -> 
 def _propagate_layouts(
     known: Layouts,
     edges: Iterable[_Edge],
-    move: Callable[[AxesPerDim, _Edge], AxesPerDim],
+    transfer: Callable[[AxesPerDim, _Edge], AxesPerDim],
     axis: str,
 ) -> Layouts:
-    """Carries layouts along the edges, for as long as the axis shards a dim."""
-    leaving = collections.defaultdict(list)
+    """Propagates layouts breadth-first along the edges, as long as ``axis`` still shards a dim."""
+    outgoing = collections.defaultdict(list)
     for edge in edges:
-        leaving[edge[0]].append(edge)
-    found: Layouts = {}
-    waiting = collections.deque(known.items())
-    while waiting:
-        array, layout = waiting.popleft()
-        if array not in found and find_sharded_dim(layout, axis) is not None:
-            found[array] = layout
-            waiting.extend((edge[1], move(layout, edge)) for edge in leaving[array])
-    return found
+        outgoing[edge[0]].append(edge)
+    layouts: Layouts = {}
+    queue = collections.deque(known.items())
+    while queue:
+        array, layout = queue.popleft()
+        if array not in layouts and find_sharded_dim(layout, axis) is not None:
+            layouts[array] = layout
+            queue.extend((edge[1], transfer(layout, edge)) for edge in outgoing[array])
+    return layouts
 
 
 def _transfer_layout(layout: AxesPerDim, edge: _Edge, sizes: Mapping[str, int]) -> AxesPerDim:
-    """The layout at the other end of an edge; a dim loses axes that do not divide it."""
-    moved = []
+    """Returns the layout of an edge's target. A dim that its axes do not divide is unsharded."""
+    target_layout = []
     for dim, size in zip(_find_source_dims(*edge), edge[1].shape, strict=True):
         axes = () if dim is None else layout[dim]
-        moved.append(() if size % math.prod(sizes[axis] for axis in axes) else axes)
-    return tuple(moved)
+        target_layout.append(() if size % math.prod(sizes[axis] for axis in axes) else axes)
+    return tuple(target_layout)
 
 
 def _find_source_dims(source: GraphArray, target: GraphArray, node: GraphNode) -> list[int | None]:
-    """For each dim of the target, the dim of the source that it continues."""
+    """Returns the source dim that corresponds to each target dim, or None if there is none."""
     dims: list[int | None] = list(range(len(source.dims)))
     if node.name == "transpose":
         order = list(node.params["permutation"])
@@ -121,7 +137,7 @@ def _find_source_dims(source: GraphArray, target: GraphArray, node: GraphNode) -
             return [*dims[:stacked], None, *dims[stacked:]]
         return dims[:stacked] + dims[stacked + 1 :]
     if node.name in ("reshape", "squeeze", "broadcast_in_dim") and source.size == target.size:
-        # Of dims that are merged or divided, the major one stays split.
+        # When dims are merged or split, the major one carries the sharding.
         starts = {math.prod(source.shape[:i]): i for i, n in enumerate(source.shape) if n > 1}
         return [starts.get(math.prod(target.shape[:i])) for i in range(len(target.dims))]
     return dims if len(source.dims) == len(target.dims) else [None] * len(target.dims)

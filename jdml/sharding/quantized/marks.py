@@ -1,4 +1,9 @@
-"""An identity on a weight and on its gradient, by which a step finds both in its jaxpr."""
+"""An identity primitive that tags weights and their gradients for quantized FSDP.
+
+``quantize_fsdp`` applies this *mark* to each weight of a loss, and the transpose rule puts the same
+mark on the weight's gradient. After differentiation, the training step uses the marks to find both
+arrays and their codec in its jaxpr. It then removes the marks and inserts quantized collectives.
+"""
 
 import dataclasses
 from collections.abc import Callable
@@ -14,13 +19,15 @@ from jdml.tracing.graph import DataflowGraph, GraphNode
 
 @dataclasses.dataclass(frozen=True)
 class QuantizationRequest:
-    """How a loss wants its weights and their gradients to be sent.
+    """The settings for sending a loss's weights and gradients in quantized form.
 
     Attributes:
-      codec: The collectives.
-      weight_bytes, gradient_bytes: What they send for one element.
-      is_optional: Whether jdml chose them itself, so that nobody misses them if they stay unused.
-      report: Gets the numbers of the weights that a traced step gathers through the codec.
+      codec: The quantized collectives.
+      weight_bytes, gradient_bytes: The bytes sent per element.
+      is_optional: Whether jdml chose the codec automatically. If so, an unused codec causes no
+        warning.
+      report: A callback that receives the indices of the weights that a traced step gathers through
+        the codec.
     """
 
     codec: FsdpCodec
@@ -30,31 +37,31 @@ class QuantizationRequest:
     report: Callable[[set[int]], None] | None = dataclasses.field(default=None, compare=False)
 
     def warn_unused(self, reason: str) -> None:
-        """Says that a step sends nothing through the codec."""
+        """Warns that a step sends nothing through the codec, unless the codec is optional."""
         if not self.is_optional:
             warn_once_per_job(f"The codec of FSDP is unused: {reason}")
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class WeightMark:
-    """One weight in one call of a loss; ``number`` is its place among the loss's weights."""
+    """The identity of one weight in one call of a loss, with its index among the weight leaves."""
 
     request: QuantizationRequest
     weight_index: int
 
 
 def mark_weight(weight: Any, mark: WeightMark) -> Any:
-    """The weight, with a mark that its gradient will have too."""
+    """Returns the weight unchanged, but tags it and its gradient in the jaxpr."""
     return mark_p.bind(weight, mark=mark, is_gradient=False)
 
 
 def find_marks(graph: DataflowGraph) -> list[GraphNode]:
-    """The marks of weights and of gradients."""
+    """Returns the nodes that mark weights or gradients."""
     return [node for node in graph.nodes if node.name == mark_p.name]
 
 
 def find_request(graph: DataflowGraph) -> QuantizationRequest | None:
-    """What the marks of a graph ask for, if it has any."""
+    """Returns the request that all marks in the graph share, or None if there are no marks."""
     requests = list(dict.fromkeys(node.params["mark"].request for node in find_marks(graph)))
     if len(requests) > 1:
         first, second, *_ = (request.codec for request in requests)
@@ -66,7 +73,11 @@ def find_request(graph: DataflowGraph) -> QuantizationRequest | None:
 
 
 def _evaluate_leftover_mark(x: Any, *, mark: WeightMark, is_gradient: bool) -> Any:
-    """A mark that no step has replaced. An evaluation is meant to be exact, but training is not."""
+    """Evaluates a mark that no step removed as the identity, and warns if it marks a gradient.
+
+    Evaluation is meant to be unquantized, but a leftover gradient mark means that training ignored
+    the codec.
+    """
     if is_gradient:
         mark.request.warn_unused(
             f"it needs make_step or jit_step, weights that the axis {mark.request.codec.axis!r} "

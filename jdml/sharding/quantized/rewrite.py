@@ -1,4 +1,15 @@
-"""Traces a differentiated jaxpr again, with the codec's gathers and reductions in it."""
+"""Inserts quantized FSDP collectives into a differentiated jaxpr.
+
+The training step runs this pass on a loss whose weights ``quantize_fsdp`` has tagged with identity
+primitives (*marks*). It retraces the jaxpr twice:
+
+1. Each weight gradient is kept as per-device partial gradients, which a quantized reduce-scatter
+   then sums.
+2. Wherever XLA would all-gather a weight, a quantized all-gather is inserted, so ``x @ w`` becomes
+   ``x @ gather_weight(w)``. The marks are removed.
+
+Other uses of a weight see its exact value. A jaxpr without marks is returned unchanged.
+"""
 
 import collections
 import functools
@@ -25,29 +36,33 @@ from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import AnyJaxpr, EquationBody, JaxprT, get_bodies, open_jaxpr, replace_body
 
 _ELEMENT_PRESERVING_OPS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
-"""The operations that may as well run after a gather, or before a sum."""
+"""The operations that can be moved after a gather or before a sum."""
 
 _CONTRACTIONS = ("dot_general", "conv_general_dilated")
 
 _EquationPath = tuple[int, ...]
-"""The identities of the calls and loops around an equation, and its own."""
+"""The ``id`` of each enclosing call or loop equation, followed by the equation's ``id``."""
 
 _LazyGathers = dict[int, tuple[Any, Callable[[], Any]]]
-"""By its identity, each sharded value of one body, with a function that gathers it at most once."""
+"""A map from ``id(value)`` to a sharded value and a memoized function that gathers it."""
 
 
 def quantize_collectives(
-    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: StepLayout, last: Axes = ()
+    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: StepLayout, deferred_axes: Axes = ()
 ) -> ClosedJaxpr:
-    """The jaxpr in which marked weights, and their gradients, travel through their codec.
+    """Returns a jaxpr that sends the marked weights and their gradients through their codec.
 
-    The arguments are those of :func:`jdml.sharding.partial_gradients.passes.defer_gradient_reductions`.
+    Args:
+      jaxpr: The differentiated loss.
+      graph: The dataflow graph of the loss.
+      layout: The step's mesh, weight specs and batch axes.
+      deferred_axes: The axes to reduce over last, in a separate sum that a later pass can defer.
     """
     request = find_request(graph)
     if request is None:
         return jaxpr
     axis, mesh = request.codec.axis, layout.mesh
-    jaxpr = _quantize_reductions(layout.estimate(graph, jaxpr), request.codec, mesh, last)
+    jaxpr = _quantize_reductions(layout.estimate(graph, jaxpr), request.codec, mesh, deferred_axes)
     estimate = layout.estimate(graph, jaxpr)
     graph, plan = estimate.graph, _GatherPlan(estimate, axis)
     rewriter = _GatherRewriter(plan, request.codec, mesh)
@@ -55,7 +70,9 @@ def quantize_collectives(
 
     if request.report is not None:
         sent = graph.find_dependencies(rewriter.gathered)
-        request.report({x.params["mark"].number for x in find_marks(graph) if x.results[0] in sent})
+        request.report(
+            {x.params["mark"].weight_index for x in find_marks(graph) if x.results[0] in sent}
+        )
     if not plan.weights:
         request.warn_unused(f"the axis {axis!r} shards no weight. Change the mesh or the specs.")
     elif axis not in layout.batch_axes:
@@ -69,52 +86,60 @@ def quantize_collectives(
 
 
 def _quantize_reductions(
-    estimate: ShardingEstimate, codec: FsdpCodec, mesh: Mesh, last: Axes
+    estimate: ShardingEstimate, codec: FsdpCodec, mesh: Mesh, deferred_axes: Axes
 ) -> ClosedJaxpr:
-    """The jaxpr in which each device adds up its terms of a gradient, and sends them encoded."""
+    """Returns a jaxpr that accumulates gradients locally, then reduces them through the codec."""
     graph, (_, layouts) = estimate.graph, find_fsdp_layouts(estimate, codec.axis)
-    nodes = (
-        x for x in find_batch_reductions(graph) if x.name != "reduce_sum"
-    )  # vectors stay exact
+    # The gradients of vectors, such as biases, come from a reduce_sum and are not quantized.
+    nodes = (x for x in find_batch_reductions(graph) if x.name != "reduce_sum")
     sums = ((x.results[0], make_partial_sum_source(x, estimate, mesh)) for x in nodes)
     sources = {array: x for array, x in sums if x is not None and codec.axis in x.axes}
-    # A codec takes no complex numbers.
+    # Codecs do not support complex numbers.
     sendable = {x for x in layouts if jnp.issubdtype(x.dtype, jnp.floating)}
 
-    def passes(node: GraphNode) -> bool:
-        """Terms are whole gradients, for which FSDP has no room in a stack of layers."""
+    def can_stay_unreduced(node: GraphNode) -> bool:
+        """Checks whether a gradient may stay unreduced through this node.
+
+        Stacking is excluded: a partial gradient has the full, unsharded size, and FSDP lacks the
+        memory to keep one for every layer.
+        """
         return node.name in (*_ELEMENT_PRESERVING_OPS, "add_any", "link", "carry")
 
-    terms = ReductionPlan({}, {}, {})
+    plan = ReductionPlan({}, {}, {})
     for axes in dict.fromkeys(x.axes for x in sources.values()):
-        flow = LinearFlow(graph, axes, (x for x in sources if sources[x].axes == axes), passes)
-        has_room = functools.partial(is_replicated_along, estimate=estimate, axes=axes)
-        found = flow.plan_reductions(sendable, may_convert=has_room)
-        terms = ReductionPlan(
-            terms.unreduced | found.unreduced,
-            terms.reduced | found.reduced,
-            terms.linear_operands | found.linear_operands,
+        flow = LinearFlow(
+            graph, axes, (x for x in sources if sources[x].axes == axes), can_stay_unreduced
+        )
+        is_replicated = functools.partial(is_replicated_along, estimate=estimate, axes=axes)
+        axes_plan = flow.plan_reductions(sendable, may_convert=is_replicated)
+        plan = ReductionPlan(
+            plan.unreduced | axes_plan.unreduced,
+            plan.reduced | axes_plan.reduced,
+            plan.linear_operands | axes_plan.linear_operands,
         )
 
-    def summation(array: GraphArray, terms: jax.Array, axes: Axes) -> jax.Array:
-        return codec_collectives.reduce_gradient(terms, axes, last, layouts[array], codec, mesh)
+    def reduce_partials(array: GraphArray, partials: jax.Array, axes: Axes) -> jax.Array:
+        return codec_collectives.reduce_gradient(
+            partials, axes, deferred_axes, layouts[array], codec, mesh
+        )
 
-    return PartialGradientRewriter(graph, terms, sources, mesh, summation).make_jaxpr()
+    return PartialGradientRewriter(graph, plan, sources, mesh, reduce_partials).make_jaxpr()
 
 
 class _GatherPlan:
-    """Where a graph gathers its weights.
+    """The analysis of where a graph needs its weights gathered.
 
     Attributes:
-      weights: The layouts of the arrays that the codec can gather.
-      nodes: The nodes of each equation.
-      changed: The calls and loops in which something may change.
+      weights: The mesh axes that shard each dim, for every array that the codec can gather.
+      nodes: The graph nodes of each equation.
+      affected_paths: The equations that involve such an array or a mark, and the calls and loops
+        around them.
     """
 
     def __init__(self, estimate: ShardingEstimate, axis: str) -> None:
         self._estimate, self._axis, graph = estimate, axis, estimate.graph
         self.weights, _ = find_fsdp_layouts(estimate, axis)
-        operands = (x for product in graph.matmuls for x in product.operands.values())
+        operands = (x for matmul in graph.matmuls for x in matmul.operands.values())
         self._contracted = graph.find_dependencies(filter(graph.is_weight, operands))
 
         self.nodes: dict[_EquationPath, list[GraphNode]] = collections.defaultdict(list)
@@ -127,27 +152,33 @@ class _GatherPlan:
                 self.affected_paths.update(path[: depth + 1] for depth in range(len(path)))
 
     def gathers_weights(self, node: GraphNode) -> bool:
-        """Whether XLA would gather the sharded weights among the node's operands."""
-        if is_constraint(node):  # as before a look-up, or a loop that keeps its weights
+        """Checks whether XLA would gather the sharded weights among the node's operands."""
+        # A constraint can force a gather, for example before an embedding lookup or before a loop
+        # that reuses its weights.
+        if is_constraint(node):
             axes = sum(get_constraint_layout(node, self._estimate), ())
             return self._axis not in axes and node.results[0] in self._contracted
         return node.name in _CONTRACTIONS and any(map(self._is_batch_sharded, node.operands))
 
     def _is_batch_sharded(self, array: GraphArray) -> bool:
-        classes = self._estimate.dim_groups
-        dims = zip(classes.get_groups(array), self._estimate.get_layout(array), strict=True)
-        return any(c in classes.batch and self._axis in axes for c, axes in dims)
+        groups = self._estimate.dim_groups
+        dims = zip(groups.get_groups(array), self._estimate.get_layout(array), strict=True)
+        return any(group in groups.batch and self._axis in axes for group, axes in dims)
 
 
 class _GatherRewriter:
-    """Evaluates jaxprs by a plan; ``gathered`` are the arrays that it has gathered so far."""
+    """An interpreter that inserts quantized gathers, and records their arrays in ``gathered``."""
 
     def __init__(self, plan: _GatherPlan, codec: FsdpCodec, mesh: Mesh) -> None:
         self._plan, self._codec, self._mesh = plan, codec, mesh
         self.gathered: set[GraphArray] = set()
 
     def retrace(self, jaxpr: JaxprT, scope: GraphScope, path: _EquationPath) -> JaxprT:
-        """A new jaxpr. A loop or a checkpoint gathers its weights itself, and so frees them."""
+        """Returns the jaxpr with quantized gathers inserted.
+
+        A loop or checkpoint body does not reuse its caller's gathers, so the gathered weights are
+        freed when the body ends.
+        """
 
         def body(*arguments: Any) -> list[Any]:
             gathers: _LazyGathers = {}
@@ -166,17 +197,17 @@ class _GatherRewriter:
         path: _EquationPath,
         gathers: _LazyGathers,
     ) -> list[Any]:
-        numbers = {id(equation): number for number, equation in enumerate(jaxpr.eqns)}
+        indices = {id(equation): index for index, equation in enumerate(jaxpr.eqns)}
 
         def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
             if not equation.outvars:
                 return None
-            own, number = (*path, id(equation)), numbers[id(equation)]
-            nodes = self._plan.nodes[own]
-            inner = [(x, scope.inner.get((number, x.name, x.branch))) for x in get_bodies(equation)]
-            entered = [(body, its_scope) for body, its_scope in inner if its_scope is not None]
-            if entered:
-                results = self._evaluate_call(equation, operands, entered, own, gathers)
+            equation_path, index = (*path, id(equation)), indices[id(equation)]
+            nodes = self._plan.nodes[equation_path]
+            inner = [(x, scope.inner.get((index, x.name, x.branch))) for x in get_bodies(equation)]
+            bodies = [(body, body_scope) for body, body_scope in inner if body_scope is not None]
+            if bodies:
+                results = self._evaluate_call(equation, operands, bodies, equation_path, gathers)
             else:
                 results = self._evaluate_primitive(nodes[-1], operands, gathers)
             # The last nodes of a call or a loop are the links to its results.
@@ -191,15 +222,16 @@ class _GatherRewriter:
         self,
         equation: JaxprEqn,
         operands: list[Any],
-        entered: list[tuple[EquationBody, GraphScope]],
+        bodies: list[tuple[EquationBody, GraphScope]],
         path: _EquationPath,
         gathers: _LazyGathers,
     ) -> list[Any]:
-        """The results of a call, a loop or a branch."""
+        """Evaluates a call, loop or cond, rewriting its bodies if they involve sharded weights."""
         if path not in self._plan.affected_paths and not any(id(x) in gathers for x in operands):
             return bind(equation, operands)
-        for body, scope in entered:
-            # A plain call shares its caller's gathers. A checkpoint could not hold its constants.
+        for body, scope in bodies:
+            # Inline a plain call so that it shares its caller's gathers. A call with constants is
+            # not inlined, because an enclosing checkpoint could not hold them.
             if is_plain_call(equation) and not get_constants(body.jaxpr):
                 return self._evaluate(body.jaxpr, operands, scope, path, gathers)
             new = self.retrace(body.jaxpr, scope, path)
@@ -209,7 +241,7 @@ class _GatherRewriter:
     def _evaluate_primitive(
         self, node: GraphNode, operands: list[Any], gathers: _LazyGathers
     ) -> list[Any]:
-        """The results of an equation without bodies."""
+        """Evaluates an equation without bodies, on gathered operands if the plan requires them."""
         plan, equation, result = self._plan, node.equations[-1], node.results[0]
         if equation.primitive is mark_p:
             return operands
@@ -220,16 +252,17 @@ class _GatherRewriter:
                 equation, [gathers[id(x)][1]() if id(x) in gathers else x for x in operands]
             )
         results = bind(equation, operands)
-        if name_of(equation) in _ELEMENT_PRESERVING_OPS and jnp.issubdtype(
-            result.dtype, jnp.floating
-        ):
-            # The weight is gathered as it is stored, once for all its casts and transposes.
+        preserves_elements = name_of(equation) in _ELEMENT_PRESERVING_OPS
+        if preserves_elements and jnp.issubdtype(result.dtype, jnp.floating):
+            # Gather the weight once in its stored form, and replay casts and transposes on the
+            # result.
             _, gather = gathers[id(operands[0])]
-            again = functools.cache(lambda: bind(equation, [gather()])[0])
-            gathers.setdefault(id(results[0]), (results[0], again))
+            gather_result = functools.cache(lambda: bind(equation, [gather()])[0])
+            gathers.setdefault(id(results[0]), (results[0], gather_result))
         return results
 
     def _register_lazy_gather(self, array: GraphArray, value: Any, gathers: _LazyGathers) -> None:
+        """Registers a gather for a sharded weight. The gather is only emitted on first use."""
         if array not in self._plan.weights or not jnp.issubdtype(array.dtype, jnp.floating):
             return
 

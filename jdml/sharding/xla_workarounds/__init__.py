@@ -1,29 +1,36 @@
-"""Keeps a step away from the layouts for which XLA's partitioner computes wrong numbers.
+"""Works around shardings for which XLA's SPMD partitioner silently computes wrong results.
 
-The partitioner of JAX 0.10 and 0.12 has these faults, and reports none of them:
+The partitioner of JAX 0.10 and 0.12 has the following bugs:
 
-- **Matmuls and convolutions on three or more mesh axes.** If the contracted dim is split, XLA forms
-  groups of devices along it, and moves the smaller operand to the larger one's order of devices
-  within a group. If the result is split along the contraction's axis too, XLA takes it to be in the
-  result's own order, so the shards end up on the wrong devices. ``x @ w`` is wrong for
-  ``x: P(("data", "fsdp"), "model")``, ``w: P("model", "fsdp")`` and a result like ``x``, unless a
-  shard of ``x`` is larger than one of ``w``. Several rarer layouts are wrong too.
-- **Convolutions with groups, or split by height or width.** Some layouts give wrong numbers, and
-  others fail to compile. ``vmap`` over workers gives every kernel's gradient groups.
-- **Batched gathers** whose indices are split in another way than their operand.
-- **FFTs** along a split dim, which fail on CPUs when they run.
+- **Matmuls and convolutions on three or more mesh axes.** If the contracted dim is sharded, XLA
+  forms device groups along it, and reshards the smaller operand to the larger one's device order
+  within each group. If the result is sharded over the contraction's axis too, XLA assumes that it
+  already has the result's device order, so shards end up on the wrong devices. ``x @ w`` is wrong
+  for ``x: P(("data", "fsdp"), "model")``, ``w: P("model", "fsdp")`` and a result sharded like
+  ``x``, unless a shard of ``x`` is larger than a shard of ``w``. Several rarer shardings are wrong
+  too.
+- **Grouped or spatially sharded convolutions.** Some shardings give wrong results, and others fail
+  to compile. Under the ``vmap`` over workers, every kernel gradient is a grouped convolution.
+- **Batched gathers** whose indices are sharded differently from their operand.
+- **FFTs** along a sharded dim, which fail at run time on CPUs.
 
-Two more faults give right numbers, but send activations between workers or hosts: batched gathers
-and scatters under the ``vmap`` over workers (``indexing``), and on CPUs every ``top_k``.
+Two more bugs give correct results but send activations between workers or hosts: batched gathers
+and scatters under the ``vmap`` over workers (see ``indexing``), and every ``top_k`` on CPUs.
 
-``rewrite`` is the pass over a jaxpr. It takes the layouts from ``estimate``. ``contractions``
-decides which layouts XLA may handle, and ``manual`` computes the others in a ``shard_map``, where
-XLA only has to move arrays. ``tests/one_device/sweep.py`` searches for wrong layouts.
+The pass partitions the affected operations by hand, which leaves XLA only the data movement::
 
-A convolution stays split by height or width, with a halo exchange, if its padding keeps the size up
-to the stride, as ``"SAME"`` does. Otherwise that dim is gathered.
+    y = x @ w                                                    # before
+    y = shard_map(lambda x, w: (x @ w)[None], ...)(x, w).sum(0)  # after
 
-The same pass lets the ``vmap`` over workers map a ``ragged_dot``, a convolution with one output
+The result is mathematically unchanged. Other operations, and matmuls with shardings considered
+safe, are left to XLA. A convolution stays spatially sharded, with a halo exchange, if its padding
+preserves the size up to the stride, as ``"SAME"`` does. Otherwise that dim is gathered.
+
+``rewrite`` is the pass over a jaxpr. ``sharding_estimate`` predicts the shardings, ``contractions``
+decides which are safe, and ``manual_ops`` builds the replacements. ``tests/one_device/sweep.py``
+searches for shardings that give wrong results.
+
+The same pass lets the ``vmap`` over workers handle a ``ragged_dot``, a convolution with one output
 channel, a collective with ``axis_index_groups``, and a callback without ``vmap_method``. It also
-divides the ragged matmuls of ``jdml.rewrite.group_ragged_dots`` among the devices.
+partitions the ragged matmuls of ``jdml.rewrite.group_ragged_dots`` over the devices.
 """

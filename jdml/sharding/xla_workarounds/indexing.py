@@ -1,11 +1,14 @@
-"""Chooses layouts for the arrays of a batched gather or scatter, as of ``take_along_axis``.
+"""Chooses consistent shardings for a batched gather or scatter, such as ``take_along_axis``.
 
-A batched dim occurs in the operand, the indices and the slices, which are a gather's result or a
-scatter's updates. If these split it in different ways, XLA's partitioner merges their layouts:
+A batched dim occurs in the operand, the indices and the slices (a gather's result or a scatter's
+updates). If these arrays shard it differently, XLA's partitioner merges their shardings, which
+causes two problems:
 
-- On three or more mesh axes, a gather can then give wrong numbers.
-- Under the ``vmap`` over workers, it can swap the workers' axis with another. For logits that are
-  split by the vocabulary and labels that are split by rows, it sends the logits between workers.
+- On three or more mesh axes, a gather can give wrong results.
+- Under the ``vmap`` over workers, XLA can swap the worker axis with another axis. With logits
+  sharded by vocabulary and labels sharded by example, it then sends the logits between workers.
+
+The pass in ``rewrite`` avoids both by applying the sharding constraints chosen here.
 """
 
 from collections.abc import Sequence
@@ -19,7 +22,7 @@ from jdml.tracing.primitives import OpKind, get_op_kind, name_of
 
 
 def is_batched_indexing(equation: JaxprEqn) -> bool:
-    """Whether the equation is a gather or a scatter that has batched dims."""
+    """Checks whether the equation is a gather or a scatter with batched dims."""
     is_indexing = name_of(equation) == "gather" or get_op_kind(equation) is OpKind.SCATTER
     return is_indexing and bool(equation.params["dimension_numbers"].operand_batching_dims)
 
@@ -27,37 +30,44 @@ def is_batched_indexing(equation: JaxprEqn) -> bool:
 def choose_consistent_specs(
     equation: JaxprEqn, layouts: Sequence[AxesPerDim], constrain_all: bool
 ) -> list[P | None]:
-    """A constraint for each operand and the result, or None; the operand's layout prevails.
+    """Returns constraints that shard the batched dims of all arrays like the indexed operand.
 
     Args:
       equation: A batched gather or scatter.
-      layouts: The predicted layouts of its operands and its result.
-      of_all_arrays: Whether to constrain every array, so that they agree even if the prediction is
-        wrong. Otherwise only indices that are predicted to differ get a constraint.
+      layouts: The predicted mesh axes of each dim, for the equation's inputs and its result.
+      constrain_all: Whether to constrain every array, so that they agree even if the prediction is
+        wrong. Otherwise only the indices are constrained, and only if they are predicted to differ.
+
+    Returns:
+      A spec for each input and for the result, or None where no constraint is needed.
     """
     batched = _find_batched_dims(equation, layouts)
-    found = [[layout[dim] for dim in dims] for layout, dims in zip(layouts, batched, strict=True)]
-    wanted, specs = found[0], list[P | None]([None] * len(layouts))
-    # A dim that no array is predicted to split stays open, because XLA may know a split.
-    is_split = [any(axes) for axes in zip(*found, strict=True)]
+    predicted = [
+        [layout[dim] for dim in dims] for layout, dims in zip(layouts, batched, strict=True)
+    ]
+    target, specs = predicted[0], list[P | None]([None] * len(layouts))
+    # A dim predicted to be unsharded everywhere stays unconstrained, since XLA may still shard it.
+    is_split = [any(axes) for axes in zip(*predicted, strict=True)]
     if constrain_all and any(is_split):
-        for number, (layout, dims) in enumerate(zip(layouts, batched, strict=True)):
-            closed = {dim: wanted[i] or None for i, dim in enumerate(dims) if is_split[i]}
-            specs[number] = P(*(closed.get(dim, P.UNCONSTRAINED) for dim in range(len(layout))))
-    if found[1] != wanted:
-        of_dim = dict(zip(batched[1], wanted, strict=True))
-        specs[1] = layout_to_spec(tuple(of_dim.get(dim, ()) for dim in range(len(layouts[1]))))
+        for position, (layout, dims) in enumerate(zip(layouts, batched, strict=True)):
+            constrained = {dim: target[i] or None for i, dim in enumerate(dims) if is_split[i]}
+            specs[position] = P(
+                *(constrained.get(dim, P.UNCONSTRAINED) for dim in range(len(layout)))
+            )
+    if predicted[1] != target:
+        axes_by_dim = dict(zip(batched[1], target, strict=True))
+        specs[1] = layout_to_spec(tuple(axes_by_dim.get(dim, ()) for dim in range(len(layouts[1]))))
     return specs
 
 
 def _find_batched_dims(equation: JaxprEqn, layouts: Sequence[AxesPerDim]) -> list[tuple[int, ...]]:
-    """The positions of the batched dims in each operand and in the result."""
+    """Returns the positions of the batched dims in each input and in the result."""
     numbers, is_gather = equation.params["dimension_numbers"], name_of(equation) == "gather"
     if is_gather:
         in_indices, windows = numbers.start_indices_batching_dims, numbers.offset_dims
     else:
         in_indices, windows = numbers.scatter_indices_batching_dims, numbers.update_window_dims
-    # Beside its windows, the array of slices has the leading dims of the indices, in their order.
-    others = [dim for dim in range(len(layouts[2])) if dim not in windows]
-    dims = [numbers.operand_batching_dims, in_indices, tuple(others[dim] for dim in in_indices)]
+    # The non-window dims of the slices correspond, in order, to the leading dims of the indices.
+    non_window = [dim for dim in range(len(layouts[2])) if dim not in windows]
+    dims = [numbers.operand_batching_dims, in_indices, tuple(non_window[dim] for dim in in_indices)]
     return dims if is_gather else [*dims, numbers.operand_batching_dims]

@@ -1,6 +1,13 @@
-"""Replaces the equations of a jaxpr that XLA might partition wrongly, or that ``vmap`` refuses.
+"""Replaces the equations that XLA may partition incorrectly, or that ``vmap`` cannot handle.
 
-This happens after differentiation, so the convolutions of the backward pass are covered too.
+Training and evaluation steps run this pass after differentiation, so it also covers the backward
+pass. It predicts each array's *layout* (the mesh axes that shard each dim). It then wraps affected
+matmuls, convolutions, FFTs and ``top_k`` calls in a ``shard_map``, and adds sharding constraints to
+batched gathers and scatters. Other equations are left unchanged. The package docstring lists the
+XLA bugs.
+
+A step may also run under a ``vmap`` over *workers*, which are model replicas along a mesh axis.
+Operations without a usable batching rule are then wrapped to run separately on each worker.
 """
 
 import collections
@@ -44,7 +51,7 @@ from jdml.tracing.trace import rebuild_graph, trace_graph
 from jdml.tracing.walk import get_aval, rewrite_jaxpr, walk_equations
 
 _WORKAROUNDS_ENABLED = True
-"""Tests set this to False, to see XLA's wrong numbers."""
+"""Tests set this to False to reproduce XLA's wrong results."""
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
 _TOP_K = "top_k"
@@ -53,7 +60,7 @@ Replacement = Callable[..., Any]
 
 
 def needs_workarounds(mesh: Mesh) -> bool:
-    """Whether the function that is being traced will be partitioned by XLA, or mapped."""
+    """Checks whether the function being traced is partitioned by XLA or vmapped over the mesh."""
     return bool(_get_partitioned_axes(mesh) or _get_vmapped_axes(mesh))
 
 
@@ -67,9 +74,9 @@ def call_with_workarounds(
     mesh: Mesh,
     batch_axes: Sequence[str],
 ) -> PyTree:
-    """``function(params, batch)`` by way of :func:`guarded`, inside a traced function.
+    """Calls ``function(params, batch)`` through :func:`apply_workarounds`, during tracing.
 
-    ``specs`` and ``sample_dims`` have one entry for each leaf of ``params`` and of ``batch``.
+    ``specs`` has one entry per leaf of ``params``, and ``sample_dims`` one per leaf of ``batch``.
     """
     if not needs_workarounds(mesh):
         return function(params, batch)
@@ -85,20 +92,17 @@ def apply_workarounds(
     mesh: Mesh,
     batch_axes: Sequence[str],
 ) -> ClosedJaxpr:
-    """The jaxpr with the same results, which XLA computes correctly on this mesh.
+    """Returns an equivalent jaxpr that XLA computes correctly on this mesh.
 
     Args:
-      jaxpr: A closed jaxpr that is not differentiated any further.
-      graph: Its graph, or that of the same function with fewer constraints.
+      jaxpr: A closed jaxpr that will not be differentiated further.
+      graph: The dataflow graph of the jaxpr, or of the same function with fewer constraints.
       weight_specs: The spec of each of the graph's weights.
-      mesh: The mesh.
-      batch_axes: The axes that split the samples, without those of a surrounding map.
+      mesh: The mesh that the jaxpr will run on.
+      batch_axes: The axes that shard the batch, excluding the axes of an enclosing map.
     """
-    names = (
-        _find_affected_primitives(jaxpr, mesh)
-        if _WORKAROUNDS_ENABLED and _get_partitioned_axes(mesh)
-        else None
-    )
+    is_enabled = _WORKAROUNDS_ENABLED and _get_partitioned_axes(mesh)
+    names = _find_affected_primitives(jaxpr, mesh) if is_enabled else None
     if names:
         sizes = get_sharding_axis_sizes(mesh)
         estimate = ShardingEstimate(rebuild_graph(graph, jaxpr), weight_specs, sizes, batch_axes)
@@ -108,8 +112,8 @@ def apply_workarounds(
 
 
 def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
-    """The names of the jaxpr's primitives that XLA may partition badly on this mesh."""
-    # On one or two axes, the sweeps have found only convolutions and FFTs to give wrong numbers.
+    """Returns the names of the jaxpr's primitives that XLA may partition badly on this mesh."""
+    # On one or two axes, test sweeps found wrong results only for convolutions and FFTs.
     names = {_CONVOLUTION, _FFT, GROUPED_DOT}
     if len(_get_partitioned_axes(mesh)) > 2:
         names |= {_MATMUL, _GATHER}
@@ -121,7 +125,7 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
 
 
 class _WorkaroundPass:
-    """Decides for each node of a graph what has to be computed in its place."""
+    """The rewrite rules. Each returns a replacement function, or None to keep the equation."""
 
     def __init__(self, estimate: ShardingEstimate, mesh: Mesh) -> None:
         self._estimate, self._mesh = estimate, mesh
@@ -129,6 +133,7 @@ class _WorkaroundPass:
         self._has_multi_device_workers = _has_multi_device_workers(mesh)
 
     def rewrite(self, jaxpr: ClosedJaxpr, names: set[str]) -> ClosedJaxpr:
+        """Applies the rules to the primitives in ``names``, except inside a ``shard_map``."""
         rules = {
             _CONVOLUTION: self._replace_convolution,
             _MATMUL: self._replace_matmul,
@@ -144,76 +149,80 @@ class _WorkaroundPass:
                 nodes[id(node.equations[-1])].append(node)
 
         def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-            if not (waiting := nodes.get(id(equation))):
+            if not (pending := nodes.get(id(equation))):
                 return [equation]
-            node = waiting.popleft()
-            function = (
-                self._replace_indexing if node.kind is OpKind.SCATTER else rules[node.name]
-            )(node)
+            node = pending.popleft()
+            rule = self._replace_indexing if node.kind is OpKind.SCATTER else rules[node.name]
+            function = rule(node)
             return [equation] if function is None else _trace_with_auto_axes(function, equation)
 
         return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_op_kind(x) is OpKind.SHARD_MAP)
 
     def _replace_convolution(self, node: GraphNode) -> Replacement:
-        """XLA gets no convolution at all, since too many of their layouts are wrong."""
+        """Partitions every convolution manually, because XLA gets too many layouts wrong."""
         contraction = describe_convolution(node)
         layouts = self._assume_batch_sharding(contraction, self._get_layouts(node))
-        division = partition_contraction(contraction, layouts, self._estimate.sizes)
-        # The graph does not relate height and width on the two sides of a convolution.
-        self._estimate.propagate(node.results[0], contraction.layouts(division)[-1])
-        return contraction_on_shards(node.equations[-1], contraction, division, self._mesh)
+        partitioning = partition_contraction(contraction, layouts, self._estimate.sizes)
+        # The graph does not link a convolution's input and output spatial dims, so record the
+        # result's layout for later operations.
+        self._estimate.propagate(node.results[0], contraction.layouts(partitioning)[-1])
+        return contraction_on_shards(node.equations[-1], contraction, partitioning, self._mesh)
 
     def _replace_matmul(self, node: GraphNode) -> Replacement | None:
+        """Partitions a matmul manually, unless its layouts are safe to leave to XLA."""
         contraction, layouts = describe_matmul(node), self._get_layouts(node)
-        division = partition_contraction(contraction, layouts, self._estimate.sizes)
-        # If both operands differ between workers, the mapped dim will be a batched dim.
+        partitioning = partition_contraction(contraction, layouts, self._estimate.sizes)
+        # If both operands differ between workers, the vmapped dim becomes a batch dim of the
+        # matmul, and the worker axes do not count.
         gets_batched = all(map(self._estimate.graph.depends_on_batch, node.operands))
         axes = set(self._estimate.sizes) if gets_batched else self._partitioned
-        if is_safe_for_xla(contraction, layouts, division, axes):
+        if is_safe_for_xla(contraction, layouts, partitioning, axes):
             return None
-        return contraction_on_shards(node.equations[-1], contraction, division, self._mesh)
+        return contraction_on_shards(node.equations[-1], contraction, partitioning, self._mesh)
 
     def _replace_grouped_dot(self, node: GraphNode) -> Replacement:
-        """XLA could not divide its blocks, whose rows depend on the data."""
+        """Partitions a ragged matmul manually, since XLA cannot shard its data-dependent blocks."""
         contraction, (left, right, _, result) = describe_grouped_dot(node), self._get_layouts(node)
-        division = partition_contraction(contraction, [left, right, result], self._estimate.sizes)
-        return grouped_dot_on_shards(node.equations[-1], contraction, division, self._mesh)
+        partitioning = partition_contraction(
+            contraction, [left, right, result], self._estimate.sizes
+        )
+        return grouped_dot_on_shards(node.equations[-1], contraction, partitioning, self._mesh)
 
     def _replace_indexing(self, node: GraphNode) -> Replacement | None:
-        """Splits the batched dims of a gather or a scatter in the same way in all of its arrays."""
+        """Constrains all arrays of a gather or scatter to shard their batched dims the same way."""
         equation, layouts = node.equations[-1], self._get_layouts(node)
         if not is_batched_indexing(equation):
             return None
-        *of_operands, of_result = choose_consistent_specs(
+        *operand_specs, result_spec = choose_consistent_specs(
             equation, layouts, self._has_multi_device_workers
         )
-        if all(spec is None for spec in of_operands):
+        if all(spec is None for spec in operand_specs):
             return None
 
-        def constrained(x: jax.Array, spec: P | None) -> jax.Array:
+        def constrain(x: jax.Array, spec: P | None) -> jax.Array:
             if spec is None:
                 return x
             sharding = spec if manual_axes() else NamedSharding(self._mesh, spec)
             return jax.lax.with_sharding_constraint(x, sharding)
 
         def indexing(*operands: jax.Array) -> jax.Array:
-            placed = map(constrained, operands, of_operands)
-            return constrained(equation.primitive.bind(*placed, **equation.params), of_result)
+            placed = map(constrain, operands, operand_specs)
+            return constrain(equation.primitive.bind(*placed, **equation.params), result_spec)
 
         return indexing
 
     def _replace_fft(self, node: GraphNode) -> Replacement:
-        """Each device transforms whole signals, which are split only along the other dims."""
+        """Runs the FFT on each device, with the transformed dims unsharded."""
         dims = range(len(node.operands[0].dims))[-len(node.params["fft_lengths"]) :]
         return fft_on_shards(node.equations[-1], self._unshard_dims(node, dims), self._mesh)
 
     def _replace_top_k(self, node: GraphNode) -> Replacement:
-        """Each device searches its own rows; XLA for CPUs would gather those of all devices."""
+        """Runs ``top_k`` on each device's local rows. On CPUs, XLA would gather all rows."""
         layout = self._unshard_dims(node, [node.params["axis"]])
         return top_k_on_shards(node.equations[-1], layout, self._mesh)
 
     def _unshard_dims(self, node: GraphNode, dims: Sequence[int]) -> AxesPerDim:
-        """The operand's layout, without a split of these dims or of one that it does not divide."""
+        """Returns the operand's layout with ``dims`` and any unevenly sharded dim replicated."""
         splits = enumerate(zip(node.operands[0].shape, self._get_layouts(node)[0], strict=True))
         return tuple(
             () if dim in dims or size % count_shards(axes, self._mesh) else axes
@@ -221,7 +230,7 @@ class _WorkaroundPass:
         )
 
     def _get_layouts(self, node: GraphNode) -> list[AxesPerDim]:
-        """Those of the node's operands and result; with Explicit axes, their types have them."""
+        """Returns the operand and result layouts: exact with Explicit axes, otherwise estimated."""
         equation, estimate = node.equations[-1], self._estimate
         if not _is_explicit(equation):
             return [estimate.get_layout(array) for array in (*node.operands, *node.results)]
@@ -231,10 +240,10 @@ class _WorkaroundPass:
     def _assume_batch_sharding(
         self, contraction: EinsumContraction, layouts: list[AxesPerDim]
     ) -> list[AxesPerDim]:
-        """If the graph has lost the samples, takes a convolution's rows for them.
+        """Shards a convolution over the batch axes if the graph lost track of the batch dim.
 
-        Otherwise every device would compute the whole batch. In a kernel's gradient, both operands
-        come from the batch, and its rows are summed over.
+        Otherwise every device would compute the global batch. In a kernel's gradient, both operands
+        depend on the batch, and the examples are in the contracted (input feature) dim.
         """
         estimate = self._estimate
         from_batch = list(map(estimate.graph.depends_on_batch, contraction.arrays))
@@ -250,16 +259,18 @@ class _WorkaroundPass:
 
 
 def _make_vmappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr:
-    """The jaxpr with regions around the operations that ``vmap`` over these axes would refuse."""
+    """Wraps the operations that a ``vmap`` over ``mapped`` would reject in a ``shard_map``."""
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         params = equation.params
-        # JAX maps a ragged_dot only if all three operands have the mapped dim, as their first.
+        # JAX can vmap a ragged_dot only if all three operands are mapped along dim 0.
         is_ragged = name_of(equation) == RAGGED_DOT
-        in_groups = params.get("axis_index_groups") and set(mapped) & get_named_axes(equation)
-        if is_ragged or in_groups:
+        is_grouped_collective = params.get("axis_index_groups") and set(mapped) & get_named_axes(
+            equation
+        )
+        if is_ragged or is_grouped_collective:
             return _trace_with_auto_axes(on_each_worker(equation, mesh, mapped), equation)
-        # A callback or a foreign function can run only where no axis is automatic.
+        # A callback or FFI call can only run where all mesh axes are manual.
         if "vmap_method" in params and params["vmap_method"] is None:
             return _trace_with_auto_axes(on_each_worker(equation, mesh, mesh.axis_names), equation)
         return [equation]
@@ -268,7 +279,7 @@ def _make_vmappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr
 
 
 def _trace_with_auto_axes(function: Replacement, equation: JaxprEqn) -> list[JaxprEqn]:
-    """The equations of ``function``, which has Auto axes, for the place of ``equation``."""
+    """Traces ``function`` as the replacement for ``equation``, treating Explicit axes as Auto."""
     if _is_explicit(equation):
         specs = [get_aval(x).sharding.spec for x in equation.outvars]
         out_sharding = specs if equation.primitive.multiple_results else specs[0]
@@ -281,23 +292,23 @@ def _is_explicit(equation: JaxprEqn) -> bool:
 
 
 def get_sharding_axis_sizes(mesh: Mesh) -> dict[str, int]:
-    """The sizes of the axes that can split the arrays of the function that is being traced."""
+    """Returns the sizes of the axes that can shard arrays in the function being traced."""
     mapped = _get_vmapped_axes(mesh)
     return {axis: mesh.shape[axis] for axis in _get_partitioned_axes(mesh) if axis not in mapped}
 
 
 def _has_multi_device_workers(mesh: Mesh) -> bool:
-    """Whether a ``vmap`` maps over several workers, each of which has several devices."""
+    """Checks whether a ``vmap`` maps over several workers that each have several devices."""
     return count_shards(_get_vmapped_axes(mesh), mesh) > 1 and bool(get_sharding_axis_sizes(mesh))
 
 
 def _get_partitioned_axes(mesh: Mesh) -> Axes:
-    """The axes longer than 1 that no surrounding ``shard_map`` has made manual."""
+    """Returns the axes of size above 1 that no enclosing ``shard_map`` has made manual."""
     return tuple(x for x, size in mesh.shape.items() if size > 1 and x not in manual_axes())
 
 
 def _get_vmapped_axes(mesh: Mesh) -> Axes:
-    """The axes whose names a surrounding ``vmap`` binds."""
+    """Returns the mesh axes whose names an enclosing ``vmap`` binds."""
     bound = []
     for axis in mesh.axis_names:
         with contextlib.suppress(NameError):

@@ -1,4 +1,14 @@
-"""Predicts how XLA's propagation will split the arrays of a traced function."""
+"""Predicts at trace time how XLA's sharding propagation will shard each array.
+
+With Auto mesh axes, shardings are only known after compilation, but the XLA workarounds and the
+gradient communication passes need them earlier. The prediction is a *layout*: the mesh axes that
+shard each dim. For example, with the batch sharded over ``"data"`` and ``w: P(None, "model")``, the
+layout of ``x @ w`` is ``(("data",), ("model",))``.
+
+The estimate relies on the graph's *dimension groups*, which are sets of dims that must be sharded
+together. A dim about which nothing is known, as after an unknown primitive, is predicted to be
+unsharded.
+"""
 
 import collections
 import math
@@ -12,25 +22,25 @@ from jdml.tracing.primitives import OpKind
 
 Axes = tuple[str, ...]
 AxesPerDim = tuple[Axes, ...]
-"""The mesh axes that split each dim of an array."""
+"""A layout: the mesh axes that shard each dim of an array."""
 
 _PartialLayout = Sequence[Axes | None]
-"""A layout with None for the dims of which nothing is known."""
+"""A layout with None for each dim whose sharding is unknown."""
 
 
 def without_axes(layout: AxesPerDim, removed: Axes) -> AxesPerDim:
-    """The layout in which these axes split nothing."""
+    """Returns the layout with the ``removed`` axes dropped from every dim."""
     return tuple(tuple(axis for axis in axes if axis not in removed) for axes in layout)
 
 
 class ShardingEstimate:
-    """The layouts that follow from the specs of weights, the batch's axes, and constraints.
+    """The layouts implied by the weight specs, the batch axes and the sharding constraints.
 
     Args:
-      graph: The graph of the function.
-      weight_specs: The spec of each of its weights.
-      sizes: The sizes of the mesh axes that split its arrays; specs may name others too.
-      batch_axes: The axes that split the samples.
+      graph: The dataflow graph of the function.
+      weight_specs: The spec of each of the graph's weights.
+      sizes: The sizes of the mesh axes that can shard its arrays. Other axes in specs are ignored.
+      batch_axes: The axes that shard the batch.
     """
 
     def __init__(
@@ -50,8 +60,8 @@ class ShardingEstimate:
         for weight, spec in zip(graph.weights, weight_specs, strict=True):
             self._known[weight] = self._spec_to_partial_layout(weight, spec)
             self.propagate(weight, self._known[weight])
-            for c in self.dim_groups.get_groups(weight):
-                self._weights_by_group[c].append(weight)
+            for group in self.dim_groups.get_groups(weight):
+                self._weights_by_group[group].append(weight)
         self._group_axes_in_weights = dict(self._group_axes)
         for array, spec in graph.constraints:
             self._known.setdefault(array, self._spec_to_partial_layout(array, spec))
@@ -59,50 +69,57 @@ class ShardingEstimate:
         self._propagate_known_layouts()
 
     def get_layout(self, array: GraphArray) -> AxesPerDim:
-        """The array's layout; where two dims claim an axis, the better known claim wins."""
-        classes = self.dim_groups.get_groups(array)
-        claims: list[_PartialLayout] = [
+        """Returns the array's predicted layout.
+
+        The sources of evidence are tried from most to least reliable. Each dim follows the first
+        source that covers it, and each mesh axis shards at most one dim.
+        """
+        groups = self.dim_groups.get_groups(array)
+        candidates: list[_PartialLayout] = [
             self._known.get(array, ()),
-            [self.batch_axes if c in self.dim_groups.batch else None for c in classes],
+            [self.batch_axes if group in self.dim_groups.batch else None for group in groups],
             self._infer_from_related_weight(array),
-            [self._group_axes_in_weights.get(c) for c in classes],
-            [self._group_axes.get(c) for c in classes],
+            [self._group_axes_in_weights.get(group) for group in groups],
+            [self._group_axes.get(group) for group in groups],
         ]
         chosen: dict[int, Axes] = {}
-        for claim in claims:
-            for position, axes in enumerate(claim):
+        for candidate in candidates:
+            for position, axes in enumerate(candidate):
                 if axes is not None and position not in chosen:
                     free = [axis for axis in axes if axis not in sum(chosen.values(), ())]
-                    # Samples stay split if the axes do not divide them, as in a short last batch.
-                    size = (
-                        0 if classes[position] in self.dim_groups.batch else array.shape[position]
-                    )
+                    # Drop axes until they divide the dim. A batch dim stays sharded even if they do
+                    # not, as in a short last batch.
+                    is_batch_dim = groups[position] in self.dim_groups.batch
+                    size = 0 if is_batch_dim else array.shape[position]
                     while size % math.prod(self.sizes[axis] for axis in free):
                         free.pop()
                     chosen[position] = tuple(free)
-        return tuple(chosen.get(position, ()) for position in range(len(classes)))
+        return tuple(chosen.get(position, ()) for position in range(len(groups)))
 
     def propagate(self, array: GraphArray, layout: _PartialLayout) -> None:
-        """Notes an array's layout for the other arrays that have dims of the same classes."""
-        for c, axes in zip(self.dim_groups.get_groups(array), layout, strict=True):
-            # In activations the batch's axes split the samples, whatever they split in a weight.
-            if others := tuple(axis for axis in axes or () if axis not in self.batch_axes):
-                self._group_axes.setdefault(c, others)
+        """Records an array's layout as the default for other dims in the same dimension groups."""
+        for group, axes in zip(self.dim_groups.get_groups(array), layout, strict=True):
+            # Batch axes are excluded. They may shard any dim of a weight (FSDP), but in activations
+            # they shard the batch dim.
+            if non_batch := tuple(axis for axis in axes or () if axis not in self.batch_axes):
+                self._group_axes.setdefault(group, non_batch)
 
     def spec_to_layout(self, spec: P, rank: int) -> AxesPerDim:
-        """The spec without the axes that are manual, mapped, or of size 1."""
+        """Converts a spec to a layout, dropping axes that are manual, vmapped or of size 1."""
         entries = (*spec, *[None] * (rank - len(spec)))
         return tuple(
             tuple(axis for axis in entry_to_axes(x) if axis in self.sizes) for x in entries
         )
 
     def _spec_to_partial_layout(self, array: GraphArray, spec: P) -> _PartialLayout:
-        is_open = {position for position, entry in enumerate(spec) if entry is P.UNCONSTRAINED}
+        unconstrained = {
+            position for position, entry in enumerate(spec) if entry is P.UNCONSTRAINED
+        }
         layout = self.spec_to_layout(spec, len(array.dims))
-        return [None if position in is_open else axes for position, axes in enumerate(layout)]
+        return [None if position in unconstrained else axes for position, axes in enumerate(layout)]
 
     def _propagate_known_layouts(self) -> None:
-        """XLA first propagates through operations that move nothing, in both directions."""
+        """Propagates layouts both ways through layout-preserving operations, as XLA does first."""
         links = [
             (x, node.results[0], node)
             for node in self.graph.nodes
@@ -119,36 +136,37 @@ class ShardingEstimate:
                 self._known[operand] = self._transfer_layout(result, operand, order)
 
     def _infer_from_related_weight(self, array: GraphArray) -> _PartialLayout:
-        """The axes of the weight of which the array seems to be a part, or the gradient."""
-        classes = collections.Counter(self.dim_groups.get_groups(array))
-        related = [weight for c in classes for weight in self._weights_by_group.get(c, ())]
+        """Guesses a layout from the weight that the array seems to be a slice or gradient of."""
+        groups = collections.Counter(self.dim_groups.get_groups(array))
+        related = [weight for group in groups for weight in self._weights_by_group.get(group, ())]
         if self.dim_groups.has_batch_dim(array) or not related:
             return ()
 
         def num_shared(weight: GraphArray) -> int:
-            return (classes & collections.Counter(self.dim_groups.get_groups(weight))).total()
+            return (groups & collections.Counter(self.dim_groups.get_groups(weight))).total()
 
         return self._transfer_layout(max(related, key=num_shared), array)
 
     def _transfer_layout(
         self, source: GraphArray, target: GraphArray, order: Sequence[int] | None = None
     ) -> _PartialLayout:
-        """What is known of the source's dims, for the target's dims of the same classes.
+        """Copies the source's known axes to the target's dims in the same dimension groups.
 
-        A class occurs twice in a square kernel on a residual path. Such dims are matched in turn,
-        in the source's ``order``.
+        A group can occur twice, as in a square kernel on a residual path. Such dims are paired in
+        sequence, after permuting the source's dims by ``order``.
         """
-        classes, known = self.dim_groups.get_groups(source), self._known[source]
-        by_class: dict[DimId, list[Axes | None]] = collections.defaultdict(list)
-        for position in order or range(len(classes)):
-            by_class[classes[position]].append(known[position])
+        groups, known = self.dim_groups.get_groups(source), self._known[source]
+        by_group: dict[DimId, list[Axes | None]] = collections.defaultdict(list)
+        for position in order or range(len(groups)):
+            by_group[groups[position]].append(known[position])
         return [
-            by_class[c].pop(0) if by_class[c] else None for c in self.dim_groups.get_groups(target)
+            by_group[group].pop(0) if by_group[group] else None
+            for group in self.dim_groups.get_groups(target)
         ]
 
 
 def _get_same_layout_operands(node: GraphNode) -> Sequence[GraphArray]:
-    """The operands that lie like the node's result."""
+    """Returns the operands that are expected to be sharded like the node's result."""
     if len(node.results) != 1:
         return ()
     if node.kind is OpKind.SCATTER or node.name in ("slice", "pad", "squeeze"):
