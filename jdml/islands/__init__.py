@@ -1,11 +1,17 @@
-"""Islands: independent jobs that come and go, and train one model through a folder or a bucket."""
+"""Trains one model on *islands*: independent runs that communicate through a folder or a bucket.
+
+Islands may join and leave at any time. Each takes local steps and uploads a *change*, the
+compressed difference of its weights (a pseudo-gradient, as in DiLoCo), to the shared *store*. A
+*round* merges the changes and applies them to the *global model* with an outer optimizer. The
+training that the islands do together is a *job*.
+"""
 
 # Reading order. Each folder imports only those above it; docs/islands-protocol.md has the ideas.
 #
 #   store/        objects in a folder or a bucket, and their encryption and link; add a kind here
 #   encoding/     the weights as flat vectors, their byte formats, and the outer optimizer's rules
 #   island.py     the settings of one island
-#   data/         divides a common corpus among the islands
+#   data/         splits a shared corpus among the islands
 #   hosts/        lets the hosts of one island share its work
 #   job/          the keys and records in a store, their older formats, and Job, which reads them
 #   protocol/     joining, sending changes, committing and applying rounds; it uses no device

@@ -20,27 +20,29 @@ class Island:
     """One of the independent jobs that train a model through a store.
 
     ``every``, ``rule``, ``keep_all``, ``require_privacy`` and the key must be the same on all
-    islands. The others are each island's own, and may change when it starts again.
+    islands. The other settings may differ between islands, and may change on a restart. A *change*
+    is the compressed weight update that an island sends for a round.
 
     Attributes:
       store: A folder, ``s3://bucket/prefix`` or ``gs://bucket/prefix`` that all islands can write.
       name: Letters, digits, ``-`` and ``_``; no two running islands have the same.
-      every: Steps of a round. A slower island sends fewer, and rounds become longer if a partner's
-        slow link needs that. With ``"auto"``, the weights travel in fragments, one in each round,
+      every: Steps per round. A slower island sends fewer, and rounds become longer if a partner's
+        slow link needs that. With ``"auto"``, the weights are sent in fragments, one in each round,
         whose number follows the link; a *sweep* exchanges all of them once.
-      min: This island commits no round until so many islands have delivered a change. One whose
-        step is longer than a round counts without that.
+      min: This island commits no round until ``min`` islands have delivered a change. An island
+        whose step is longer than a round counts even without a change.
       rule: :func:`auto`, :func:`dense` or :func:`sparse`.
       delay: By default a round is applied when it arrives, and training waits only if it has not
-        arrived after ``every`` more steps. With a number, it is applied exactly so many steps after
-        the change was sent, and no round is cut short: without faults the job is then reproducible.
+        arrived after ``every`` more steps. With a number, it is applied exactly ``delay`` steps
+        after the change was sent, and no round is cut short: without failures the job is then
+        reproducible.
       grace: Seconds without a heartbeat or a step after which an island is not waited for. It
         grows with long steps and rounds.
       patience: Seconds for which training waits for a store that fails, before the run is saved
         and ends with an error.
       max_age: Work that has missed more sweeps than this is dropped; with automatic rounds, only
-        if 30 times as many steps have passed too.
-      anchor_every: Sweeps between stored global models. By default at least 8, and so many that
+        if ``30 * max_age`` steps have passed too.
+      anchor_every: Sweeps between stored global models. By default at least 8, and chosen so that
         replaying them takes about twice the bytes of a model.
       keep_all: Whether old changes and models stay in the store. Otherwise it keeps the two newest
         models and the rounds after the older one.
@@ -48,7 +50,7 @@ class Island:
         authenticated, and all islands need the same key.
       weight: The factor by which this island's tokens count in a merge. By default 1, or 4 /
         passes if the job reads its ``Batches`` or ``PackedBatches`` more than four times.
-      require_privacy: Whether the job refuses islands whose steps are not private.
+      require_privacy: Whether the job rejects islands whose steps are not private.
 
     Raises:
       ValueError: a setting is out of range.

@@ -24,7 +24,9 @@ Batch = dict[str, Any]
 
 
 class Order(NamedTuple):
-    """Describes an order. Its positions count samples, so they do not depend on a batch's size.
+    """The identity of an endless order of samples, which islands use to split shared data.
+
+    A position in the order counts samples, so it does not depend on the batch size.
 
     Attributes:
       corpus: A digest of the data.
@@ -63,7 +65,7 @@ class Batches(Iterator[Batch]):
         sharding, batches are NumPy arrays with all rows.
       shuffle: Whether to shuffle the windows; ``False`` keeps the order of the corpus.
       repeat: Whether a corpus that is shorter than one batch is repeated to fill it, instead of
-        being refused. ``one_epoch(padded=True)`` gives the repetitions the weight 0.
+        being rejected. ``one_epoch(padded=True)`` gives the repetitions the weight 0.
 
     Raises:
       ValueError: the corpus is shorter than one sequence or one batch, or the sharding does not
@@ -132,7 +134,7 @@ class Batches(Iterator[Batch]):
         """Returns batch number ``step`` and leaves the iterator's position as it is.
 
         Raises:
-          ValueError: a token lies outside the vocabulary.
+          ValueError: a token is outside the vocabulary.
         """
         return self._batch(self._sampler.batch_at(step), step)
 
@@ -151,7 +153,7 @@ class Batches(Iterator[Batch]):
         return batch
 
     def order(self) -> Order:
-        """The order of the sequences, which islands divide."""
+        """Returns the order of the sequences, which islands split among themselves."""
         sampler = self._sampler
         shuffling = [self.seq_len, sampler.seed, sampler.shuffle, sampler.state()["order"]]
         size = sampler.num_samples
@@ -162,11 +164,12 @@ class Batches(Iterator[Batch]):
         return self._sampler.batch
 
     def read(self, positions: Iterable[int] | None = None) -> tuple[Batch, list[int]]:
-        """A batch, and the positions of :meth:`order` that it has used up.
+        """Returns a batch, and the positions of :meth:`order` that it consumed.
 
         Args:
-          positions: Endless positions, of which the batch has the first; :meth:`state` then stays.
-            By default it is the next batch, and the last of an epoch also uses up the remainder.
+          positions: An endless iterable whose first positions form the batch; :meth:`state` does
+            not advance. By default the next batch is read, and the last batch of an epoch also
+            consumes the dropped remainder.
         """
         sampler, size = self._sampler, self._sampler.num_samples
         if positions is None:
@@ -179,11 +182,11 @@ class Batches(Iterator[Batch]):
         return self._batch(np.array(samples, np.int64), used[0] // sampler.batch), used
 
     def one_epoch(self, max_batches: int | None = None, *, padded: bool = False) -> Iterator[Batch]:
-        """The first epoch or its first ``max_batches``; always the same, position unchanged.
+        """Yields the first epoch, or its first ``max_batches``, without advancing the iterator.
 
         Args:
           max_batches: Maximum number of batches.
-          padded: Whether the sequences that fill no batch form a last one, with empty rows. All
+          padded: Whether the leftover sequences form a last batch, padded with empty rows. All
             batches then have ``weights``, float32 ``[batch, seq_len]``, which are 0 in empty rows
             and must be passed to the loss.
         """
@@ -214,7 +217,8 @@ class Batches(Iterator[Batch]):
             message names each difference, and the position stays unchanged.
         """
         current = self.state()
-        if state.get("corpus") != self._fingerprint:  # it may have been saved with the other kind
+        # The state may have been saved with the other kind of fingerprint (short or full).
+        if state.get("corpus") != self._fingerprint:
             is_short = str(state.get("corpus")).startswith("short.")
             corpus = self.corpus
             current["corpus"] = corpus.short_fingerprint() if is_short else corpus.fingerprint()

@@ -1,4 +1,4 @@
-"""What a document can contain."""
+"""The types of a document and of its contents: text, conversation, prompt pair or token ids."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -21,11 +21,11 @@ class Tokenized(NamedTuple):
 
 
 class Messages(list[dict[str, Any]]):
-    """A conversation: a list of messages, with what else its row says.
+    """A conversation: a list of messages, with the other fields of its dataset row.
 
     Attributes:
-      variables: What the chat template reads besides the messages, such as ``tools``.
-      pair: The conversation for a model without a template, if it is one question and its answer.
+      variables: Additional inputs of the chat template, such as ``tools``.
+      pair: The fallback for a model without a template; set only for one question and its answer.
     """
 
     def __init__(

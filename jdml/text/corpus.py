@@ -43,7 +43,7 @@ class Corpus:
       name: Name of the corpus in messages: a path or a description.
 
     Raises:
-      ValueError: a token is outside the vocabulary. Of a long corpus only a sample is checked.
+      ValueError: a token is outside the vocabulary. A long corpus is only spot-checked.
     """
 
     tokens: Tokens | RemoteTokens
@@ -121,7 +121,7 @@ def read_corpus(
     Args:
       path: Text file or folder (each byte of the UTF-8 text is a token), or a token file ``.bin``,
         ``.npy`` or ``.npz``. Files compressed with gzip, bzip2, xz or zstd are read into memory.
-        Of a ``.bin`` or ``.npy`` file in a bucket (``gs://…``, ``s3://…``), each process fetches
+        From a ``.bin`` or ``.npy`` file in a bucket (``gs://…``, ``s3://…``), each process fetches
         only the tokens of its rows; other files are copied to its temporary folder.
       vocab_size: Size of the vocabulary; required for a token file, 256 by default for text.
       dtype: Data type of the ids in a ``.bin`` file, such as ``"uint16"``.

@@ -162,7 +162,7 @@ class Documents(Iterator[Document]):
         self.stream.close()  # type: ignore[attr-defined]
 
     def stamp(self) -> Any:
-        """JSON values that identify the documents without reading them."""
+        """Returns JSON values that identify the documents without reading them, for a cache key."""
         options = [self.column, self.encoding, dict(self.columns or {}), self.split, self.subset]
         return [self._source.stamp(), *options]
 
@@ -227,23 +227,23 @@ class FileSource:
                 f"{' '.join(dict.fromkeys((*SUFFIXES, *TABLES)))}{others}."
             )
         self.splits = tuple(splits)
-        every = {file for own in splits.values() for file in own}
-        chosen = every if split == "all" else set(_chosen(splits, split, name))
+        all_files = {file for split_files in splits.values() for file in split_files}
+        chosen = all_files if split == "all" else set(_chosen(splits, split, name))
         self._files = [file for file in files if file in chosen]
         self.parts = [x.path if "://" in x.path else os.path.realpath(x.path) for x in self._files]
-        for other, own in splits.items():
-            for file in own:
+        for other, split_files in splits.items():
+            for file in split_files:
                 # The name of a text file may contain "test" by chance.
                 if file not in chosen and split in (None, "train"):
                     what = f"{'files' if file.is_table else 'files of text'} of the split {other}"
                     summary.note(f"{what}, not trained on", file.name, expected=file.is_table)
 
     def stamp(self) -> Any:
-        """What identifies the data without reading it."""
+        """Returns the paths, sizes and versions, which identify the data without reading it."""
         return [self.parts, [(file.size, file.version) for file in self._files]]
 
     def rows(self, encoding: str | None, forms: FormatDetector) -> Iterator[tuple[str, Any]]:
-        """``(where, row)``; a text file is one ``LongText``."""
+        """Yields ``(location for messages, row)``; a text file is one ``LongText``."""
         for file in self._files:
             name = printable(file.path)
             if rows := TableFile(file.path, encoding, forms, self._keeps_spaces).rows():
@@ -260,17 +260,17 @@ class RowSource:
         self.splits: tuple[str, ...] = ("train",)
         splits = {"train": rows}
         if isinstance(rows, Mapping):  # a DatasetDict
-            splits = {str(own): part for own, part in rows.items()}
+            splits = {str(split_name): part for split_name, part in rows.items()}
             self.splits = tuple(map(usual_name, splits))
         chosen = splits if split == "all" else {split or "train": _chosen(splits, split, name)}
         self._name, self._parts = name, list(chosen.values())
-        self.parts = [f"{name} ({usual_name(own)})" for own in chosen]
+        self.parts = [f"{name} ({usual_name(split_name)})" for split_name in chosen]
         for other, part in splits.items():
             if part is not self._parts[0] and split in (None, "train"):
                 summary.note("other splits, not trained on", other, expected=True)
 
     def stamp(self) -> Any:
-        """What identifies the data without reading files."""
+        """Returns a hash of the dataset's fingerprint, or of the rows if it has none."""
         digest = hashlib.blake2b(digest_size=16)
         for rows in self._parts:
             stamp = getattr(rows, "_fingerprint", None)
@@ -284,7 +284,7 @@ class RowSource:
         return digest.hexdigest()
 
     def rows(self, encoding: str | None, forms: FormatDetector) -> Iterator[tuple[str, Any]]:
-        """``(where, row)``."""
+        """Yields ``(location for messages, row)``."""
         is_arrow = hasattr(self._parts[0], "features")
         # A dataset may remember a format, such as NumPy's, in which a list is an array.
         parts = [x.with_format(None) if _has_array_format(x) else x for x in self._parts]
@@ -299,9 +299,9 @@ def _name_of(source: Any) -> str:
 
 def _chosen(splits: Mapping[str, T], split: str | None, name: str) -> T:
     wanted = split or "train"
-    for own in (wanted, *(x for x in splits if usual_name(x) == usual_name(wanted))):
-        if own in splits:
-            return splits[own]
+    for candidate in (wanted, *(x for x in splits if usual_name(x) == usual_name(wanted))):
+        if candidate in splits:
+            return splits[candidate]
     raise ValueError(
         f"{name} has no split {wanted!r}, only {', '.join(splits)}; name the one to read (--split)."
     )
@@ -328,7 +328,7 @@ def _from_hub(name: str, subset: str | None) -> Any:
     path, _, revision = name.partition("@")
     try:
         return datasets.load_dataset(path, subset, revision=revision or None)
-    except Exception as error:  # of whatever client the package uses
+    except Exception as error:  # the type depends on the package's HTTP client
         reason = " ".join(str(error.__cause__ or error).split())[:400]
         kind = ValueError if isinstance(error, ValueError) else OSError
         raise kind(

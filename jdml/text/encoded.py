@@ -38,7 +38,7 @@ class TokenizedDocuments(abc.ABC):
     Attributes:
       name: Name of the documents in messages.
       starts: int64 [num_documents + 1], index of each document's first token, then ``num_tokens``.
-      summary: What was read and left out; a part has the summary of the whole.
+      summary: What was read and left out; a subset keeps the summary of the full dataset.
       dated: None unless the chat template writes the date.
       is_continued: bool [num_documents], whether a document comes from the same row or file as the
         one before it; None if that is not known.
@@ -100,8 +100,9 @@ class TokenizedDocuments(abc.ABC):
           holdout: Fraction of the documents that is held out.
           count: Number of documents that are held out, instead of a fraction.
           seed: None holds out the last documents. A seed draws them at random, equally on all
-            machines. The pieces and samples of one row then stay together, so that a few more or
-            fewer may be held out; only a text with more pieces than are held out is divided.
+            machines. Documents that come from one dataset row then stay together, so a few more or
+            fewer may be held out; only a text with more chunks than are held out is split between
+            the two sets.
 
         Raises:
           ValueError: one part would be empty.
@@ -140,13 +141,16 @@ class TokenizedDocuments(abc.ABC):
         )
 
     def _drawn(self, count: int, seed: int) -> npt.NDArray[Any]:
-        """Draws about ``count`` documents by whole rows of the data, but never all rows."""
+        """Draws about ``count`` documents, as indices or a mask.
+
+        Documents from one dataset row are drawn together, and at least one row is left.
+        """
         random = np.random.RandomState(seed % 2**32)  # a Generator may change with NumPy's version
         if self.is_continued is None or not self.is_continued.any():
             return random.permutation(len(self))[:count]
         sizes = np.diff(np.flatnonzero(~self.is_continued), append=len(self))
         is_text = (self.num_counted() == self.lengths - 1)[~self.is_continued]
-        # A text with more pieces than are held out, such as a book, is drawn piece by piece.
+        # A text with more chunks than are held out, such as a book, is drawn chunk by chunk.
         is_first = ~self.is_continued | np.repeat(is_text & (sizes > count), sizes)
         sizes = np.diff(np.flatnonzero(is_first), append=len(self))
         rows = random.permutation(len(sizes))[: min(count, len(sizes) - 1)]
@@ -178,8 +182,8 @@ class EncodedDocuments(TokenizedDocuments):
 
     def __getitem__(self, number: int) -> Sample:
         """The entries of ``ids`` and ``counts`` for one document."""
-        own = slice(self.starts[number], self.starts[number + 1])
-        return self.ids[own], self.counts[own]
+        span = slice(self.starts[number], self.starts[number + 1])
+        return self.ids[span], self.counts[span]
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"dated": None}  # its function cannot be pickled
@@ -201,10 +205,12 @@ class EncodedDocuments(TokenizedDocuments):
 
     def _with_only(self, is_kept: Mask, **fields: Any) -> Self:
         first, end = np.flatnonzero(is_kept)[[0, -1]] + [0, 1]
-        own: Any = slice(self.starts[first], self.starts[end])  # a view needs no memory
+        selection: Any = slice(self.starts[first], self.starts[end])  # a view needs no memory
         if not is_kept[first:end].all():
-            own = np.repeat(is_kept, self.lengths)
-        return dataclasses.replace(self, ids=self.ids[own], counts=self.counts[own], **fields)
+            selection = np.repeat(is_kept, self.lengths)
+        return dataclasses.replace(
+            self, ids=self.ids[selection], counts=self.counts[selection], **fields
+        )
 
 
 def encode_documents(
@@ -230,8 +236,8 @@ def encode_documents(
       seq_len: Length of the context window, in tokens.
       vocab_size: Number of rows of the model's embedding.
       long: How documents of more than ``seq_len + 1`` tokens are handled: an error (``"refuse"``),
-        pieces that do not attend to each other (``"split"``), truncation (``"cut"``), or left out
-        (``"drop"``). Pieces without a token that contributes to the loss are left out.
+        chunks that do not attend to each other (``"split"``), truncation (``"cut"``), or left out
+        (``"drop"``). Chunks without a token that contributes to the loss are left out.
       name: Name of the documents in messages.
       processes: Number of processes that apply the chat template after the first 8 MB of
         conversations; by default one for each core if there are more than two. 0 uses threads.
@@ -269,7 +275,11 @@ def encode_documents(
 
 
 def with_template_date(tokenizer: Any, make: Callable[[Any, TemplateDate | None], Any]) -> Any:
-    """Calls ``make`` with the tokenizer; if its template writes a date, on its own or today's."""
+    """Calls ``make(tokenizer, dated)``, fixing the date if the chat template writes one.
+
+    The date is the tokenizer's, or else today's. ``dated`` lets a resumed run tokenize again with
+    its original date; it is None if the template writes no date.
+    """
     if not (isinstance(tokenizer, BatchEncoder) and tokenizer.writes_date):
         return make(tokenizer, None)
 
@@ -295,7 +305,7 @@ def num_counted(
     """The sum of ``counts`` for each document, without its first token, which is not predicted."""
     sums, step = np.empty(len(starts) - 1, np.int32), 1024  # reduceat converts all of its input
     for first in range(0, len(sums), step):
-        own = starts[first : first + step + 1]
-        part = counts[own[0] : own[-1]]
-        sums[first : first + step] = np.add.reduceat(part, own[:-1] - own[0], dtype=np.int32)
+        bounds = starts[first : first + step + 1]
+        part = counts[bounds[0] : bounds[-1]]
+        sums[first : first + step] = np.add.reduceat(part, bounds[:-1] - bounds[0], dtype=np.int32)
     return sums - counts[starts[:-1]]

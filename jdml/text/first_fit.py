@@ -1,10 +1,11 @@
-"""Assigns documents to rows by their lengths alone.
+"""First-fit sequence packing: assigns documents to fixed-length rows by their lengths alone.
 
 Whether a document fits into a row depends on all earlier ones, so every process computes the whole
 assignment. It needs a few integers for each document, whatever the length of the rows.
 
-The rows and the position of ``FirstFit`` equal those of Grain's ``FirstFitPackIterDataset``, with
-which stored runs began. That class fills arrays for every position of every row.
+``FirstFit`` gives the same rows and iterator state as Grain's ``FirstFitPackIterDataset``, so
+checkpoints that were saved with that class still resume. Grain's class is not used because it fills
+arrays for every token of every row.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,7 +15,15 @@ import numpy as np
 
 
 class Entry(NamedTuple):
-    """A document's data set, index, length, tokens with a loss, and place in the order."""
+    """The metadata of a document to pack.
+
+    Attributes:
+      part: The index of its dataset.
+      number: Its index in that dataset.
+      size: The number of positions that it takes in a row.
+      counted: The number of its tokens that contribute to the loss.
+      position: Its index in the reading order.
+    """
 
     part: int
     number: int
@@ -57,7 +66,8 @@ class FirstFit(Iterator[list[Entry]]):
     none begins the next group.
 
     Args:
-      entries: The documents in order, with a length and an index. Each must fit into an empty row.
+      entries: The documents in order, supporting ``len`` and indexing. Each must fit into an empty
+        row.
       num_bins: Number of rows in a group.
       seq_len: Positions in a row.
       max_counted: Positions with a loss in a row.
@@ -121,7 +131,7 @@ class FirstFit(Iterator[list[Entry]]):
 
 
 class FirstFitDecreasing(FirstFit):
-    """:class:`FirstFit` with less padding, for an endless order with ``epoch`` documents an epoch.
+    """:class:`FirstFit` with less padding, for an endless order with ``epoch`` documents per epoch.
 
     A group takes the documents that would fill ``num_bins`` rows without any gap, places the
     longest first, and gets as many rows as they need. No group has documents of two epochs, so the
@@ -157,13 +167,13 @@ def first_rows(
 ) -> list[list[Entry]]:
     """Packs the first documents of an endless order into rows, and fills gaps with later ones.
 
-    Unlike the shuffled groups of :class:`FirstFit`, these rows leave few documents behind, so a
-    reader can go on elsewhere after any of them.
+    Unlike the shuffled groups of :class:`FirstFit`, these rows skip few documents, so a reader can
+    jump to another position in the order after any row.
 
     Args:
       entries: The documents in order. Each must fit into an empty row.
       num_rows: Number of rows to fill.
-      window: A row chooses from the documents that would fill so many rows.
+      window: A row chooses from the documents that would fill this many rows.
       seq_len, max_counted: See :class:`FirstFit`.
       epoch: The length of an epoch. No document overtakes one of an earlier epoch.
     """

@@ -27,7 +27,7 @@ _METADATA = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "st
 
 
 class File(NamedTuple):
-    """A file: its path or URL, its path within the folder, and what shows that it has changed."""
+    """A file's path or URL, its path in the folder, and a size and version to detect changes."""
 
     path: str
     name: str
@@ -40,7 +40,7 @@ class File(NamedTuple):
 
 
 def list_files(source: str | os.PathLike[str], summary: Summary) -> list[File]:
-    """A file with the name ``""``, or the files of a folder that are not hidden, sorted by path.
+    """Lists a folder's non-hidden files, sorted by path. A single file gets the name ``""``.
 
     Raises:
       OSError: the path does not exist or cannot be read.
@@ -62,7 +62,7 @@ def list_files(source: str | os.PathLike[str], summary: Summary) -> list[File]:
 
 
 def by_split(files: list[File], subset: str | None, summary: Summary) -> dict[str, list[File]]:
-    """The files with text, for each split that the folder's card or their paths name."""
+    """Groups the data files by split, according to the dataset card (README.md) or their paths."""
     # A workbook beside other data is usually their source, whose rows would be read twice.
     if any(_suffix(file.name) in {*SUFFIXES, *TABLES} - {".xlsx"} for file in files):
         for name in (file.name for file in files if _suffix(file.name) == ".xlsx"):
@@ -89,7 +89,7 @@ def by_split(files: list[File], subset: str | None, summary: Summary) -> dict[st
 
 
 def usual_name(split: str) -> str:
-    """``"validation"`` for ``"dev"``, and so on."""
+    """Returns the canonical name of a split, such as ``"validation"`` for ``"dev"``."""
     return next((name for name, words in SPLITS.items() if split in words), split)
 
 

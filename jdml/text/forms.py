@@ -1,4 +1,9 @@
-"""Recognizes the form of a row by its columns, and converts it to a text or a conversation."""
+"""Detects the format of a dataset row from its columns, and converts the row to a document.
+
+``read_documents`` calls this for every row. A *form* is one supported schema, such as a
+conversation, a question with its answer, plain text, a preference pair or token ids. Each has a
+function in ``_FORMS``, which returns None if the row does not match.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -73,11 +78,15 @@ class FormatDetector:
         self._forms = [form for _, form in ordered]
 
     def num_known(self, names: Iterable[str]) -> int:
-        """How many of these columns make a document: 2 for a pair, 1, or 0 if none do."""
-        own = set(map(_plain, names))
+        """Counts the columns that make a document: 2 for a pair, 1, or 0 if none is recognized."""
+        present = set(map(_plain, names))
         if named := {_plain(x) for x in (self.column, *self.columns.values()) if x is not None}:
-            return len(named) if named <= own else 0
-        return 2 if any(map(own.issuperset, PAIRS)) else _num_usual(own) or int("contents" in own)
+            return len(named) if named <= present else 0
+        return (
+            2
+            if any(map(present.issuperset, PAIRS))
+            else _num_usual(present) or int("contents" in present)
+        )
 
     def content(self, given: Any, where: str) -> Content | None:
         """The document of a row; None if the row is left out, which the summary counts."""
@@ -119,7 +128,7 @@ class FormatDetector:
         return content
 
     def _is_rejected_by_label(self, row: "_Row") -> bool:
-        """A label false marks an unwanted answer, as in TRL; a number is usually a class."""
+        """Checks for a false ``label``, which rejects an answer in TRL; numbers may be classes."""
         label = row.peek("label")
         if _plain(label) in ("true", "false") or "label" in self.columns:
             return parse_bool(label) is not None and not parse_bool(row.take("label"))
@@ -199,6 +208,7 @@ class _Row:
         return None if name is None else self._given[self._keys[name]]
 
     def take(self, *names: str) -> Any:
+        """Returns the value of the first non-empty column, and marks that column as used."""
         if (name := self.first(*names)) is not None:
             self.used.add(self._keys[name])
         return self.peek(*names)
@@ -223,7 +233,7 @@ class _Row:
         return isinstance(value, str) and isinstance(messages_in_json(value), list)
 
     def turns(self, *names: str, in_text: bool = True) -> list[Message] | None:
-        """A column as messages, with ``in_text`` also from JSON text; else None."""
+        """Parses a column as messages, or returns None. ``in_text`` also accepts a JSON string."""
         value = self.peek(*names)
         if isinstance(value, str) and in_text:
             value = messages_in_json(value)
@@ -242,10 +252,11 @@ def _num_usual(names: set[str]) -> int:
 
 
 def _named(row: _Row, column: str) -> Content | None:
+    """Converts the single column that the user has selected."""
     name = row.key_of(column)
     value = row.take(name)
     if isinstance(value, str) and not row.holds_list_as_text(name):
-        if _BEGINS_MESSAGES.match(value):  # damaged messages are refused, and not taken for text
+        if _BEGINS_MESSAGES.match(value):  # Malformed messages raise instead of being read as text.
             parsed(value, row.where, "its conversation is ")
         return value.strip()
     return None if value is None else _completed(row, parse_messages(value, row.where))
@@ -283,12 +294,19 @@ def _question(
         return _completed(row, [*_not_learnt(prompt), *answer], request.get("tools"))
     # A task may be about JSON, so a text stays a text. It stands for messages only if the other
     # side is messages too, or if it is the question in a table that cannot hold lists.
-    asks, answers_so = row.holds_list_as_text(name), row.holds_list_as_text(answer_name)
+    question_is_json, answer_is_json = (
+        row.holds_list_as_text(name),
+        row.holds_list_as_text(answer_name),
+    )
     is_list = isinstance(row.peek(answer_name), list)
-    turns = row.turns(name, in_text=asks and (answers_so or is_list or row.holds_only_text))
-    in_text = answers_so and (turns is not None or answer_name in _CHOSEN)
+    turns = row.turns(
+        name, in_text=question_is_json and (answer_is_json or is_list or row.holds_only_text)
+    )
+    in_text = answer_is_json and (turns is not None or answer_name in _CHOSEN)
     answer_turns = row.turns(answer_name, in_text=in_text)
-    row.has_messages_as_text = (asks and not turns) or (answers_so and not answer_turns)
+    row.has_messages_as_text = (question_is_json and not turns) or (
+        answer_is_json and not answer_turns
+    )
     if answer_turns and answer_name in _CHOSEN and answer_turns[0]["role"] != "assistant":
         row.take(name)  # the preferred conversation repeats the prompt
         return _preferred(row)
@@ -411,6 +429,7 @@ def _is_unwanted(row: _Row, content: Content) -> bool:
 
 
 def _not_learnt(messages: list[Message]) -> list[Message]:
+    """Returns the messages with the assistant's turns excluded from the loss."""
     return [x | {"weight": 0} if x["role"] == "assistant" else x for x in messages]
 
 

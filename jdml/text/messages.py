@@ -1,4 +1,9 @@
-"""Converts the messages of OpenAI, ShareGPT and other trainers to the form that templates read."""
+"""Converts the messages of OpenAI, ShareGPT and other trainers to the form that templates read.
+
+Datasets can exclude an answer, or ranges of it, from the loss with fields such as ``weight`` or
+``train``, called *marks* here. Text is *learned* if it contributes to the loss. ``where`` is always
+the location of the row, for error messages.
+"""
 
 import contextlib
 import json
@@ -13,7 +18,7 @@ Message = dict[str, Any]
 Span = tuple[int, int]
 
 MAX_MESSAGES = 10_000
-"""Most messages in a conversation; the time to find its answers grows with their square."""
+"""The maximum number of messages in a conversation; finding its answers takes quadratic time."""
 
 _USUAL = ("system", "developer", "user", "assistant", "tool", "ipython")
 _ROLES = {
@@ -77,7 +82,7 @@ def messages_in_json(text: str) -> Any:
 
 
 def check_messages(messages: list[Message], note: Callable[[str], object]) -> None:
-    """Marks empty answers as not to be learned, and notes them and whatever else gets no loss."""
+    """Gives empty answers the weight 0, and reports them and other anomalies to ``note``."""
     found = []
     for message in messages:
         role = message["role"]
@@ -114,7 +119,7 @@ def parse_tools(value: Any, where: str) -> list[dict[str, Any]]:
 
 
 def parsed(value: Any, where: str, what: str) -> Any:
-    """Parses a value if it is JSON text, as which CSV tables and some data sets hold lists."""
+    """Parses a string as JSON, which is how CSV files store lists; returns other values as is."""
     if isinstance(value, str):
         value = parse_json(value, where, what)
         check_depth(value, where)
@@ -188,7 +193,7 @@ def _message(given: Mapping[str, Any], where: str) -> Message:
 
 
 def _take_mark(fields: dict[str, Any], where: str) -> bool | None:
-    """Removes the marks of a message or part; whether all say "learn", or None without marks."""
+    """Pops the marks of a message or part; returns whether all enable the loss (None if absent)."""
     marks = []
     for name, learn in (dict.fromkeys(_WEIGHTS, True) | _FLAGS).items():
         if (value := fields.get(name)) is None:
@@ -202,7 +207,10 @@ def _take_mark(fields: dict[str, Any], where: str) -> bool | None:
 
 
 def _outside(details: Any, size: int, where: str) -> list[Span]:
-    """The characters that no range marks to be learned; a range includes its ``end_offset``."""
+    """Returns the character ranges that Axolotl's ``details`` exclude from the loss.
+
+    The ``end_offset`` of a detail is inclusive.
+    """
     learnt = []
     for detail in as_list(details):
         fields = dict(detail) if isinstance(detail, Mapping) else {}
@@ -240,7 +248,7 @@ def _is_parts(value: Any) -> TypeGuard[list[Any]]:
 
 
 def _joined(parts: list[Any], unlearnt: dict[str, list[Span]], where: str) -> Message:
-    """The text and the reasoning of a content in parts; adds marked parts to ``unlearnt``."""
+    """Joins content parts into text and reasoning, and adds the masked ranges to ``unlearnt``."""
     texts: dict[str, list[str]] = {"content": []}
     sizes = {"content": 0, "reasoning_content": 0}
     for given in parts:

@@ -26,11 +26,12 @@ BINS = 32
 """Minimum number of rows that are filled at the same time; more rows mean less padding."""
 
 VERSION = 5
-"""Version of the position; version 1 does not state it. Increase it when the same input gives other
-tokens, and mark such input with ``Summary.note_new_rule``."""
+"""The version of the iterator state; version 1 does not store it. Increase it when the same input
+gives different tokens, and mark such input with ``Summary.note_new_rule``.
+"""
 
 TIGHT = "tight.1"
-"""The position's ``packing`` with ``tight=True``, and its version; others have no such entry."""
+"""The versioned ``packing`` entry of the iterator state; it exists only with ``tight=True``."""
 
 
 class PackedBatches(Iterator[Batch]):
@@ -53,16 +54,16 @@ class PackedBatches(Iterator[Batch]):
       batch: Number of rows of the global batch.
       seq_len: Length of a row in tokens; the longest document may have one token more.
       seed: Seed of the random order, which differs between epochs.
-      mix: Relative frequencies with which documents of each part are drawn; None draws from all
-        parts equally.
+      mix: Relative frequencies with which documents of each dataset are drawn; None draws from all
+        datasets equally.
       sharding: Sharding of the global arrays, such as ``NamedSharding(mesh,
         PartitionSpec("data"))``. Without it, batches are NumPy arrays with all rows.
       shuffle: Whether to shuffle the documents.
       max_counted: Maximum number of positions in a row that contribute to the loss; None for no
         limit.
       tight: Whether the longest documents of a group of rows are packed first, which leaves less
-        padding, and no row of an epoch comes before those of the last. It takes one dataset.
-        :meth:`restore` goes on with the packing of the saved position.
+        padding, and keeps epochs from overlapping. It supports only one dataset. :meth:`restore`
+        continues with the packing of the saved state.
 
     Raises:
       ValueError: a number is below 1, a document is longer than a row, or ``mix`` does not match
@@ -121,7 +122,7 @@ class PackedBatches(Iterator[Batch]):
         return self.read()[0]
 
     def order(self) -> Order:
-        """The order of the documents, which islands divide."""
+        """Returns the order of the documents, which islands split among themselves."""
         sizes, mix = [len(part) for part in self.parts], self._about["mix"]
         shares = np.divide(mix, sum(mix))
         shuffling = [self._about["seed"], self._about["shuffle"], shares.tolist()]
@@ -129,16 +130,16 @@ class PackedBatches(Iterator[Batch]):
         return Order.of(self._fingerprints, shuffling, sum(sizes), epoch)
 
     def samples_per_batch(self) -> float:
-        """The usual number of documents in a batch, by the first thousand rows at most."""
+        """Estimates the number of documents per batch from at most the first 1,024 rows."""
         enough = min(sum(map(len, self.parts)), 4096)
         return self._placement.shape[0] * self.documents_per_row(1024, enough)
 
     def read(self, positions: Iterable[int] | None = None) -> tuple[Batch, list[int]]:
-        """A batch, and the positions of :meth:`order` that it has used up.
+        """Returns a batch, and the positions of :meth:`order` that it consumed.
 
         Args:
-          positions: Endless positions, of which the batch has the first, and later ones that fill
-            its gaps; :meth:`state` then stays. By default it is the next batch.
+          positions: An endless iterable. The batch takes its first positions, and later ones that
+            fill gaps; :meth:`state` does not advance. By default the next batch is read.
         """
         size = self._placement.shape[0]
         if positions is None:
@@ -159,16 +160,16 @@ class PackedBatches(Iterator[Batch]):
     def one_epoch(self, max_batches: int | None = None) -> Iterator[Batch]:
         """Every document once, or the first ``max_batches`` batches of such an epoch.
 
-        The batches are always the same, and the position does not change. The last batch is filled
+        The batches are always the same, and the position does not change. The last batch is padded
         with empty rows, whose weights are 0.
         """
         size = self._placement.shape[0]
         rows = self._rows(None, None)
         for _ in itertools.count() if max_batches is None else range(max_batches):
-            own = list(itertools.islice(rows, size))
-            if not own:
+            batch_rows = list(itertools.islice(rows, size))
+            if not batch_rows:
                 return
-            yield self._batch(own)
+            yield self._batch(batch_rows)
 
     def documents_per_row(self, num_rows: int, enough: float = math.inf) -> float:
         """The mean number of documents in the first rows; the position does not change.
@@ -185,7 +186,7 @@ class PackedBatches(Iterator[Batch]):
         return documents / number
 
     def rows_of_epochs(self, epochs: float) -> int:
-        """The number of first rows that hold so many epochs; exact only with ``tight``."""
+        """Returns the number of rows in the first ``epochs`` epochs; exact only with ``tight``."""
         wanted = epochs * sum(map(len, self.parts))
         totals = itertools.accumulate(map(len, self._endless_rows()))
         return next(number for number, total in enumerate(totals, 1) if total >= wanted)
@@ -225,9 +226,10 @@ class PackedBatches(Iterator[Batch]):
             here["documents"] = [part.in_memory().fingerprint() for part in parts]
         elif parts != self.parts:
             here["documents"] = [part.fingerprint() for part in parts]
-        # The position is the number of documents drawn, so it also applies to corrected tokens.
-        # A hash cannot tell these from other documents; only a rule that has changed since then,
-        # and that applies to these documents, explains a difference. After version 1 most did.
+        # The state counts documents, so it stays valid if a newer jdml tokenizes them differently.
+        # A hash cannot distinguish that from different data. So a mismatch is accepted only if a
+        # reading rule that applies to these documents has changed since the save. Most rules
+        # changed after version 1.
         hashes = saved.get("documents", ())
         changed = [x for x, a, b in zip(parts, hashes, here["documents"], strict=False) if a != b]
         is_corrected = (
@@ -341,18 +343,20 @@ def fill_rows(
 ) -> Batch:
     """A batch as :class:`PackedBatches` describes it; only this process's rows are read.
 
-    ``rows`` lists the documents of each global row as ``(index of the part, index in the part)``.
+    ``rows`` lists the documents of each global row as ``(index in parts, index in that dataset)``.
     Further rows are empty.
     """
-    own = [rows[number] if number < len(rows) else () for number in placement.rows]
-    inputs, targets, segment_ids = np.zeros((3, len(own), placement.shape[1]), np.int32)
+    local_rows = [rows[number] if number < len(rows) else () for number in placement.rows]
+    inputs, targets, segment_ids = np.zeros((3, len(local_rows), placement.shape[1]), np.int32)
     weights = np.zeros(inputs.shape, np.float32)
-    # One call for each part, so that the requests to a bucket run at the same time.
+    # One call per dataset, so that the requests to a bucket run at the same time.
     samples = [
-        iter(documents.read([number for row in own for part, number in row if part == index]))
+        iter(
+            documents.read([number for row in local_rows for part, number in row if part == index])
+        )
         for index, documents in enumerate(parts)
     ]
-    for place, row in enumerate(own):
+    for place, row in enumerate(local_rows):
         start = 0
         for segment, (part, _) in enumerate(row, 1):
             ids, counts = next(samples[part])

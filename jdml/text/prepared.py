@@ -1,4 +1,8 @@
-"""Tokenizes documents once, in a stream, into shards from which each host reads its own rows."""
+"""Tokenizes documents once into a cache of shard files, from which each host reads its own rows.
+
+Unlike ``encode_documents``, this streams the data and keeps no tokens in memory. An interrupted
+preparation resumes after its last complete shard. ``shards`` defines the file format.
+"""
 
 import concurrent.futures
 import dataclasses
@@ -34,8 +38,9 @@ SHARD_TOKENS = 1 << 23
 """Tokens in a shard, roughly; an interruption loses at most as many."""
 
 TOKENIZATION_VERSION = 4
-"""The version of the way from documents to tokens, and part of the cache key. Increase it whenever
-the same input gives other tokens or other jobs."""
+"""The version of the tokenization pipeline, and part of the cache key. Increase it whenever the
+same input gives different tokens, or is batched into different jobs by ``tokenize``.
+"""
 
 _VERSION_WITH_SPACES = 3  # the last that kept the space after each delimiter of a CSV file
 _REQUESTS = 16
@@ -50,11 +55,12 @@ class PreparedDocuments(TokenizedDocuments):
       folder: The folder of the shards, on a disk or in a bucket.
       index: uint32 [num_documents, 3]: tokens, tokens with a loss, and checksum.
       starts: int64 [num_documents + 1], index of each document's first token, then ``num_tokens``.
-      shard_starts: int64 [num_shards], the place of each shard among the tokens of all shards.
+      shard_starts: int64 [num_shards], the offset of each shard among the tokens of all shards.
       name: Name of the documents in messages.
       summary: What was read and left out.
       dated, is_continued: As for ``TokenizedDocuments``.
-      places: int64 [num_documents], the place of each document there; None if it is ``starts``.
+      places: int64 [num_documents], each document's offset among those tokens; None if equal to
+        ``starts``.
     """
 
     folder: Path
@@ -126,10 +132,11 @@ def prepare_documents(
 ) -> PreparedDocuments:
     """Tokenizes documents into shards, unless they are there already.
 
-    The result is that of ``encode_documents``, but the tokens stay in files. These lie in a
-    subfolder that is named by a hash of the data (paths, sizes and times of change), the tokenizer,
-    the template and the arguments. A later call with the same hash reads no text. After an
-    interruption it reads the text again, and tokenizes only what follows the last complete shard.
+    The result is that of ``encode_documents``, but the tokens stay in files. These are in a
+    subfolder that is named by a hash of the data (paths, sizes and modification times), the
+    tokenizer, the template and the arguments. A later call with the same hash reads no text. After
+    an interruption it reads the text again, and tokenizes only what follows the last complete
+    shard.
 
     Args:
       documents: The result of ``read_documents``; it is read from its beginning.
@@ -138,9 +145,9 @@ def prepare_documents(
       folder: Where prepared texts are kept, on a disk or in a bucket.
       name: Name of the documents in messages; by default that of their source.
       progress: Is called with a line every ten seconds; by default it is printed.
-      max_seq_len: The model's positions; the refusal of long documents advises no longer window.
+      max_seq_len: The model's context length; errors do not suggest a longer window than this.
       scratch: Where to write instead, if ``folder`` does not have these shards.
-      preferred_rules: The version of the rules of reading whose shards are taken, if they exist.
+      preferred_rules: The ``TOKENIZATION_VERSION`` whose cached shards are used, if they exist.
         Up to 3, missing shards are written by the rules of version 3, those of jdml 0.4.
 
     Raises:
@@ -157,15 +164,19 @@ def prepare_documents(
     rules = _VERSION_WITH_SPACES if keeps_spaces else TOKENIZATION_VERSION
 
     def prepared(tokenizer: Any, dated: TemplateDate | None) -> PreparedDocuments:
-        own = dataclasses.replace(documents, keeps_spaces=keeps_spaces)
-        key = [tokenizing.JOB_SIZE, SHARD_TOKENS, own.stamp(), own.summary.to_json()]
+        reader = dataclasses.replace(documents, keeps_spaces=keeps_spaces)
+        key = [tokenizing.JOB_SIZE, SHARD_TOKENS, reader.stamp(), reader.summary.to_json()]
         key += [tokenizer.fingerprint(), seq_len, long, vocab_size]
-        today = (scratch or root) / _subfolder(rules, key)
-        places = (root / _subfolder(min(preferred_rules, rules), key), root / today.name, today)
+        current_folder = (scratch or root) / _subfolder(rules, key)
+        places = (
+            root / _subfolder(min(preferred_rules, rules), key),
+            root / current_folder.name,
+            current_folder,
+        )
         place = next((x for x in places if shards.read_record(x, shards.INDEX)), None)
         if place is None:
             windows = Windows(seq_len, long, vocab_size, max_seq_len)
-            _write(own, tokenizer, windows, place := today, title, processes, progress)
+            _write(reader, tokenizer, windows, place := current_folder, title, processes, progress)
         return dataclasses.replace(open_prepared(place), name=title, dated=dated)
 
     found = with_template_date(tokenizer, prepared)

@@ -1,7 +1,7 @@
 """Converts the messages and tools of Gemini, Vertex AI, Bedrock and Anthropic to OpenAI's form.
 
-These services keep calls of tools and their results among the parts of a message. What is not
-recognized here stays as it is, and ``messages`` accepts or refuses it.
+These services store tool calls and their results among the content parts of a message. Anything
+unrecognized is passed through, for ``jdml.text.messages`` to accept or reject.
 """
 
 import json
@@ -70,7 +70,7 @@ def openai_functions(tool: Any) -> list[Any]:
 
 
 def _typed(part: Any) -> Any:
-    """A part with a ``type``, as Anthropic's are; Gemini and Bedrock name the kind by a key."""
+    """Adds an Anthropic-style ``type`` to a content part; Gemini and Bedrock use a key instead."""
     if not isinstance(part, Mapping) or "type" in part:
         return part
     if part.get("text") is not None:

@@ -1,13 +1,13 @@
 """The files of prepared documents, in the format ``jdml.text.1``; all numbers are little-endian.
 
 - ``00000.tokens``: uint32 for each token: its id, and in the highest bit whether it has a loss.
-- ``00000.index``: three uint32 for each document: its tokens, those with a loss, and their CRC-32.
+- ``00000.index``: three uint32 for each document: length, number of loss tokens, and CRC-32.
 - ``00000.continued``, if the shard's sizes name it: a bit for each document, from the highest of
   each byte on: whether it comes from the same row or file as the one before it.
-- ``00000.json``: the shard's sizes, and the state from which an interrupted preparation goes on.
+- ``00000.json``: the shard's sizes, and the state from which an interrupted preparation resumes.
 - ``index.json``: the sizes of all shards, and the summary. It is written last.
 
-Each file appears whole or not at all, and the same input gives the same bytes. Several processes
+Each file is written atomically, and the same input gives the same bytes. Several processes
 can therefore prepare into one folder.
 """
 

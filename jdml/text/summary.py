@@ -1,4 +1,8 @@
-"""Counts what happened to the data on its way from files to tokens."""
+"""Counts the data that is read, skipped or truncated between the files and the tokens.
+
+The readers and the tokenizer add to a ``Summary``, so that the user gets one warning at the end
+instead of one per row.
+"""
 
 import dataclasses
 import warnings
@@ -17,7 +21,7 @@ class DataWarning(UserWarning):
 
 @dataclasses.dataclass
 class Finding:
-    """How often something occurred, where it did first, and whether it needs no warning."""
+    """The count of one kind of event, its first locations, and whether it needs no warning."""
 
     count: int = 0
     examples: list[str] = dataclasses.field(default_factory=list)
@@ -26,7 +30,7 @@ class Finding:
 
 @dataclasses.dataclass
 class Summary:
-    """What was read, and what was left out, cut or not used; ``str`` gives one line for each.
+    """Counts of data that was read, skipped, truncated or unused; ``str`` gives a line for each.
 
     Attributes:
       findings: By their description, such as ``"rows with the unused column topic"``.
@@ -42,16 +46,16 @@ class Summary:
             finding.examples.append(where)
 
     def note_new_rule(self, version: int) -> None:
-        """Notes a document that gave other tokens before this version of ``packed.VERSION``."""
+        """Records a document that was tokenized differently before this ``packed.VERSION``."""
         self.note(f"{_NEW_RULE}{version}", expected=True)
 
     def has_rule_after(self, version: int) -> bool:
-        """Whether a release that saved positions of this version read a document differently."""
+        """Checks whether any document's tokens have changed since this ``packed.VERSION``."""
         rules = (what for what in self.findings if what.startswith(_NEW_RULE))
         return any(int(what.removeprefix(_NEW_RULE)) > version for what in rules)
 
     def count(self, what: str) -> int:
-        """How often something was noted."""
+        """Returns the number of times that ``what`` was noted."""
         return self.findings[what].count if what in self.findings else 0
 
     def update(self, other: "Summary") -> None:

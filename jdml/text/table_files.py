@@ -1,4 +1,8 @@
-"""Reads a file as the table that it is, and finds the header of a CSV file or a workbook."""
+"""Detects a file's table format and reads its rows, for ``read_documents``.
+
+CSV, TSV and Excel files are parsed here, which includes finding the header and the delimiter. JSON,
+Parquet and Arrow files are passed to ``tables``.
+"""
 
 import contextlib
 import csv
@@ -22,7 +26,7 @@ Records = Iterator[tuple[str, list[str]]]
 """The cells of each row, with its place in the file."""
 
 _DELIMITERS = ",;\t|"
-_FIRST_LINES = 20  # in which the header is looked for
+_FIRST_LINES = 20  # the number of lines that are searched for the header
 _QUOTED = re.compile(r'"[^"]*(""[^"]*)*"')
 
 
@@ -59,7 +63,7 @@ class TableFile:
         return self._with_names(self._workbook()) if suffix == ".xlsx" else None
 
     def _format_of_text(self) -> str:
-        """The suffix of a text that begins as a table with known columns does; else ``""``."""
+        """Returns ``".json"`` or ``".csv"`` if the text starts like a known table; else ``""``."""
         start = next(decoding.text_blocks(self.path, self.encoding)).lstrip()
         with contextlib.suppress(ValueError):  # it only resembles a table
             if re.match(r'(\[\s*)?\{\s*"', start):
@@ -93,7 +97,7 @@ class TableFile:
             is_widest = max(widths[:header], default=0) < max(widths[header], 2)
             if self.forms.num_known(cells) >= (1 if is_widest else 2):
                 break
-        else:  # the rows will be refused, with the names of the likeliest header
+        else:  # The rows will be rejected; pick the likeliest header for the error message.
             usual = statistics.mode([x for x in widths[::-1] if x] or [0])
             header = next((n for n, width in enumerate(widths) if width >= usual), 0)
         for number in itertools.compress(range(header), widths):
@@ -200,7 +204,7 @@ def _split_at_tabs(line: str, skips_spaces: bool) -> list[str]:
 
 
 def _has_literal_quotes(lines: Iterable[str], skips_spaces: bool) -> bool:
-    """Whether each line is a whole row of tab-separated fields, with marks that are no quoting."""
+    """Checks whether all TSV lines have equal width, and some quotes do not follow CSV quoting."""
     widths, is_literal = set(), False
     for cells in (_split_at_tabs(line, skips_spaces) for line in lines if line.strip()):
         widths.add(len(cells))

@@ -1,4 +1,4 @@
-"""Streams the rows of JSON and Arrow files, each with its place for error messages."""
+"""Streams the rows of JSON and Arrow files, each with its location for error messages."""
 
 import importlib
 import itertools
@@ -15,7 +15,7 @@ from jdml.runtime.extras import import_optional
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".arrow")
 
 MAX_DEPTH = 64
-"""Most levels of lists and objects within each other in a row."""
+"""The maximum nesting depth of lists and objects in a row."""
 
 Rows = Iterator[tuple[str, Any]]
 
@@ -66,7 +66,7 @@ def as_list(value: Any) -> list[Any]:
 
 
 def without_nulls(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Removes the nulls with which Arrow gives the objects within a column the same fields."""
+    """Removes the nulls that Arrow adds to give all objects in a column the same fields."""
 
     def cleaned(value: Any) -> Any:
         if isinstance(value, dict):

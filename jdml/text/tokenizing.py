@@ -1,7 +1,8 @@
-"""Tokenizes a stream of documents on all cores, in jobs whose results keep their order.
+"""Tokenizes a stream of documents on all cores, preserving their order.
 
-Texts go to the tokenizer in batches, which it divides among its own threads. Chat templates run in
-Python, so that threads cannot use more than a few cores; many conversations go to processes.
+Documents are grouped into *jobs* of about ``JOB_SIZE`` characters, and long texts are split into
+*fragments*. The tokenizer parallelizes a batch of texts with its own threads. Chat templates run in
+Python, where threads can use only a few cores, so large sets of conversations go to a process pool.
 """
 
 import collections
@@ -28,6 +29,7 @@ MaskedTokens = npt.NDArray[np.uint32]
 """Token ids whose highest bit says whether their prediction contributes to the loss."""
 
 COUNTS = np.uint32(1 << 31)
+"""The loss-mask bit of ``MaskedTokens``."""
 
 CONVERSATIONS = "conversations"
 """The entry of a summary that counts the documents to which a chat template was applied."""
@@ -63,7 +65,7 @@ class TextEncoder(Protocol):
 
 @runtime_checkable
 class BatchEncoder(Protocol):
-    """Further members of ``jdml.models.pretrained.Tokenizer``, which describes them.
+    """The batched interface of ``jdml.models.pretrained.Tokenizer``, which documents the members.
 
     Without them, documents are tokenized whole and one at a time.
     """
@@ -82,7 +84,14 @@ class BatchEncoder(Protocol):
 
 
 class TokenizedText(NamedTuple):
-    """The tokens of a document, of a fragment of a long text, or of a further sample of a row."""
+    """The tokens of a document, or of a fragment of a long text.
+
+    Attributes:
+      tokens: The ids with their loss-mask bits.
+      where: The document's location, for messages.
+      is_last: False if more fragments of the same text follow.
+      is_further: Whether this is an additional sample from the same conversation as the last one.
+    """
 
     tokens: MaskedTokens
     where: str
@@ -108,7 +117,7 @@ def tokenize(
     processes: int | None = None,
     enough: int | None = None,
 ) -> Iterator[Result]:
-    """The result of each job from ``first_job`` on; the same documents make the same jobs.
+    """Yields the result of each job from ``first_job`` on; the split into jobs is deterministic.
 
     A conversation of more than ``enough`` tokens may be cut off anywhere after them.
     """
@@ -173,7 +182,7 @@ def _parts(content: Any, tokenizer: Any) -> Iterable[tuple[Any, int]]:
 
 
 def _run(tokenizer: Any, job: Job, enough: int | None) -> Result:
-    """Texts, and documents with answers, each go to the tokenizer as one batch."""
+    """Tokenizes one job: plain texts in one batch, and conversations and pairs in another."""
     summary = Summary()
     texts, marked = [], []
     num_samples: collections.deque[int] = collections.deque()
@@ -214,7 +223,7 @@ def _run(tokenizer: Any, job: Job, enough: int | None) -> Result:
 
 
 def _marked(tokenizer: Any, content: Any, where: str, summary: Summary) -> list[Any]:
-    """The texts of a conversation or pair with the places of their answers."""
+    """Renders a conversation or pair to one or more texts, with the spans of their answers."""
     if isinstance(content, Messages) and tokenizer.template is None:
         content = content.pair or content
     if isinstance(content, Pair):
@@ -248,9 +257,9 @@ def _marked(tokenizer: Any, content: Any, where: str, summary: Summary) -> list[
 
 
 class _UnbatchedEncoder:
-    """Gives a ``TextEncoder`` the members that a job uses."""
+    """Adapts a ``TextEncoder`` to the batched interface that ``_run`` uses."""
 
-    template = ""  # its own method formats conversations
+    template = ""  # not None, because the encoder formats conversations itself
 
     def __init__(self, encoder: TextEncoder) -> None:
         self._encoder = encoder
@@ -278,7 +287,7 @@ def _with_counts(ids: Any, counts: Any) -> MaskedTokens:
 
 
 def _check_unicode(job: Job) -> None:
-    """JSON can hold half of a surrogate pair, for which a tokenizer has no clear error."""
+    """Rejects lone surrogates, which JSON allows and for which tokenizers have no clear error."""
     for content, where in job:
         try:
             json.dumps(content, ensure_ascii=False, default=repr).encode()
@@ -292,7 +301,7 @@ def _check_unicode(job: Job) -> None:
 def _result(future: concurrent.futures.Future[Result]) -> Result:
     try:
         return future.result()
-    except ValueError as error:  # raised here, a command prints it as one line
+    except ValueError as error:  # Raised again here, so that the CLI prints it as one line.
         raise ValueError(str(error)) from None
 
 

@@ -1,4 +1,9 @@
-"""Checks tokenized documents, and fits those that are too long into the context window."""
+"""Checks tokenized documents, and fits those that are too long into the context window.
+
+The input comes from ``tokenize``, one *job* (batch of documents) at a time; a long text arrives in
+several *fragments*. A document of more than ``seq_len + 1`` tokens is rejected, split into
+window-sized *pieces*, truncated or dropped.
+"""
 
 import dataclasses
 import itertools
@@ -12,14 +17,14 @@ from jdml.text.summary import Summary
 from jdml.text.tokenizing import COUNTS, MaskedTokens, Result, TokenizedText
 
 LongDocuments = Literal["refuse", "split", "cut", "drop"]
-"""How documents that are longer than the context window are handled."""
+"""The policy for documents that are longer than the context window."""
 
 _DONE = {"split": "split", "cut": "cut", "drop": "left out"}
 
 MOST_MEASURED = 1 << 20
-"""The refusal of a long document counts its tokens only up to this number."""
+"""The error for a long document counts its tokens only up to this number."""
 
-_MAX_READ_ON = 1 << 25  # tokens after the first refused document, to find the longest
+_MAX_READ_ON = 1 << 25  # tokens read after the first rejected document, to find the longest
 
 
 class Chunk(NamedTuple):
@@ -38,11 +43,11 @@ class Windows:
     """Converts the results of jobs to chunks; the arguments are those of ``encode_documents``.
 
     Attributes:
-      max_seq_len: The model's positions, if they are known.
+      max_seq_len: The model's context length, if it is known.
       summary: What the jobs have found, and what has been split, cut or left out.
       rest: The tokens of a long text that wait for its next fragment.
       num_seen: The number of tokens of that text so far.
-      has_piece: Whether the current row or file has given a document.
+      has_piece: Whether the current row or file has already produced an output document.
     """
 
     seq_len: int
@@ -63,7 +68,7 @@ class Windows:
 
     @property
     def enough(self) -> int | None:
-        """How many tokens of a document are needed at most; None if all are."""
+        """The maximum number of tokens that are needed from a document; None if all are."""
         size = self.seq_len + 1
         return {"split": None, "refuse": max(size, MOST_MEASURED)}.get(self.long, size)
 
@@ -106,7 +111,7 @@ class Windows:
         return Chunk(tokens, lengths, np.array(is_continued, np.bool_))
 
     def _pieces(self, document: TokenizedText) -> Iterator[MaskedTokens]:
-        """Each piece of a split document repeats the last token of the previous one."""
+        """Yields a document's pieces; consecutive pieces overlap by one token."""
         size = self.seq_len + 1
         tokens = np.concatenate([self.rest, document.tokens]) if self.num_seen else document.tokens
         total = self.num_seen + document.tokens.size

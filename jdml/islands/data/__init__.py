@@ -1,1 +1,1 @@
-"""Divides a common corpus among the islands that have it."""
+"""Splits a corpus among the islands that share it, so that they train on different samples."""

@@ -1,10 +1,13 @@
-"""Divides a corpus among the islands that have it. It needs no requests of its own.
+"""Splits a corpus among the islands that share it, without extra requests to the store.
 
-They read one endless order of the samples (``jdml.text.batches.Order``). A change reports
-which positions it has read and which its island reads next, and each record sums the reports up.
-From a record every island computes the same division of what is unread, in proportion to the
-islands' speeds. Nothing here decides a round: a wrong guess only reads some samples twice, or an
-epoch later.
+The islands read one endless order of the samples (``jdml.text.batches.Order``); a *position* is an
+index into that order. With each *change* (weight update) that it uploads, an island reports the
+positions that it has read and will read next. The record of each committed round accumulates these
+reports. From the record, every island computes the same split of the unread positions, in
+proportion to the islands' speeds.
+
+Agreement on a round does not depend on this split: after a wrong prediction, some samples are only
+read twice, or an epoch later.
 """
 
 import itertools
@@ -16,10 +19,12 @@ from jdml.islands.data.ranges import Ranges
 from jdml.text.batches import Order
 
 MOST_PASSES = 4
-"""Data that is read more often counts less. Up to four passes are nearly as good as new data
-(Muennighoff et al., "Scaling Data-Constrained Language Models", 2023)."""
+"""Data that is read more often than this gets a lower merge weight. Up to four passes are nearly
+as good as new data (Muennighoff et al., "Scaling Data-Constrained Language Models", 2023).
+"""
 
-_RANGES_OF_A_READER = 64  # in a record; packed rows leave about ten gaps behind them
+# The ranges that a record stores per reader. Sequence packing leaves about ten gaps.
+_RANGES_OF_A_READER = 64
 
 
 class Report(TypedDict):
@@ -28,10 +33,11 @@ class Report(TypedDict):
     Attributes:
       corpus, order, num_samples: The digest of the data, the name of its order, and its size.
       seat: The island's data rank: its number among those with this order, from 0.
-      has_weight: Whether the island was given a weight, which then does not follow its passes.
+      has_weight: Whether the user set the island's weight, which disables ``weight_multiplier``.
       since: The round that the island knew when this work began.
       read: The positions in the order that the change has read.
-      ahead: As many positions that the island will read before it gets the next record.
+      ahead: The positions that the island will read before it gets the next record; as many as in
+        ``read``.
     """
 
     corpus: str
@@ -49,7 +55,7 @@ class Reader(TypedDict):
 
     Attributes:
       ahead: The positions that it will read next, by its last report.
-      pace: Its samples in a round.
+      pace: The number of samples that it reads per round.
       round: The round of that report.
       until: The last round in which it keeps its share without a further report.
     """
@@ -85,7 +91,7 @@ Readings = dict[str, Reading]
 
 
 def after_round(before: Readings, round: int, step: int, reports: Iterable[Report]) -> Readings:
-    """The readings after a round that accepts these reports; it began at this step of the job."""
+    """Returns the readings after a round that began at job step ``step`` and accepted reports."""
     readings: Readings = {}
     for name, reading in before.items():
         readers = {
@@ -119,10 +125,11 @@ def _unread(corpus: str, step: int) -> Reading:
 def weight_multiplier(
     readings: Readings, report: Report | None, step: int, num_steps: int
 ) -> float:
-    """The factor for the weight of a change in the round that brings its job to ``step``.
+    """Returns the factor that down-weights a change whose corpus is repeated too often.
 
-    It follows the passes that the job will have made over the corpus if it goes on as so far. So it
-    is the same for all islands with that corpus, and cancels if there is no other.
+    ``step`` is the job's step after the round. The factor is ``MOST_PASSES / passes``, at most 1,
+    where the passes over the corpus are extrapolated to the end of the job. It is the same for all
+    islands with that corpus, so it cancels if the job has only one corpus.
     """
     if report is None or report["has_weight"]:
         return 1.0
@@ -137,10 +144,10 @@ def _of_corpus(readings: Readings, corpus: str) -> list[Reading]:
 
 
 def share_of(data_rank: int, reading: Reading, epoch: int) -> Iterator[Ranges]:
-    """The positions that an island reads, epoch after epoch."""
+    """Yields an island's assigned positions, epoch by epoch; ``epoch`` is an epoch's length."""
     readers = {int(number): reader for number, reader in reading["readers"].items()}
     paces = {number: readers[number]["pace"] for number in sorted(readers)}
-    # If a round reads more than an epoch, several are divided at a time, so each island gets some.
+    # If a round reads more than an epoch, several are split at once, so each island gets some.
     length = epoch * max(1, -(-sum(paces.values()) // epoch))
     taken, ahead = reading["read"], {}
     for number in paces:
@@ -151,8 +158,9 @@ def share_of(data_rank: int, reading: Reading, epoch: int) -> Iterator[Ranges]:
         kept = {n: ranges.between(next_up, first, first + length) for n, next_up in ahead.items()}
         free = ranges.without([[first, first + length]], taken)
         dealt = _dealt(free, kept, paces)
-        # Islands of which the record does not know yet take the later half of the largest share,
-        # by their data ranks. In a new job they begin at 0, 1/2, 1/4, 3/4, 1/8, … of the epoch.
+        # Islands that are not in the record yet take the second half of the largest share, in the
+        # order of their data ranks. In a new job they start at 0, 1/2, 1/4, 3/4, 1/8, … of the
+        # epoch.
         for new in range(0 if data_rank in paces else data_rank + 1):
             if not dealt:
                 dealt[new] = free
@@ -164,16 +172,20 @@ def share_of(data_rank: int, reading: Reading, epoch: int) -> Iterator[Ranges]:
 
 
 def _dealt(free: Ranges, kept: dict[int, Ranges], paces: dict[int, int]) -> dict[int, Ranges]:
-    """Divides the free positions so that all islands finish them, and those they keep, at once."""
+    """Assigns the ``free`` positions so that all islands finish reading at the same time.
+
+    ``kept`` has the positions that each island has already reserved, and ``paces`` its samples per
+    round. Both, and the result, are keyed by data rank.
+    """
     total, pace = ranges.size(free) + sum(map(ranges.size, kept.values())), sum(paces.values())
-    # An island that keeps more than its part gets nothing, and the others get less.
+    # An island that has reserved more than its share gets nothing, and the others get less.
     wanted = {n: max(total * paces[n] - ranges.size(kept[n]) * pace, 0) for n in paces}
     counts, left = {}, ranges.size(free)
     for n in paces:
         counts[n] = left * wanted[n] // (sum(wanted.values()) or 1)
         left, wanted[n] = left - counts[n], 0
     dealt: dict[int, Ranges] = {}
-    for n in paces:  # each reads on where it is, so a new record changes little
+    for n in paces:  # Each island continues where it is, so a new record changes little.
         follows = [gap for gap in free if kept[n] and gap[0] == kept[n][-1][1]]
         dealt[n] = ranges.split(follows, counts[n])[0]
     free = ranges.without(free, ranges.union(*dealt.values()))
@@ -205,13 +217,15 @@ class DividedBatches:
         self._trained: Ranges = []  # by the newest record
         self._sent: Ranges = []
         self._unsent: Ranges = []
-        self._queue: Ranges = []  # the beginning of the share, and then the rest of it
+        # _queue has the next positions of this island's share, and _later yields the rest.
+        self._queue: Ranges = []
         self._later = share_of(data_rank, _unread(self.order.corpus, 0), self.order.epoch)
 
     def __next__(self) -> Any:
         batch, positions = self._batches.read(None if self._is_alone else self._positions())
         read = ranges.union([n, n + 1] for n in positions)
-        # After a restart with another batch size, its own position no longer follows the record.
+        # After a restart with another batch size, the iterator may return samples that the job has
+        # already trained on. The island then reads by position instead.
         self._is_alone &= ranges.without(read, self._trained) == read
         self._unsent = ranges.union(self._unsent, read)
         self._queue = ranges.without(self._queue, read)
@@ -227,7 +241,7 @@ class DividedBatches:
         self._batches.restore(state)
 
     def follow(self, readings: Readings, round: int, *, is_reset: bool) -> None:
-        """Takes the division of a new record. A reset forgets the work that no round has."""
+        """Adopts the split of a new record. A reset forgets the work that no round has accepted."""
         self._readings, self._round = readings, round
         if is_reset:
             self._sent, self._unsent, self._since = [], [], round
@@ -236,11 +250,11 @@ class DividedBatches:
         self._trained = reading["read"]
         if str(self._data_rank) in reading["readers"] or not (self._sent or self._unsent):
             self._queue, self._later = [], share_of(self._data_rank, reading, self.order.epoch)
-        else:  # a newcomer reads on where it has begun
+        else:  # An island that is not in the record yet continues where it started.
             self._queue = ranges.without(self._queue, self._trained)
 
     def report(self) -> Report:
-        """The report for a change of all work since the last one that a round has accepted."""
+        """Returns the report for all samples read since the last accepted change."""
         self._unsent = ranges.union(self._unsent, ranges.without(self._sent, self._trained))
         count = ranges.size(self._unsent)
         while ranges.size(self._queue) < count:
@@ -259,7 +273,7 @@ class DividedBatches:
         return report
 
     def forecast(self, num_steps: float) -> str:
-        """A line on the passes over the data, if the island takes so many further steps."""
+        """Returns a log message with the passes over the data after ``num_steps`` more steps."""
         further = num_steps * self._batches.samples_per_batch()
         passes = self._passes() + further / self.order.num_samples
         line = (
@@ -275,7 +289,7 @@ class DividedBatches:
         return line
 
     def summary(self) -> str:
-        """A line on the passes that the job has made."""
+        """Returns a log message with the passes over the data that the job has made."""
         here = self._samples / self.order.num_samples
         return (
             f"the job has read its data {_times(self._passes())}; since this launch, the island "

@@ -1,4 +1,8 @@
-"""Lists of half-open ranges ``[start, stop]`` of whole numbers, in a form that JSON keeps."""
+"""Set operations on integers that are stored as lists of half-open ranges ``[start, stop]``.
+
+Islands use them to track which samples have been read. Ranges are plain lists, so that they survive
+a round trip through JSON.
+"""
 
 import bisect
 import itertools
@@ -13,7 +17,7 @@ def size(ranges: Ranges) -> int:
 
 
 def union(*lists: Iterable[list[int]]) -> Ranges:
-    """All elements, in rising ranges that do not touch."""
+    """Returns the union as sorted ranges, merging ranges that overlap or touch."""
     result: Ranges = []
     for start, stop in sorted(one for ranges in lists for one in ranges):
         if result and start <= result[-1][1]:
@@ -54,7 +58,7 @@ def split(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
 
 
 def coarsened(ranges: Ranges, most: int) -> Ranges:
-    """At most so many ranges: a result of :func:`union` with its smallest gaps filled."""
+    """Fills the smallest gaps in a result of :func:`union` until at most ``most`` ranges remain."""
     gaps = [[before[1], after[0]] for before, after in itertools.pairwise(ranges)]
     gaps.sort(key=lambda gap: gap[1] - gap[0])
     return union(ranges, gaps[: max(len(ranges) - most, 0)])

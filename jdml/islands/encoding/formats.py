@@ -1,7 +1,7 @@
-"""The byte formats of a change, in NumPy.
+"""NumPy codecs that compress the weight updates that islands exchange.
 
-They give the values of ``jdml.communicate.codecs``, but run on the host: on a device they would
-wait for the training step, and XLA's results depend on the hardware. Decoding uses only
+They give the same values as ``jdml.communicate.codecs``, but run on the host: on a device they
+would wait for the training step, and XLA's results depend on the hardware. Decoding uses only
 element-wise IEEE 754 operations, so that every machine gets the same bits.
 """
 
@@ -17,11 +17,11 @@ Floats = npt.NDArray[np.float32]
 Bytes = npt.NDArray[np.uint8]
 
 _ROUNDER = np.float32(1.5 * 2**23)
-"""In the sum of this and a small number, the low bits are that number's nearest integer."""
+"""Adding this to a small float leaves the nearest integer in the low bits of the sum."""
 
 
 class RowFormat(Hashable, Protocol):
-    """Encodes each row of an f32 matrix to a row of bytes. What is not finite stays so."""
+    """Encodes each row of an f32 matrix to a row of bytes. Non-finite values stay non-finite."""
 
     def row_bytes(self, length: int) -> int: ...
     def encode(self, rows: Floats) -> Bytes: ...
@@ -30,7 +30,7 @@ class RowFormat(Hashable, Protocol):
 
 @dataclasses.dataclass(frozen=True)
 class Floating:
-    """The nearest value of a floating-point dtype."""
+    """A format that rounds to a floating-point dtype."""
 
     dtype: npt.DTypeLike
 
@@ -46,7 +46,7 @@ class Floating:
 
 @dataclasses.dataclass(frozen=True)
 class Integers:
-    """Symmetric integers of 8, 4 or 2 bits, followed by the row's largest magnitude."""
+    """Symmetric quantization to 8, 4 or 2 bits, followed by the row's largest magnitude as f32."""
 
     bits: int
 
@@ -55,7 +55,7 @@ class Integers:
 
     def encode(self, rows: Floats) -> Bytes:
         top, length = 2 ** (self.bits - 1) - 1, rows.shape[1]
-        # The bits of magnitudes have the same order, NaN last, and are compared much faster.
+        # Viewed as integers, magnitudes keep their order (NaN is largest) and compare faster.
         sizes = rows.view(np.int32) & 0x7FFFFFFF
         largest = np.maximum.reduceat(sizes.ravel(), np.arange(0, rows.size, length))
         largest = largest.view(np.float32)[:, None]
@@ -87,10 +87,10 @@ class Integers:
 
 @dataclasses.dataclass(frozen=True)
 class Largest:
-    """A row's largest elements with 2-bit values, as ``SparseTiles`` defines them.
+    """Top-k sparsification of each row with 2-bit values, as ``SparseTiles`` defines it.
 
-    A row has one byte for each element (6 low bits of its index, sign, level), the high bits of
-    the indices in unary, and two f32 levels.
+    A row has one byte for each selected element (6 low bits of its index, sign, level), the high
+    bits of the indices in unary, and two f32 levels.
     """
 
     density: float

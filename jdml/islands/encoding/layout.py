@@ -1,7 +1,14 @@
-"""The trained weights as one f32 vector, and its division into the parts of a change.
+"""Lays out the trained weights as one flat f32 vector, and splits the vector for transfer.
 
-The vector depends only on the shapes of the whole leaves, so islands may have different meshes. The
-two sizes below are part of the store's format.
+Islands encode their weight updates (*changes*) from this vector, in three nested units:
+
+- A *row* is encoded with shared scales. It is a block of consecutive elements, or a tile of a leaf
+  if the updates are sparse.
+- A *piece* is a cache-sized run of rows that is processed in one NumPy call.
+- A *part* is a run of pieces that is uploaded to the store as one object.
+
+The vector depends only on the unsharded shapes of the leaves, so islands may have different meshes.
+``PIECE`` and ``PART_BYTES`` belong to the store's format.
 """
 
 import functools
@@ -59,12 +66,12 @@ class FlatLayout:
     """Places leaves of these shapes in a vector: one after the other, each in blocks or tiles.
 
     A part ends with the row that brings it to ``part_bytes`` encoded bytes. Without
-    ``even_parts``, as in the first two formats, it goes on to the end of that row's piece.
+    ``even_parts``, as in the first two formats, it extends to the end of that row's piece.
 
     Attributes:
       shapes: The leaves' shapes.
       rule: The job's rule, which has the formats.
-      size: Elements of the vector, including zeros that fill blocks and tiles.
+      size: Elements of the vector, including the zeros that pad blocks and tiles.
       parts: The pieces of each part.
     """
 
@@ -100,11 +107,11 @@ class FlatLayout:
                 self.size, filled = self.size + piece.size, filled + piece.num_bytes(rule.format)
 
     def _tile(self, shape: Shape) -> Shape:
-        """Blocks follow the row-major order, which is that of tiles of one element."""
+        """Returns a leaf's tile shape. Blocks are row-major, which equals tiles of one element."""
         return (1,) * len(shape) if self._block or not shape else tile_shape(shape)
 
     def part_bytes(self, part: int, format: RowFormat | None = None) -> int:
-        """The size of a part in a format; by default in that of a change."""
+        """Returns a part's encoded size in ``format``; by default in the format of changes."""
         return sum(piece.num_bytes(format or self.rule.format) for piece in self.parts[part])
 
     def num_bytes(self, format: RowFormat) -> int:
@@ -118,7 +125,7 @@ class FlatLayout:
         return slice(first[0].elements.start, last[-1].elements.stop) if first else slice(0, 0)
 
     def boxes(self, leaf: int, limit: int) -> list[Box]:
-        """Cuts a leaf into boxes of at most ``limit`` elements, or of one tile.
+        """Splits a leaf into boxes of at most ``limit`` elements, or of one tile.
 
         The boxes have few different shapes, and each is one range of the vector.
         """
@@ -186,9 +193,10 @@ class FlatLayout:
             rest = rest[length:]
 
     def drop_zero_rows(self, part: int, format: RowFormat, data: bytes) -> bytes:
-        """A part's bytes as they are stored; the embeddings of unseen tokens, say, do not change.
+        """Removes all-zero rows, such as the updates of unused embeddings, from an encoded part.
 
-        Each piece becomes a bit for each row and the rows that are not zero, if that is shorter.
+        Each piece becomes a bitmap of its nonzero rows, followed by these rows. If the result is
+        not shorter, ``data`` is returned.
         """
         rest, kept = np.frombuffer(data, np.uint8), []
         for piece in self.parts[part]:
@@ -221,10 +229,11 @@ def _zero_row(format: RowFormat, length: int) -> npt.NDArray[np.void]:
 
 
 def usual_part_bytes(layout: FlatLayout, link: Link | None = None) -> int:
-    """The ``part_bytes`` of a new job. A fragment, and a merger's share of it, are whole parts.
+    """Chooses ``part_bytes`` for a new job.
 
-    A request costs milliseconds of processor time, so there are 8 parts until each has 1 MB. A slow
-    link gets smaller ones, as long as their transfer takes much longer than that.
+    Small parts give finer control, because rounds and merging islands each handle whole parts. But
+    a request costs milliseconds of CPU time, so there are 8 parts until each has 1 MB. A slow link
+    gets smaller parts, as long as their transfer takes much longer than that overhead.
     """
     size = layout.num_bytes(layout.rule.format)
     usual = min(max(size // 32, min(size // 8, 1 << 20), _LEAST_PART_BYTES), PART_BYTES)

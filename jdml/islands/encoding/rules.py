@@ -1,4 +1,9 @@
-"""What islands send in a round, and how the changes move the global model."""
+"""Update rules for islands: the compression of their updates, and the outer optimizer.
+
+In each round, every island sends a *change*: its weights before some local steps minus its weights
+after them. The outer optimizer applies the weighted mean of the changes to the global model, as if
+it were a gradient.
+"""
 
 import dataclasses
 from collections.abc import Iterable, Sequence
@@ -12,7 +17,7 @@ from jdml.islands.encoding.formats import Floating, Floats, Integers, Largest, R
 
 CodecName = Literal["none", "bf16", "int8", "int4", "int2"]
 
-_CODECS: dict[str, tuple[RowFormat, int]] = {  # with the elements of a block
+_CODECS: dict[str, tuple[RowFormat, int]] = {  # (format, elements per block)
     "none": (Floating(np.float32), 128),
     "bf16": (Floating(bfloat16), 128),
     "int8": (Integers(8), 256),
@@ -25,7 +30,8 @@ _CODECS: dict[str, tuple[RowFormat, int]] = {  # with the elements of a block
 class Rule:
     """The result of :func:`auto`, :func:`dense` or :func:`sparse`; the same on all islands.
 
-    Without a ``rate`` and a ``momentum``, the author of each round's record chooses them.
+    Without a ``rate`` and a ``momentum``, the island that commits a round chooses them for that
+    round.
     """
 
     kind: Literal["dense", "sparse"]
@@ -48,7 +54,7 @@ class Rule:
 
     @property
     def format(self) -> RowFormat:
-        """How rows are encoded."""
+        """The byte format of a change."""
         return Largest(self.density) if self.density else _CODECS[str(self.codec)][0]
 
     @property
@@ -58,7 +64,7 @@ class Rule:
 
     @property
     def merged(self) -> RowFormat:
-        """How rows of a merged change are encoded: finely, because its errors are not fed back."""
+        """The format of a merged change. It is finer, because it has no error feedback."""
         if self.codec in ("none", "bf16"):
             return self.format
         return Integers(4 if self.codec == "int2" else 8)
@@ -115,7 +121,7 @@ def outer_step(rows: Sequence[Floats], mean: Floats, rate: float, momentum: floa
 
 
 def auto(codec: CodecName = "int4") -> Rule:
-    """:func:`dense`, with an outer rate and momentum that follow the islands and the rounds.
+    """:func:`dense`, with an outer rate and momentum that adapt to the islands and the rounds.
 
     An island that is alone has rate 1 and no momentum, and so trains as without a store.
     The settings suit inner optimizers that normalize their steps, such as AdamW and Muon; with
@@ -138,7 +144,7 @@ def dense(codec: CodecName = "int4", rate: float = 1.0, momentum: float = 0.0) -
     On one mesh this is :func:`jdml.aggregate.average_params`.
 
     Args:
-      codec: C, with 32, 16, 8.125, 4.25 or 2.25 bits a weight.
+      codec: C, with 32, 16, 8.125, 4.25 or 2.25 bits per weight.
       rate: The outer learning rate; DiLoCo has 0.7.
       momentum: The outer Nesterov momentum; DiLoCo has 0.9.
 
@@ -151,7 +157,7 @@ def dense(codec: CodecName = "int4", rate: float = 1.0, momentum: float = 0.0) -
 
 
 def sparse(density: float = 1 / 32, decay: float = 0.95, rate: float = 1.0) -> Rule:
-    """SparseLoCo between islands: 0.31 bit a weight, for jobs of a hundred rounds or more.
+    """SparseLoCo between islands: 0.31 bits per weight, for jobs of a hundred rounds or more.
 
     Each element is averaged over the islands that sent it, weighted by their tokens. On one mesh
     this is :func:`jdml.aggregate.sparse_loco`, which has the equations.

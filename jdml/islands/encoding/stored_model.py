@@ -1,6 +1,8 @@
-"""The objects of a stored model: its vectors, joined and cut into equal lengths.
+"""Serializes a snapshot of the global model into objects for the islands' store.
 
-An object is as short as its elements allow without loss, and its length tells how they are stored.
+The model's flat vectors (weights, and any outer momentum) are concatenated and split into objects
+with equal numbers of elements. Each object uses the shortest lossless encoding: empty if all
+elements are zero, else bfloat16, float16 or f32. The reader infers the encoding from its length.
 """
 
 import math
@@ -14,13 +16,13 @@ OBJECT_SIZE = 1 << 20
 """The most elements in one object."""
 
 ObjectRanges = Sequence[tuple[int, slice]]
-"""The number of a vector and its elements, for each vector that an object has some of."""
+"""The contents of one object, as ``(index of a vector, slice of that vector)`` pairs."""
 
-_FLOAT16 = b"h"  # follows such elements, which would otherwise be taken for bfloat16
+_FLOAT16 = b"h"  # a suffix that distinguishes float16 data from bfloat16
 
 
 def ranges_of_objects(num_vectors: int, size: int, length: int) -> list[ObjectRanges]:
-    """The elements in each object of this ``length``, for so many vectors of this ``size``."""
+    """Splits ``num_vectors`` vectors of ``size`` elements into objects of ``length`` elements."""
     objects: list[ObjectRanges] = []
     for part in range(math.ceil(num_vectors * size / length)):
         starts = [part * length - row * size for row in range(num_vectors)]
@@ -30,7 +32,7 @@ def ranges_of_objects(num_vectors: int, size: int, length: int) -> list[ObjectRa
 
 
 def pack(values: Floats) -> bytes:
-    """An object's bytes. The first momentum is 0, and pretrained weights often have 16 bits."""
+    """Encodes an object. The initial momentum is 0, and pretrained weights often fit 16 bits."""
     bits = values.view(np.uint32)
     used = int(np.bitwise_or.reduce(bits, keepdims=True)[0])
     if not used:
@@ -46,7 +48,7 @@ def pack(values: Floats) -> bytes:
 
 
 def unpack(data: bytes, size: int) -> Floats | None:
-    """The inverse of :func:`pack` for so many elements; None if the length does not fit."""
+    """Inverts :func:`pack` for ``size`` elements; returns None if the length does not match."""
     if len(data) == 4 * size:
         return np.frombuffer(data, "<f4")
     if len(data) == 2 * size:

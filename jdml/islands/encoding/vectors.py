@@ -1,4 +1,8 @@
-"""Vectors of a model's size, which are kept in files so that the host's memory stays small."""
+"""Model-sized f32 vectors, backed by temporary files to save host memory.
+
+An island holds several flat copies of its weights. ``Scratch`` allocates them, and ``Window`` and
+``Patchwork`` are views that avoid storing or copying a full vector.
+"""
 
 import collections
 import contextlib
@@ -17,7 +21,7 @@ from jdml.islands.encoding.formats import Floats
 from jdml.runtime.wording import format_bytes
 
 LARGEST_IN_MEMORY = 64 << 20
-"""Bytes up to which a vector is an array."""
+"""Vectors up to this many bytes are NumPy arrays; larger ones are files."""
 
 _SPARE_FILES = 6
 
@@ -65,7 +69,8 @@ class Window:
 class Patchwork:
     """A read-only vector that shows spans of other vectors, and zeros between them.
 
-    A round replaces one fragment of the global model, and shares the rest with the model before.
+    If a round updates only a range of the global model, the new model shares the remaining elements
+    with the previous one.
     """
 
     size: int
@@ -104,7 +109,7 @@ def restricted(vector: Vector, spans: Iterable[slice]) -> Vector:
 
 
 def _patches(vector: Vector, where: slice) -> list[tuple[slice, Vector]]:
-    """Patchworks are never nested, so that the vectors which they no longer show are freed."""
+    """Returns the patches in ``where``. Patchworks never nest, so hidden vectors can be freed."""
     patches = vector.patches if isinstance(vector, Patchwork) else [(where, vector)]
     return [(both, x) for span, x in patches if (both := overlap(span, where))]
 
@@ -114,10 +119,10 @@ def _relative(outer: slice, inner: slice) -> slice:
 
 
 class Scratch:
-    """Makes vectors; large ones are files without a name, which vanish with the process.
+    """Allocates vectors; large ones are unnamed temporary files, which vanish with the process.
 
-    The file of a vector that is no longer referenced serves the next one of that size, because
-    overwriting cached pages is faster than getting new ones.
+    The file of a vector that is no longer referenced is reused for the next vector of that size,
+    because overwriting cached pages is faster than getting new ones.
 
     Args:
       folder: A local folder for the files; None for the system's temporary folder.
@@ -128,7 +133,10 @@ class Scratch:
         self._spare = collections.deque[_File](maxlen=_SPARE_FILES)
 
     def vector(self, size: int, share: float = 1.0) -> Vector:
-        """A vector of arbitrary values, which is kept like the one of which it is this ``share``.
+        """Allocates an uninitialized vector.
+
+        If it holds only the fraction ``share`` of a larger vector, the larger size decides whether
+        it is stored in a file.
 
         Raises:
           OSError: the disk is full, or the folder cannot be written.
@@ -142,7 +150,7 @@ class Scratch:
         return vector
 
     def _spare_file(self, num_bytes: int) -> "_File | None":
-        """Fragments differ a little in size, so a file may be larger than its vector."""
+        """Takes a reusable file, if any. It may be a little larger, because vector sizes vary."""
         for file in self._spare.copy():
             with contextlib.suppress(ValueError, IndexError):  # another thread was faster
                 if num_bytes <= file.num_bytes <= 1.25 * num_bytes:
@@ -151,7 +159,7 @@ class Scratch:
         return None
 
     def forget(self) -> None:
-        """Closes the files that wait for a next vector."""
+        """Closes the files that are cached for reuse."""
         self._spare.clear()
 
     def file(self) -> IO[bytes]:

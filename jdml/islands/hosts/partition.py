@@ -1,8 +1,9 @@
-"""Divides the parts among the processes of an island.
+"""Shards the host-side work on the weights across the processes of an island.
 
-Each process has one range of every vector in its own files. It encodes, uploads, downloads and
-merges the parts of that range, when a thread of process 0 tells it to. The ranges follow the
-store's format and not the mesh, so the devices bring each process its weights.
+The weights are flattened into vectors, which are exchanged in *parts* of one store object each.
+Every process holds one range of each vector in local files. It encodes, uploads, downloads and
+merges the parts of that range when process 0 calls it by RPC. The ranges follow the store's format
+and not the mesh, so each process gets its weights through the devices.
 """
 
 import collections
@@ -27,7 +28,7 @@ _LARGEST_ANSWER = 1 << 20  # elements in one message through the coordinator
 
 
 class ParamPartition:
-    """Says which process holds which part, and calls it there. Process 0 makes the calls.
+    """Maps parts to processes, and lets process 0 run a function where a part is held.
 
     Attributes:
       group: The processes.
@@ -74,7 +75,7 @@ class ParamPartition:
     ) -> list[T]:
         """Like ``Store.map``, with ``width`` parts of each process at a time.
 
-        The results are grouped by process, which keeps the order of rising parts.
+        The results are grouped by process, which preserves the order if ``parts`` is sorted.
         """
         groups = collections.defaultdict(list)
         for part in parts:
@@ -86,11 +87,11 @@ class ParamPartition:
         return list(itertools.chain(*results))
 
     def vector(self, where: slice | None = None) -> Vector:
-        """A vector of arbitrary values, or only these elements of one; each process has its own."""
+        """Allocates an uninitialized vector, or its slice ``where``, sharded over the processes."""
         return self.group.create(self._local_vector, where or slice(0, self._layout.size))
 
     def vectors(self, count: int, where: slice | None = None) -> Sequence[Vector]:
-        """Several such vectors. Small whole ones are the rows of one array, as in 0.1."""
+        """Allocates ``count`` vectors. Small, full ones are rows of one array, as in jdml 0.1."""
         size = self._layout.size
         is_small = self.group.size == 1 and 4 * size <= vectors.LARGEST_IN_MEMORY
         if is_small and where in (None, slice(0, size)):
@@ -105,7 +106,7 @@ class ParamPartition:
         return local if self.group.size == 1 and length == size else Window(local, span, size)
 
     def gather(self, vector: Vector, where: slice) -> Floats:
-        """Elements of a vector. Only process 0 can get those of others, and that is slow."""
+        """Gathers a slice. Only process 0 can read from other processes, and that is slow."""
         pieces = [np.empty(0, np.float32)]
         for rank, span in enumerate(self.spans):
             if held := overlap(span, where):

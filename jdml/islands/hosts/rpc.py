@@ -2,8 +2,8 @@
 
 The calls go through the coordinator's key-value store, because the devices are training meanwhile.
 Unlike :mod:`jdml.runtime.messages`, they are between two processes and in no fixed order.
-They carry only small values: :meth:`RpcGroup.create` makes a large object in every process, and an
-argument that is such an object stands for its counterpart there.
+They carry only small values: :meth:`RpcGroup.create` makes a large object in every process, and
+such an object is then sent as a handle, which the receiver resolves to its local counterpart.
 """
 
 import collections
@@ -76,7 +76,7 @@ class RpcGroup(LocalGroup):
     """All processes of the run. Each calls :func:`connect`, :meth:`start` and :meth:`close`.
 
     Args:
-      store: This process's connection; that of process 0 counts the requests and bytes of all.
+      store: This process's connection; in process 0 it also counts the other processes' traffic.
       client: The coordinator's key-value store.
       secret: 48 bytes that only these processes know. The coordinator accepts anybody, and reading
         a pickle runs code, so every message is signed.
@@ -94,7 +94,7 @@ class RpcGroup(LocalGroup):
         self._server = threading.Thread(target=self._serve, name="jdml island", daemon=True)
 
     def start(self, *common: object) -> None:
-        """Begins to serve calls; each process gives its counterparts of some lasting objects."""
+        """Starts serving calls. ``common`` are long-lived objects that exist in every process."""
         for local in common:
             self._objects[handle := next(self._next_handle)] = local
             self._handles[id(local)] = handle
@@ -135,7 +135,7 @@ class RpcGroup(LocalGroup):
         self._objects.clear()
 
     def _free(self, identity: int) -> None:
-        """The garbage collector calls this in any thread, so the next call tells the others."""
+        """Queues a freed handle for the next call; finalizers run this in any thread."""
         handle = self._handles.pop(identity)
         for freed in self._freed[1:]:
             freed.append(handle)
@@ -193,12 +193,12 @@ class RpcGroup(LocalGroup):
             if handle is not None:
                 self._objects[handle], result = result, None
             self._answer(key, None, result)
-        except Exception as error:  # also that of a result which cannot be pickled
+        except Exception as error:  # including a result that cannot be pickled
             with contextlib.suppress(RpcError):  # the caller then fails too, or at its deadline
                 self._answer(key, error, None)
 
     def _answer(self, key: str, error: Exception | None, result: Any) -> None:
-        if error is not None:  # as an error of a known class, which can be pickled
+        if error is not None:  # Convert it to a known class, which can be pickled.
             kind = next((x for x in (RpcError, *_ERRORS) if isinstance(error, x)), None)
             error = (kind or RpcError)(f"{error if kind else repr(error)} (in process {self.rank})")
         with self._lock:

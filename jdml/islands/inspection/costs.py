@@ -1,4 +1,10 @@
-"""What a job costs each island and its store, from the shapes of the weights and a short probe."""
+"""Estimates the traffic, storage and disk space that a job of islands needs.
+
+The estimates use only the shapes of the weights and a short probe of the link. They are per
+*sweep*, one exchange of all weights: each island uploads its *change* (compressed weight update),
+and downloads either the other changes or their merged result. Every few sweeps, one island also
+stores a snapshot of the global model.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -13,9 +19,11 @@ from jdml.islands.store.link import Link
 from jdml.runtime.wording import format_bytes
 
 SMALL_REQUESTS = 30
-"""The approximate requests of a round without weights: offers, polls, records and heartbeats."""
+"""The approximate number of metadata requests per round: offers, polls, records and heartbeats."""
 
-_WAITS_OF_A_ROUND = 6  # in turn: the offer, its listing and reading, the record, a poll, the digest
+# The sequential requests of a round: writing, listing and reading the offer (which announces a
+# change), writing the record, a poll, and the digest.
+_WAITS_OF_A_ROUND = 6
 
 
 class Costs(NamedTuple):
@@ -25,7 +33,7 @@ class Costs(NamedTuple):
       up, down: The bytes of changes and of the merged change.
       transfers: The requests that move them.
       models: The bytes of stored models that an island uploads besides.
-      store: The most bytes that the store holds, unless it keeps all.
+      store: The peak size of the store in bytes, without ``keep_all``.
     """
 
     up: float
@@ -41,12 +49,13 @@ class Costs(NamedTuple):
 
 
 def costs_of(job: Job, num_islands: int, anchor_every: int | None = None) -> Costs:
-    """The costs with so many islands."""
+    """Returns the costs for ``num_islands``, with a snapshot every ``anchor_every`` sweeps."""
     change, parts = job.change_bytes, len(job.parts)
     # From a folder an island reads its own change back, instead of keeping it.
     fetched = num_islands - (not job.store.is_local)
     up, down, transfers, stored = 1.0 * change, 1.0 * fetched * change, 1.0 + fetched, 0
-    if job.is_sharded(num_islands, parts):  # it merges one part in so many, and fetches the others
+    # In a sharded merge, an island merges 1 / num_islands of the parts and fetches the rest.
+    if job.is_sharded(num_islands, parts):
         stored = job.merged_bytes
         up += stored / num_islands
         down = (down + (num_islands - 1) * stored) / num_islands
@@ -59,11 +68,11 @@ def costs_of(job: Job, num_islands: int, anchor_every: int | None = None) -> Cos
 
 
 def island_disk(job: Job) -> int:
-    """The most bytes of an island's nameless files; 0 if its copies are small enough for memory.
+    """Returns the peak bytes of an island's temporary files; 0 if its vectors stay in memory.
 
     It has up to five global models (being computed, newest, in training, due to be stored, being
-    stored), five copies of its own weights for a change and a carry, two of their compression
-    error, and the encoded changes of three islands.
+    stored), five copies of its own weights for a change and for the steps taken while it is in
+    flight, two of their compression error, and the encoded changes of three islands.
     """
     vector = 4 * job.layout.size
     if vector <= LARGEST_IN_MEMORY:

@@ -50,7 +50,7 @@ def with_state(model_state: PyTree, job: Job) -> PyTree:
     """``model_state`` with the job's values, such as BatchNorm's statistics.
 
     Each island keeps its own state, and stores it with every change. The result is their mean over
-    the islands of the last round, weighted like their changes; integers are the first one's.
+    the islands of the last round, weighted like their changes; integers come from the first island.
     Random keys, such as those of dropout, are not stored, and stay as they are given.
 
     Args:

@@ -1,4 +1,4 @@
-"""Draws a job from its records: which island worked when, and the loss."""
+"""Plots the timeline of a job of islands: which island worked when, and the loss."""
 
 import dataclasses
 import math
@@ -16,9 +16,10 @@ if TYPE_CHECKING:
 
 
 def draw(job: Job, path: str | os.PathLike[str]) -> "Figure":
-    """Writes the picture of a job, such as ``run.png``, to a disk or a bucket, and returns it.
+    """Saves a job's plot to a path such as ``run.png``, on a disk or in a bucket, and returns it.
 
-    A bar is the work in an accepted change, by its island's own clock and without compilation.
+    Each bar spans the local steps of one accepted weight update (*change*). It is timed by the
+    island's clock, and excludes compilation.
 
     Raises:
       ValueError: no round is committed yet.
@@ -67,7 +68,8 @@ def _draw_work(panel: Any, records: list[Record], lives: list[dict[str, Any]], a
     labels = []
     for name, row in rows.items():
         own = [x for x in changes if x.name == name]
-        # The first change of a start includes the compilation, so its bar goes by its steps.
+        # The first change after a launch includes compilation, so its duration is estimated from
+        # its number of steps.
         usual = next((x.step_seconds for x in own if x.step_seconds), math.inf)
         for i, x in enumerate(own):
             if x.first == 1:

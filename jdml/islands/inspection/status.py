@@ -1,4 +1,8 @@
-"""The state of a job and of its islands, read from the store."""
+"""The state of a job and of its islands, read from the store.
+
+``jdml islands status`` prints the result. It is built from the islands' heartbeats and the records
+of the committed rounds, which list the accepted weight updates (*changes*).
+"""
 
 import dataclasses
 import time
@@ -11,12 +15,12 @@ from jdml.islands.protocol.heartbeats import SILENT_BEATS
 from jdml.runtime.wording import format_bytes
 
 RECENT = 5
-"""An island's rate is that of its last so many accepted changes."""
+"""The number of recent accepted changes over which an island's throughput is measured."""
 
 
 @dataclasses.dataclass(frozen=True)
 class IslandStatus:
-    """What one island has done, over all its starts.
+    """The state and the contribution of one island, over all its launches.
 
     Attributes:
       name: The island.
@@ -24,10 +28,10 @@ class IslandStatus:
       note: What it waits for.
       seen: Seconds since its last heartbeat, by its clock and ours; None if it has none.
       starts: How often it was started.
-      rounds: The rounds that accepted a change of it.
+      rounds: The number of rounds that accepted one of its changes.
       tokens: Its accepted tokens.
       share: Their share of all accepted tokens.
-      rate: Accepted tokens a second while it last worked. None before its first change, and for a
+      rate: Accepted tokens per second while it last worked. None before its first change, and for a
         private island, whose tokens are nominal.
       version: The version of jdml at its last start; None if that did not record it.
       val_loss: Its newest loss of the global model on its own validation data.
@@ -60,10 +64,10 @@ class Status:
       tokens: All accepted tokens.
       bytes: The size of all accepted changes.
       loss: The training loss of the last round.
-      val_loss: The loss of the newest evaluated global model; islands count by their tokens.
+      val_loss: The loss of the newest evaluated global model; islands are weighted by tokens.
       anchors: The rounds whose global models are stored.
       islands: All islands that have ever joined.
-      left_out: One line for each change that was refused as damaged or not finite.
+      left_out: One line for each change that was rejected as damaged or not finite.
       version: The version of jdml that created the job; None if that did not record it.
       step: The job's step number.
       num_steps: Its length.

@@ -1,4 +1,9 @@
-"""Checks a job's store: its records, and that the stored changes give the recorded models."""
+"""Checks the integrity of a job's store, for ``jdml islands verify``.
+
+The store has a record of each round, the islands' weight updates (*changes*), and occasional
+snapshots of the global model (*anchors*). This module checks that the records are consistent, and
+that replaying the changes on a snapshot reproduces the digest of each round's model.
+"""
 
 import dataclasses
 import math
@@ -46,17 +51,18 @@ class Verdict:
 def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total: None) -> Verdict:
     """Checks all records, and replays the rounds after the oldest stored model. Writes nothing.
 
-    The job may be running. After a damaged round, the replay goes on from the next stored model.
+    The job may be running. After a damaged round, the replay resumes from the next stored model.
 
     Args:
       job: The job.
-      progress: Gets the number of rounds that are done, and of all that are replayed.
+      progress: Called with the number of rounds done and the total number to replay.
 
     Raises:
       DamagedError: a record is missing or cannot be read.
       OSError: the store cannot be read.
     """
-    # The traces of rounds are read before the records, which a running job adds to.
+    # A running job keeps adding rounds, so the objects that imply a round are read before the
+    # records. Otherwise a new round would seem to lack its record.
     stored, heartbeats = job.anchors(), job.members()
     applied = max([0, *stored, *job.numbers("digests"), *(x.round for x in heartbeats)])
     applied = max([applied, *(round - 1 for _, _, round in job.offers())])
@@ -68,7 +74,7 @@ def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total
     if records and not stored:
         problems.append("no model is stored, so only a running island has it")
     for record in records[: stored[0]] if stored and job.spec.get("keep_all") else ():
-        try:  # no model leads to these rounds, but their changes were to be kept
+        try:  # These rounds cannot be replayed, but keep_all retains their changes.
             _check_changes(job, record.changes)
         except DamagedError as error:
             problems.append(str(error))
@@ -103,7 +109,7 @@ def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total
 def _proven_keys(
     job: Job, records: Sequence[Record], heartbeats: Sequence[Heartbeat], applied: int
 ) -> set[str]:
-    """The objects that are never deleted, and of which others prove that they were written."""
+    """Returns the keys that must exist: other objects imply them, and they are never deleted."""
     proven = {f"files/{name}" for name in job.file_names()}
     starts = {(x.name, x.life) for x in heartbeats}
     for round, record in enumerate(records, 1):
@@ -119,7 +125,10 @@ def _proven_keys(
 
 
 def _check_small_objects(job: Job, proven: set[str]) -> list[str]:
-    """Lines for proven objects that are lost, and with a key for all that are not authentic."""
+    """Returns a message for each ``proven`` key that is missing, and for each damaged object.
+
+    In an encrypted store, all listed small objects are authenticated too.
+    """
     store, listed = job.store, set[str]()
     if store.cipher is not None:
         folders = ["digests", "files", "lengths", "members", "offers", "states"]
@@ -138,7 +147,7 @@ def _check_small_objects(job: Job, proven: set[str]) -> list[str]:
 
 
 def _check_changes(job: Job, changes: Sequence[PseudoGradient]) -> None:
-    """Reads all parts. In ``jdml.islands.1`` they have no checksums, but a digest together."""
+    """Reads and checks all parts; ``jdml.islands.1`` has one digest per change, not checksums."""
     for x in changes:
         digest = digest_of(digest_of([job.change_part(x, part)]).encode() for part in x.numbers)
         if x.digest not in ("", digest):
@@ -166,7 +175,7 @@ def _check_merge(job: Job, record: Record) -> None:
 
 
 def contradictions(records: Sequence[Record]) -> Iterator[str]:
-    """Lines for steps that count twice, for misplaced changes, and for weights that are wrong."""
+    """Yields messages for steps merged twice, changes in the wrong round, and invalid weights."""
     latest: dict[tuple[str, int, int], tuple[int, int]] = {}  # each part's last step, and its round
     for round, record in enumerate(records, 1):
         if record.round != round:

@@ -1,4 +1,4 @@
-"""A job as it lies in its store: the objects' keys, the records, and :class:`Job` to read them."""
+"""The stored form of a job: the objects' keys, the records, and :class:`Job` to read them."""
 
 from jdml.islands.job.outer import GlobalModel as GlobalModel
 from jdml.islands.job.reader import FORMAT as FORMAT

@@ -1,9 +1,13 @@
-"""The keys of a job's objects. R is a round, and LIFE the incarnation of an island.
+"""The keys of a job's objects in the store that its islands share.
+
+R is a round, NAME an island, and LIFE the number of that island's launch (its incarnation). A
+*change* is an island's compressed weight update, stored in several parts. A *fragment* is the range
+of parts that a round updates.
 
 ::
 
-    run.json                     created once: format, leaves, rule, digest of the first weights
-    lengths/STEPS                the job was extended to so many steps
+    run.json                     created once: format, leaves, rule, digest of initial weights
+    lengths/STEPS                the job was extended to STEPS steps
     files/NAME                   what an export needs besides the weights
     files/added.json             created once: lists the files of a job that began without any
     lives/NAME/LIFE.json         created once by each start of an island; claims the name
@@ -56,7 +60,7 @@ def member_key(name: str) -> str:
 
 
 def seat_key(order: str, data_rank: int, salt: str | None) -> str:
-    """An order's name is a digest of the data, which an encrypted job hides by a secret salt."""
+    """Returns the key that claims a data rank. A secret ``salt`` hides ``order``, a data digest."""
     if salt:
         order = hmac.digest(salt.encode(), order.encode(), "sha256").hex()[:16]
     return f"seats/{order}/{data_rank}"

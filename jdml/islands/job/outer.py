@@ -1,4 +1,9 @@
-"""The global model, its digest, and the outer step that applies a round to it part by part."""
+"""The global model, its digest, and the outer step that applies a round to it part by part.
+
+The outer optimizer treats the weighted mean of the islands' weight updates (*changes*) as a
+gradient. It works on one *part* at a time: a range of the flattened weights that is stored as one
+object. Every island repeats this computation and must get the same bits, which the digest checks.
+"""
 
 import contextlib
 import ctypes
@@ -29,7 +34,7 @@ class GlobalModel(NamedTuple):
     """The model on which all islands agree after a round; the store calls it an *anchor*.
 
     Attributes:
-      round: The number of the round; 0 for the first weights.
+      round: The number of the round; 0 for the initial weights.
       values: The weights as a vector of :class:`FlatLayout`, and the outer optimizer's velocity if
         it has one. They are never modified.
       digest: The digest of the values.
@@ -49,7 +54,7 @@ def digest_of(pieces: Iterable[Any]) -> str:
 
 
 def checksum_of_part(part: int, layout: FlatLayout, values: Sequence[Vector]) -> str:
-    """The CRC-32 of a model's part. It detects only accidents; SHA-256 took most of a round."""
+    """Returns the CRC-32 of a model's part. It only detects accidents, but SHA-256 is too slow."""
     rows = (np.ascontiguousarray(vector[layout.span(part)]) for vector in values)
     return "".join(f"{zlib.crc32(row.data):08x}" for row in rows)
 
@@ -93,7 +98,7 @@ def mean_of_part(layout: FlatLayout, part: int, changes: ChangeParts) -> Iterato
 
 @dataclasses.dataclass(frozen=True)
 class OuterStep:
-    """Computes a round's fragment of the ``new`` global model from the ``old`` one.
+    """Computes the parts of the ``new`` global model that a round updates, from the ``old`` one.
 
     Each method writes one part, and returns its :func:`checksum_of_part`.
     """

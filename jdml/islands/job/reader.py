@@ -1,4 +1,10 @@
-"""Reads the objects of a job from its store, and replays its rounds. It needs no model."""
+"""Reads a job of islands from its store, and replays its rounds. It needs no model code.
+
+In each round, islands upload *changes* (compressed weight updates), and a *record* lists the
+accepted ones. Any global model can be rebuilt by replaying rounds on an earlier snapshot, called an
+*anchor*. The flattened weights are split into *parts* of one store object each, and a round updates
+a range of parts, its *fragment*. :mod:`.keys` lists all objects.
+"""
 
 import contextlib
 import dataclasses
@@ -29,15 +35,16 @@ FORMAT = "jdml.islands.3"
 FORMATS = ("jdml.islands.1", "jdml.islands.2", FORMAT)
 
 MOST_ROUNDS = 2000
-"""Automatic rounds are so long that a job has at most so many; their records are never deleted."""
+"""The limit on a job's rounds with ``every="auto"``, because records are never deleted."""
 
 SMALL_AT_ONCE = 16
-"""Small objects that are requested at the same time."""
+"""The number of concurrent requests for small objects."""
 
-_MOST_LOAD = 8  # among more islands a merge is sharded, even if one merger gets all of it
+# Caps the load in is_sharded: with many islands, a merge is sharded even if one does all of it.
+_MOST_LOAD = 8
 _FIRST_FRAGMENTS = 8
 _CHECKSUM_BYTES = 32
-_LARGE_FILE = 1 << 25  # of a tokenizer, for the time limit of its download
+_LARGE_FILE = 1 << 25  # the assumed size of a tokenizer file, which sets the download's timeout
 
 
 class MergedPart(NamedTuple):
@@ -48,7 +55,7 @@ class MergedPart(NamedTuple):
 
 
 def with_checksum(key: str, data: bytes) -> bytes:
-    """The bytes that are stored for a part, so that a reader can check it without the others."""
+    """Appends a checksum of the key and the data, so that each part can be checked by itself."""
     return data + digest_of([key.encode(), data]).encode()
 
 
@@ -60,8 +67,8 @@ class Job:
       spec: The contents of ``run.json``.
       rule: The job's rule.
       layout: The places of the weights in a vector.
-      scratch: This process's files.
-      partition: Makes the vectors, and divides the parts among an island's processes.
+      scratch: The allocator of this process's file-backed vectors.
+      partition: Allocates the vectors, and shards the parts across an island's processes.
       model_ranges: The elements that each object of a stored model holds.
       change_bytes: The size of a change.
       merged_bytes: The size of a merged change.
@@ -137,13 +144,16 @@ class Job:
         return last.round + math.ceil((self.num_steps - last.step) / usual)
 
     def is_sharded(self, num_changes: int, num_parts: float = math.inf) -> bool:
-        """Whether merging a share and fetching the rest moves fewer bytes than merging all."""
+        """Checks whether a sharded merge moves fewer bytes than every island merging everything.
+
+        In a sharded merge, each island merges some parts and downloads the other merged parts.
+        """
         # With fewer parts than changes, a merger downloads more than one change's bytes.
         load = min(max(1, num_changes / num_parts), _MOST_LOAD)
         return (num_changes - 1 - load) * self.change_bytes > self.merged_bytes
 
     def share(self, parts: Sized) -> float:
-        """The share of the model that these parts are."""
+        """Returns the fraction of the model that these parts cover."""
         return len(parts) / len(self.parts)
 
     def record(self, round: int) -> Record | None:
@@ -213,7 +223,7 @@ class Job:
         return self.store.map(get, range(1, self.newest_record().round + 1), SMALL_AT_ONCE)
 
     def offers(self) -> list[ChangeKey]:
-        """``(name, life, round)`` of the announced changes in rising order, also decided ones."""
+        """Returns the sorted ``(name, life, round)`` of announced changes, even decided ones."""
         return change_keys(self.store.authentic_names("offers"))
 
     def member(self, name: str) -> Heartbeat | None:
@@ -331,7 +341,7 @@ class Job:
         return GlobalModel(record.round, values, digest)
 
     def outer_step(self, before: GlobalModel, record: Record) -> OuterStep:
-        """Makes room for the fragment that a round updates."""
+        """Allocates vectors for a round's fragment, and returns the step that fills them."""
         assert record.round == before.round + 1
         new = self.partition.vectors(len(before.values), self.layout.span(record.parts))
         return OuterStep(self.layout, record, before.values, new)
@@ -394,7 +404,8 @@ class Job:
     ) -> GlobalModel:
         """The global model after a round with these changes; ``parts`` has the bytes of each.
 
-        The outer step is that of the round's record, or before there is one that of the rule.
+        The outer rate and momentum come from the round's record, or from the rule if the round is
+        not committed yet.
         """
         rate, momentum = self.rule.rate or 1.0, self.rule.momentum or 0.0
         whole = 0, len(self.parts)
@@ -442,7 +453,7 @@ class Job:
 
         Raises:
           ValueError: no model is stored yet, or the store does not have that round.
-          DamagedError: no stored model leads to it. The message names the last round that is sound.
+          DamagedError: no stored model leads to it. The message names the last intact round.
         """
         if round is not None and self.read_record(round) is None:
             raise ValueError(f"{self.store.name} has no round {round}; give an earlier one.")
@@ -501,7 +512,7 @@ def _numbers(names: Sequence[str]) -> list[int]:
 
 
 def change_keys(names: Sequence[str]) -> list[ChangeKey]:
-    """Those names that have the form ``NAME.LIFE.R``, in rising order."""
+    """Parses the names of the form ``NAME.LIFE.R``, and returns them sorted."""
     matches = (re.fullmatch(r"([^.]+)\.(\d+)\.(\d+)", name) for name in names)
     return sorted((x[1], int(x[2]), int(x[3])) for x in matches if x)
 

@@ -1,6 +1,11 @@
-"""The small JSON objects of a store. Wall times in them are for display, and decide no round.
+"""The JSON metadata that islands exchange through their store.
 
-The fields' names are the stored keys. :mod:`.upgrade` fills in what earlier formats lack.
+``PseudoGradient`` describes an island's weight update, ``Record`` a committed round, and
+``Heartbeat`` an island's state. The weights themselves are stored separately, in *parts*: ranges of
+the flattened model with one object each. An *offer* announces an uploaded update.
+
+The field names are the stored keys; :mod:`.upgrade` fills in the fields that earlier formats lack.
+Wall times are only for display, and never decide a round.
 """
 
 import dataclasses
@@ -21,7 +26,7 @@ ChangeKey = tuple[str, int, int]
 """The island's name, its incarnation and the round; together they identify a change."""
 
 Outcome = Literal["accepted", "refused", "missed"]
-"""What has become of a change. The work in one that has missed its round is sent again."""
+"""A round's decision on a change. The work in a change that missed its round is sent again."""
 
 
 class PartOfChange(NamedTuple):
@@ -36,14 +41,15 @@ class PartOfChange(NamedTuple):
 class PseudoGradient:
     """Describes a *change*: how far an island has moved some parts since it last sent them.
 
-    The change of a fragment is for one round only. A whole change stays on offer until rounds have
-    taken all of its parts; each record lists it with the parts that it takes.
+    A change that covers only one round's parts (a fragment) is valid only for that round. A change
+    of the whole model stays on offer until rounds have taken all of its parts; each record lists it
+    with the parts that the round takes.
 
     Attributes:
       name: The island.
       life: The incarnation, which counts the starts of an island of this name from 1.
       round: The first round that can accept it. An incarnation makes at most one change for it.
-      base: The job's sweeps when the work in its parts began.
+      base: The value of ``Record.sweeps`` when the work in its parts began.
       first: The number of the first step since the island's last change, within this incarnation.
       last: The number of its last step.
       steps: The number of these steps; 0 in a record if an earlier one has counted them.
@@ -51,18 +57,19 @@ class PseudoGradient:
       loss: The mean training loss of its steps; None if that is not finite.
       val_loss: The island's newest validation loss of the global model, if any.
       began: Wall time at which the work began.
-      ended: Wall time at which it was handed in.
+      ended: Wall time at which it was submitted for upload.
       digest: The digest of its parts, in ``jdml.islands.1``; later parts carry checksums.
       norm: Its Euclidean norm; None if it is not finite, and then no round reads it.
       weight: Its factor in the merged change, which the record's author sets.
       clip: A further factor that limits its norm.
       step: The island's step number after it.
-      pooled_steps: How far it advances a pooled job, if its island has that job's corpus.
+      pooled_steps: The job steps that it contributes if the job is pooled (adds up the steps of the
+        islands that share its corpus) and the island has that corpus; otherwise None.
       worth: The weight multiplier: the factor by which its tokens count.
       delay: How many of its steps were taken before the last round arrived.
       is_full: Whether it has all steps of a round.
-      expires: Sweeps and a step of the job; it is too old when the job is past both.
-      least_steps: The shortest sweep that is worth the island's time for copying and merging.
+      expires: ``(sweeps, step)``; the change is too stale when the job is past both.
+      least_steps: The fewest steps per sweep that amortize the island's copying and merging.
       step_seconds: The usual duration of the island's steps; 0 if it is not known yet.
       upload_seconds: The island's time for the uploads of a sweep.
       fetch_seconds: Its time for downloading and applying the rounds of a sweep.
@@ -118,7 +125,7 @@ class PseudoGradient:
         return self.last + 1 - statistics.fmean(x.first for x in self.parts)
 
     def only(self, numbers: Container[int]) -> "PseudoGradient":
-        """The change with no other parts than these."""
+        """Returns the change restricted to these parts."""
         parts = tuple(x for x in self.parts if x.number in numbers)
         norm = self.norm and math.hypot(*(x.norm for x in parts))
         return dataclasses.replace(self, parts=parts, norm=norm)
@@ -163,8 +170,8 @@ class Record:
       digest: The digest of the global model after the round. Only ``jdml.islands.1`` stores it
         here; ``Job.record`` fills it in.
       changes: The accepted changes, in the order in which they are added.
-      left_out: The refused changes.
-      bytes: The size of the accepted changes, with their rows of zeros.
+      left_out: The rejected changes.
+      bytes: The size of the accepted changes, before all-zero rows are dropped.
       format: The number of the store's format in which it was written.
       step: The job's step number after the round.
       num_steps: The job's length, as the author knows it.
@@ -172,13 +179,14 @@ class Record:
       rate: The outer learning rate of this round.
       momentum: Its outer momentum.
       mergers: The islands that each merge a share of the parts; empty if all merge all of them.
-      settled: For each island that has ever sent a change, the last one that a round has seen. No
-        round accepts more than its rest, or an earlier one, so no step counts twice in a part.
+      settled: For each island that has ever sent a change, the last one that a round has seen.
+        Later rounds accept only its remaining parts or newer changes, so no step counts twice in a
+        part.
       readings: What the job has read of each corpus, and who reads it.
-      fragment: Its first part, and the one after its last.
-      next_fragment: Those of the next round.
+      fragment: ``(start, stop)`` of the parts that the round updates.
+      next_fragment: The fragment of the next round.
       sweeps: The job's sweeps after the round; the fraction tells where the fragment ends.
-      norms: For each part, the usual norm of a step in its last round; 0 if it is not known.
+      norms: For each part, the median norm per step in its last round; 0 if it is not known.
     """
 
     round: int
@@ -228,7 +236,7 @@ class Record:
         return [x for x in self.changes if part in x.numbers]
 
     def rest_of(self, name: str, life: int, round: int) -> Sequence[int]:
-        """The parts that are left of a change of which rounds have taken some."""
+        """Returns the remaining parts of a change that rounds have only partly merged."""
         last = self.settled.get(name)
         return last.rest if last and last[:2] == (life, round) else ()
 
@@ -238,7 +246,7 @@ class Record:
         return is_seen and not self.rest_of(name, life, round)
 
     def outcome(self, change: PseudoGradient) -> Outcome | None:
-        """What has become of an island's last change; None while that is open."""
+        """Returns the decision on an island's last change, or None if it is pending."""
         if self.is_settled(*change.key):
             last = self.settled[change.name]
             return last.outcome if last[:2] == change.key[1:] else "refused"
@@ -263,9 +271,9 @@ class Heartbeat:
     Attributes:
       name: The island.
       life: Its incarnation.
-      count: Rises with every writing.
+      count: A counter that increases with every write.
       time: The island's wall time.
-      beat: The most seconds until the next writing.
+      beat: The maximum number of seconds until the next write.
       state: Only islands that are training or waiting are waited for. A slow one trains, but a
         step takes it longer than a round takes the others.
       note: What it waits for.
@@ -274,7 +282,7 @@ class Heartbeat:
       tokens: The tokens that it has computed in this incarnation.
       is_behind: Whether it is replaying rounds to catch up.
       upload_seconds, fetch_seconds: As in :class:`PseudoGradient`.
-      needs: If set, it cannot go on without a stored model of this round or a later one.
+      needs: If set, it cannot continue without a stored model of this round or a later one.
       archiving: Whether it uploads a model.
       val_loss: Its newest validation loss of the global model.
       val_round: The round after which the model was evaluated.
@@ -310,7 +318,7 @@ class Heartbeat:
 
     @property
     def gone(self) -> bool:
-        """Whether the island has said that it ends."""
+        """Whether the island has announced that it left or finished."""
         return self.state in ("left", "finished")
 
     @property

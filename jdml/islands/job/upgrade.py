@@ -1,7 +1,9 @@
-"""Brings the JSON objects of ``jdml.islands.1`` and ``.2`` into today's form when they are read.
+"""Upgrades JSON objects of the store formats ``jdml.islands.1`` and ``.2`` when they are read.
 
-Every round of those formats has one fragment, so it is a whole sweep. Their stored bytes stay as
-they are; ``digest_format``, ``Record.format`` and ``PseudoGradient.digest`` tell how to check them.
+In those formats every round updates all parts of the model, so its range of parts (``fragment``) is
+the full range, and it counts as one pass over the model (``sweeps``). The stored bytes are not
+rewritten; ``digest_format``, ``Record.format`` and ``PseudoGradient.digest`` determine how they are
+verified.
 """
 
 from typing import Any
@@ -13,13 +15,13 @@ Fields = dict[str, Any]
 
 
 def spec(fields: Fields) -> Fields:
-    """``run.json``."""
+    """Upgrades the contents of ``run.json``."""
     sizes = {"part_bytes": PART_BYTES, "even_parts": False, "object_size": stored_model.OBJECT_SIZE}
     return {**sizes, "digest_format": 1, **fields}
 
 
 def record(fields: Fields, spec: Fields, num_parts: int) -> Fields:
-    """A round's record."""
+    """Upgrades the record of a round."""
     format, round = fields.get("format", 1), fields["round"]
     if format == 1:  # all rounds had the same length and outer step
         every, rule = spec["every"], spec["rule"]
@@ -47,7 +49,7 @@ def record(fields: Fields, spec: Fields, num_parts: int) -> Fields:
 
 
 def change(fields: Fields, num_parts: int) -> Fields:
-    """A change in a record or an offer. Only its whole norm is known, so the parts share it."""
+    """Upgrades a weight update's metadata; its total norm is spread evenly over its parts."""
     if "parts" in fields:
         return fields
     norm = (fields.get("norm") or 0.0) / num_parts**0.5
@@ -56,5 +58,5 @@ def change(fields: Fields, num_parts: int) -> Fields:
 
 
 def heartbeat(fields: Fields) -> Fields:
-    """A heartbeat."""
+    """Removes the obsolete fields of a heartbeat."""
     return {name: x for name, x in fields.items() if name not in ("calls", "change", "sending")}

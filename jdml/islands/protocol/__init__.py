@@ -1,12 +1,16 @@
 """The protocol by which islands agree on rounds. It uses no device, so tests can simulate it.
 
+Each island uploads a *change* (its compressed weight update) to the shared store. One island
+commits the round by creating a record of the accepted changes, and all apply them to their copies
+of the global model. A round may cover only some weights; a *sweep* of rounds covers all once.
+
 ``joining`` runs once, at an island's start. After that, ``member`` runs five components:
 
 ================  ================================================  ============================
 component         its job                                           what it reads of the others
 ================  ================================================  ============================
 SyncScheduler     tells the training when to send and to update     ``RoundSync.current``
-Sender            encodes, uploads and announces a change           what the scheduler hands in
+Sender            encodes, uploads and announces a change           what the scheduler submits
 RoundSync         commits rounds (``committer``, ``policy``), and   ``Sender.offer``
                   applies them (``inbox``, ``merge``)
 ModelArchive      stores global models, and removes old objects     ``RoundSync.current``
@@ -27,7 +31,7 @@ from jdml.islands.job import Job
 
 @dataclasses.dataclass(frozen=True)
 class Context:
-    """What all components of an island share.
+    """The settings and services that all components of an island share.
 
     Attributes:
       incarnation: Counts the starts of an island of this name, from 1. The store calls it ``life``.
@@ -45,5 +49,5 @@ class Context:
 
 
 def per_sweep(estimate: float, seconds: float, share: float) -> float:
-    """Updates the estimate of a sweep's seconds with a round's, for this share of the model."""
+    """Updates a moving average of seconds per sweep with a round over ``share`` of the model."""
     return (1 - share) * estimate + seconds if estimate else seconds / share

@@ -1,4 +1,9 @@
-"""Stores global models, from which newcomers start, and removes what they make unnecessary."""
+"""Stores snapshots of the global model, and deletes the objects that they make obsolete.
+
+An island that joins late loads a snapshot (an *anchor*) and replays the weight updates (*changes*)
+of the rounds after it. The interval between snapshots is counted in *sweeps*; a sweep is a run of
+rounds that updates every weight once.
+"""
 
 import collections
 import math
@@ -16,7 +21,7 @@ from jdml.islands.protocol import Context
 from jdml.islands.store import TRANSFERS
 
 LEAST_SWEEPS = 8
-"""By default, stored models are at least so many sweeps apart."""
+"""The minimum of the default interval between stored models, in sweeps."""
 
 
 def sweeps_apart(job: Job, num_changes: int) -> int:
@@ -31,9 +36,9 @@ def sweeps_apart(job: Job, num_changes: int) -> int:
 class ModelArchive:
     """Uploads stored models; one thread calls all methods but :meth:`note`.
 
-    The job's creator stores the first one, and the authors of some rounds the later ones. If none
-    is stored or an island needs one, the working island with the first name stores it. Two
-    islands that store a model at once write the same bytes.
+    The job's creator stores the initial model. Later models are stored by the island that commits
+    the round at which one is due. If none is stored or an island needs one, the working island
+    whose name sorts first stores it. Two islands that store a model at once write the same bytes.
 
     Attributes:
       uploading: The model that this island is uploading.
@@ -51,14 +56,14 @@ class ModelArchive:
         self._due = collections.deque[GlobalModel](maxlen=1)
 
     def note(self, model: GlobalModel, record: Record) -> None:
-        """Gets every new global model, from the thread of ``RoundSync``."""
+        """Queues a new global model if this island must store it. ``RoundSync`` calls this."""
         is_turn = record.author == self._island.name and record.step < self._num_steps
         apart = self._island.anchor_every or sweeps_apart(self._job, len(record.changes))
         if is_turn and record.sweeps % apart == 0:
             self._due.append(model)
 
     def consider(self, model: GlobalModel, record: Record, living: Sequence[Heartbeat]) -> None:
-        """Begins an upload that is due or needed and this island's turn, or gives up its own."""
+        """Starts an upload if it is this island's turn, or abandons one that duplicates another."""
         name, now = self._island.name, self._clock.now()
         busy = [x.name for x in living if x.archiving]
         due = self._due.pop() if self._due else None
@@ -71,7 +76,7 @@ class ModelArchive:
         needs = {(x.name, x.life, x.needs) for x in living if x.needs is not None}
         needs = {need for need in needs - self._served if need[2] <= model.round}
         is_first = all(name < x.name for x in living if x.is_working)
-        # Those in need may not have seen the last upload yet.
+        # The islands that ask for a model may not have seen the last upload yet.
         self._is_needed = bool(needs) and is_first and now - self._busy_at >= 2 * self._island.beat
         if self._is_needed:
             self._served |= needs

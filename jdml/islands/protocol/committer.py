@@ -1,8 +1,13 @@
 """Decides when the open round is complete, and commits it by creating its record.
 
-Any island whose change is announced may do so. Among many, one at a time has the turn to watch the
-offers, and the others step in only when it is late, so that an island's requests do not grow with
-their number. Clocks and listings only decide who is waited for.
+An island announces its uploaded weight update (*change*) with a small object, an *offer*. Any
+island with an offer may commit the round; the store's create-if-absent write picks one winner. With
+many islands, one polls the offers and the others take over only if it is late, so that the requests
+per island do not grow with their number. Clocks and listings only affect which islands are waited
+for, never the agreement.
+
+A change is *full* if it has all steps of a round. A round takes a range of its *parts* (stored
+chunks), the round's *fragment*. *Lockstep* means that ``island.delay`` is set.
 """
 
 import dataclasses
@@ -29,7 +34,9 @@ from jdml.islands.protocol.sender import Offer
 from jdml.islands.store import DamagedError
 
 FEW = 3
-"""Up to so many islands all watch the offers of the first round; later, all that merge do so."""
+"""With at most this many islands, all poll the offers of the first round. In later rounds, all
+poll unless the merge is sharded.
+"""
 
 
 class RoundCommitter:
@@ -65,7 +72,7 @@ class RoundCommitter:
                 (x for x in self._read_offers(offers[:1]) if x.is_full), None
             )
         rank, waited = self._rank(offers), self._clock.now() - own.time if own else 0.0
-        # A stand-in gives the island that has the turn at least a quarter of a round.
+        # A backup waits at least a quarter of a round for the island whose turn it is.
         if rank and waited < backoff(rank) * cycle / 4:
             return None
         offers = self._offers(own) if offers is None else offers
@@ -81,7 +88,7 @@ class RoundCommitter:
         return None if self.waiting_for else self._commit(offers)
 
     def _rank(self, offers: list[ChangeKey] | None) -> int:
-        """0 if it is this island's turn, and 1, 2, … for those that stand in."""
+        """Returns 0 if it is this island's turn to commit, and 1, 2, … for the backups."""
         name, last = self._island.name, self._last
         if offers is not None:
             names = [x[0] for x in offers]  # the first round has no record to go by
@@ -119,7 +126,7 @@ class RoundCommitter:
         return [x for key in offers if (x := self._changes.get(key))]
 
     def _readable(self, offers: list[ChangeKey]) -> list[ChangeKey]:
-        """The offers that can be decided on now. Few changes are downloaded and checked first."""
+        """Returns the offers that can be decided now; an unsharded merge verifies them first."""
         usable, unseen = self._usable(offers), set()
         if not self._last.mergers and not self._is_sharded(usable):
             unseen = {x.name for x in usable if self._inbox.is_sound(x) is None}
@@ -142,7 +149,7 @@ class RoundCommitter:
         return change is not None and self._last.outcome(change) == "missed"
 
     def _verdict(self, change: PseudoGradient) -> Outcome:
-        """A change is refused if it is not finite, or too old when its first part is due."""
+        """Decides on a change; rejects it if not finite, or stale before any part is merged."""
         if self._has_missed(change):
             return "missed"
         (sweeps, step), last = change.expires, self._last
@@ -154,8 +161,8 @@ class RoundCommitter:
         island, last, now = self._island, self._last, self._clock.now()
         if island.name not in offered:
             return "its own change, which the store does not list"
-        # Only a full change that is in time proves that the round's work is done. It then waits
-        # for the others no longer than the training can go on meanwhile.
+        # Only a full, punctual change shows that the round's work is done. An island with such a
+        # change waits only as long as its training can continue; a patient one has no deadline.
         is_patient = island.delay is not None or not own.change.is_full
         is_patient = is_patient or own.change.round < self._round
         deadline = max(own.time + cycle / 2, self._opened + last.work_seconds)
@@ -163,7 +170,7 @@ class RoundCommitter:
             deadline += own.change.step_seconds
         # Islands whose step outlasts a round are waited for only if nothing is lost by it.
         expected = {x.name for x in last.changes if x.step_seconds <= cycle or is_patient}
-        # One that has just missed a fragment is waited for too, or else it might miss them all.
+        # An island that just missed a fragment is waited for too, or it might miss them all.
         recent = {name: x for name, x in last.settled.items() if x.round >= last.round - 2}
         expected |= {name for name, x in recent.items() if x.outcome == "missed"}
         if is_patient or last.round == 0:

@@ -1,4 +1,8 @@
-"""Writes an island's heartbeat, and reads those of the others."""
+"""Writes an island's heartbeat, and reads those of the others.
+
+A heartbeat is a small object in the shared store that an island rewrites regularly. The other
+islands use it to detect failures and to decide which islands a round should wait for.
+"""
 
 import dataclasses
 import math
@@ -11,7 +15,7 @@ from jdml.islands.protocol import Context
 from jdml.islands.protocol.joining import check_claim
 
 SILENT_BEATS = 5
-"""An island is silent after so many missed heartbeats, which is at least its time of grace."""
+"""An island is silent after this many missed heartbeats, which take at least ``island.grace``."""
 
 
 class HeartbeatWriter:
@@ -34,13 +38,13 @@ class HeartbeatWriter:
         self.written = first
 
     def beat(self) -> float:
-        """Writes the heartbeat if it is due, or if it has news for the other islands."""
+        """Writes the heartbeat if it is due or urgent; returns the seconds until the next call."""
         now, store, old = self._clock.now(), self._job.store, self.written
         new = dataclasses.replace(self._update(old), count=old.count + 1, time=self._clock.wall())
         interval = store.rewrite_seconds if _urgent_fields(new) != _urgent_fields(old) else old.beat
         if (pause := self._written_at + interval - now) > 0:
             return pause
-        # Only after a silence can another start have taken the name.
+        # Another process can have taken over the name only after missed heartbeats.
         was_silent = now - self._written_at > 2 * old.beat
         if was_silent or new.gone or now - self._checked_at > SILENT_BEATS * old.beat:
             check_claim(self._job, old.name, old.life)
@@ -88,7 +92,7 @@ class Peers:
             self._read([x for x in names if x not in self._known or self._known[x].read < since])
 
     def discount_outage(self) -> None:
-        """Takes the time of a failure of the store off the silences; it may have hit all."""
+        """Excludes a store outage from the peers' silence, since it may have affected them too."""
         now = self._clock.now()
         self._known = {
             name: x._replace(heard=x.heard + now - x.read, read=now)
@@ -124,6 +128,6 @@ class Peers:
         return known is None or (self._is_living(known) and known.heartbeat.is_working)
 
     def _is_living(self, x: _Known) -> bool:
-        # In long rounds, heartbeats are further apart than the time of grace assumes.
+        # In long rounds, heartbeats are further apart than island.grace assumes.
         grace = max(self._island.grace, 3 * x.heartbeat.beat)
         return not x.heartbeat.gone and x.read - x.heard <= grace

@@ -1,4 +1,8 @@
-"""Downloads and checks the changes of the open round, and keeps them for the merge."""
+"""Downloads and verifies the changes of the open round, and caches them for the merge.
+
+A *change* is an island's compressed weight update. It is stored in several *parts*, and each part
+is downloaded by the process of this island that will merge it.
+"""
 
 import threading
 from collections.abc import Callable, Hashable
@@ -54,7 +58,7 @@ class Downloads:
 
         Raises:
           MissingError: it is not there, but may still appear.
-          DamagedError: it was damaged in two readings, or has been missing for the grace.
+          DamagedError: it was damaged in two downloads, or has been missing for ``grace`` seconds.
         """
         if (data := sent.get(part) if sent else self._parts.get((change.key, part))) is not None:
             return data
@@ -70,7 +74,7 @@ class Downloads:
             raise
 
     def keep(self, part: int, change: PseudoGradient) -> None:
-        """Checks a part, and keeps it for :meth:`get` unless reading is free."""
+        """Verifies a part, and caches it for :meth:`get` unless the store is local."""
         if (change.key, part) not in self._parts:
             data = self.get(part, change, None)
             if not self._job.store.is_local:
@@ -97,7 +101,7 @@ class Inbox:
         self.seconds = 0.0
 
     def is_sound(self, change: PseudoGradient) -> bool | None:
-        """Downloads the parts of a change; None while a part may still appear."""
+        """Downloads a change and returns whether it is intact; None if a part may yet appear."""
         partition, began = self._job.partition, self._clock.now()
         if change.key not in self._verdicts and not self.sent_parts(change):
             try:

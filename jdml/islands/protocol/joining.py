@@ -1,4 +1,10 @@
-"""An island's start: it creates the job or checks that it is the same, and claims its name."""
+"""Joins an island to a job: creates or validates the job, and claims the island's name.
+
+The first island writes ``run.json`` to the shared store, and later islands check that their
+settings and initial weights match it. Each launch of an island is an *incarnation* (``life`` in the
+store). It claims the name by creating a numbered record, so that no two processes use one name. An
+*offer* is the object that announces an uploaded weight update (*change*).
+"""
 
 import contextlib
 import dataclasses
@@ -29,15 +35,15 @@ from jdml.runtime.liveness import has_ended, pid_namespace
 T = TypeVar("T")
 
 ROUNDING = 1e-4
-"""First weights count as equal if each leaf's sum and norm differ by less than this share of its
+"""Initial weights are equal if each leaf's sum and norm differ by less than this fraction of its
 norm. Different hardware draws the same random numbers only to rounding."""
 
 BEATS_OF_A_CLAIM = 3
-"""A name is free when its island has missed so many heartbeats."""
+"""A name is free when its island has missed this many heartbeats."""
 
 
 class Claim(NamedTuple):
-    """What an island gets when it has claimed its name.
+    """The result of claiming an island's name.
 
     Attributes:
       heartbeat: Its first heartbeat.
@@ -69,7 +75,7 @@ def retry(request: Callable[[], T], island: Island, clock: Clock, log: Log) -> T
 
 
 def sketch(layout: FlatLayout, values: Vector, num_leaves: int) -> list[list[float]]:
-    """The sum and the norm of each leaf, by which islands compare their first weights."""
+    """The sum and the norm of each leaf, by which islands compare their initial weights."""
     sums = []
     for leaf in range(num_leaves):
         total = square = 0.0
@@ -90,7 +96,7 @@ def open_job(
 ) -> Job:
     """Creates the job with this ``run.json``, or opens the one that the store has.
 
-    An island that ``has_trained`` in the job no longer has first weights to compare.
+    An island that ``has_trained`` in the job no longer has initial weights to compare.
 
     Raises:
       ValueError: the store has another job, or other files.
@@ -105,7 +111,7 @@ def open_job(
                 f"{store.name} contains {others[0]} but no run.json; give the islands an empty "
                 "folder or prefix of their own."
             )
-    if job is not None:  # first, so that a refused island writes nothing
+    if job is not None:  # first, so that a rejected island writes nothing
         _check_same_job(job, spec | {"sketch": job.spec["sketch"]} if has_trained else spec)
     store.prepare()
     if job is None:
@@ -118,7 +124,7 @@ def open_job(
 def check_length(
     job: Job, name: str, num_steps: int, clock: Clock, log: Log, *, is_early: bool = False
 ) -> bool:
-    """Returns whether an island with so many steps extends the job.
+    """Returns whether an island with ``num_steps`` steps extends the job.
 
     ``is_early`` is as for :func:`check_name`.
 
@@ -148,7 +154,7 @@ def check_length(
 
 
 def check_is_needed(job: Job, name: str, corpus: str | None) -> None:
-    """Refuses to pass off the model of a finished job as trained on data that it has not seen."""
+    """Raises a ``ValueError`` if a finished job was not trained on this island's ``corpus``."""
     lives = job.lives()
     known = {x.get("corpus") for x in lives}
     # Private islands, and those of version 0.1, do not log what they have read.
@@ -208,7 +214,7 @@ def _differences(there: Any, here: Any, path: str = "") -> Iterator[str]:
 
 
 def this_process(about_me: Mapping[str, Any], clock: Clock) -> dict[str, Any]:
-    """The record of this incarnation; its ``token`` tells it from every other process."""
+    """The record of this incarnation; its ``token`` distinguishes it from every other process."""
     return {
         "token": uuid.uuid4().hex,
         "host": socket.gethostname(),
@@ -223,11 +229,11 @@ def this_process(about_me: Mapping[str, Any], clock: Clock) -> dict[str, Any]:
 def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, log: Log) -> Claim:
     """Begins the next incarnation of the island's name, by creating its record.
 
-    An earlier incarnation that was only frozen ends when it finds the new one. The function may be
-    repeated with the same ``me``.
+    An earlier incarnation that was only suspended ends when it finds the new one. The function may
+    be repeated with the same ``me``.
 
     Raises:
-      ValueError: an island of this name is running, or this one cannot continue its privacy.
+      ValueError: an island of this name is running, or the privacy accounting cannot continue.
     """
     name, last = island.name, job.member(island.name)
     number, holder = _last_start(job, name, last)
@@ -252,10 +258,10 @@ def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, log: 
 def check_name(
     job: Job, name: str, privacy: Mapping[str, Any] | None, clock: Clock, log: Log
 ) -> None:
-    """Refuses as :func:`claim_name` would, but writes nothing.
+    """Raises the errors that :func:`claim_name` would, but writes nothing.
 
-    This early check does not watch a heartbeat that is old by this machine's clock. If the clock is
-    wrong, the claim still refuses.
+    This early check does not wait on a heartbeat that is old by this machine's clock. If the clock
+    is wrong, :func:`claim_name` still detects the conflict.
     """
     last = job.member(name)
     if last is not None and not _is_recent(last, clock):
@@ -264,7 +270,7 @@ def check_name(
 
 
 def lost_steps(job: Job, last: Heartbeat | None) -> range:
-    """The step numbers that a start had reached at its ``last`` heartbeat, but had not offered."""
+    """Returns the steps that a launch had taken by its ``last`` heartbeat, but never sent."""
     if last is None or not last.tokens or last.state == "finished":
         return range(0)
     try:
@@ -299,7 +305,10 @@ def _check_free(
     clock: Clock,
     log: Log,
 ) -> None:
-    """Refuses a start while the one ``before`` runs, or if it cannot continue its privacy."""
+    """Raises if the previous incarnation still runs, or its privacy accounting cannot continue.
+
+    ``before`` has that incarnation's number, its record, and the name's last heartbeat.
+    """
     number, holder, last = before
     if holder is None:
         if number and privacy:
@@ -334,7 +343,7 @@ def _is_recent(heartbeat: Heartbeat, clock: Clock) -> bool:
 def _still_running(
     job: Job, last: Mapping[str, Heartbeat | None], beat: float, clock: Clock
 ) -> list[str]:
-    """Watches these islands' heartbeats until one changes; that does not depend on their clocks."""
+    """Polls until heartbeats change, and returns those islands; it does not trust their clocks."""
     until, names = clock.now() + BEATS_OF_A_CLAIM * beat, list(last)
     while names and clock.now() < until:
         clock.sleep(beat / 2)
@@ -348,9 +357,10 @@ def _still_running(
 def claim_data_rank(
     job: Job, island: Island, order: str, is_new: bool, clock: Clock, log: Log
 ) -> int:
-    """The number of an island among those that read an order of data; later starts get the same.
+    """Claims an island's index among the readers of a data order; a restart gets the same index.
 
-    A job in lockstep must not depend on who was first, so its islands go by their names.
+    A job in lockstep (with ``island.delay``) must be reproducible, so its islands are ranked by
+    name instead of by arrival.
     """
     first = 0
     if is_new and island.delay is not None and island.min > 1:
@@ -366,7 +376,7 @@ def claim_data_rank(
 
 
 def _check_privacy(who: str, before: dict[str, Any] | None, now: Mapping[str, Any] | None) -> None:
-    """All starts of a name are private or none is, and each counts the steps of the one before."""
+    """Checks that all or no launches of a name are private, and that ε covers the previous one."""
     if before and not now:
         raise ValueError(
             f"The island {who} is private, and one step without noise would void its guarantee; "

@@ -1,4 +1,9 @@
-"""An island as a member of a job: it connects the components, and derives their common state."""
+"""Connects the protocol components of one island, and derives the state in its heartbeat.
+
+The background work consists of four *activities*: writing heartbeats, uploading weight updates
+(*changes*), following the rounds, and storing model snapshots. Each is a function that returns the
+seconds until its next call. ``MemberRunner`` runs each in a thread.
+"""
 
 import dataclasses
 import math
@@ -23,23 +28,25 @@ from jdml.islands.protocol.scheduler import LATE_MARGIN, StepSettings, SyncSched
 from jdml.islands.protocol.sender import Sender
 
 SHORTEST_SLOW_STEP = 1.0
-"""Seconds; an island with shorter steps counts for ``island.min`` only if it has delivered."""
+"""The minimum seconds per step of a ``"slow"`` island. Such an island counts for ``island.min``
+even if it has not delivered a change.
+"""
 
 
 class Member:
-    """Holds the components.
+    """The protocol components of one island.
 
     Args:
       context: The island.
       claim: The result of ``claim_name``.
       first: The global model of round 0, if the island has it.
-      steps: The island's steps.
+      steps: The size and merge weight of the island's steps.
       on_model: Gets each new global model.
 
     Attributes:
       activities: The functions for :meth:`attempt`, one for each thread.
       end: How the training has ended; the training sets this.
-      error: Why the island cannot go on.
+      error: The fatal error of an activity, which the training thread raises.
     """
 
     def __init__(
@@ -87,7 +94,7 @@ class Member:
 
     @property
     def trouble(self) -> str:
-        """What keeps the island from taking part, if anything."""
+        """A description of the problem that blocks the island; empty if there is none."""
         for _, error in filter(None, self._failing):
             return f"the store: {error}"
         rounds, needs = self.rounds, self.rounds.needs
@@ -97,7 +104,7 @@ class Member:
 
     @property
     def waiting_for(self) -> str:
-        """What the training waits for, if it does."""
+        """The reason why training waits, for log messages and the heartbeat."""
         if self.rounds.current is None:
             return self.trouble or f"the newest round; it has round {self.rounds.round}"
         return self.trouble or (
@@ -125,7 +132,7 @@ class Member:
         def is_link_free() -> bool:
             return not self.sender.is_busy or self.scheduler.is_finished
 
-        # A new upload waits for one turn, so that the heartbeat can announce it.
+        # A new upload waits for one call, so that the heartbeat can announce it.
         if archive.uploading is not None and uploading is not None:
             archive.upload(is_link_free)
         if archive.uploading is not uploading or self.may_finish != might_finish:

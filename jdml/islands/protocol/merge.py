@@ -1,8 +1,11 @@
-"""Applies one committed round: from all of its changes, or from a merge that is sharded.
+"""Applies one committed round to an island's copy of the global model.
 
-In a sharded merge the record deals the parts to its mergers. Each downloads only its parts of the
-changes, and creates those parts of the merged change, which all others fetch. A merged part is a
-function of the record and the changes, so anybody can create one that is late, without a lease.
+The islands' weight updates (*changes*) are stored in chunks called *parts*. With few islands, each
+downloads and averages all changes. With many, the merge is *sharded*, like a reduce-scatter and an
+all-gather through the store: the round's record assigns the parts to *mergers*. Each merger
+averages its parts of all changes and uploads the results, which the other islands fetch. A merged
+part is a function of the record and the changes, so any island can create a late one without a
+lease.
 """
 
 import contextlib
@@ -22,10 +25,11 @@ from jdml.islands.store import DamagedError, MissingError
 
 
 def backoff(rank: int) -> float:
-    """The number of waits after which the stand-in of this rank takes over a task of rank 0.
+    """Returns the number of timeouts after which the backup of this rank takes over from rank 0.
 
-    One island acts after the first wait, and twice as many after each further one. So one death
-    costs one wait, many deaths a few, and the store never gets the requests of all at once.
+    One island acts after the first timeout, and twice as many after each further one. So one
+    failure costs one timeout, many failures cost a few, and the store never gets requests from all
+    islands at once.
     """
     return 1 + math.log2(rank) if rank else 0.0
 
@@ -60,7 +64,7 @@ class RoundMerge:
         self.seconds, self.progressed = inbox.seconds, clock.now()
 
     def advance(self, patience: float, is_behind: bool) -> GlobalModel | None:
-        """Applies the parts that can be had; returns the new global model after the last.
+        """Applies the parts that are available; returns the new global model after the last.
 
         Args:
           patience: Seconds without a new part after which late ones begin to be taken over.
@@ -109,7 +113,7 @@ class RoundMerge:
 
         def fetch(part: int) -> None:
             nonlocal has_missed
-            if not has_missed and not self._apply(part, worker.fetch):  # one vain request is enough
+            if not has_missed and not self._apply(part, worker.fetch):  # stop at the first miss
                 has_missed, self._missed[part] = True, self._clock.now()
 
         # The part that was missed last comes last, so that a dead merger hides no other parts.
@@ -120,7 +124,7 @@ class RoundMerge:
         each(provide, [i for i in self._missing() if waited > patience * backoff(self._rank(i))], 1)
 
     def _rank(self, part: int) -> int:
-        """0 for a part's merger, and 1, 2, … for those that stand in for it."""
+        """Returns 0 if this island is the part's merger, and 1, 2, … if it is a backup."""
         mergers = self.record.mergers
         if self._name not in mergers:
             return len(mergers)
@@ -170,7 +174,7 @@ class _PartWorker:
         merged, key = self._compute(part), merged_key(self._record.round, part)
         data = self._job.layout.drop_zero_rows(part, self._job.rule.merged, merged.data)
         computed = with_checksum(key, " ".join(merged.left_out).encode() + b"\n" + data)
-        # The first writer may have seen other damage than this one, so its part counts.
+        # Another writer may have left out different damaged changes, so the stored part wins.
         with contextlib.suppress(DamagedError):
             if (stored := self._job.store.create(key, computed)) != computed:
                 merged = self._job.merged_part(self._record.round, part, stored)

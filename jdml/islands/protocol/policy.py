@@ -1,6 +1,12 @@
-"""What the author of a record decides: weights, progress, outer step, mergers, the next round.
+"""Computes a round's record: merge weights, progress, outer step, mergers and the next round.
 
-Only the author computes these, so they may depend on clocks, and change between versions.
+Only the island that commits the round computes the record, which the others read. It may
+therefore depend on clocks, and change between versions.
+
+A *change* is an island's weight update, and its *length* the number of local steps in it. The
+flattened model is split into *parts*. A round updates a range of parts, its *fragment*, and a
+*sweep* of rounds updates every part once. *Mergers* are the islands that each average some parts
+for all others. In a *pooled* job, the steps of the islands that share its corpus add up.
 """
 
 import collections
@@ -15,32 +21,32 @@ from jdml.islands.job import Job
 from jdml.islands.job.records import Heartbeat, PseudoGradient, Record
 
 CLIP = 10.0
-"""A change is scaled down to this multiple of the median norm of its parts in two sweeps."""
+"""A change is clipped to this multiple of the median norm in this sweep and the previous one."""
 
 SLOW_LINK = 3.0
-"""A link is slow if a sweep's transfers take so many times as long as on the best one."""
+"""A link is slow if a sweep's transfers take this many times as long as on the best one."""
 
 NOTICEABLE = 0.5
 """Shorter times, in seconds, are mostly the noise of a busy machine."""
 
-# These three numbers are chosen, not derived. tests/islands/test_protocol.py holds their effects.
+# These three numbers are chosen, not derived. tests/islands/test_protocol.py tests their effects.
 LONGEST_STRETCH = 120
-"""The steps to which a slow link can stretch the sweeps of one fast island; n allow 1 / n²."""
+"""With n fast islands, a slow link may lengthen a sweep to this many steps divided by n²."""
 
 LINK_MARGIN = 1.25
-"""A stretched sweep lasts so many times the slow link's transfers, whose duration varies."""
+"""A stretched sweep lasts this many times the slow link's transfers, whose duration varies."""
 
 CATCH_UP = 6
-"""While an island is behind, a sweep lasts as long as that island takes to replay so many."""
+"""While an island is behind, a sweep lasts as long as it needs to replay this many sweeps."""
 
 LATENCIES = 12
-"""A fragment's transfers take at least so many latencies; a round waits for about six in turn."""
+"""A fragment's transfers last at least this many latencies; a round has about six in sequence."""
 
 MOST_LAG = 50
 """The steps that an island can make up after a pause, such as an evaluation."""
 
 BLEND = 3, 8
-"""Between sweeps of so many steps, the outer step turns from a high rate to momentum."""
+"""The range of steps per sweep over which the outer step blends from a high rate to momentum."""
 
 
 def next_record(
@@ -50,7 +56,7 @@ def next_record(
     num_steps: int,
     others: Sequence[Heartbeat],
 ) -> Record:
-    """The record after ``last``. The committer adds itself, and the changes that it refused.
+    """Returns the record after ``last``. The caller adds the author and the rejected changes.
 
     Args:
       job: The job.
@@ -80,10 +86,10 @@ def next_record(
         )
         for x in changes
     ]
-    # The merged change has the steps that the foremost island has taken in one sweep.
+    # The merged change has the steps that the leading island has taken in one sweep.
     staggered = [x for x in changes if not is_whole or x.length != x.steps]
     length = max(1, steps * is_whole, *(x.length / _age(x, last.sweeps) for x in staggered))
-    # An extension raises the learning rate from the old schedule's end, so old norms say nothing.
+    # An extension raises the learning rate from the old schedule's end, so old norms are invalid.
     is_extended = num_steps != (last.num_steps or job.spec["num_steps"])
     norms = last.norms if last.norms and not is_extended else [0.0] * len(job.parts)
     clips = [_clip(x, changes, norms, length, len(last.changes)) for x in changes]
@@ -114,26 +120,29 @@ def next_record(
 
 
 def _counted(change: PseudoGradient) -> PseudoGradient:
-    """The rest of a change; the round that took its first parts has counted its steps."""
+    """Zeroes the steps and tokens of a partly merged change, which an earlier round has counted."""
     pooled = change.pooled_steps and 0
     return dataclasses.replace(change, steps=0, tokens=0, pooled_steps=pooled, report=None)
 
 
 def _age(change: PseudoGradient, sweeps: float) -> int:
-    """1 for a change that is in time after these sweeps, and 1 more for each that it missed."""
+    """Returns a change's staleness: 1 if it is on time, plus 1 for each sweep that it missed."""
     return 1 + max(0, math.floor(round(sweeps - change.base, 6)))
 
 
 def _with_next_round(
     job: Job, record: Record, steps: int, advance: int, others: Sequence[Heartbeat]
 ) -> Record:
-    """Adds the next round; the foremost island has taken ``steps``, and the job ``advance``."""
+    """Sets the length and the fragment of the next round.
+
+    In this round, the leading island took ``steps`` steps, and the job advanced by ``advance``.
+    """
     parts, left = _next_parts(job, record), record.num_steps - record.step
     every = max(math.ceil(_sweep_length(job, record, others) * job.share(parts)), job.least_every)
     # Islands wait for the last round, so a short one at the end would only double that wait.
     if job.is_automatic and "pooled" not in job.spec and left < 2 * steps:
         every = max(every, left)
-    if advance > steps:  # where steps add up, a whole round would read beyond the end
+    if advance > steps:  # In a pooled job, a full round could overshoot the end.
         every = min(every, max(math.ceil(left * steps / advance), MOMENTUM_FROM))
     if left <= max(every, advance):
         parts = job.parts
@@ -141,7 +150,7 @@ def _with_next_round(
 
 
 def _next_parts(job: Job, record: Record) -> range:
-    """The next fragment: so small that it arrives soon, but most of its time is transfers."""
+    """Returns the next fragment: small enough to arrive soon, large enough to amortize latency."""
     total, start = len(job.parts), record.parts.stop % len(job.parts)
     if not job.is_automatic:
         return job.parts
@@ -166,13 +175,14 @@ def _next_parts(job: Job, record: Record) -> range:
 def _outer_settings(
     job: Job, last: Record, changes: Sequence[PseudoGradient], length: float, sweeps: float
 ) -> tuple[float, float]:
-    """The outer rate and momentum of a round: the rule's, or else those that suit the round."""
+    """Returns the outer ``(rate, momentum)``: from the rule if set, else adapted to the round."""
     rate, momentum = job.rule.rate, job.rule.momentum
     if rate is not None and momentum is not None:
         return rate, momentum
     # The job's end may cut a round short, which must not get the high rate of short sweeps.
     every = max(length, last.every, statistics.median_low([x.length for x in changes] or [1]))
-    every = max(every, BLEND[1]) if momentum else every  # nor must a given momentum
+    # A user-defined momentum must not be combined with that high rate either.
+    every = max(every, BLEND[1]) if momentum else every
     delay = statistics.median_high([x.delay for x in changes] or [0])
     workers, rounds = effective_workers(changes), math.ceil(sweeps)
     usual_rate = _blended(lambda n: outer_settings(workers, n, rounds, delay)[0], every)
@@ -182,7 +192,9 @@ def _outer_settings(
 
 
 def _evenness(changes: Sequence[PseudoGradient], length: float) -> float:
-    """The mean length of the changes, by their shares of the merged one, relative to ``length``.
+    """Returns a factor of at most 1 that lowers the outer rate if some changes are short.
+
+    It is the mean length of the changes relative to ``length``, weighted by their contributions.
 
     Shorter changes make the factors of the merge sum to more than 1. In directions of high
     curvature a few steps move as far as many, so the outer step would overshoot there.
@@ -194,7 +206,10 @@ def _evenness(changes: Sequence[PseudoGradient], length: float) -> float:
 
 
 def share_to_carry(record: Record, delay: int) -> float:
-    """``carried_share`` for an island that has taken ``delay`` steps until this round arrived."""
+    """Returns the factor for the ``delay`` local steps taken while this round was in flight.
+
+    The island adds their scaled update to the new global model; see ``carried_share``.
+    """
     workers, every = (
         effective_workers(record.changes),
         sum(x.weight * x.length for x in record.changes),
@@ -203,17 +218,21 @@ def share_to_carry(record: Record, delay: int) -> float:
 
 
 def _blended(setting: Callable[[int], float], every: float) -> float:
-    """A setting without its jump at ``MOMENTUM_FROM``, which automatic rounds keep crossing."""
+    """Interpolates ``setting(every)`` over its jump at ``MOMENTUM_FROM``.
+
+    The length of automatic rounds varies, and would otherwise keep crossing the jump.
+    """
     low, high = BLEND
     share = min(max((every - low) / (high - low), 0), 1)
     return (1 - share) * setting(round(min(every, low))) + share * setting(round(max(every, high)))
 
 
 def allowed_lag(job: Job, step: int) -> int:
-    """By how much an island's step number may trail the job's ``step``, before it skips numbers.
+    """Returns how far an island's step number may trail the job's before it skips ahead.
 
-    Equal islands take turns in being the fastest of a short round. If the others skipped to its
-    number each time, none would take the job's steps. A pooled job adds up all steps anyway.
+    In short rounds, equally fast islands take turns in leading. If the others skipped to the
+    leader's step each time, no island would take the job's full number of steps. A pooled job adds
+    up all steps anyway.
     """
     if not job.is_automatic or "pooled" in job.spec:
         return 0
@@ -223,7 +242,7 @@ def allowed_lag(job: Job, step: int) -> int:
 def _advance(
     job: Job, last: Record, changes: Sequence[PseudoGradient], ahead: Sequence[int], num_steps: int
 ) -> int:
-    """The steps by which a round advances the job: those of the foremost island.
+    """Returns the steps by which a round advances the job, normally the leading island's steps.
 
     In a pooled job, the steps of the islands that share its corpus add up.
     """
@@ -231,25 +250,25 @@ def _advance(
         ahead = [min(steps, x.step - last.step) for x, steps in zip(changes, ahead, strict=True)]
     others = [steps for x, steps in zip(changes, ahead, strict=True) if x.pooled_steps is None]
     if pooled := sum(x.pooled_steps or 0 for x in changes):
-        # However many islands share the data, the model takes its fewest steps in a row.
+        # However many islands share the data, the job has at least "fewest" sequential steps.
         pooled = min(pooled, max(ahead) * num_steps // job.spec["pooled"]["fewest"])
     return max([pooled, *others])
 
 
 def merge_weights(changes: Sequence[PseudoGradient], sweeps: float, length: float) -> list[float]:
-    """The factors with which the changes add up to one of ``length`` steps.
+    """Returns weights that combine the changes into one update worth ``length`` steps.
 
-    A change's length follows its steps, and its noise its tokens. So each token counts equally,
-    times its multiplier and less if it is stale, and the factors keep the length: ``Σ w_k length_k
-    = length``. For equal steps they are the shares of the tokens. No factor exceeds 1, because no
-    island has tried a longer move than its own.
+    A change's magnitude depends on its steps, and its noise on its tokens. So each token counts
+    equally, times its multiplier and less if it is stale, and the factors keep the length: ``Σ w_k
+    length_k = length``. For equal steps they are the shares of the tokens. No factor exceeds 1,
+    because no island has tried a longer move than its own.
     """
     shares = [
         x.worth * max(x.tokens, 1) / x.steps * min(1, length / x.length) / _age(x, sweeps)
         for x in changes
     ]
     weights, left = [0.0] * len(changes), float(length)
-    # The largest factors come first, so that what the limit of 1 cuts off goes to the others.
+    # The largest factors come first, so that any excess over 1 is redistributed to the others.
     order = sorted(range(len(changes)), key=lambda k: -shares[k])
     for place, k in enumerate(order):
         rest = sum(shares[j] * changes[j].length for j in order[place:])
@@ -283,7 +302,8 @@ def _clip(
 ) -> float:
     """The factor that scales a change down to ``CLIP`` times the usual norm, or 1.
 
-    The ``norms`` of the sweep before count as often as there are ``votes``.
+    The usual norm is a median over ``changes``, in which the previous sweep's ``norms`` count
+    ``votes`` times.
     """
     # A norm grows at most in proportion to the steps.
     usual = [(x.norm or 0.0) * max(1, change.length / x.length) for x in changes]
@@ -297,14 +317,14 @@ def _link_seconds(x: PseudoGradient | Heartbeat) -> float:
 
 
 def _mergers(changes: Sequence[PseudoGradient], round: int) -> tuple[str, ...]:
-    """All wait for the slowest merger, so late islands and slow links get no share."""
+    """Chooses the mergers, without late islands and slow links: all wait for the slowest one."""
     most = max(NOTICEABLE, SLOW_LINK * statistics.median_low(map(_link_seconds, changes)))
     prompt = [x for x in changes if x.round == round and _link_seconds(x) <= most]
     return tuple(x.name for x in prompt or changes)
 
 
 def _sweep_length(job: Job, record: Record, others: Sequence[Heartbeat]) -> int:
-    """The steps of a sweep: so many that slow links keep up, if that does little harm."""
+    """Returns the steps per sweep: enough for slow links to keep up, if that does little harm."""
     leader, least = record.leader, job.least_every
     if leader is None:
         return least
@@ -314,8 +334,8 @@ def _sweep_length(job: Job, record: Record, others: Sequence[Heartbeat]) -> int:
         least = max(least, leader.least_steps)
         natural = max(least, best / leader.step_seconds)
     slow = max(NOTICEABLE, SLOW_LINK * best)
-    # Longer sweeps cost an island that is alone nothing, and the more the more islands there are.
-    # So one fast island allows four times the natural length, and many allow little more than it.
+    # Longer sweeps cost a single island nothing, but the harm grows with the number of islands. So
+    # one fast island allows four times the natural length, and many allow little extra.
     num_fast = sum(_link_seconds(x) <= slow for x in record.changes)
     longest = max(natural * (1 + 3 / num_fast), LONGEST_STRETCH / num_fast**2)
     longest = min(longest, record.num_steps / 2)  # the slow island's work needs a later round

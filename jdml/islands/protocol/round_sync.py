@@ -1,4 +1,10 @@
-"""Keeps an island's global model at the newest round: loads one, applies rounds, commits them."""
+"""Keeps an island's copy of the global model up to date with the committed rounds.
+
+``RoundSync`` starts from the initial weights or a stored snapshot. It then polls the store for the
+next round's record, or commits the round itself, applies the weight updates (*changes*) that the
+record lists, and compares the model's digest with that of the other islands. A round may cover only
+a *fragment* of the model; a *sweep* of rounds covers all of it.
+"""
 
 import math
 from collections.abc import Callable
@@ -19,7 +25,7 @@ from jdml.islands.store import DamagedError
 SHORTEST_PAUSE = 0.01
 
 ATTEMPTS = 2
-"""After so many failures to apply a round, the island waits for a stored model instead."""
+"""After this many failures to apply a round, the island waits for a stored model instead."""
 
 
 class CommittedModel(NamedTuple):
@@ -30,7 +36,7 @@ class CommittedModel(NamedTuple):
 
 
 Source = Literal["replayed", "loaded", "mismatch"]
-"""How an island got a global model. One with another digest than the others' is not used."""
+"""The origin of a global model. A ``"mismatch"`` has the wrong digest, and is not used."""
 
 OnModel = Callable[[CommittedModel, Source], object]
 
@@ -39,10 +45,11 @@ class RoundSync:
     """Follows the rounds; one thread calls :meth:`sync`, and only it writes the attributes.
 
     Attributes:
-      current: The newest global model that the training may take. It stays while the island is
-        catching up.
+      current: The newest global model that the training may adopt. It is not updated while the
+        island is catching up.
       round: The last round that was applied.
-      needs: If it cannot go on without a stored model: the earliest useful round, and the reason.
+      needs: If it cannot continue without a stored model: the earliest useful round, and the
+        reason.
       committer: Its view of the open round.
       fetch_seconds: The time for downloading and applying the rounds of a sweep.
       is_loading: Whether it is downloading a stored model.
@@ -135,7 +142,7 @@ class RoundSync:
         return self._apply(self._merge)
 
     def _load(self, after: int) -> GlobalModel | None:
-        """The newest sound model of a later round; a damaged upload is downloaded only once."""
+        """Loads the newest intact model after round ``after``; a damaged one is tried only once."""
         for round in reversed([r for r in self._job.numbers("anchors") if r > after]):
             done = self._job.store.get_lenient(anchor_key(round))
             if done is None or done in self._damaged:
@@ -164,8 +171,9 @@ class RoundSync:
             return record
         self._rounds_behind, self._lag, self.falls_behind = 0, (math.inf, 0), ""
         self._publish(applied)
-        # The first of the last round's islands stores a model for those that need one. At the end,
-        # all must know whether somebody is storing the only one.
+        # Among the last round's islands, the first by name stores a model for islands that need
+        # one, so it reads their heartbeats. At the end, if no model is stored, every island must
+        # know whether another is uploading one.
         is_first = self._island.name == min((x.name for x in last.changes), default=None)
         if is_first or (is_finished and not self._job.anchors()):
             self.peers.refresh(now - max(self._island.beat, self.round_seconds / 2))
@@ -181,9 +189,9 @@ class RoundSync:
         return None
 
     def _pause(self, since: float) -> float:
-        """The time between polls for something that has been awaited since then.
+        """Returns the polling interval for a wait that began at time ``since``.
 
-        Each term lets polling add only a small share to the wait, the transfers or the round.
+        The interval is a small fraction of the wait so far, of the transfers, or of the round.
         """
         backing_off = min((self._clock.now() - since) / 3, self._island.beat)
         # The next fragment waits for this one, so then the link is idle during every pause.
@@ -217,7 +225,7 @@ class RoundSync:
         return 0.0
 
     def _measure_lag(self) -> None:
-        """Finds out whether the island gains on the others, which lengthen rounds if they can."""
+        """Checks whether the island is catching up; the others lengthen rounds if they can."""
         now, (then, before) = self._clock.now(), self._lag
         # Two measurements are some replayed rounds apart, so that a gain can show.
         if 0 <= now - then < max(self._island.grace / 2, 4 * self.fetch_seconds):

@@ -1,16 +1,19 @@
-"""When an island trains, sends, waits and adopts a new global model.
+"""Decides when an island trains, sends its weight update, waits, or adopts a new global model.
 
-The island's weights ``x`` are ``base`` plus the work that it has not sent. When it sends
-``base - x``, ``x`` becomes the base. When a global model ``a`` arrives, ``x <- x + (a - base)``
-and ``a`` becomes the base, so that the steps taken meanwhile are carried into the next round.
+The island's weights ``x`` are ``base`` plus the work that it has not sent. When it sends the
+*change* ``base - x``, ``x`` becomes the base. When a global model ``a`` arrives, ``x <- x + (a -
+base)`` and ``a`` becomes the base, so that the steps taken meanwhile are carried into the next
+round.
 
 Those steps ``w = x - base`` keep the islands apart, as a longer round would. So only ``c w``
 stays in the weights: ``x <- a + c w``. The base becomes ``a + (c - 1) w``, so the next
 change still has all of ``w``.
 
-All this holds for each part on its own. An island sends the fragment that the next round updates,
-and adopts the parts that rounds have updated. If its change misses the round, it takes the work
-back. If it misses many, it sends a whole change, which the rounds take fragment by fragment.
+This applies separately to each *part* (chunk) of the flattened weights. A round updates a range of
+parts, its *fragment*, and a *sweep* of rounds updates all parts. An island sends the next round's
+fragment, and adopts the parts that rounds have updated. If its change misses the round, that work
+counts as unsent again. After many misses it sends a change of the whole model, which the rounds
+take fragment by fragment.
 """
 
 import collections
@@ -31,18 +34,18 @@ from jdml.islands.protocol.round_sync import CommittedModel, RoundSync
 from jdml.islands.protocol.sender import Sender, Update
 
 Action = Literal["train", "wait", "send", "shift", "carry", "reset"]
-"""What the training does next. The last three adopt a global model: ``shift`` adds ``a - base``,
+"""The next action of training. The last three adopt a global model: ``shift`` adds ``a - base``,
 ``carry`` does so with a share c other than 1, and ``reset`` drops the island's unsent work."""
 
 COPYING_SHARE = 0.05
-"""Automatic rounds are so long that copying the weights takes at most this share of the time."""
+"""Automatic rounds are long enough that copying weights takes at most this share of the time."""
 
 MERGING_SHARE = 0.2
-"""The same for encoding, requests and merging, if they take cores from the training. Sweeps of
+"""The limit on encoding, requests and merging, if they take cores from the training. Sweeps of
 twice the length lose about a seventh of the islands' gain, so a smaller share would not pay."""
 
 USUAL_ROUND = 30
-"""For the age of a change, shorter automatic sweeps count as parts of one of so many steps."""
+"""When a change's age is measured, an automatic sweep counts as at least this many steps."""
 
 MOST_MISSED = 0.25
 """An island sends a whole change when more than this share of the parts have missed their round."""
@@ -56,9 +59,10 @@ class StepSettings(NamedTuple):
 
     Attributes:
       tokens: Tokens or samples of a step.
-      per_call: Steps in one call; its step number is always a multiple.
+      per_call: Steps per call of the train step; the step number is always a multiple of it.
       weight_multiplier: The factor by which its tokens count.
-      pooled: The job's steps that one of its own is worth, if it has the corpus of a pooled job.
+      pooled: Job steps per local step, if the job adds up the steps of the islands that share its
+        corpus and this island is one of them; otherwise None.
       cores: The number of cores on which a process computes the steps; None on accelerators.
     """
 
@@ -86,7 +90,7 @@ class _Start(NamedTuple):
 
 
 class _Unsent(NamedTuple):
-    """The work that no change has yet.
+    """The local steps that have not been sent in a change yet.
 
     Attributes:
       base: The weights without it.
@@ -157,8 +161,8 @@ class SyncScheduler:
         self._last_outcome: Outcome = "refused"
         self._missed: set[int] = set()  # parts whose last round had no change of this island
         self._current: CommittedModel | None = None  # the one that the last action is about
-        self._carried = 0  # steps
-        self._share = 1.0  # of the model, in the last send or shift
+        self._carried = 0  # steps taken while the last round was in flight
+        self._share = 1.0  # the fraction of the model in the last send or shift
         self._durations = collections.deque[float](maxlen=9)
         self._copies = collections.deque[float](maxlen=6)
         self._spent = self._processor_seconds()  # until the last change
@@ -180,7 +184,7 @@ class SyncScheduler:
         return self.count - self._work.steps if self._work else 0
 
     def trained(self) -> None:
-        """Notes a call of the step."""
+        """Records that one call of the train step has finished."""
         steps = self.steps.per_call
         if self.step_began is not None and self.count:  # the first call includes the compilation
             self._durations.append((self._clock.now() - self.step_began) / steps)
@@ -197,7 +201,7 @@ class SyncScheduler:
         self._work = None
 
     def next_action(self) -> Action:
-        """What to do next: ``"send"`` by :meth:`send`, and the last three by :meth:`adopt`."""
+        """Returns the next action; see :meth:`send` and :meth:`adopt` for carrying it out."""
         action = self._decide()
         self.step_began = self._clock.now() if action == "train" else None
         return action
@@ -210,11 +214,11 @@ class SyncScheduler:
         if record.step >= self._num_steps:
             return "train" if self.is_finished else "reset"
         if self.sent is not None:
-            # The change's round is due when the training may not go on without it.
+            # The change's round is due when the training may not continue without it.
             is_due = self._work is None or self.step >= self._num_steps
             is_due = is_due or self.unsent >= self._most_unsent()
             outcome = record.outcome(self.sent)
-            # In lockstep, a round that arrives early is held back until its step.
+            # With a fixed delay, a round that arrives early is held back until its step.
             if outcome is None or (delay is not None and not is_due):
                 return "wait" if is_due else "train"
             if outcome == "refused":
@@ -228,7 +232,7 @@ class SyncScheduler:
             return "shift" if self._carried_share(record) == 1 else "carry"
         if not self.unsent or not (self._is_full() or self._must_send_early()):
             return "train"
-        if self._last_outcome == "missed" and self._sender.is_busy:  # with that change
+        if self._last_outcome == "missed" and self._sender.is_busy:  # still uploading it
             return "wait" if self.step >= self._num_steps else "train"
         self.span = self._job.layout.span(self._parts_to_send())
         return "send"
@@ -254,7 +258,7 @@ class SyncScheduler:
         share = share_to_carry(record, self.unsent)
         if rule.rate is None:
             return share
-        # A given rule in lockstep is exactly the method of the same name on one mesh.
+        # With a fixed outer rate and delay, islands match the single-mesh algorithm exactly.
         return min(share, 1.0) if self._island.delay is None else 1.0
 
     def _most_unsent(self) -> int:
@@ -287,8 +291,8 @@ class SyncScheduler:
         return seconds > LATE_MARGIN * record.work_seconds
 
     def _shortest_sweep(self) -> int:
-        """The shortest sweep that is worth what it costs this island's training."""
-        # A round has two copies. The median of six is none of the first three, which are compiled.
+        """Returns the fewest steps per sweep that keep copying and merging within their budgets."""
+        # A round has two copies. The low median of six ignores the first three, which compile.
         copying = 2 * statistics.median_low(self._copies) if len(self._copies) == 6 else 0.0
         merging = (self._processor_seconds() - self._spent) / self._share
         merging /= self.steps.cores or math.inf
@@ -299,7 +303,7 @@ class SyncScheduler:
         return math.ceil(copying / usual / COPYING_SHARE + merging / shortest / MERGING_SHARE)
 
     def _processor_seconds(self) -> float:
-        """What encoding, merging and requests have cost this process so far."""
+        """Returns the CPU time that this process has spent on encoding, merging and requests."""
         return self._job.partition.processor_seconds + self._job.store.processor_seconds
 
     def _expiry(self, parts: range) -> tuple[float, int]:
@@ -312,7 +316,7 @@ class SyncScheduler:
         return sweeps + 1 + age, step + USUAL_ROUND * age if self._job.is_automatic else -1
 
     def _pooled_steps(self) -> int | None:
-        """The job's steps that the unsent ones are worth; the next change gets the remainder."""
+        """Converts the unsent steps to job steps; the next change gets the rounding remainder."""
         if (factor := self.steps.pooled) is None:
             return None
         return int(self.count * factor) - int((self.count - self.unsent) * factor)
@@ -325,7 +329,7 @@ class SyncScheduler:
         position: Any = None,
         model_state: dict[str, Any] | None = None,
     ) -> None:
-        """Hands in the unsent work in ``span``; ``weights`` must not be modified afterwards."""
+        """Submits the unsent work in ``span``; ``weights`` must not be modified afterwards."""
         work, parts = self._work, self._parts_to_send()
         assert work is not None
         self.sent = PseudoGradient(
@@ -368,7 +372,10 @@ class SyncScheduler:
         self._work_if_missed = work if self.sent.is_fragment else None
 
     def adopt(self, action: Action, weights: Vector | None = None) -> Shift:
-        """How to move the weights to the new global model; ``"carry"`` needs them in ``span``."""
+        """Adopts the new global model, and returns the shift to apply to the weights.
+
+        ``"carry"`` needs the current ``weights`` in ``span``.
+        """
         assert self._current is not None
         (model, record), sent = self._current, self.sent
         outcome = record.outcome(sent) if sent else None
@@ -408,10 +415,10 @@ class SyncScheduler:
         self._share = sum(map(self._job.share, updated))
         step = record.step - allowed_lag(self._job, record.step)
         factor = min(self.steps.pooled or 1, 1)
-        # Where the islands' steps add up, those that are carried over come on top.
+        # In a pooled job, the carried steps are added to the job's step number.
         if self.steps.pooled and record.round == work.round:
             step += int(self.unsent * factor)
-        # With smaller steps than the job counts, the number has run ahead and goes back.
+        # If a local step is worth less than a job step, the number has run ahead and is set back.
         self._set_step(max(self.step, step) if factor == 1 else step)
         return Shift(target, restricted(work.base, spans), spans)
 

@@ -1,4 +1,9 @@
-"""Encodes, uploads and announces an island's changes, and keeps their compression errors."""
+"""Encodes, uploads and announces an island's weight updates, with error feedback.
+
+An update (*change*) is ``before - after`` plus the residual of earlier compression. It is uploaded
+in *parts* of one object each. A small object, the *offer*, then tells the other islands that the
+change is complete.
+"""
 
 import collections
 import dataclasses
@@ -19,15 +24,15 @@ from jdml.islands.protocol.inbox import Spool
 
 
 class Update(NamedTuple):
-    """The work that the training hands in.
+    """The local work that the training thread submits for upload.
 
     Attributes:
       change: Its description; the upload adds the norms and its own duration.
       before: The weights before the work.
       after: The weights after it.
-      last_outcome: That of the change before, which decides on the error feedback. A reset of the
-        weights counts as a refusal.
-      position: The position of the data, where the next incarnation goes on.
+      last_outcome: The outcome of the previous change, which selects the error-feedback residual. A
+        reset of the weights counts as ``"refused"``.
+      position: The position of the data, where the next launch resumes.
       model_state: The model's state, by its paths.
     """
 
@@ -77,7 +82,7 @@ class _Upload:
     def _encode(self, part: int) -> tuple[bytes, float]:
         layout, update, span = self.job.layout, self.update, self.job.layout.span(part)
         pieces, square = [], 0.0
-        with np.errstate(all="ignore"):  # what is not finite shows in the norm
+        with np.errstate(all="ignore"):  # non-finite values show in the norm
             errors = np.float32(self.job.rule.decay) * self.residual[span]
             for piece in layout.parts[part]:
                 error = errors[piece.elements.start - span.start : piece.elements.stop - span.start]
@@ -95,7 +100,7 @@ class Sender:
 
     Args:
       context: The island.
-      stale: The keys of the offers of its earlier incarnations.
+      stale: The keys of the offers of its earlier launches, to be deleted.
 
     Attributes:
       offer: The last announced change.
@@ -106,7 +111,7 @@ class Sender:
         self._stale = stale
         self._handed_in: list[Update] = []
         self._upload: _Upload | None = None
-        # The compression errors, by what becomes of the last change.
+        # The error-feedback residual for each possible outcome of the last change.
         self._residuals: dict[Outcome, Vector] = {}
         self._latencies = collections.deque[float](maxlen=8)
         self.offer: Offer | None = None
@@ -126,12 +131,15 @@ class Sender:
         return offer.parts if offer and offer.change.key == change.key else None
 
     def hand_in(self, update: Update) -> None:
-        """Takes the next change, after a round has decided on the last one."""
+        """Queues the next change. Call it after a round has decided on the previous one."""
         self._handed_in.append(update)
         self._wake()
 
     def send(self) -> float:
-        """Uploads what was handed in; after an ``OSError``, call it again."""
+        """Uploads the queued change, and returns the seconds until the next call.
+
+        After an ``OSError``, call it again to resume the upload.
+        """
         if self._handed_in:
             self._send(self._handed_in[0])
             self._upload = None

@@ -1,4 +1,7 @@
-"""Object stores: whole objects in a folder or a bucket, with one atomic operation, "create once".
+"""The object stores through which islands communicate: a folder or a bucket.
+
+Objects are read and written whole. The only synchronization primitive is an atomic create-if-absent
+write ("create once").
 
 To add a kind of store, subclass :class:`Store` in a file of this folder and enter it in ``KINDS``.
 ``bucket.BucketStore`` has what the services behind fsspec share. A new URL scheme also needs an

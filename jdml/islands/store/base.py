@@ -1,4 +1,8 @@
-"""The interface of a store, and what all kinds share: time limits, counts and encryption."""
+"""The interface of the object store through which islands communicate.
+
+The base class adds timeouts, traffic counters and encryption to every backend. Islands agree on
+rounds through :meth:`Store.create`, an atomic create-if-absent write.
+"""
 
 import abc
 import contextlib
@@ -17,7 +21,7 @@ TRANSFERS = 4
 
 
 class UnusableError(OSError):
-    """The store has refused: the bucket, credentials or a permission are missing."""
+    """A permanent failure of the store: the bucket, credentials or a permission are missing."""
 
 
 class DamagedError(ValueError):
@@ -29,14 +33,14 @@ class MissingError(DamagedError):
 
 
 class Encrypting(Protocol):
-    """What a store needs of ``encryption.Cipher``."""
+    """The methods of ``encryption.Cipher`` that a store uses."""
 
     def encrypt(self, name: str, data: bytes) -> bytes: ...
     def decrypt(self, name: str, stored: bytes) -> bytes: ...
 
 
 class Store(abc.ABC):
-    """Whole objects by keys. A kind of store implements the abstract methods at the end.
+    """A key-value store of byte strings. A backend implements the abstract methods at the end.
 
     Any request may raise ``OSError``, also after it took effect.
 
@@ -51,12 +55,12 @@ class Store(abc.ABC):
     processor_seconds = 0.0
     """The processor time that the client library's own thread has used so far."""
     rewrite_seconds = 0.0
-    """The least time between two writings of one object."""
+    """The minimum seconds between two writes of one object."""
     timeout: float | None = 60.0
     """Seconds for a request with few bytes; see ``TimeLimits`` for the others. With None, requests
     have no limit and run in the caller's thread."""
     cipher: Encrypting | None = None
-    """Encrypts every object, if the job has a key. The counts of bytes omit the 45 that it adds."""
+    """Encrypts every object, if the job has a key. The counters omit its 45 bytes per object."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -111,9 +115,10 @@ class Store(abc.ABC):
         return sorted(name for name in listed if not name.startswith("."))
 
     def authentic_names(self, folder: str) -> list[str]:
-        """:meth:`names` of small objects; with a key only those that were written with it.
+        """Lists small objects like :meth:`names`, but only authentic ones if encryption is on.
 
-        Whoever has the bucket can create a name, so use this wherever a name has a meaning.
+        Anyone with access to the bucket can create a name, so use this wherever a name itself
+        carries information.
         """
         if self.cipher is None:
             return self.names(folder)
@@ -140,8 +145,8 @@ class Store(abc.ABC):
         """Checks that the store can be written to, and that it creates an object only once.
 
         Raises:
-          UnusableError: it does not.
-          OSError: a request has failed, which says nothing about that.
+          UnusableError: the store fails the check.
+          OSError: a request has failed, so the check is inconclusive.
         """
         with self.temporary_folder() as folder:
             fault = self._probe(folder)
@@ -189,7 +194,7 @@ class Store(abc.ABC):
         return [results[index] for index in sorted(results)]
 
     def count(self, requests: int = 0, up: int = 0, down: int = 0) -> None:
-        """Adds to the counts."""
+        """Adds to the counters of requests and of uploaded and downloaded bytes."""
         with self._counting:
             self.requests += requests
             self.bytes_up += up
@@ -197,7 +202,7 @@ class Store(abc.ABC):
 
     def _probe(self, folder: str) -> str | None:
         """The reason why the store cannot create an object only once; None if it can."""
-        # A refusal counts only if it comes twice, each time after a plain write has succeeded.
+        # A rejection counts only if it comes twice, each time after a plain write has succeeded.
         for attempt in range(2):
             self.put(f"{folder}/plain-{attempt}", b"plain")
             try:

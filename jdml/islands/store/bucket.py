@@ -19,8 +19,8 @@ Page = tuple[list[str], str | None]
 class BucketStore(Store):
     """A prefix in a bucket. A subclass adds what differs between the services.
 
-    Each call of fsspec gets the time that is left, at which it closes its connection and stops
-    repeating the request. Its repetitions after a failure are not counted.
+    Each fsspec call gets the remaining time as its timeout, after which it closes its connection
+    and stops retrying. Its internal retries are not counted as requests.
     """
 
     _DELETIONS_PER_REQUEST: int
@@ -28,7 +28,7 @@ class BucketStore(Store):
     def __init__(self, root: Path) -> None:
         super().__init__(os.fspath(root))
         storage.check_name(root)
-        # An instance of its own, because settings are changed.
+        # The instance is not shared, because subclasses modify its settings.
         self._files, self._prefix = storage.file_system(root, skip_instance_cache=True)
 
     @contextlib.contextmanager
@@ -98,9 +98,9 @@ class S3Store(BucketStore):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
-        self._files.max_concurrency = 1  # or else it asks for each object's size first
-        # Its 15 s begin when an upload is in the socket's buffer, which a slow link takes longer to
-        # empty; the upload would begin again and again.
+        self._files.max_concurrency = 1  # otherwise s3fs asks for each object's size first
+        # The default timeout of 15 s starts once an upload is in the socket's buffer. A slow link
+        # takes longer to drain the buffer, so the upload would restart forever.
         self._files.read_timeout = 600
         # With the usual 10, small requests would wait for the connections of large ones.
         self._files.config_kwargs = {"max_pool_connections": 64} | self._files.config_kwargs
@@ -135,7 +135,7 @@ def _status(error: BaseException | None) -> object:
     """The HTTP status that caused an error of s3fs or gcsfs; None if there was no answer."""
     if error is None:
         return None
-    if isinstance(error, FileExistsError):  # gcsfs keeps no more of it
+    if isinstance(error, FileExistsError):  # gcsfs drops the original status
         return 412
     if isinstance(response := getattr(error, "response", None), dict):
         return response.get("ResponseMetadata", {}).get("HTTPStatusCode")

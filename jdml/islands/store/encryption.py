@@ -1,12 +1,12 @@
-"""Encrypts and authenticates the objects of any kind of store with a job's key.
+r"""Encrypts and authenticates the objects of any kind of store with a job's key.
 
 ::
 
     encryption.json   created once, readable: the format, a random id of the job, a check of the key
-    any other object  "jdml.encrypted.1\\n", a random nonce of 12 bytes, AES-256-GCM of the contents
+    any other object  "jdml.encrypted.1\n", a random nonce of 12 bytes, AES-256-GCM of the contents
 
 The associated data are the format, the job's id and the object's name, so an object is valid only
-in its own place. Whoever controls the store still sees names, sizes and times, and can withhold or
+under that name. Whoever controls the store still sees names, sizes and times, and can withhold or
 delete an object, or return an earlier version of one that is rewritten.
 """
 
@@ -67,7 +67,7 @@ def read_key(file: KeyFile) -> bytes:
 
 
 class Cipher:
-    """Encrypts the objects of the job with this id; ``store`` names their place in messages."""
+    """Encrypts the objects of the job with this id; ``store`` is the store's name in errors."""
 
     def __init__(self, key: bytes, job: str, store: str) -> None:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -1,4 +1,4 @@
-"""A store in a folder. A hard link creates a file only once, and atomically."""
+"""An object store in a folder. Hard links provide the atomic create-if-absent write."""
 
 import contextlib
 import errno
@@ -77,7 +77,8 @@ class FolderStore(Store):
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
-            seconds_left()  # an abandoned write must not replace a later one
+            # Raises after a timeout: an abandoned write must not replace a later one.
+            seconds_left()
             (os.link if once else os.replace)(draft, target)
         finally:
             draft.unlink(missing_ok=True)
@@ -101,10 +102,11 @@ class FolderStore(Store):
 
 
 def _revalidate(folder: Path) -> None:
-    """Makes a client of NFS forget what it has cached of a folder's entries, if they have changed.
+    """Makes an NFS client revalidate its cache of a folder's entries.
 
-    It trusts them, "no such file" included, as long as the folder's cached attributes: up to a
-    minute. Opening the folder fetches these anew (close-to-open consistency; see nfs(5)).
+    The client trusts cached entries, including "no such file", until the folder's cached attributes
+    expire, which takes up to a minute. Opening the folder refreshes the attributes (close-to-open
+    consistency; see nfs(5)).
     """
     for is_first in (True, False):
         try:

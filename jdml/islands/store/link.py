@@ -1,4 +1,4 @@
-"""Measures the link to a store."""
+"""Measures the latency and bandwidth between an island and its store."""
 
 import os
 import time
@@ -13,7 +13,7 @@ _LEAST_PROBE, _LARGEST_PROBE = 1 << 14, 1 << 21  # bytes of an object
 
 
 class Link(NamedTuple):
-    """The seconds of a small request, and the bytes a second to the store and from it."""
+    """The latency of a small request in seconds, and the bandwidths in bytes per second."""
 
     latency: float
     up: float
@@ -49,6 +49,6 @@ def measure_link(path: str | os.PathLike[str], largest: int, timeout: float) -> 
             if size >= min(_LARGEST_PROBE, largest / TRANSFERS):
                 break
             size = min(4 * size, _LARGEST_PROBE)
-    # On a fast link the difference is mostly noise, which must not promise any rate.
+    # On a fast link t - t0 is mostly noise, so a lower bound keeps the rate from being inflated.
     up, down = (TRANSFERS * size / max(t - t0, t / 4) for t, t0 in zip(busy, idle, strict=True))
     return Link(sum(idle) / 2, up, down)

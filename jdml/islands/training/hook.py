@@ -1,4 +1,9 @@
-"""What an island's training does between two steps: it sends, waits, and adopts global models."""
+"""The hook that synchronizes an island with its job between two training steps.
+
+After each step, process 0 asks the ``SyncScheduler`` for an action, and all processes carry it out:
+continue training, wait for a round, copy the weights to the host to send an update, or move the
+weights to a new global model (``"shift"``, ``"carry"`` or ``"reset"``).
+"""
 
 import functools
 import math
@@ -50,7 +55,8 @@ class IslandHook:
 
     def join(self, island: Island, start: Start, params: PyTree, folder: Path) -> str:
         """Creates or joins the job with these trained parameters; returns its id."""
-        # Only the job tells how its parts are cut, so at first process 0 gets all weights.
+        # The sharding over processes depends on the job's layout, which is unknown before joining.
+        # So at first process 0 gets all weights.
         weights = self._read(params, lambda: start.scratch.vector(start.layout.size))
         joined = self._group.broadcast(
             lambda: join(island, start, cast(Vector, weights), self._log)
@@ -148,7 +154,7 @@ class IslandHook:
     def _read(
         self, params: PyTree, new: Callable[[], Vector], span: slice | None = None
     ) -> Vector | None:
-        """This process's share of a new vector with the trained parameters; all take part."""
+        """Copies the parameters into a new vector, and returns the local shard. Collective."""
         vector = self._group.broadcast(new)
         # Process 0 must not have the vector encoded before all have written their shares.
         run_on_all_ranks(lambda: self._weights.read(params, vector, span and [span]))
@@ -157,7 +163,7 @@ class IslandHook:
     def _send(self, state: TrainState) -> TrainState:
         vector, work = self._read_span(state.params), dict[str, Any]()
         metrics, self._metrics = self._step.mean_metrics(self._metrics), []
-        if not self._is_private:  # these depend on the data without noise
+        if not self._is_private:  # These values depend on the data, and have no privacy noise.
             losses = np.array([step["loss"] for step in metrics], np.float32)
             finite = losses[np.isfinite(losses)]  # the step may have skipped the others
             work = {
@@ -183,7 +189,10 @@ class IslandHook:
         return arrays
 
     def on_global_model(self, evaluate: Evaluate) -> Evaluate:
-        """Makes ``evaluate`` get the global model, in the memory that a step's gradients take."""
+        """Wraps ``evaluate`` so that it gets the global model instead of the local weights.
+
+        The extra copy fits in the device memory that gradients use during a step.
+        """
 
         @functools.wraps(evaluate)  # the run reads its signature
         def on_global_model(params: PyTree, *model_state: PyTree) -> dict[str, float]:
@@ -236,5 +245,5 @@ class IslandHook:
 
 
 def _from_rank0(spans: Callable[[], list[slice]]) -> list[slice]:
-    """Processes without a share of the vectors still take part in copying these spans."""
+    """Broadcasts spans from process 0; even processes without a shard take part in copying them."""
     return [slice(*x) for x in run_on_rank0(lambda: [(x.start, x.stop) for x in spans()])]

@@ -1,4 +1,4 @@
-"""What a ``Trainer`` that is an island tells the store about its job."""
+"""The job metadata that a ``Trainer`` writes to the shared store when it trains as an island."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -11,10 +11,11 @@ class JobInfo:
 
     Attributes:
       shared, about, files: As for :func:`jdml.islands.run`.
-      pooled: If given, islands that divide one corpus of ``jdml.text`` share the job's steps. It is
-        JSON whose entry ``fewest`` is the number of steps that the model takes in a row at least.
-      private_weight: With a privacy budget, the weight of a step in a round; it must not follow the
-        data. By default it is ``tokens_per_step``, or else the expected batch size.
+      pooled: If given, the steps of the islands that split one corpus of ``jdml.text`` add up to
+        the job's length. It is JSON whose entry ``fewest`` is the minimum number of sequential
+        steps.
+      private_weight: With a privacy budget, the weight of a step in a round; it must not depend on
+        the data. By default it is ``tokens_per_step``, or else the expected batch size.
     """
 
     shared: Any = None

@@ -1,4 +1,9 @@
-"""Finds the results of a function that are copies of an argument, or derived from some."""
+"""Finds which outputs of a function are copies of an input, and which inputs each depends on.
+
+``DeviceWeights`` applies this to the function that initializes the training state. It finds the
+copies of the parameters in the optimizer state, which must move with the parameters when an island
+adopts a new global model. The analysis propagates input indices through the jaxpr.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -19,7 +24,7 @@ _COPIES = {
     "pvary",
     "sharding_constraint",
 }
-_CHANGED = frozenset(["changed"])  # the label of a value that is no copy; the others are numbers
+_CHANGED = frozenset(["changed"])  # marks a value that is not a copy; other labels are indices
 
 
 class Origin(NamedTuple):
@@ -43,8 +48,9 @@ def origins(function: Callable[[Any], list[jax.Array]], arguments: Sequence[Any]
 
 
 def _rule(equation: JaxprEqn, operands: list[Labels]) -> Sequence[Labels] | None:
+    """Returns the labels of an equation's results, or None to propagate through its body."""
     kind, results = get_op_kind(equation), equation.outvars
-    # Inside a shard_map that divides its arguments, a copy has only a part of the elements.
+    # Inside a shard_map that shards its arguments, a copy has only some of the elements.
     if kind is OpKind.CALL or (
         kind is OpKind.SHARD_MAP and not any(map(any, equation.params["in_specs"]))
     ):

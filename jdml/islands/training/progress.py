@@ -1,4 +1,8 @@
-"""The lines in which an island says who trains, and what has become of its work."""
+"""Logs an island's progress: which islands contribute, and whether its own steps are accepted.
+
+The messages are derived from the record of each round, which lists the accepted weight updates
+(*changes*). They also warn of duplicate data, slow links and lost work.
+"""
 
 import collections
 import math
@@ -7,16 +11,16 @@ from jdml.islands.job.records import Record
 from jdml.islands.protocol.member import Member
 
 LINES = 10
-"""Rounds get so many lines in a job, and one more whenever a new island contributes."""
+"""The number of progress messages per job; one more is logged whenever a new island contributes."""
 
 MOST_NAMES = 8
 
 FEWEST_ROUNDS, LONG_DELAY = 30, 20
-"""With fewer rounds that each arrive so many steps late, islands gain little over one machine."""
+"""With fewer rounds that each arrive this many steps late, islands gain little over one machine."""
 
 
 class ProgressLog:
-    """The thread of ``RoundSync`` calls :meth:`on_model`, and the training the others."""
+    """The progress logger. ``RoundSync`` calls :meth:`on_model`, and training the rest."""
 
     def __init__(self, member: Member) -> None:
         self._member, self._log = member, member.context.log
@@ -113,7 +117,7 @@ class ProgressLog:
             )
 
     def on_end(self) -> None:
-        """Reports how much of this start's work is in the model."""
+        """Reports how much of this launch's work is in the model."""
         scheduler = self._member.scheduler
         if scheduler.adopted is not None and scheduler.count and not scheduler.accepted:
             self._log(

@@ -1,4 +1,8 @@
-"""Trains as an island: a run of :mod:`jdml.train` that exchanges changes between its steps."""
+"""Trains as an island: one of several independent runs that merge their weights through a store.
+
+:func:`run` joins the job, and then runs the loop of :mod:`jdml.train` with a hook that exchanges
+weight updates between the steps.
+"""
 
 import contextlib
 import dataclasses
@@ -41,10 +45,10 @@ from jdml.train.saving.digest import digest_arrays, digest_shard
 
 
 class Private(NamedTuple):
-    """What a privacy budget adds to an island.
+    """The extra settings of an island that trains with differential privacy.
 
     Attributes:
-      tokens_per_step: The weight of a step in a round, which must not follow the data.
+      tokens_per_step: The weight of a step in a round, which must not depend on the data.
       declared: JSON for the record of this start: ``epsilon``, ``delta``, a name for the ``start``,
         and the names of the ``earlier`` ones whose steps it counts.
       around: Wraps the island's step hook, to count the steps.
@@ -70,48 +74,48 @@ def run(
 ) -> train.RunResult:
     """Like :func:`jdml.train.run`, as one of the islands that train a model through a store.
 
-    The island's step number, and with it Optax's schedules, follows that of the foremost island,
+    The island's step number, and with it Optax's schedules, follows that of the leading island,
     so it jumps when the island joins late or is slower. The job ends when accepted work has brought
     it to ``num_steps``. The same call creates the job, joins it, and continues it after a stop, or
     with a larger ``num_steps`` after its end. The checkpoints in ``folder`` then supply the
-    optimizer's state, and the store the weights and the position of the data; the island also goes
-    on without its folder.
+    optimizer's state, and the store the weights and the position of the data; the island can also
+    resume without its folder.
 
-    Only the trained parameters are merged: the optimizer's state and ``model_state`` stay each
-    island's own, and the store gets a copy of ``model_state`` for :func:`with_state`. Each process
-    keeps some f32 copies of its share of the trained parameters, large ones as nameless files in
+    Only the trained parameters are merged: the optimizer's state and ``model_state`` stay local to
+    each island, and the store gets a copy of ``model_state`` for :func:`with_state`. Each process
+    keeps some f32 copies of its share of the trained parameters, large ones as unnamed files in
     ``folder``; if the others cannot use the store, process 0 has them all.
 
     With a private step (:class:`jdml.train.Privacy`) the store gets no loss, no digest of a batch
     and no position of the data. ``config``, ``about``, ``files`` and ``tokens_per_step`` are stored
     as they are, and the program itself must count its steps for ε, also those that it repeats.
 
-    Each row of the log also has ``island_round``; the seconds that training has spent waiting
+    Each record of the log also has ``island_round``; the seconds that training has spent waiting
     (``island_waited``) and copying (``island_copied``); and ``island_requests``,
     ``island_bytes_up`` and ``island_bytes_down``. ``folder/rounds.jsonl`` lists the digest of every
     global model that the island has computed or loaded.
 
     Args:
       made: The result of ``make_step``, with any mesh and any method between its workers.
-      params: The first weights, the same on all islands.
+      params: The initial weights, the same on all islands.
       batches: This island's data. Islands whose ``Batches`` or ``PackedBatches`` have the same
-        data and seed divide it. Other common data needs the order of ``island.seed()``.
+        data and seed split it. Shuffle other shared data with ``island.seed()``.
       folder: This island's own folder for checkpoints and metrics.
       num_steps: Steps of the job.
       island: The store, the island's name and its settings.
       shared: Settings that all islands must have in common, as JSON; by default ``config``.
       about: JSON that the first island stores for whoever exports the model.
       files: Files, by name, that it stores for the same purpose.
-      options: Those of :func:`jdml.train.run`, with the differences below.
+      options: The options of :func:`jdml.train.run`, with the differences below.
 
     Keyword Args:
       key: Seed of the steps' random numbers; the island's name is mixed in.
-      evaluate: Gets the newest global model that the island has taken. The store gets its
+      evaluate: Gets the newest global model that the island has adopted. The store gets its
         ``val_loss``, for ``jdml islands status``.
       tokens_per_step: The weight of a step in a round; by default ``batches.tokens_per_batch``, or
         else the number of samples in a batch.
-      best, between: Refused: a job returns its last model, and exchanges between the steps.
-      keep_every, restart_data, skip_batches: Refused: the job decides on steps and positions.
+      best, between: Rejected: a job returns its last model, and uses the step hook itself.
+      keep_every, restart_data, skip_batches: Rejected: the job decides on steps and positions.
 
     Returns:
       The run's result. If it is finished, its parameters are the same on all islands.
@@ -154,9 +158,9 @@ def run_with(
     """:func:`run`, with its settings in groups.
 
     With ``pooled``, a job that this island creates counts the steps of all islands that have its
-    data, in units of its own. The JSON goes into ``run.json``; its ``fewest`` is the number of
-    steps that the model takes in a row at least. ``has_trained`` says that ``params`` are not the
-    job's first weights, but come from the run in ``folder``.
+    data, in units of this island's steps. The JSON goes into ``run.json``; its ``fewest`` is the
+    minimum number of sequential steps. ``has_trained`` means that ``params`` are not the job's
+    initial weights, but come from the run in ``folder``.
     """
     made, config, evaluate = Step(*made), saving.config, evaluation.function
     _check_lengths(num_steps, island, made.step.steps_per_call)
@@ -250,7 +254,7 @@ def run_with(
 
 
 def order_of(batches: Any) -> Any:
-    """The order of data that islands can divide among them; None for other batches."""
+    """The order of data that islands can split among them; None for other batches."""
     # A subclass may change the batches in a way that reading by positions would leave out.
     return batches.order() if type(batches) in (Batches, PackedBatches) else None
 
@@ -267,7 +271,7 @@ def _check_lengths(num_steps: int, island: Island, per_call: int) -> None:
 
 
 def _check_key(island: Island) -> None:
-    """Refuses a missing or wrong key before anything is compiled."""
+    """Rejects a missing or wrong key before anything is compiled."""
     with contextlib.suppress(OSError):  # joining waits for the store, and checks the key again
         with_key(open_store(island.store), island.key)
 

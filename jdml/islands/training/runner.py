@@ -1,4 +1,9 @@
-"""Runs the protocol's activities in threads of process 0, beside the training."""
+"""Runs an island's communication in background threads of process 0.
+
+Each thread repeats one *activity* of the ``Member``: writing heartbeats, uploading weight updates,
+following the rounds, or storing model snapshots. The training thread calls
+:meth:`MemberRunner.next_action` between its steps.
+"""
 
 import json
 import threading
@@ -20,10 +25,10 @@ LONGEST_WAIT = 0.2
 """Seconds after which waiting processes look for a signal."""
 
 REPORT_AFTER = 5.0
-"""A wait is reported when it has lasted so many seconds, and again when it has doubled."""
+"""A wait is reported when it has lasted this many seconds, and again when it has doubled."""
 
 LEAVING_SECONDS = 5.0
-"""How long an island tries to tell the others that it leaves."""
+"""The time limit for announcing that the island leaves."""
 
 
 class MemberRunner:
@@ -31,11 +36,11 @@ class MemberRunner:
 
     Args:
       island: The island's settings.
-      start: What it brings to the job.
+      start: The description of this launch.
       joined: The result of ``join``.
-      weights: Its first weights.
+      weights: The initial weights.
       folder: The run's own folder, for ``rounds.jsonl``.
-      log: Gets lines for the user.
+      log: Called with messages for the user.
 
     Attributes:
       waited: The seconds for which the training has waited, after its first step.
@@ -121,11 +126,11 @@ class MemberRunner:
             self._log(f"could not write {self._rounds_file}: {error}")
 
     def next_action(self) -> Action:
-        """What the training does next; it is ``"wait"`` only after a short wait.
+        """Returns the next action of training; it blocks briefly before returning ``"wait"``.
 
         Raises:
           OSError: training has waited too long for the store.
-          ValueError: the island cannot go on.
+          ValueError: the island cannot continue.
         """
         member, scheduler = self.member, self.scheduler
         self._news.clear()
@@ -159,7 +164,7 @@ class MemberRunner:
             self._log(f"has waited {self._waiting:.0f} s for {trouble or for_whom}")
 
     def finish(self) -> None:
-        """Waits until the store alone has the model."""
+        """Waits until the final model can be rebuilt from the store without this island."""
         job, has_begun = self.member.job, len(self._threads) > 1
         # A run that had ended before has work only if no model is stored.
         if not has_begun and not joining.retry(job.anchors, self._island, self._clock, self._log):
@@ -173,7 +178,7 @@ class MemberRunner:
         self._progress.on_end()
 
     def stop(self) -> None:
-        """Leaves before the job's end, and says which work is lost."""
+        """Leaves before the job's end, and logs which work is lost."""
         self._progress.on_stop()
         self.leave()
 

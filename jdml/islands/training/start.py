@@ -1,4 +1,9 @@
-"""Enters a run into its job: process 0 joins, and the other processes get parts of the work."""
+"""Joins a training run to a job of islands, or creates the job if the store is empty.
+
+Process 0 joins (:func:`join`). If all processes can reach the store, :func:`share_work` then shards
+the encoding, transfers and merging across them, in *parts*: ranges of the flattened weights with
+one store object each.
+"""
 
 import contextlib
 import dataclasses
@@ -29,21 +34,21 @@ from jdml.islands.store.link import Link, measure_link
 from jdml.runtime.messages import run_on_all_ranks, run_on_rank0
 
 SHORTEST_TIMEOUT = 5.0
-"""A request may take the time of grace, and at least so many seconds."""
+"""A request times out after ``island.grace`` seconds, but no sooner than this."""
 
 
 @dataclasses.dataclass(kw_only=True)
 class Start:
-    """What an island brings to its job, besides its first weights.
+    """The description of an island's launch: all it needs to join, except the initial weights.
 
     Attributes:
       spec: The part of ``run.json`` that the caller knows.
       files: Files for the store.
       layout: The places of the weights in a vector.
-      scratch: This process's files.
+      scratch: The allocator of this process's file-backed vectors.
       num_steps: The job's length.
-      steps: The island's steps.
-      about_me: This incarnation's ``devices``, and any ``corpus``, ``order``, ``privacy``.
+      steps: The size and merge weight of the island's steps.
+      about_me: This launch's ``devices``, and any ``corpus``, ``order``, ``privacy``.
       stream: A digest of the first batch.
       has_trained: Whether its weights are those of an earlier run in this job.
     """
@@ -60,7 +65,7 @@ class Start:
 
 
 class Joined(NamedTuple):
-    """A job, the island's claim in it, and whether it has the job's first weights bit for bit."""
+    """A job, the claim of the island's name, and whether its initial weights match bit for bit."""
 
     job: Job
     claim: Claim
@@ -68,7 +73,7 @@ class Joined(NamedTuple):
 
 
 def first_values(island: Island, weights: Vector) -> list[Vector]:
-    """The vectors of the global model of round 0."""
+    """Returns the vectors of the initial global model: the weights, and any momentum as zeros."""
     return [weights, Patchwork(weights.size)][: island.rule.num_vectors]
 
 
@@ -138,7 +143,7 @@ def check_may_join(
     privacy: Mapping[str, Any] | None,
     log: Log,
 ) -> None:
-    """Raises those refusals of :func:`join` that need no weights, and writes nothing.
+    """Runs the checks of :func:`join` that need no weights, and writes nothing.
 
     Args:
       island: The island's settings.
@@ -146,7 +151,7 @@ def check_may_join(
       num_steps: The job's length.
       corpus: The digest of the island's data, if that is logged.
       privacy: For a private island, the names of the ``earlier`` starts whose steps it counts.
-      log: Gets lines for the user.
+      log: Called with messages for the user.
     """
     clock = Clock()
 
@@ -163,7 +168,7 @@ def check_may_join(
 
 
 def add_files(island: Island, files: Mapping[str, bytes], log: Log) -> None:
-    """Gives its files for the export to a job that began without any; see ``Job.add_files``."""
+    """Adds the files for an export to a job that began without any; see ``Job.add_files``."""
 
     def attempt() -> None:
         if job := find_job(with_key(_connection(island), island.key)):
@@ -184,9 +189,9 @@ def _connection(island: Island) -> Store:
 
 
 def _link_of_new_job(island: Island, layout: FlatLayout) -> Link | None:
-    """Measures the link to a bucket without a job, if the job is going to have fragments."""
+    """Measures the link to a bucket that has no job yet, if ``every="auto"``; else returns None."""
     store = _connection(island)
-    with contextlib.suppress(OSError):  # joining waits for the store, or says what is wrong
+    with contextlib.suppress(OSError):  # joining waits for the store, or reports the error
         if island.every == "auto" and not store.is_local and store.get("run.json") is None:
             return measure_link(
                 island.store, layout.num_bytes(island.rule.format), SHORTEST_TIMEOUT
@@ -227,13 +232,13 @@ def _specification(island: Island, start: Start, weights: Vector) -> dict[str, A
 def share_work(
     island: Island, job: Job | None, scratch: Scratch, log: Log
 ) -> ParamPartition | None:
-    """Divides the parts among all processes, if all can use the store; all call this.
+    """Shards the parts across the processes, if all can use the store. Every process calls this.
 
     Args:
       island: The island's settings.
       job: In process 0 the job, whose ``partition`` is replaced.
-      scratch: This process's files.
-      log: Gets lines for the user.
+      scratch: The allocator of this process's file-backed vectors.
+      log: Called with messages for the user.
 
     Returns:
       The partition; None if process 0 does all the work.

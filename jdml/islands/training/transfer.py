@@ -1,11 +1,12 @@
-"""Moves leaves between the devices and a vector, a bounded batch at a time.
+"""Copies weights between sharded device arrays and a flat host vector, with bounded memory.
 
-A batch is some small leaves, or one box of a large leaf, as one flat f32 array that every device
-holds; it takes one program. A box's position is an argument, so boxes of one shape share theirs.
-Arrays may have a leading worker dim.
+Islands exchange their weights as such vectors. The copy proceeds in *batches* (of weights, not of
+data): several small leaves, or one *box* (rectangular slice) of a large leaf. One jitted program
+converts a batch to or from a flat, replicated f32 array. A box's position is a traced argument, so
+boxes of one shape share a program. Arrays may have a leading worker dim.
 
-Every process calls the methods, and copies only the batches that touch its span of the vector.
-The batches go in waves of one for each process, so that all copy at the same time.
+Every process calls the methods, and copies only the batches that overlap its span of the vector.
+Batches are scheduled in *waves* of one per process, so that all copy at the same time.
 """
 
 import collections
@@ -32,7 +33,7 @@ from jdml.train.step.consensus import mean_over_dim_0
 
 T = TypeVar("T")
 Batch = list[tuple[int, Box]]
-"""Numbers of leaves, each with a box of it."""
+"""Pairs of a leaf's index and a box of that leaf."""
 
 Spans = Sequence[slice] | None
 """Only batches that touch these elements are copied; None stands for all."""
@@ -40,7 +41,8 @@ Spans = Sequence[slice] | None
 BATCH = 1 << 22
 """The most elements of a batch: 16 MB."""
 
-_LEAST_BATCH = 1 << 18  # smaller batches follow the fragments more closely, but each is compiled
+# Smaller batches would match the requested spans more closely, but need more compilations.
+_LEAST_BATCH = 1 << 18
 
 
 @dataclasses.dataclass
@@ -55,7 +57,7 @@ class Transfer:
         """Writes the arrays, or their means over the workers, into the vector.
 
         Raises:
-          OSError: the vector cannot be written; this process has then still taken part to the end.
+          OSError: the vector cannot be written; it is raised only after all collectives have run.
         """
         layout, mesh = self.layout, self.mesh
         on_mesh = [
@@ -247,9 +249,10 @@ def _on_auto_axes(x: Any) -> jax.Array:
 
 
 def _from_holders(flat: Floats | None, size: int, mesh: Mesh) -> Any:
-    """A batch for a program that runs on every device.
+    """Replicates a batch on all devices, from the processes that hold its elements.
 
-    One process has each element, and the others +0.0, so a sum of integers keeps every bit.
+    Exactly one process has each element and the others have +0.0, so summing the bits as integers
+    is exact.
     """
     if jax.process_count() == 1:
         return flat
@@ -274,6 +277,7 @@ def _sum_of_rows(bits: jax.Array, mesh: Mesh) -> jax.Array:
 
 @functools.cache
 def _reader(mesh: Mesh, shardings: tuple[Any, ...], shapes: tuple[Shape, ...]) -> Any:
+    """Returns a jitted function that extracts a batch as one flat, replicated f32 array."""
     everywhere = NamedSharding(mesh, PartitionSpec())
 
     def read_batch(arrays: list[jax.Array], start: jax.Array) -> jax.Array:
@@ -291,6 +295,8 @@ def _reader(mesh: Mesh, shardings: tuple[Any, ...], shapes: tuple[Shape, ...]) -
 
 @functools.cache
 def _mover(shardings: tuple[tuple[Any, ...], ...], shapes: tuple[Shape, ...]) -> Any:
+    """Returns a jitted function that adds a flat batch to arrays, or overwrites them with it."""
+
     def move_array(x: Any, sharding: Any, box: Any, start: Any, reset: Any) -> jax.Array:
         if x.shape[x.ndim - box.ndim :] != box.shape:
             return _move_box(x, sharding, box, start, reset)
@@ -350,7 +356,7 @@ def _move_box(x: jax.Array, sharding: Any, box: jax.Array, start: Any, reset: An
 
 
 def _axes(sharding: Any, ndim: int, own: int) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """The mesh axes that divide the worker dim, and each of the leaf's ``own`` dims."""
+    """Returns the mesh axes that shard the worker dim, and each of the last ``own`` dims."""
     spec = [*sharding.spec, *[None] * (ndim - len(sharding.spec))]
     axes = [tuple(a for a in entry_to_axes(entry) if sharding.mesh.shape[a] > 1) for entry in spec]
     return sum(axes[:-own], ()), axes[-own:]

@@ -1,4 +1,8 @@
-"""Copies an island's trained weights off its devices, and moves its training state."""
+"""Reads an island's trained weights from its devices, and applies global updates to its state.
+
+Islands exchange weights as flat host vectors. When a round arrives, the parameters are either
+*shifted* by the difference of two vectors, or *reset* to the global model.
+"""
 
 import collections
 import functools
@@ -36,7 +40,7 @@ class DeviceWeights:
     If the island's workers have models of their own, its weights are their mean, and a shift moves
     each of them. It also moves the copies of the parameters that a transformation keeps, such as
     the anchor of an inner DiLoCo or the slices of a sharded server, which would otherwise undo it.
-    Host and devices hold only a bounded batch beside the state (:mod:`.transfer`).
+    Besides the state, host and devices hold only a bounded chunk of weights (:mod:`.transfer`).
 
     Attributes:
       leaves: ``[path, shape, dtype]`` of each trained leaf.
@@ -128,7 +132,7 @@ class DeviceWeights:
         return [x for (x,) in self.transfer.move(copies, vectors, True).values()]
 
     def _initial(self, values: Sequence[jax.Array]) -> list[jax.Array]:
-        """The leaves of the parameters and the optimizer's state, had they begun at ``values``."""
+        """Returns the leaves of ``(params, opt_state)``, initialized from ``values``."""
         model_state = jax.tree.map(jnp.zeros_like, self._model_state)
         params = jax.tree.unflatten(self._structure, values)
         state = self._program.initial_state(params, jax.random.key(0), model_state)
@@ -152,7 +156,7 @@ class DeviceWeights:
             self._derived.append((leaves, targets, self._derived_mover(leaves, targets)))
 
     def _derived_mover(self, sources: list[int], targets: list[int]) -> Any:
-        """The program that moves derived leaves, such as slices; it needs their whole sources."""
+        """Returns a jitted update of derived leaves, such as slices, from their full sources."""
 
         def filled(number: Any) -> list[jax.Array]:
             return [jnp.full(x.shape, number, x.dtype) for x in self._like]
@@ -160,7 +164,7 @@ class DeviceWeights:
         def follow(arrays: Any, values: Any, reset: Any, one: Any) -> list[jax.Array]:
             given = dict(enumerate(filled(0))) | dict(zip(sources, values, strict=True))
             zeros, ones, new = map(self._initial, (filled(0), filled(one), [*given.values()]))
-            # A leaf that begins as 0 * parameter is no copy, and a reset leaves it alone.
+            # A leaf that is initialized as 0 * parameter is not a copy, so it stays unchanged.
             return [
                 jnp.where(
                     jnp.any(jnp.abs(ones[j] - zeros[j]) > 0),
