@@ -22,7 +22,7 @@ from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.planning.mesh import describe_mesh
+from jdml.trainer.planning.mesh import format_mesh
 
 EXPERTS, WIDTH, HIDDEN, CHOSEN = 128, 2048, 768, 8
 SHAPES = {
@@ -117,7 +117,7 @@ def main(num_tokens: int = 16384) -> None:
         show("jax.jit on one GPU", plain_step(num_tokens), 1, num_tokens)
         for num_gpus, tokens in ((1, num_tokens), (8, num_tokens), (8, 8 * num_tokens)):
             trainer = trainer_for(num_gpus, tokens)
-            show(f"Trainer on {describe_mesh(trainer.mesh)}", trainer.lower(), num_gpus, tokens)
+            show(f"Trainer on {format_mesh(trainer.mesh)}", trainer.lower(), num_gpus, tokens)
 
 
 if __name__ == "__main__":

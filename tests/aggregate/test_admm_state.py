@@ -59,7 +59,7 @@ def test_the_unscaled_duals_survive_another_penalty(tmp_path, before, after, rho
     old, (new, said) = saved(tmp_path, **before), restored(tmp_path, **after)
     assert new.rho == new.metrics["admm_rho"] == pytest.approx(rho)
     assert "rho" in after or new.chosen.is_used
-    assert "overrules" not in said
+    assert "overrides" not in said
     assert np.abs(old.dual).min() > 0
     np.testing.assert_allclose(new.rho * new.dual, old.rho * old.dual, rtol=1e-6)
 

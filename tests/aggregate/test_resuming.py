@@ -152,7 +152,7 @@ def test_each_changed_setting_is_named_and_makes_no_jump(name, stopped):
     for key, (_, value) in settings.items():
         goes_on, lines = run.try_going_on(make(**{key: value}))
         assert goes_on, (key, lines)
-        assert f"{name} goes on with changes: {key} from " in "\n".join(lines)
+        assert f"{name} resumes with changes: {key} from " in "\n".join(lines)
 
 
 def test_push_sum_goes_on_from_its_weighted_mean(stopped):

@@ -59,7 +59,7 @@ def test_a_run_of_workers_says_that_it_keeps_its_losses_and_does_so_after_the_ne
         console = Console(file=io.StringIO(), width=400)
         trainer = jdml.Trainer(create, runs.loss_fn, optimizer, data[0], console=console, **options)
         trainer.fit(data, folder, num_steps, plot=False)
-        assert "goes on as it has begun" in console.file.getvalue()
+        assert "resumes as it was started" in console.file.getvalue()
     assert_goes_on("int8", folder)
 
 

@@ -229,7 +229,7 @@ def check_the_processes_keep_the_same_best_step():
     }
     result, said = run(lambda number: OWN, "best", 3, **options)
     assert (result.step, [row["loss"] for row in result.rows]) == (1, [7.5] * 3)
-    assert said.count("each process another score") == 1
+    assert said.count("each process a different score") == 1
 
 
 def check_different_options_are_refused():
@@ -272,7 +272,7 @@ def check_each_process_resumes_its_own_shard_and_all_save_when_one_fails():
 def check_a_short_batch_of_one_process_is_reported_once():
     rows = grain.MapDataset.source(np.arange(15, dtype=np.float32))
     _, said = run(rows[ME::2].batch(4).repeat(), "drifted", 3, save_every=1)
-    assert said.count("a batch has 3 of 4 rows") == 1
+    assert said.count("a batch has 3 of 4 examples") == 1
     assert ("process 1: a batch has" in said) == (ME == 0)
 
 
@@ -286,7 +286,7 @@ def check_a_run_of_one_process_goes_on_if_all_read_the_same():
 def check_a_resume_compares_the_size_of_the_global_batch():
     assert "before the resume" not in run(lambda number: WHOLE, "function", 1)[1]
     assert "before the resume" not in run(lambda number: OWN, "function", 2)[1]
-    assert "has 16 rows, but had 8 before" in run(lambda number: WHOLE + ME, "function", 3)[1]
+    assert "has 16 examples, but had 8 before" in run(lambda number: WHOLE + ME, "function", 3)[1]
 
 
 for name, check in list(globals().items()):

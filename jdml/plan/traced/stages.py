@@ -57,7 +57,7 @@ class PipelineLayers:
     ) -> None:
         self._call, self._full_trace = call, full_trace
         with no_mesh():
-            self.model = model = SegmentedModel(call, 1, full_trace, part=full_trace)
+            self.model = model = SegmentedModel(call, 1, full_trace, micro_trace=full_trace)
         outside_weights = {
             origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin
         }

@@ -169,4 +169,4 @@ def test_workers_fill_such_batches_with_the_fewest_rows(tmp_path, capsys):
     optimizer = optax.chain(optax.sgd(0.1), average_params("data", 2))
     trainer = jdml.Trainer(np.float32(0), with_rows, optimizer, batches[0], mesh={"data": 2})
     assert [row["rows"] for row in trainer.fit(iter(batches), tmp_path, 2).rows] == [8, 4]
-    assert "filled up with copies" in capsys.readouterr().out
+    assert "padded with copies" in capsys.readouterr().out

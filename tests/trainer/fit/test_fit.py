@@ -36,7 +36,7 @@ def test_epochs_train_on_every_batch_and_evaluate_after_each(tmp_path, capsys, o
         plain.append((plain[-1] + batch.mean()) / 2)
     logged = {row["epoch"]: row["val_w"] for row in result.rows if "val_text" in row}
     assert logged == pytest.approx({0.5: plain[1], 1: plain[2], 2: plain[4]})
-    assert ("filled up" in capsys.readouterr().out) == own_losses
+    assert ("padded with copies" in capsys.readouterr().out) == own_losses
 
 
 def test_patience_counts_across_a_signal_at_the_best_step(tmp_path, capsys):

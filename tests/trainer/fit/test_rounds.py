@@ -34,7 +34,7 @@ def test_evaluations_after_an_epoch_wait_for_the_round_also_across_a_resume(tmp_
     assert fit(tmp_path, LOCAL, 7, [X] * 5, steps_per_epoch=5)[0] == [7]
     evaluated, said = fit(tmp_path, LOCAL, batches=[X] * 5, epochs=5)
     assert evaluated == [7, 8, 12, 16, 20, 25]
-    assert "cuts" not in said
+    assert "interrupts" not in said
 
 
 def test_a_method_that_is_added_on_a_resume_has_rounds_of_its_own(tmp_path):
@@ -61,8 +61,8 @@ def test_the_clock_saves_at_the_end_of_a_round(tmp_path, monkeypatch):
 def test_own_intervals_stay_and_get_one_line_if_they_cut_a_round(tmp_path):
     evaluated, said = fit(tmp_path, LOCAL, 13, eval_every=6, save_every=8)
     assert evaluated == [6, 12, 13]
-    (line,) = [x for x in said.splitlines() if "cuts" in x]
-    assert "eval_every= cuts a round of 4 steps in step 6" in line
+    (line,) = [x for x in said.splitlines() if "interrupts" in x]
+    assert "eval_every= interrupts a round of 4 steps in step 6" in line
     assert "their models of 64 B" in line
 
 

@@ -35,7 +35,7 @@ def test_a_longer_fit_leaves_the_best_weights_and_compares_on_its_own_validation
         assert (trainer.step_number, weight(trainer)) == (best, 1 - 0.5**best)
     printed = capsys.readouterr().out
     assert "of step 4, not from the best weights of step 1" in printed
-    assert printed.count("had val_loss 0, and has 2.25 on the present validation") == 1
+    assert printed.count("had val_loss 0, and has 2.25 on the current validation") == 1
     assert "were not kept" not in printed
     trainer.step(rows(3))  # a last step that no evaluation has seen
     assert trainer.fit([rows(1)], tmp_path, 8, validation=rows(2), best="val_loss").step == 8
