@@ -25,7 +25,7 @@ _EXPONENT = 0x7F800000
 
 
 def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformationExtraArgs:
-    """Replaces each worker's gradient with the adaptive sum of all; first in the chain.
+    """Replaces each gradient with the adaptive sum over all workers; first in the Optax chain.
 
     The adaptive sum of two gradients is ``(1 - ab / 2|a|^2) a + (1 - ab / 2|b|^2) b``, leaf by
     leaf. It is the mean if they are equal, and the sum if they are orthogonal. The gradients of K
@@ -70,7 +70,7 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
         sums = [jnp.zeros_like(leaf) for leaf in leaves]
         buckets = group_into_buckets(kinds, [leaf.size for leaf in leaves], BUCKET_ELEMENTS)
         for number, members in enumerate(buckets):
-            # Each leaf is cut into K chunks, so that the chunks of all workers contain the same
+            # Each leaf is split into K chunks, so that the chunks of all workers contain the same
             # number of elements of each leaf.
             vectors = (leaves[i].astype(jnp.float32).reshape(-1) for i in members)
             parts = [in_chunks(vector, num_workers, Uncompressed()) for vector in vectors]
@@ -162,11 +162,11 @@ def adaptive_sum(parts: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.
     ``3/2 |d|``, and the sum is at least ``1/2 |d|``.
 
     Args:
-      parts: This device's part of the vectors; for each leaf, f32 ``[K, size]``.
+      parts: This device's shard of the vectors; for each leaf, f32 ``[K, size]``.
       axes: Mesh axes over which the vectors are sharded.
 
     Returns:
-      This device's part of the sum; for each leaf, ``[size]``.
+      This device's shard of the sum; for each leaf, ``[size]``.
     """
 
     def join(a: _Level, b: _Level) -> _Level:
@@ -196,7 +196,7 @@ def _take(level: _Level, vectors: slice) -> _Level:
 
 
 def _scale(parts: Sequence[jax.Array], factors: jax.Array) -> list[jax.Array]:
-    """Multiplies each leaf of each vector by its number in ``factors``, ``[num, leaves]``."""
+    """Multiplies each leaf of each vector by its entry in ``factors``, ``[num, leaves]``."""
     return [x * factors[:, i, None] for i, x in enumerate(parts)]
 
 

@@ -1,20 +1,24 @@
-"""The penalty that ``consensus_admm`` chooses if it is given no ``rho``.
+"""Automatic choice of the penalty ρ for ``consensus_admm`` when no ``rho`` is given.
 
-With H steps at the effective learning rate η, the penalty pulls a worker back by about ``ρ H η`` of
-its distance from the consensus model. The rule sets that share to :data:`PULL`, for the largest η
-so far. A rate that decays to 0 therefore leaves ρ finite, and a schedule may start again.
+In each round of consensus ADMM, every worker takes H steps of an inner optimizer, with a quadratic
+penalty on its distance from the shared consensus model. At an effective learning rate η, the
+penalty removes a fraction of about ``ρ H η`` of that distance. This module chooses ρ so that the
+fraction equals :data:`PULL` for the largest η seen so far. ρ therefore stays finite when the
+learning rate decays to 0, and a schedule can safely restart.
 
-η is measured in the last step of each round, as the size of the inner optimizer's updates divided
-by that of the gradients which it got. So schedules, clipping and Adam's normalization all count.
-Sizes are sums of absolute values: for Adam, a few large gradients would decide a sum of squares,
-and the other parameters would get too large a penalty. Momentum averages out noise, so that the
-ratio is too small for a lasting force like the penalty. The updates then also point away from the
-latest gradient, and dividing by the squared cosine of that angle corrects the ratio: for pure noise
-and a momentum of 0.9, from 2.3 to about 10 times the learning rate, which is the true value.
+η is measured in the last step of each round, as the norm of the inner optimizer's updates divided
+by the norm of its input gradients. This accounts for schedules, clipping and Adam's normalization.
+The norms are L1 norms: with Adam, a few large gradients would dominate an L2 norm, and the other
+parameters would get too large a penalty.
+
+Momentum averages out noise, so the ratio underestimates the response to a persistent force such as
+the penalty. In that case the updates are also poorly aligned with the latest gradient, and dividing
+by the squared cosine of their angle corrects the ratio. For pure noise and a momentum of 0.9, this
+raises it from 2.3 to about 10 times the learning rate, which is the true value.
 
 If a round nearly solves the local problems, this ρ is too small: the workers stay apart while the
-consensus model hardly moves. As in residual balancing, ρ then doubles, up to H times its value. The
-noise of small batches moves both, so it does not have this effect.
+consensus model hardly moves. As in residual balancing, ρ then doubles, up to H times its base
+value. Mini-batch noise moves both the workers and the consensus model, so it does not trigger this.
 """
 
 import math
@@ -26,24 +30,26 @@ import jax.numpy as jnp
 from jdml._typing import PyTree
 
 PULL = 1 / 4
-"""``ρ H η``. A larger value slows networks down, and a smaller one convex problems."""
+"""Target for ``ρ H η``. Larger values slow neural networks, smaller ones convex problems."""
 
 MOST_CORRECTION = 5.0
 """Limits the correction for momentum, because the cosine passes 0 when the parameters overshoot."""
 
 APART = 3.0
-"""ρ doubles if the workers are so many times further apart than noise explains, and it halves again
-below half of that."""
+"""Threshold for the ratio of the workers' spread to the spread that noise would explain.
+
+ρ doubles above this ratio, and halves again below half of it.
+"""
 
 
 class ChosenPenaltyState(NamedTuple):
-    """The state of the rule, the same on every worker.
+    """State of the automatic penalty, the same on every worker.
 
     Attributes:
-      is_used: bool; False in a run that began with a fixed ρ, which it keeps.
+      is_used: bool; False in a run that was started with a fixed ρ and keeps that value.
       sizes: f32 ``[3]``, the first three results of :func:`measure`, summed over the workers and
-        with a decay over the rounds.
-      factor: f32, a power of 2: how much larger ρ is than the rate asks for.
+        accumulated over the rounds with exponential decay.
+      factor: f32, a power of 2: the ratio of ρ to the base value derived from the learning rate.
     """
 
     is_used: jax.Array
@@ -58,24 +64,26 @@ def init_penalty() -> ChosenPenaltyState:
 
 
 def measure(updates: PyTree, gradients: PyTree, x: PyTree, z: PyTree, z_old: PyTree) -> jax.Array:
-    """What the rule needs to know of one worker at the end of a round.
+    """Computes one worker's statistics for :func:`choose_penalty` at the end of a round.
 
     Args:
       updates: The inner optimizer's last updates.
-      gradients: What it got for them.
+      gradients: The gradients from which it computed these updates.
       x: The worker's parameters.
       z: The new consensus model.
-      z_old: The previous one.
+      z_old: The previous consensus model.
 
     Returns:
-      f32 ``[4]``: the sizes of the updates, of the gradients and of their part along which the
-      updates descend; and ``|x - z|²``.
+      f32 ``[4]``: the L1 norm of the updates; the L1 norm of the gradients where the update is
+      nonzero; ``sum(-sign(updates) * gradients)``, which measures their alignment; and ``|x - z|²``
+      over the elements in which z has changed.
     """
 
     def of_leaf(
         update: jax.Array, gradient: jax.Array, x: jax.Array, z: jax.Array, z_old: jax.Array
     ) -> jax.Array:
-        # It is 0 where the inner optimizer does not move: frozen parameters would lower the rate.
+        # Elements with a zero update are excluded, because frozen parameters would lower the
+        # estimated learning rate.
         descent = -jnp.sign(update) * gradient
         # Where a constraint holds z in place, even noise would seem to keep the workers apart.
         apart = jnp.where(z == z_old, 0, x - z).astype(jnp.float32)
@@ -94,15 +102,15 @@ def choose_penalty(
     every: int,
     num_workers: int,
 ) -> tuple[jax.Array, ChosenPenaltyState]:
-    """The penalty of the next round, and the new state.
+    """Returns the penalty for the next round, and the new state.
 
     Args:
       state: The state after the previous round.
-      rho: The penalty so far; 0 until the inner optimizer has moved.
+      rho: The current penalty; 0 until the inner optimizer has made a nonzero update.
       measured: The sum of :func:`measure` over the workers.
       moved: ``√K |z - z_old|``.
-      every: The steps of a round.
-      num_workers: K.
+      every: H, the number of steps per round.
+      num_workers: K, the number of workers.
     """
     # A step that the inner optimizer has skipped can have gradients that are not finite.
     measured = jnp.where(jnp.isfinite(measured).all(), measured, 0)
@@ -111,12 +119,15 @@ def choose_penalty(
     sizes = max(0.5, 0.9**every) * state.sizes + measured[:3]
     updates, gradients, descent = sizes
     cosine = jnp.maximum(descent / gradients, MOST_CORRECTION**-0.5)
-    now, before = PULL * cosine**2 * gradients / (every * updates), rho / state.factor
-    is_known = jnp.isfinite(now) & (now > 0)  # a rate of 0, or gradients of 0, say nothing
-    least = jnp.where(is_known & ((before == 0) | (now < before)), now, before)
+    estimate, old_base = PULL * cosine**2 * gradients / (every * updates), rho / state.factor
+    is_known = jnp.isfinite(estimate) & (
+        estimate > 0
+    )  # Zero updates or gradients give no estimate.
+    base = jnp.where(is_known & ((old_base == 0) | (estimate < old_base)), estimate, old_base)
 
-    # Independent noise takes the workers about √K times as far from their mean as it moves that.
+    # Under independent noise, the distance of the workers from their mean is about √K times the
+    # movement of the mean.
     apart, limit = jnp.sqrt(measured[3]), APART * math.sqrt(num_workers) * moved
     change = jnp.where(apart > limit, 2.0, jnp.where(apart <= limit / 2, 0.5, 1.0))
     factor = jnp.clip(state.factor * change, 1, 2 ** (every.bit_length() - 1))
-    return jnp.where(state.is_used, factor * least, rho), state._replace(sizes=sizes, factor=factor)
+    return jnp.where(state.is_used, factor * base, rho), state._replace(sizes=sizes, factor=factor)

@@ -1,8 +1,9 @@
-"""The state of ``consensus_admm``, and how a run goes on with another penalty or other workers.
+"""The state of ``consensus_admm``, and its conversion when a run resumes with other settings.
 
-The state holds the scaled dual ``u = y / ρ``. Only y, which tends to minus the worker's gradient,
-has a meaning without ρ. It therefore keeps its value when ρ changes. On another number of workers
-each gets the mean of the former duals, which still balances the mean gradient.
+The state holds the scaled dual variable ``u = y / ρ``, where ρ is the penalty. Only the unscaled
+dual y, which converges to the worker's negative gradient, is meaningful independently of ρ. When ρ
+changes, u is therefore rescaled to preserve y. When the number of workers changes, each worker gets
+the mean of the saved duals, which still balances the mean gradient.
 """
 
 from typing import Any, NamedTuple
@@ -24,12 +25,13 @@ class ConsensusADMMState(NamedTuple):
       z: The consensus model, the same on every worker.
       dual: Scaled dual variable u, per worker; f64 for f64 parameters, else f32.
       inner: State of the inner optimizer, per worker.
-      rho: f32, the current penalty, the same on every worker; 0 until a chosen one is known.
+      rho: f32, the current penalty, the same on every worker; an automatic penalty is 0 until its
+        first estimate.
       residual: State of the exchange, such as the compression error; ``()`` if there is none.
       metrics: f32 scalars of the last round: the residuals ``admm_primal`` and ``admm_dual``, their
         tolerances, ``admm_rho``, and ``admm_converged`` (1 if both residuals are within their
         tolerances); also whether the last step ended a round.
-      chosen: State of the rule that chooses the penalty; ``None`` with a given ``rho``.
+      chosen: State of the automatic penalty; ``None`` if ``rho`` is given.
     """
 
     steps: jax.Array
@@ -51,20 +53,25 @@ def resume_admm(
     adaptive: bool,
     has_prox: bool,
 ) -> ConsensusADMMState:
-    """``MethodDescription.convert``; the keywords are the present settings."""
+    """Adapts a restored state to the current settings, and logs what changes.
+
+    This is the ``MethodDescription.convert`` hook of ``consensus_admm``. The keyword arguments are
+    the settings of the resumed run; ``rho=None`` selects the automatic penalty.
+    """
     if has_prox and resume.saved_workers != resume.num_workers:
         resume.say(_line_on_objective(resume.saved_workers, resume.num_workers))
     saved, before = resume.saved_settings or {}, float(state.rho)
     if rho is not None:
-        # An adaptive penalty has left its first value, so only the settings show a change.
+        # An adaptive penalty drifts from its initial value, so only the saved settings show whether
+        # the user has changed rho.
         if not ("rho" in resume.changed_settings if adaptive else np.float32(rho) != before):
             return state
-        if "rho" not in resume.changed_settings:  # otherwise a line has named the change
+        if "rho" not in resume.changed_settings:  # Otherwise the change was already logged.
             resume.say(f"consensus_admm resumes with rho={rho:g} instead of {before:g}")
         return _with_rho(state, rho)
     chosen = state.chosen
     assert chosen is not None
-    # Up to jdml 0.5 the default was a fixed penalty, and checkpoints described no methods.
+    # Up to jdml 0.5, the default was a fixed penalty and checkpoints stored no method settings.
     if "chosen" in resume.new_fields and saved.get("rho") is None:
         chosen = chosen._replace(is_used=jnp.zeros((), bool))
     if not chosen.is_used:
@@ -80,12 +87,14 @@ def resume_admm(
 
 
 def _with_rho(state: ConsensusADMMState, rho: float) -> ConsensusADMMState:
+    """Sets the penalty, and rescales the dual so that ``rho * dual`` is unchanged."""
     new = jnp.asarray(rho, jnp.float32)
     dual = jax.tree.map(lambda u: u * (state.rho / new), state.dual)
     return state._replace(rho=new, dual=dual, metrics=state.metrics | {"admm_rho": new})
 
 
 def _line_on_objective(before: int, now: int) -> str:
+    """Returns a message that explains how a new number of workers changes the objective."""
     return (
         f"consensus_admm minimizes the sum of the workers' losses plus the penalty of prox, which "
         f"therefore weighs {before / now:.3g} times as much with {now} instead of {before} "

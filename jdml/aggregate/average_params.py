@@ -46,7 +46,7 @@ def average_params(
     codec: Compression = None,
     topology: str | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Averages the workers' models after every ``every`` local steps; last in the chain.
+    """Averages the workers' models after every ``every`` local steps; last in the Optax chain.
 
     Local SGD: ``x_k <- x_k + u_k``; after H steps ``x_k <- mean_j x_j``. With an outer optimizer
     (DiLoCo) or a codec, the workers exchange the difference between their model and a common anchor
@@ -55,7 +55,7 @@ def average_params(
     synchronous SGD.
 
     Examples:
-      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. This example uses ``make_step`` directly:
 
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import average_params
@@ -83,10 +83,10 @@ def average_params(
         H (``post_local(...)``).
       outer: Optax optimizer for the anchor, fed ``d`` as its gradient.
       codec: ``None`` for the exact mean, a codec, or ``error_feedback(codec)``.
-      topology: See :func:`jdml.communicate.all_reduce_mean`; the same bytes, once in ``every``
-        steps.
+      topology: See :func:`jdml.communicate.all_reduce_mean`, which also gives the bytes sent per
+        round.
 
-    State kept: the workers' own models; with ``outer`` or ``codec`` one more copy of the
+    State kept: one model per worker; with ``outer`` or ``codec`` one more copy of the
     parameters and the outer optimizer's state (for momentum, another copy), shared; with error
     feedback an f32 residual per worker.
 
@@ -115,7 +115,7 @@ def averaging(
     codec: Compression,
     topology: str | None,
 ) -> optax.GradientTransformationExtraArgs:
-    """:func:`average_params` without its description, for a method that has its own."""
+    """Builds :func:`average_params` without a ``MethodDescription``, for reuse by ``bmuf``."""
     check_every("average_params", every)
     check_exchange("average_params", axis, codec, topology)
     anchored = outer is not None or codec is not None
@@ -126,7 +126,7 @@ def averaging(
         return AverageParamsState(
             steps=jnp.zeros((), jnp.int32),
             last=jnp.zeros((), jnp.int32),
-            # A copy: the parameters' own buffers are donated.
+            # The anchor must be a copy, because the parameter buffers are donated.
             anchor=jax.tree.map(jnp.copy, params) if anchored else (),
             outer=() if optimizer is None else optimizer.init(params),
             residual=init_exchange(codec, params),
@@ -157,8 +157,8 @@ def averaging(
             return updates_to(anchor, params, updates), anchor, anchor, outer_state, residual
 
         due = is_due(every, steps, state.last)
-        alone = updates, moved, state.anchor, state.outer, state.residual
-        result, metrics = if_due("average_params", every, due, exchange, alone)
+        without_exchange = updates, moved, state.anchor, state.outer, state.residual
+        result, metrics = if_due("average_params", every, due, exchange, without_exchange)
         moves, new, anchor, outer_state, residual = result
         note_new_params(wire, moves, new)
         last = jnp.where(due, steps, state.last)

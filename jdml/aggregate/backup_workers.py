@@ -41,12 +41,12 @@ def backup_workers(
 ) -> optax.GradientTransformationExtraArgs:
     """Replaces the gradients with the mean over the first ``K = N - b`` of N workers to arrive.
 
-    ``g <- (1/K) sum_{k among the first K} g_k``; first in the chain. In a synchronous SPMD program
-    all N gradients are available at the same time, so stragglers are simulated: ``arrivals``
-    returns an arrival time for each worker, from a model of computing times or from your own mask
-    (0 for a gradient that counts, ``inf`` for one that does not). If fewer than K gradients arrive,
-    the mean is over these. If none arrives, the gradient is zero. If the loss has a count
-    (``jdml.train.with_count``), the mean is over the tokens that these workers counted.
+    ``g <- (1/K) sum_{k among the first K} g_k``; first in the Optax chain. In a synchronous SPMD
+    program all N gradients are available at the same time, so stragglers are simulated:
+    ``arrivals`` returns an arrival time for each worker, from a model of computing times or from
+    your own mask (0 for a gradient that counts, ``inf`` for one that does not). If fewer than K
+    gradients arrive, the mean is over these. If none arrives, the gradient is zero. If the loss has
+    a count (``jdml.train.with_count``), the mean is over the tokens that these workers counted.
 
     Args:
       axis: The worker axis, of N workers.
@@ -104,26 +104,28 @@ def backup_workers(
         rank = jnp.zeros(num_workers, jnp.int32).at[order].set(jnp.arange(num_workers))
         early = (rank < num_workers - num_backups) & jnp.isfinite(times)
         num_early = jnp.sum(early)
-        mine = early[jax.lax.axis_index(axis)]
+        is_early = early[jax.lax.axis_index(axis)]
 
         # Late workers contribute 0 to the mean over all workers. The result is rescaled to a mean
         # over the early workers.
-        share = jax.tree.map(lambda g: jnp.where(mine, g, jnp.zeros_like(g)), updates)
-        kept = state.residual
+        masked = jax.tree.map(lambda g: jnp.where(is_early, g, jnp.zeros_like(g)), updates)
+        feedback = state.residual
         if keeps_errors(codec):
             # A late worker sends gradient + residual = 0, so that it adds nothing to the mean.
-            kept = jax.tree.map(lambda e: jnp.where(mine, e, 0), mark_varying(kept, axis))
-        mean, residual = exchange_mean(share, kept, axis, codec, topology, wire)
+            feedback = jax.tree.map(
+                lambda e: jnp.where(is_early, e, 0), mark_varying(feedback, axis)
+            )
+        mean, residual = exchange_mean(masked, feedback, axis, codec, topology, wire)
         weight = num_early
         if wire.share is not None:
-            weight = jax.lax.psum(jnp.where(mine, wire.share, 0), axis)
+            weight = jax.lax.psum(jnp.where(is_early, wire.share, 0), axis)
         scale = num_workers / jnp.where(weight == 0, 1, weight)
         mean = jax.tree.map(lambda g: (g * scale).astype(g.dtype), mean)
         if keeps_errors(codec):
-            # A late worker still compresses its chunk of the mean. The error of this is added to
+            # A late worker still compresses its chunk of the mean. The resulting error is added to
             # the worker's old residual.
             residual = jax.tree.map(
-                lambda new, old: jnp.where(mine, new, new + old), residual, state.residual
+                lambda new, old: jnp.where(is_early, new, new + old), residual, state.residual
             )
         metrics = {
             "backup_arrived": num_early.astype(jnp.float32),

@@ -47,7 +47,7 @@ def bmuf(
       codec: See :func:`jdml.aggregate.average_params`, also for bytes and errors.
       topology: See :func:`jdml.communicate.all_reduce_mean`.
 
-    State kept: the workers' own models; two more copies of the parameters, shared: the global model
+    State kept: one model per worker; two more copies of the parameters, shared: the global model
     and D; with error feedback an f32 residual per worker.
 
     Raises:

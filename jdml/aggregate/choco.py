@@ -35,7 +35,7 @@ class ChocoState(NamedTuple):
 def choco(
     axis: Axis, graph: GraphOf, codec: Codec | None, gamma: float
 ) -> optax.GradientTransformationExtraArgs:
-    """Averages models with neighbors through compressed differences; last in the chain.
+    """Averages models with neighbors through compressed differences; last in the Optax chain.
 
     In each step, worker i:
 
@@ -83,17 +83,21 @@ def choco(
     def update(
         updates: PyTree, state: ChocoState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, ChocoState]:
-        over = _graph(graph, axis)
+        mixing_graph = _graph(graph, axis)
         moved = optax.apply_updates(params, updates)
 
         def exchange(
             x: PyTree, public: PyTree, pull: PyTree, key: jax.Array | None
         ) -> tuple[PyTree, PyTree, PyTree]:
             difference = jax.tree.map(lambda x, p: x.astype(jnp.float32) - p, x, public)
-            received, sent = neighbour_sum(difference, axis, over, codec=codec, key=key)
-            own = jnp.asarray(over.weights.diagonal(), jnp.float32)[jax.lax.axis_index(axis)]
+            received, sent = neighbour_sum(difference, axis, mixing_graph, codec=codec, key=key)
+            self_weight = jnp.asarray(mixing_graph.weights.diagonal(), jnp.float32)[
+                jax.lax.axis_index(axis)
+            ]
             public = jax.tree.map(jnp.add, public, sent)
-            pull = jax.tree.map(lambda p, r, s: p + (r - (1 - own) * s), pull, received, sent)
+            pull = jax.tree.map(
+                lambda p, r, s: p + (r - (1 - self_weight) * s), pull, received, sent
+            )
             # The barrier makes XLA compute ``pull`` once instead of again in the next line. There
             # is one barrier per leaf: with a common one, jax 0.10 would mark all leaves as varying
             # over the same axes.
@@ -108,11 +112,11 @@ def choco(
         return moves, ChocoState(public, pull)
 
     def convert(state: ChocoState, resume: Resume) -> ChocoState:
-        """``pull`` is a sum with the graph's weights, and would keep the former ones for ever."""
+        """Recomputes ``pull`` for a new graph; it would otherwise keep the old mixing weights."""
         if "graph" not in resume.changed_settings:
             return state
-        over = graph if isinstance(graph, Graph) else graph(resume.num_workers)
-        weights = jnp.asarray(over.weights - np.eye(over.num_workers), jnp.float32)
+        mixing_graph = graph if isinstance(graph, Graph) else graph(resume.num_workers)
+        weights = jnp.asarray(mixing_graph.weights - np.eye(mixing_graph.num_workers), jnp.float32)
 
         def pull(public: jax.Array) -> jax.Array:
             # The rows of the weights sum to 0, so the mean would only add rounding errors.

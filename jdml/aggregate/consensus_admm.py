@@ -77,8 +77,8 @@ def consensus_admm(
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       rho: Penalty > 0. With a large penalty the workers agree early; with a small one they first
         fit their own data. By default it is ``1 / (4 every rate)``, for the largest effective
-        learning rate that ``inner`` has shown so far, and 0 in the first round; the metric
-        ``admm_rho`` has its value. That suits SGD, Adam and their kin. With ``adaptive``,
+        learning rate measured for ``inner`` so far, and 0 in the first round; the metric
+        ``admm_rho`` has its value. That suits SGD, Adam and similar optimizers. With ``adaptive``,
         ``restart_inner`` or ``from_consensus=False``, which are for an ``inner`` that solves the
         local problem, the default is 1.
       every: Number >= 1 of inner steps in a round. More steps solve the local problem more
@@ -94,11 +94,12 @@ def consensus_admm(
       relative_tolerance: Tolerance relative to the norms of the iterates, for both residuals.
       codec: ``None`` for the exact mean, a codec, or ``error_feedback(codec)``. It encodes the
         difference to the consensus model.
-      topology: See :func:`jdml.communicate.all_reduce_mean`; the same bytes, once a round.
+      topology: See :func:`jdml.communicate.all_reduce_mean`, which also gives the bytes sent per
+        round.
       from_consensus: Whether each round starts from ``z``, instead of the worker's own parameters.
         The fixed points are the same. Use it where a round is far from solving the local problem,
-        as with neural networks. After a round all workers then hold ``z``. By default they do so
-        if ``rho`` is chosen.
+        as with neural networks. After a round all workers then hold ``z``. This is the default if
+        ``rho`` is chosen automatically.
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
     parameters than the inner optimizer alone, 3 with error feedback. To choose ``rho``, a step
@@ -176,10 +177,12 @@ def consensus_admm(
                 # Until rho has been measured it is 0, and only a constraint has an effect.
                 z = prox(z, jnp.where(state.rho > 0, 1 / (num_workers * state.rho), 0))
             dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
-            own = [_squares(_difference(x, z)), _squares(x), _squares(dual)]
+            local_sums = [_squares(_difference(x, z)), _squares(x), _squares(dual)]
             if state.chosen is not None:
-                own += [*measure(moves, pulled, x, z, state.z)]
-            totals = jax.lax.psum(jnp.stack(own), axis)  # a single all-reduce of a few numbers
+                local_sums += [*measure(moves, pulled, x, z, state.z)]
+            totals = jax.lax.psum(
+                jnp.stack(local_sums), axis
+            )  # a single all-reduce of a few numbers
             metrics, norms = _residuals(
                 totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
             )
@@ -196,8 +199,8 @@ def consensus_admm(
                 new_rho, chosen = choose_penalty(
                     chosen, state.rho, totals[3:], norms[1], int(every), num_workers
                 )
-                # The old dual keeps its value rho * u. What this round has added gets the new rho,
-                # because the old one is far too large for it if the rate has jumped.
+                # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
+                # because the old rho is far too large if the learning rate has jumped.
                 growth = jnp.where(new_rho > 0, (state.rho - new_rho) / new_rho, -1)
                 dual = jax.tree.map(lambda new, old: new + growth * old, dual, state.dual)
             metrics["admm_rho"] = new_rho
@@ -207,19 +210,23 @@ def consensus_admm(
                 return new, ()
             start = updates_to(z, params, moves), z
             if chosen is not None and from_consensus is None:
-                # A run that began when the default was a fixed rho keeps the workers' own starts.
+                # In a run that was started when the default was a fixed rho, each worker continues
+                # from its local parameters.
                 start = optax.tree.where(chosen.is_used, start, (moves, x))
             return new, start
 
         metrics = {name: state.metrics[name] for name in METRICS}
         within = state._replace(steps=steps, inner=inner_state, metrics=metrics)
-        alone: tuple[Any, ...] = within, (moves, x) if may_start_from_z else ()
-        (new, start), due = if_due("consensus_admm", every, steps % every == 0, round_, alone)
+        without_exchange: tuple[Any, ...] = within, (moves, x) if may_start_from_z else ()
+        (new, start), due = if_due(
+            "consensus_admm", every, steps % every == 0, round_, without_exchange
+        )
         new = new._replace(metrics=new.metrics | due)
         if not may_start_from_z:
             return moves, new
         moves, x = start
-        # Exactly z: an evaluation need not average models that are equal bit for bit.
+        # Passing the new parameters directly makes them bitwise equal to z after a round, so
+        # evaluation does not need to average them.
         note_new_params(wire, moves, x)
         return moves, new
 

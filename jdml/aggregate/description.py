@@ -1,8 +1,10 @@
-"""What a method says about itself, and how a step finds its methods in any Optax chain.
+"""Metadata for distributed training methods, and their discovery inside an Optax chain.
 
-A chain is opaque, but whatever combines transformations calls their ``init`` and ``update``. A
-described method reports to a listener when it is called, so neither its state nor its compiled
-program holds anything for this purpose.
+A *method* is an Optax transformation that communicates between workers, such as local SGD. The
+training step and the Trainer need to know which methods an optimizer contains, but a chain cannot
+be inspected. Every combinator does, however, call the ``init`` and ``update`` of its members.
+:func:`described` wraps these two functions so that they notify a listener, held in a context
+variable. This adds nothing to the optimizer state or to the compiled program.
 """
 
 import contextlib
@@ -20,17 +22,17 @@ from jdml.sharding.paths import path_str
 
 
 class Resume(NamedTuple):
-    """What :attr:`MethodDescription.convert` is told about the checkpoint.
+    """Information about a restored checkpoint, passed to :attr:`MethodDescription.convert`.
 
     Attributes:
-      saved_workers: The number of workers that have saved it.
-      num_workers: The number that goes on from it.
-      saved_settings: The method's settings then; None if the checkpoint does not describe it.
-        They are empty for a new method that has taken over Adam's moments.
-      new_fields: The fields of the state that it could not fill; these have their initial values.
+      saved_workers: The number of workers when the checkpoint was saved.
+      num_workers: The number of workers in the resumed run.
+      saved_settings: The method's settings in the checkpoint; None if the checkpoint does not
+        describe the method. Empty for a new method that has taken over Adam's moments.
+      new_fields: The state fields that could not be restored, and so have their initial values.
       params: The restored parameters, with a worker dim if they differ between workers.
-      say: Prints a line about a change.
-      lost_fields: The saved fields of which the state could not take everything.
+      say: Logs a one-line message about a change.
+      lost_fields: The saved fields that were partly or entirely dropped on restore.
       changed_settings: The names of the settings that are known to differ from the saved ones.
     """
 
@@ -46,25 +48,27 @@ class Resume(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class MethodDescription:
-    """What the Trainer needs to know about a distributed method; see :func:`described`.
+    """Metadata that the Trainer needs about a distributed method; see :func:`described`.
 
     Attributes:
-      name: Its name in messages and checkpoints.
+      name: The method's name in messages and checkpoints.
       exchanges: A method that exchanges ``"gradients"`` belongs before the optimizer, and one that
         exchanges ``"weights"`` after it.
-      is_optimizer: Whether it applies a learning rate itself, and needs no optimizer beside it.
-      period: Its steps between two exchanges; None if their number changes.
-      first_exchange: Its step with the first exchange, counted from 1; by default ``period``.
-      result: The field of its state that holds the trained model, with the tree of the parameters.
-        By default the trained model is the mean of the workers' models.
-      settings: Its arguments, for checkpoints. What JSON cannot hold is recorded by its name.
-      convert: Adapts its restored state to other workers or settings, if that takes more than the
-        mean of the former workers' states. Arrays that differ between workers have a worker dim.
-        It is called on every resume, except for a method that starts from its initial state.
-      sliced: The fields in which worker k of K has the indices k, k + K, … along one dim of each
-        parameter. For other workers these slices are joined and cut anew.
+      is_optimizer: Whether the method applies a learning rate itself and needs no other optimizer.
+      period: The number of steps between two exchanges; None if it varies.
+      first_exchange: The step of the first exchange, counted from 1; by default ``period``.
+      result: The state field that holds the trained model, with the pytree structure of the
+        parameters. By default the trained model is the mean of the workers' models.
+      settings: The method's arguments, saved in checkpoints. Objects that JSON cannot represent are
+        recorded by their ``repr`` or name.
+      convert: ``(state, resume) -> state``. Adapts the restored state to a new number of workers or
+        new settings, where averaging the saved workers' states is not enough. Arrays that differ
+        between workers have a worker dim. It is called on every resume, unless the method starts
+        from its initial state.
+      sliced: The state fields in which worker k of K holds the indices k, k + K, … along one dim of
+        each parameter. They are reassembled and split again if the number of workers changes.
       model_weight: The field with each worker's weight in the mean of the models, if they differ.
-      notes: Lines that a ``Trainer`` prints at its start, such as what the method chooses itself.
+      notes: Messages that a ``Trainer`` logs at startup, for example about automatic settings.
     """
 
     name: str
@@ -92,7 +96,7 @@ class MethodDescription:
 
 
 def _for_json(setting: Any) -> Any:
-    """A value that is equal in every start of a program, which an object's address is not."""
+    """Returns a JSON value for a setting that is stable across runs (no memory addresses)."""
     if setting is None or isinstance(setting, bool | int | float | str):
         return setting
     if hasattr(setting, "tolist"):
@@ -105,12 +109,12 @@ def _for_json(setting: Any) -> Any:
 
 
 class PlacedMethod(NamedTuple):
-    """A method of a step.
+    """A method found in an optimizer, with the location of its state.
 
     Attributes:
-      description: What it says about itself.
-      path: The path of its state in the training state, such as ``"opt_state/1"``; None if a
-        transformation around it has rebuilt that state.
+      description: The method's metadata.
+      path: The path of its state in the training state, such as ``"opt_state/1"``; None if an
+        enclosing transformation has rebuilt that state.
     """
 
     description: MethodDescription
@@ -142,15 +146,15 @@ def _listening(listener: _Listener) -> Iterator[None]:
 def described(
     method: optax.GradientTransformation, description: MethodDescription
 ) -> optax.GradientTransformationExtraArgs:
-    """The same transformation, with a description that jdml finds in any chain.
+    """Attaches a description to a transformation, so that jdml can find it in any Optax chain.
 
     The Trainer then checks the chain's order, keeps the workers from waiting for each other between
-    rounds, returns the method's result as the trained model, and names changed settings when a run
-    resumes.
+    rounds, returns the method's result as the trained model, and reports changed settings when a
+    run resumes.
 
     Args:
-      method: A transformation that exchanges between workers.
-      description: What it is.
+      method: A transformation that communicates between workers.
+      description: The method's metadata.
     """
     inner = optax.with_extra_args_support(method)
 
@@ -176,23 +180,28 @@ def described(
 def standing_in(
     stand_in: Callable[[MethodDescription, PyTree], PyTree],
 ) -> contextlib.AbstractContextManager[None]:
-    """In this context a described method returns ``stand_in(description, updates)``."""
+    """Returns a context that replaces the ``update`` of every described method with a stub.
+
+    The stub returns ``stand_in(description, updates)`` and the unchanged state. The training step
+    uses this to check the order of a chain.
+    """
     return _listening(_Listener(instead_of_update=stand_in))
 
 
 def find_methods(init: Callable[[PyTree], PyTree], params: PyTree) -> tuple[PlacedMethod, ...]:
-    """The described methods that ``init(params)`` initializes, in that order."""
-    heard: list[tuple[MethodDescription, Any]] = []
-    with _listening(_Listener(on_init=lambda *call: heard.append(call))):
+    """Calls ``init(params)`` and returns the described methods that it initializes, in order."""
+    calls: list[tuple[MethodDescription, Any]] = []
+    with _listening(_Listener(on_init=lambda *call: calls.append(call))):
         opt_state = init(params)
-    taken: list[str | None] = []
-    for _, state in heard:  # states without arrays look alike, so each path is given only once
-        taken.append(next((x for x in _paths_of(state, opt_state) if x not in taken), None))
-    return tuple(PlacedMethod(x, path) for (x, _), path in zip(heard, taken, strict=True))
+    paths: list[str | None] = []
+    # States without arrays are indistinguishable, so each path is assigned only once.
+    for _, state in calls:
+        paths.append(next((x for x in _paths_of(state, opt_state) if x not in paths), None))
+    return tuple(PlacedMethod(x, path) for (x, _), path in zip(calls, paths, strict=True))
 
 
 def _paths_of(state: Any, opt_state: PyTree) -> list[str]:
-    """The paths of the nodes that have the type and the very arrays of ``state``."""
+    """Returns the paths of the nodes with the same type and array objects as ``state``."""
     arrays = list(map(id, jax.tree.leaves(state)))
 
     def is_state(node: Any) -> bool:

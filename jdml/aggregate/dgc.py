@@ -84,7 +84,7 @@ def dgc(
     Args:
       axis: The worker axis or axes. ``update`` runs inside a ``shard_map`` in which they are
         manual.
-      sparsity: Share of the elements that is not sent in a step, in [0, 1).
+      sparsity: Fraction of the elements that is not sent in a step, in [0, 1).
       momentum: Momentum coefficient in [0, 1); 0 is top-k with error feedback.
       nesterov: Whether to use Nesterov momentum.
       clip_norm: Largest norm of the mean gradient. Each worker clips its own gradient, over all
@@ -113,13 +113,13 @@ def dgc(
     check_number("dgc", "clip_norm", clip_norm, above=0, optional=True)
     check_int("dgc", "warmup_steps", warmup_steps, 0, hint="the paper uses four epochs")
     check_values("dgc", values)
-    parts = densities(sparsity, warmup_steps)
-    bounds = [math.ceil(warmup_steps * i / (len(parts) - 1)) for i in range(1, len(parts))]
+    schedule = densities(sparsity, warmup_steps)
+    bounds = [math.ceil(warmup_steps * i / (len(schedule) - 1)) for i in range(1, len(schedule))]
 
     def init(params: PyTree) -> DgcState:
         residual = DgcResidual(f32_zeros(params), f32_zeros(params))
         return DgcState(
-            jnp.zeros((), jnp.int32), residual, first_branch("dgc") if len(parts) > 1 else {}
+            jnp.zeros((), jnp.int32), residual, first_branch("dgc") if len(schedule) > 1 else {}
         )
 
     def update(
@@ -142,8 +142,8 @@ def dgc(
         # elements were sent, and needs exactly equal values.
         unsent = jax.lax.optimization_barrier(unsent)
 
-        def exchange(part: float) -> tuple[PyTree, PyTree]:
-            codec = top_k(part, values) if part < 1 else values
+        def exchange(density: float) -> tuple[PyTree, PyTree]:
+            codec = top_k(density, values) if density < 1 else values
             if codec is None:
                 mean, _ = exchange_mean(unsent, (), axis, None, "two_phase", wire)
                 return mean, f32_zeros(unsent)
@@ -151,12 +151,12 @@ def dgc(
             return exchange_mean(unsent, f32_zeros(unsent), axis, feedback, _TOPOLOGY, wire)
 
         metrics: dict[str, jax.Array] = {}
-        if len(parts) == 1:
-            mean, left = exchange(parts[0])
+        if len(schedule) == 1:
+            mean, left = exchange(schedule[0])
         else:
             phase = jnp.sum(state.steps >= jnp.asarray(bounds, jnp.int32), dtype=jnp.int32)
             (mean, left), metrics = choose(
-                "dgc", phase, [functools.partial(exchange, part) for part in parts]
+                "dgc", phase, [functools.partial(exchange, density) for density in schedule]
             )
         if sparsity > 0 and num_workers > 1:
             velocity = jax.tree.map(
@@ -178,6 +178,6 @@ def dgc(
 
 
 def densities(sparsity: float, warmup_steps: int) -> tuple[float, ...]:
-    """Share of the elements that is sent in each phase of the warm-up, and after it."""
+    """Fraction of the elements that is sent in each phase of the warm-up, and after it."""
     rising = [4.0**-i for i in range(1, 5)] if warmup_steps else []
     return (*(part for part in rising if part > 1 - sparsity), 1 - sparsity)

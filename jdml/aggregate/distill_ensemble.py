@@ -1,4 +1,4 @@
-"""EC-DNN: workers train independently, then distil the ensemble of their models into each model."""
+"""EC-DNN: workers train independently, then distill their ensemble into each model."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,7 +27,7 @@ Step = Callable[[Any, PyTree], tuple[Any, dict[str, jax.Array]]]
 
 
 class RelabeledBatches(NamedTuple):
-    """The samples that a round distils, with the outputs of the ensemble; a pytree of arrays.
+    """The samples that a round distills, with the outputs of the ensemble; a pytree of arrays.
 
     Attributes:
       inputs: Each worker's own inputs, ``[K, batches, batch per worker, ...]``, with dim 0 sharded
@@ -103,7 +103,7 @@ def distill_ensemble(
       distill_loss_fn: ``(outputs, ensemble_outputs) -> scalar``, the loss of the distillation term.
         By default L is used, as in the paper. This works if L accepts the ensemble's outputs as
         targets (cross-entropy of one-hot labels with ``of="probabilities"``, or squared error).
-      share: The samples that a worker distils. ``"own"``: its own samples, as in the paper.
+      share: The samples that a worker distills. ``"own"``: its own samples, as in the paper.
         ``"inputs"``: those of all workers, which exchange their inputs but not their labels; the
         label term still uses only the worker's own samples. Use ``"inputs"`` if the workers' data
         differ, because a worker's own samples do not teach it about classes that it never sees.
@@ -111,7 +111,7 @@ def distill_ensemble(
       route: ``"outputs"`` sends the inputs to all workers and returns the outputs to their owner.
         ``"parameters"`` sends the models to all workers. ``"auto"`` takes the route with fewer
         bytes, computed from shapes, and ``"outputs"`` if they are equal.
-      common_inputs: Whether every worker and process already has the whole batches, so that no
+      common_inputs: Whether every worker and process already has the global batches, so that no
         inputs need be sent. The batches must then be the same everywhere, not sharded.
       codec: Codec for the outputs that are exchanged; error feedback is not supported.
       rules: Logical axis rules for ``constrain`` in ``apply_fn``.
@@ -156,7 +156,11 @@ def distill_ensemble(
 
 @dataclasses.dataclass(frozen=True)
 class DistillEnsemble:
-    """See :func:`distill_ensemble`."""
+    """The loss and the training round of EC-DNN; created by :func:`distill_ensemble`.
+
+    ``asks`` evaluates the ensemble and holds the model function and the mesh. ``label_loss_fn`` is
+    the factory's ``loss_fn``, and the other fields match its arguments of the same name.
+    """
 
     asks: Relabel
     label_loss_fn: Callable[[jax.Array, PyTree], jax.Array]
@@ -198,7 +202,8 @@ class DistillEnsemble:
         metrics = {"label_loss": loss, "distill_loss": distance}
         return loss + self.weight * distance, metrics
 
-    # For make_step: the workers exchange their outputs between its steps, not in its chain.
+    # This tells make_step that the Optax chain deliberately does not communicate: the workers
+    # exchange model outputs between steps instead.
     loss_fn.separate_models = True  # type: ignore[attr-defined]
 
     def exchange(self, params: PyTree, batch: Batch) -> RelabelTraffic:

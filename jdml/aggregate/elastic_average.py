@@ -65,11 +65,11 @@ def elastic_average(
       alpha: Elasticity, in (0, 1); the paper takes ``0.9 / K`` for K workers.
       codec: ``None`` for the exact mean, a codec, or ``error_feedback(codec)``. It encodes the
         differences to the center that workers send. The force on a worker's own model is exact.
-      topology: See :func:`jdml.communicate.all_reduce_mean`; the same bytes, once in ``every``
-        steps.
+      topology: See :func:`jdml.communicate.all_reduce_mean`, which also gives the bytes sent per
+        round.
       momentum: delta of EAMSGD, in ``[0, 1)``, after an optimizer without momentum.
 
-    State kept: the workers' own models; one more copy of the parameters, shared; in EAMSGD the
+    State kept: one model per worker; one more copy of the parameters, shared; in EAMSGD the
     velocity, per worker; with error feedback an f32 residual per worker.
 
     Raises:
@@ -129,9 +129,9 @@ def elastic_average(
             return moves, pulled, center, residual
 
         steps: jax.Array = optax.safe_increment(state.steps)
-        alone = updates, moved, state.center, state.residual
+        without_exchange = updates, moved, state.center, state.residual
         result, metrics = if_due(
-            "elastic_average", every, state.steps % every == 0, exchange, alone
+            "elastic_average", every, state.steps % every == 0, exchange, without_exchange
         )
         moves, moved, center, residual = result
         note_new_params(wire, moves, moved)

@@ -49,7 +49,7 @@ def gossip(
     order: Literal["combine_then_adapt", "adapt_then_combine"] = "combine_then_adapt",
     codec: Codec | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Mixes the models over a graph; last in the chain.
+    """Mixes the models over a graph; last in the Optax chain.
 
     W is the graph's mixing matrix and u the optimizer's update. There are two orders:
 
@@ -62,7 +62,7 @@ def gossip(
     all-to-all averaging.
 
     Examples:
-      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. This example uses ``make_step`` directly:
 
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import gossip
@@ -93,7 +93,7 @@ def gossip(
     Bytes each worker sends per round: one payload for each neighbor, see
     :func:`jdml.communicate.topology.mix`.
 
-    State kept: the workers' own models; counters.
+    State kept: one model per worker; counters.
 
     Raises:
       ValueError: an argument is invalid. During tracing: the graph is for another number of
@@ -117,14 +117,14 @@ def gossip(
     def update(
         updates: PyTree, state: GossipState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, GossipState]:
-        over = graph_for("gossip", graph, axis, doubly=True)
+        mixing_graph = graph_for("gossip", graph, axis, doubly=True)
         adapted = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, PyTree]:
             if order == "adapt_then_combine":
-                mixed = mix_shards(adapted, axis, over, state.rounds, codec, wire)
+                mixed = mix_shards(adapted, axis, mixing_graph, state.rounds, codec, wire)
             else:
-                mixed = mix_shards(params, axis, over, state.rounds, codec, wire)
+                mixed = mix_shards(params, axis, mixing_graph, state.rounds, codec, wire)
                 # ``adapted - params`` is used instead of the updates, to save a copy of them.
                 mixed = jax.tree.map(lambda y, m, x: y + (m - x), adapted, mixed, params)
             return updates_to(mixed, params, updates), mixed
@@ -134,7 +134,9 @@ def gossip(
         (moves, mixed), metrics = if_due("gossip", every, due, exchange, (updates, adapted))
         note_new_params(wire, moves, mixed)
         last, rounds = jnp.where(due, steps, state.last), state.rounds + due.astype(jnp.int32)
-        return moves, GossipState(steps, last, rounds, round_taken(over, state.rounds) | metrics)
+        return moves, GossipState(
+            steps, last, rounds, round_taken(mixing_graph, state.rounds) | metrics
+        )
 
     settings = {"graph": graph, "every": every, "order": order, "codec": codec}
     description = MethodDescription(
@@ -150,7 +152,7 @@ def gossip(
 def mix_shards(
     tree: PyTree, axis: Axis, graph: Graph, number: jax.Array, codec: Codec | None, wire: Wire
 ) -> PyTree:
-    """:func:`jdml.communicate.topology.mix` of round ``number``, on local shards."""
+    """Applies :func:`jdml.communicate.topology.mix` for round ``number`` to the local shards."""
 
     def on_shard(x: PyTree, number: jax.Array, key: jax.Array | None) -> tuple[PyTree]:
         return (mix(x, axis, graph, number, codec, key),)
@@ -187,7 +189,11 @@ def check_graph(name: str, graph: GraphOf) -> None:
 
 
 def graph_for(name: str, graph: GraphOf, axis: Axis, *, doubly: bool) -> Graph:
-    """The graph for the workers on ``axis``; raises ``ValueError`` if it has another size."""
+    """Returns the graph for the workers on ``axis``.
+
+    Raises:
+      ValueError: the graph has another size, or ``doubly`` is set and it is not doubly stochastic.
+    """
     num_workers = int(jax.lax.axis_size(axis))
     made = graph if isinstance(graph, Graph) else graph(num_workers)
     if not isinstance(made, Graph) or made.num_workers != num_workers:

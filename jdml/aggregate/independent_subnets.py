@@ -33,10 +33,10 @@ def independent_subnets(
     3. The subnets are gathered and merged. Parameters that one worker has are taken from it, and
        connections within the backbone are averaged. Connections that no worker has do not change.
 
-    A worker only computes with its subnet: for a backbone of share b, this has about
-    ``(b + (1 - b) / K)²`` of the connections between two hidden layers. It also stores the whole
-    network for the next round. With ``backbone=1``, or on one worker, this is local SGD with a new
-    optimizer state in every round.
+    A worker only computes with its subnet: if the backbone (the units that all workers share) is a
+    fraction b of each layer, the subnet has about ``(b + (1 - b) / K)²`` of the connections between
+    two hidden layers. It also stores the whole network for the next round. With ``backbone=1``, or
+    on one worker, this is local SGD with a new optimizer state in every round.
 
     Args:
       loss_fn: ``(params, scales, batch, key) -> loss``. It must take the width of each layer from
@@ -44,10 +44,11 @@ def independent_subnets(
         ``[kept]``.
       tx: An Optax optimizer that does not communicate.
       mesh: The mesh; ``axis`` is its only axis longer than 1.
-      names: For each leaf of the parameters the names of its dims (``jdml.partition.subnets.extract_subnet``).
+      names: For each leaf of the parameters the names of its dims
+        (``jdml.partition.subnets.extract_subnet``).
       sizes: Units of each hidden layer.
       axis: The worker axis.
-      backbone: Share of each hidden layer that all workers have.
+      backbone: Fraction of each hidden layer that all workers have.
 
     Returns:
       ``round``, to be jitted. ``batches`` has leaves ``[H, batch, ...]`` whose dim 1 is sharded
@@ -78,22 +79,24 @@ def independent_subnets(
         subnets = draw_subnets(draw_key, sizes, num_workers, backbone)
         # All parameters are marked as varying over the workers, also those that all workers share.
         # Otherwise JAX would sum their gradients over the workers.
-        whole = mark_varying(params, axis)
-        own = extract_subnet(whole, names, {name: rows[me] for name, rows in subnets.units.items()})
+        network = mark_varying(params, axis)
+        subnet = extract_subnet(
+            network, names, {name: rows[me] for name, rows in subnets.units.items()}
+        )
         step_key = jax.random.fold_in(step_key, me)
 
         def step(carry: PyTree, x: PyTree) -> tuple[PyTree, jax.Array]:
-            (own, state), (batch, number) = carry, x
+            (subnet, state), (batch, number) = carry, x
             loss, gradients = jax.value_and_grad(loss_fn)(
-                own, subnets.scales, batch, jax.random.fold_in(step_key, number)
+                subnet, subnets.scales, batch, jax.random.fold_in(step_key, number)
             )
-            updates, state = tx.update(gradients, state, own)
-            return (optax.apply_updates(own, updates), state), loss
+            updates, state = tx.update(gradients, state, subnet)
+            return (optax.apply_updates(subnet, updates), state), loss
 
         num_steps = jax.tree.leaves(batches)[0].shape[0]
-        state = mark_varying(tx.init(own), axis)
-        (own, _), losses = jax.lax.scan(step, (own, state), (batches, jnp.arange(num_steps)))
-        parts = jax.tree.map(lambda x: jax.lax.all_gather(x, axis, to="invarying"), own)
+        state = mark_varying(tx.init(subnet), axis)
+        (subnet, _), losses = jax.lax.scan(step, (subnet, state), (batches, jnp.arange(num_steps)))
+        parts = jax.tree.map(lambda x: jax.lax.all_gather(x, axis, to="invarying"), subnet)
         return merge_subnets(params, names, parts, subnets.units), jax.lax.pmean(losses, axis)
 
     return jax.shard_map(

@@ -1,10 +1,14 @@
-"""Keeps the numbers of released programs that get EAMSGD without ``elastic_average(momentum=)``.
+"""Backward compatibility for ``elastic_average`` after an optimizer with Nesterov momentum.
 
-With ``optax.sgd(lr, delta, nesterov=True)`` the parameters are the look-ahead point ``x + delta v``
-instead of x. A later transformation that needs x must know delta, but Optax gives it neither the
-settings nor the states of the others. Here delta is guessed from the chain's closures, with a
-warning, and only for the chains that :func:`may_look_ahead` selects. If Optax changes the names of
-its variables, nothing is found, which a test of ``elastic_average`` detects.
+EAMSGD (elastic averaging with momentum) is normally selected with ``elastic_average(momentum=)``.
+Programs written for earlier releases instead put ``optax.sgd(lr, delta, nesterov=True)`` before it
+in the Optax chain. This module keeps their results unchanged.
+
+With Nesterov momentum, the parameters are the look-ahead point ``x + delta v`` instead of x.
+``elastic_average`` needs delta to recover x, but Optax does not expose one transformation's
+settings or state to another. The training step therefore infers delta from the chain's closures,
+with a warning, and only for the chains that :func:`may_look_ahead` selects. If Optax renames its
+closure variables, nothing is found; a test of ``elastic_average`` detects this.
 """
 
 import contextlib
@@ -24,15 +28,20 @@ _decay: ContextVar[float] = ContextVar("decay", default=0.0)
 
 
 def look_ahead() -> float:
-    """The delta of the chain that is being initialized or updated; 0 without Nesterov's momentum.
+    """Returns the Nesterov momentum of the chain that is being initialized or updated.
 
-    It is known only in chains from :func:`with_look_ahead`.
+    The result is 0 without Nesterov momentum, and outside chains wrapped by
+    :func:`with_look_ahead`.
     """
     return _decay.get()
 
 
 def may_look_ahead(opt_state: PyTree, params: PyTree) -> bool:
-    """Whether a chain has ``elastic_average`` without momentum, and one momentum for all leaves."""
+    """Checks whether an optimizer state may belong to a chain that relies on this inference.
+
+    Such a chain has ``elastic_average`` without momentum, and exactly one ``optax.trace``, which
+    covers all parameters.
+    """
 
     def is_part(node: Any) -> bool:
         return isinstance(node, optax.TraceState) or "velocity" in getattr(node, "_fields", ())
@@ -46,7 +55,7 @@ def may_look_ahead(opt_state: PyTree, params: PyTree) -> bool:
 def with_look_ahead(
     tx: optax.GradientTransformationExtraArgs,
 ) -> optax.GradientTransformationExtraArgs:
-    """The same chain, whose transformations can call :func:`look_ahead`."""
+    """Wraps ``tx`` so that :func:`look_ahead` returns its Nesterov momentum, if that is unique."""
     decays = set(_nesterov_decays(tx, set()))
     if len(decays) != 1:
         return tx  # none, or several for different parameters

@@ -34,11 +34,11 @@ def mean_gradients(
 ) -> optax.GradientTransformationExtraArgs:
     """Replaces each worker's gradient with the mean over the workers.
 
-    ``g <- (1/K) sum_k g_k``, first in the chain: ``optax.chain(mean_gradients("data"),
+    ``g <- (1/K) sum_k g_k``, first in the Optax chain: ``optax.chain(mean_gradients("data"),
     optax.adamw(...))``.
 
     Examples:
-      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. This example uses ``make_step`` directly:
 
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import mean_gradients
@@ -63,8 +63,8 @@ def mean_gradients(
     learning rate falls in between, part of the error is lost.
     :func:`jdml.communicate.in_step_units` explains when this matters, and avoids it.
 
-    In ``make_step`` a codec leaves out the gradients that the rest of the chain ignores, as
-    ``optax.freeze`` does, or ``optax.partition`` with ``optax.set_to_zero``.
+    In ``make_step`` a codec leaves out the gradients that the rest of the chain ignores, for
+    example through ``optax.freeze``, or ``optax.partition`` with ``optax.set_to_zero``.
 
     State kept: with error feedback one f32 residual per worker, of the gradients' size; else none.
 

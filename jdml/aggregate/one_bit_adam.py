@@ -20,7 +20,7 @@ SIGNS = error_feedback(one_bit())
 
 
 class OneBitAdamState(NamedTuple):
-    """State of :func:`one_bit_adam`'s first part.
+    """State of the first transformation in the Optax chain that :func:`one_bit_adam` returns.
 
     Attributes:
       steps: int32, steps taken.
@@ -118,8 +118,8 @@ def one_bit_adam(
             return direction, moments.mu, moments.nu, state.residual
 
         def compressed() -> tuple[PyTree, PyTree, PyTree, PyTree]:
-            mine = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, state.mu, gradients)
-            mu, residual = exchange_mean(mine, state.residual, axis, codec, topology, wire)
+            local_mu = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, state.mu, gradients)
+            mu, residual = exchange_mean(local_mu, state.residual, axis, codec, topology, wire)
             mu = jax.tree.map(lambda m, v: jnp.where(v == 0, 0, m), mu, state.nu)
             corrected = optax.tree.bias_correction(mu, b1, state.steps + 1)
             correction = 1 - jnp.asarray(b2, jnp.float32) ** warmup_steps
@@ -132,17 +132,17 @@ def one_bit_adam(
         return direction, OneBitAdamState(steps, mu, nu, residual, metrics)
 
     def convert(state: tuple[Any, ...], resume: Resume) -> tuple[Any, ...]:
-        own, saved = state[0], resume.saved_settings
-        if "nu" in resume.new_fields:  # a variance of 0 needs the warm-up
-            return own._replace(steps=jnp.zeros_like(own.steps)), *state[1:]
+        adam_state, saved = state[0], resume.saved_settings
+        if "nu" in resume.new_fields:  # No variance was restored, so the warm-up restarts.
+            return adam_state._replace(steps=jnp.zeros_like(adam_state.steps)), *state[1:]
         if saved is None or (saved.get("warmup_steps"), saved.get("b2")) == (warmup_steps, b2):
             return state
-        steps = int(own.steps)
+        steps = int(adam_state.steps)
         before = saved.get("b2", b2), min(steps, saved.get("warmup_steps", steps))
         if steps >= warmup_steps:
-            say_untrained("one_bit_adam", own.nu, resume)
-        nu = rescaled_variance(own.nu, before, (b2, min(steps, warmup_steps)))
-        return own._replace(nu=nu), *state[1:]
+            say_untrained("one_bit_adam", adam_state.nu, resume)
+        nu = rescaled_variance(adam_state.nu, before, (b2, min(steps, warmup_steps)))
+        return adam_state._replace(nu=nu), *state[1:]
 
     settings = {
         "warmup_steps": warmup_steps,
@@ -171,16 +171,16 @@ def check_adam(name: str, b1: float, b2: float, eps: float, weight_decay: float)
 
 
 def rescaled_variance(nu: PyTree, before: tuple[float, int], now: tuple[float, int]) -> PyTree:
-    """The second moment that gives the same variance after another bias correction.
+    """Rescales ``nu`` so that its bias-corrected value is unchanged under a new correction.
 
-    ``before`` and ``now`` are b2 and the number of updates for which the correction is made.
+    ``before`` and ``now`` are ``(b2, number of updates)`` for the old and the new bias correction.
     """
     old, new = (1 - b2**updates for b2, updates in (before, now))
     return jax.tree.map(lambda v: v * (new / old), nu) if old else nu
 
 
 def say_untrained(name: str, nu: PyTree, resume: Resume) -> None:
-    """Says how many elements stay as they are, because their variance is fixed at 0."""
+    """Logs how many weights will not be trained because their variance is frozen at 0."""
     leaves = jax.tree.leaves(nu)
     if untrained := sum(int(jnp.count_nonzero(v == 0)) for v in leaves):
         resume.say(

@@ -1,8 +1,13 @@
-"""The outer rate and momentum that suit a job of local steps, and warnings about other ones.
+"""Default outer learning rate and momentum for DiLoCo-style training, and related warnings.
 
-Averaging K changes removes noise, but goes no further than one worker; the outer step must turn
-the lower noise into a longer step. Short rounds do so with a rate above 1. Longer ones would
-overshoot in the directions in which the workers have already converged, and use momentum.
+In each *round*, K workers take ``every`` local steps. Their parameter changes are then averaged,
+and an outer optimizer applies the mean to the global model. The recipes and ``jdml.islands`` take
+that optimizer's defaults from this module.
+
+Averaging reduces noise, but moves the model no further than a single worker would, so the outer
+optimizer must turn the lower noise into a longer step. Short rounds do this with a learning rate
+above 1. Longer rounds use momentum instead, because a high rate would overshoot in the directions
+in which the workers have already converged.
 
 The constants are fitted to small decoders with AdamW (``benchmarks/islands/sooner.py``).
 """
@@ -11,24 +16,30 @@ import math
 from collections.abc import Iterator
 
 LEAST_EVERY = 2
-"""The shortest round that still pays, in steps; it comes close to a synchronous job."""
+"""The shortest worthwhile round, in steps; it comes close to synchronous training."""
 
 MOMENTUM_FROM = 5
-"""Shorter rounds get no outer momentum, which oscillates together with the inner one."""
+"""The shortest round, in steps, that uses outer momentum.
 
-_MOST_WORKERS = 8  # with the momentum for many more, delayed rounds would diverge
+In shorter rounds, the outer and the inner momentum oscillate together.
+"""
+
+_MOST_WORKERS = 8  # The momentum formula for many more workers would make delayed rounds diverge.
 
 
 def outer_settings(workers: float, every: int, rounds: int, delay: int = 0) -> tuple[float, float]:
-    """The outer step's ``(rate, momentum)``: ``v <- m v + d``, ``a <- a - rate (d + m v)``.
+    """Returns the default ``(rate, momentum)`` of the outer optimizer.
 
-    One worker gets ``(1, 0)``, and so trains as it would alone.
+    The outer step is ``v <- m v + d``, ``a <- a - rate (d + m v)``, for momentum m, global model a
+    and mean difference d between a and the workers' models. A single worker gets ``(1, 0)``, which
+    is ordinary training.
 
     Args:
       workers: The effective number of workers, ``1 / sum(w ** 2)`` for weights that sum to 1.
-      every: Steps of a round.
-      rounds: The rounds so far. At first all workers move the same way, and momentum overshoots.
-      delay: Steps from sending a change to applying the merged one.
+      every: Local steps per round.
+      rounds: The number of rounds so far. The momentum is warmed up, because it overshoots early
+        on, when all workers move in the same direction.
+      delay: Steps between sending a change and applying the merged result.
     """
     workers = _limited(workers)
     if every < MOMENTUM_FROM:
@@ -41,22 +52,27 @@ def outer_settings(workers: float, every: int, rounds: int, delay: int = 0) -> t
 
 
 def warmup_rounds(every: int) -> int:
-    """The rounds in which ``1 / (1 - momentum)`` rises linearly from 1 to its full value."""
+    """Returns the number of rounds in which ``1 / (1 - momentum)`` rises linearly from 1."""
     return max(25, math.ceil(700 / every))
 
 
 def sparse_rate(fine_tuning: bool) -> float:
-    """The outer rate for sparse changes, whose mean over the senders is longer than a mean."""
+    """Returns the default outer learning rate for sparse changes.
+
+    Each element is averaged only over the workers that sent it, which gives a longer step than the
+    mean over all workers.
+    """
     return 1.0 if fine_tuning else 0.5
 
 
 def carried_share(workers: float, every: int, delay: int) -> float:
-    """The factor c for the work w that a worker has done while its change was under way.
+    """Returns the factor c for the local progress w that a worker makes during a delayed exchange.
 
-    The worker goes on from ``new global model + c w``, and its next change contains w once. After
-    a long delay, much of w is the worker's own noise, or corrects noise that the merge has removed;
-    with c = 1, rounds and delays of 30 steps end worse than one machine. After a short round, c
-    anticipates the outer rate. The arguments are those of :func:`outer_settings`.
+    The worker continues from ``new global model + c w``, and the next change that it sends includes
+    w unscaled. After a long delay, much of w is local noise, or corrects noise that the merge has
+    already removed: with c = 1, rounds and delays of 30 steps give a worse result than a single
+    machine. For short rounds, c equals the outer learning rate, which anticipates the next outer
+    step. See :func:`outer_settings` for the arguments.
     """
     if every < MOMENTUM_FROM:
         return outer_settings(workers, every, 0)[0]
@@ -70,9 +86,9 @@ def _limited(workers: float) -> float:
 def outer_advice(
     rate: float, momentum: float, rounds: int, *, sparse: bool = False, prefix: str = "--"
 ) -> Iterator[str]:
-    """Warnings about given settings for a job of so many ``rounds``.
+    """Yields warnings about outer settings that do not suit a run of ``rounds`` rounds.
 
-    ``prefix`` begins the names of the options, such as ``"--islands."``.
+    ``prefix`` is prepended to the option names in the messages, for example ``"--islands."``.
     """
     if sparse and rounds < 100:
         yield (

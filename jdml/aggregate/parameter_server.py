@@ -100,9 +100,9 @@ def parameter_server(
     - If ``inner`` is also ``optax.sgd(lr)`` and ``push_every = pull_every = H``, this is local SGD,
       ``average_params(axis, H)``.
 
-    A leaf is cut along its first dim whose size is a multiple of K times the number of devices on
+    A leaf is split along its first dim whose size is a multiple of K times the number of devices on
     the other mesh axes. A leaf without such a dim (a scalar, a short vector) is exchanged by
-    ``all_reduce_mean`` with the codec of the push, and every worker has its whole state.
+    ``all_reduce_mean`` with the codec of the push, and every worker has its full state.
 
     Args:
       inner: An elementwise Optax optimizer. It gets slices of the leaves, with the same ranks and
@@ -112,7 +112,7 @@ def parameter_server(
       push: ``None`` for the exact mean, a codec, or ``error_feedback(codec)``. The compression
         errors are errors of gradients, and are multiplied by the learning rate of the step that
         sends them.
-      pull: The same for the updates.
+      pull: Compression of the updates, with the same choices as ``push``.
       push_every: Number of steps between pushes, an int >= 1.
       pull_every: Number of steps between pulls, an int >= 1. Without ``local``, a pull is skipped
         if there was no push since the last one.
@@ -129,8 +129,8 @@ def parameter_server(
     Bytes each of K workers sends: ``(K-1) c`` in a push and ``(K-1) c`` in a pull, where c is the
     payload of a slice. Without codecs the sum equals that of a ring all-reduce.
 
-    A run may resume on other workers or another mesh, for which the slices are joined and cut anew.
-    A leaf that is no longer cut loses the compression error of its last pull.
+    A run may resume with another number of workers or another mesh; the slices are then reassembled
+    and split again. A leaf that is no longer split loses the compression error of its last pull.
 
     Raises:
       ValueError: a codec is invalid or has no payload (a reducer), or an argument is out of range.
@@ -158,7 +158,7 @@ def parameter_server(
         )
     check_number("parameter_server", "clip_norm", clip_norm, above=0, optional=True)
     optimizer = optax.with_extra_args_support(inner)
-    alone = None if local is None else optax.with_extra_args_support(local)
+    local_tx = None if local is None else optax.with_extra_args_support(local)
 
     def init(params: PyTree) -> ParameterServerState:
         slices = slices_of(params, axis)
@@ -172,8 +172,8 @@ def parameter_server(
             inner=optimizer.init(owned),
             accrued=() if push_every == 1 else zeros,
             pending=() if pull_every == 1 else f32_zeros(owned),
-            anchor=() if alone is None else jax.tree.map(jnp.copy, params),
-            local=() if alone is None else alone.init(params),
+            anchor=() if local_tx is None else jax.tree.map(jnp.copy, params),
+            local=() if local_tx is None else local_tx.init(params),
             residual=ServerResidual(zeros if keeps_errors(push) else (), pull_residual),
             metrics=(first_branch(_PUSH) if push_every > 1 else {})
             | (first_branch(_PULL) if pull_every > 1 else {}),
@@ -184,7 +184,7 @@ def parameter_server(
     ) -> tuple[PyTree, ParameterServerState]:
         slices = slices_of(updates, axis)
         steps: jax.Array = optax.safe_increment(state.steps)
-        known = params if alone is None else state.anchor
+        last_pulled = params if local_tx is None else state.anchor
         residual, accrued = state.residual, updates
         if push_every > 1:
             accrued = jax.tree.map(lambda a, g: a + g.astype(a.dtype), state.accrued, updates)
@@ -195,7 +195,7 @@ def parameter_server(
             mean = in_dtypes(mean, updates)
             if clip_norm is not None:
                 mean = slices.clipped(mean, clip_norm)
-            owned = slices.own(known, wire)
+            owned = slices.own(last_pulled, wire)
             for change in (by_path(state.pending), residual.pull):
                 owned = slices.moved(owned, change)
             pending, inner_state = optimizer.update(mean, state.inner, owned, wire=wire, **extra)
@@ -206,23 +206,28 @@ def parameter_server(
         def fetch(pending: PyTree) -> tuple[Any, ...]:
             """A pull; returns ``(updates, new parameters, anchor, pending, residual)``."""
             change, errors = slices.owned_to_all(pending, residual.pull, pull, _with_key(wire, 1))
-            new = jax.tree.map(lambda x, u: (x + u).astype(x.dtype), known, change)
-            if alone is not None:
+            new = jax.tree.map(lambda x, u: (x + u).astype(x.dtype), last_pulled, change)
+            if local_tx is not None:
                 change = jax.tree.map(jnp.subtract, new, params)
-            anchor = () if alone is None else new
+            anchor = () if local_tx is None else new
             return in_dtypes(change, updates), new, anchor, f32_zeros(state.pending), errors
 
         def serve_and_fetch() -> tuple[Any, Any]:
             pending, served = serve()
             return fetch(pending), served
 
-        # The type of these zeros in JAX is invariant over the workers, unlike that of zeros_like.
-        mine, local_state = jax.tree.map(lambda u: jnp.zeros(u.shape, u.dtype), updates), ()
-        if alone is not None:
-            mine, local_state = alone.update(updates, state.local, params, wire=wire, **extra)
-            mine = in_dtypes(mine, updates)
-        moved = params if alone is None else optax.apply_updates(params, mine)
-        unfetched = mine, moved, state.anchor
+        # Unlike zeros_like, jnp.zeros gives arrays that JAX types as invariant over the workers.
+        local_updates, local_state = (
+            jax.tree.map(lambda u: jnp.zeros(u.shape, u.dtype), updates),
+            (),
+        )
+        if local_tx is not None:
+            local_updates, local_state = local_tx.update(
+                updates, state.local, params, wire=wire, **extra
+            )
+            local_updates = in_dtypes(local_updates, updates)
+        moved = params if local_tx is None else optax.apply_updates(params, local_updates)
+        unfetched = local_updates, moved, state.anchor
         unserved, push_due = (state.inner, accrued, residual.push), steps % push_every == 0
         waiting: tuple[Any, Any]
         if pull_every == 1:  # a pull follows each push, in the same branch
@@ -234,7 +239,7 @@ def parameter_server(
             waiting = state.pending, unserved
             (pending, served), metrics = if_due(_PUSH, push_every, push_due, serve, waiting)
             pull_due = steps % pull_every == 0
-            if alone is None:  # without a push since the last pull, there is nothing new to send
+            if local_tx is None:  # without a push since the last pull, there is nothing new to send
                 pull_due &= steps // push_every > (steps - pull_every) // push_every
             kept: tuple[Any, ...] = (*unfetched, pending, residual.pull)
             fetched, pulled = choose(_PULL, pull_due, (lambda: kept, lambda: fetch(pending)))
@@ -248,8 +253,11 @@ def parameter_server(
         )
 
     def convert(state: ParameterServerState, resume: Resume) -> ParameterServerState:
-        """Without ``local`` the model is the workers' mean, which has taken the pending steps."""
-        if "anchor" not in resume.lost_fields or alone is not None:
+        """Clears the pending updates if a run that used ``local`` resumes without it.
+
+        The restored model is the workers' mean, which already includes the corresponding steps.
+        """
+        if "anchor" not in resume.lost_fields or local_tx is not None:
             return state
         return state._replace(pending=f32_zeros(state.pending))
 
@@ -274,7 +282,10 @@ def parameter_server(
 
 
 def _period(push_every: int, pull_every: int, pulls_alone: bool) -> int | None:
-    """The steps between exchanges; only after local steps is there a pull without a new push."""
+    """Returns the number of steps between exchanges, or None if it varies.
+
+    ``pulls_alone`` is whether a pull happens even without a new push, as it does with local steps.
+    """
     if pull_every % push_every == 0:
         return push_every
     if push_every % pull_every == 0:

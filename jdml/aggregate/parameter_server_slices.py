@@ -1,6 +1,9 @@
-r"""The slices of the parameters that the workers own, and which optimizers can run on them.
+r"""Splits parameters into per-worker slices for ``parameter_server`` (ZeRO-1).
 
-A leaf ``x`` is cut along dim ``d``. Worker k of K owns every K-th index, beginning with k:
+Each worker runs the optimizer on its slices only, so the optimizer must be elementwise. A *push*
+reduce-scatters gradients to the owners of the slices, and a *pull* all-gathers the updates.
+
+A leaf ``x`` is split along dim ``d``. Worker k of K owns every K-th index, beginning with k:
 
 .. math:: x_k[\ldots, j, \ldots] = x[\ldots, j K + k, \ldots]
 
@@ -30,7 +33,7 @@ Flat = dict[str, jax.Array]
 """Leaves by their paths."""
 _KEEPS_SLICES = {
     *(OpKind.ELEMENTWISE, OpKind.ANNOTATION, OpKind.SOURCE, OpKind.RANDOM),
-    *(OpKind.REARRANGE, OpKind.GATHER),  # as of a table of learning rates, or a broadcast scalar
+    *(OpKind.REARRANGE, OpKind.GATHER),  # e.g. a learning rate lookup or a scalar broadcast
     *CONTROL_FLOW,
 }
 """The kinds of operations that combine no elements of an array."""
@@ -38,12 +41,12 @@ _KEEPS_SLICES = {
 
 @dataclasses.dataclass(frozen=True)
 class ServerSlices:
-    """The division of a pytree's leaves into slices; created and used inside ``shard_map``.
+    """The partitioning of a pytree's leaves into slices; created and used inside ``shard_map``.
 
     Attributes:
       axis: The worker axis or axes.
       num_workers: K, their size.
-      dims: The dim along which a leaf is cut, by path. Every worker owns all of the other leaves.
+      dims: The dim along which a leaf is split, by path. All other leaves are replicated.
     """
 
     axis: Axis
@@ -51,7 +54,7 @@ class ServerSlices:
     dims: dict[str, int]
 
     def own(self, tree: PyTree, wire: Wire | None = None) -> PyTree:
-        """Extracts the worker's own slice of each leaf; leaves that are not cut do not change."""
+        """Extracts the worker's own slice of each leaf; unsplit leaves are returned as is."""
 
         def take(leaves: Flat) -> tuple[Flat]:
             me = jax.lax.axis_index(self.axis)
@@ -67,7 +70,7 @@ class ServerSlices:
         """The push: averages over the workers; returns ``(own slices of the mean, new residual)``.
 
         Args:
-          tree: This worker's whole leaves.
+          tree: This worker's full leaves.
           residual: With error feedback f32, shaped like ``tree``; else ``()``.
           codec: ``None``, a codec or ``error_feedback(codec)``.
           wire: The argument ``wire`` of ``update``, with a separate random key for this exchange.
@@ -86,13 +89,13 @@ class ServerSlices:
     def owned_to_all(
         self, owned: PyTree, residual: Flat, codec: Compression, wire: Wire
     ) -> tuple[PyTree, Flat]:
-        """The pull: gathers all slices; returns ``(whole leaves, new residual)``.
+        """The pull: gathers all slices; returns ``(full leaves, new residual)``.
 
         Args:
-          owned: This worker's own slices; leaves that are not cut need no exchange.
+          owned: This worker's own slices; leaves that are not split need no exchange.
           residual: With error feedback f32, shaped like the slices; else empty.
           codec: As in :meth:`mean_to_owners`.
-          wire: Likewise.
+          wire: As in :meth:`mean_to_owners`.
         """
         flat = by_path(owned)
         full, new_errors = self._exchange(all_gather, 1, flat, residual, codec, wire)
@@ -105,7 +108,7 @@ class ServerSlices:
         return _like(owned, flat | moved)
 
     def clipped(self, owned: PyTree, largest: float) -> PyTree:
-        """Applies ``optax.clip_by_global_norm(largest)``, with the norm of the whole leaves."""
+        """Applies ``optax.clip_by_global_norm(largest)``, with the norm of the full leaves."""
         squares = {
             path: jnp.sum(jnp.square(x.astype(jnp.float32))) for path, x in by_path(owned).items()
         }
@@ -119,7 +122,7 @@ class ServerSlices:
         )
 
     def cut(self, flat: Flat) -> Flat:
-        """Selects the leaves that are cut."""
+        """Selects the leaves that are split into slices."""
         return {path: x for path, x in flat.items() if path in self.dims}
 
     def _exchange(
@@ -131,7 +134,7 @@ class ServerSlices:
         codec: Compression,
         wire: Wire,
     ) -> tuple[Flat, Flat]:
-        """Runs a collective on the leaves that are cut, each of which holds ``num_rows`` slices.
+        """Runs a collective on the split leaves, each of which holds ``num_rows`` slices.
 
         Returns the results and the new residual, which is empty without error feedback.
         """
@@ -152,7 +155,10 @@ class ServerSlices:
         return out[0], out[1] if feedback else {}
 
     def _apart(self, path: str, x: jax.Array, num_rows: int) -> jax.Array:
-        """``[n, num_rows, ...]``, with the cut dim first, because TPUs pad short last dims."""
+        """Reshapes ``x`` to ``[n, num_rows, ...]``, where dim 1 indexes the slices.
+
+        The split dim is moved to the front, because TPUs pad short trailing dims.
+        """
         first = jnp.moveaxis(x, self.dims[path], 0)
         return first.reshape(-1, num_rows, *first.shape[1:])
 
@@ -162,17 +168,17 @@ class ServerSlices:
         return jnp.moveaxis(own, 0, self.dims[path])
 
     def _joined(self, path: str, rows: jax.Array) -> jax.Array:
-        """Interleaves the slices ``[num_rows, n, ...]``, and moves the cut dim back."""
+        """Interleaves the slices ``[num_rows, n, ...]``, and moves the split dim back."""
         first = jnp.swapaxes(rows, 0, 1).reshape(-1, *rows.shape[2:])
         return jnp.moveaxis(first, 0, self.dims[path])
 
 
 def slices_of(tree: PyTree, axis: Axis) -> ServerSlices:
-    """Chooses for each leaf the first dim that can be cut on every device, for any spec.
+    """Chooses for each leaf the first dim that can be split on every device, for any spec.
 
     The size of this dim is a multiple of K times the number of devices on the other, automatic mesh
-    axes, over which the leaf may be sharded. A leaf without such a dim is not cut. With a single
-    worker no leaf is cut.
+    axes, over which the leaf may be sharded. A leaf without such a dim is not split. With a single
+    worker no leaf is split.
 
     Raises:
       ValueError: the axis is not bound here.

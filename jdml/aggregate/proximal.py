@@ -1,7 +1,8 @@
 """Proximal operators of penalties on the consensus variable: ``argmin_z g(z) + |z - v|^2 / 2t``.
 
-Each factory returns ``prox(tree, step) -> tree``, where ``step`` is t, a scalar. Like those of the
-penalties in ``jdml.models.linear``, the operators use the projections of Optax.
+They are passed to ``consensus_admm(prox=...)``. Each factory returns ``prox(tree, step) -> tree``,
+where ``step`` is t, a scalar. Like those of the penalties in ``jdml.models.linear``, the operators
+use the projections of Optax.
 
 Reference: Parikh & Boyd, "Proximal Algorithms", 2014, chapter 6.
 """
@@ -68,6 +69,7 @@ def _on_leaves(
             lambda v, use: prox(v, step).astype(v.dtype) if use else v, tree, chosen
         )
 
-    # A checkpoint records a function by its name, so a resumed run notices another objective.
+    # Checkpoints record a function by its name, so a descriptive name lets a resumed run detect
+    # that the objective has changed.
     on_tree.__name__ = name if mask is None else f"{name} with a mask"
     return on_tree

@@ -34,7 +34,7 @@ class PushSumState(NamedTuple):
 def push_sum(
     axis: Axis, graph: GraphOf = one_peer_exponential, codec: Codec | None = None
 ) -> optax.GradientTransformationExtraArgs:
-    """Stochastic gradient push; last in the chain.
+    """Stochastic gradient push; last in the Optax chain.
 
     ``x_i <- sum_j P_ij (x_j + u_j)``, ``w_i <- sum_j P_ij w_j`` with a column-stochastic matrix P.
     Gradients are computed at the model ``z_i = x_i / w_i``, which is also the result. The weights
@@ -71,16 +71,18 @@ def push_sum(
     def update(
         updates: PyTree, state: PushSumState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, PushSumState]:
-        over = graph_for("push_sum", graph, axis, doubly=False)
+        mixing_graph = graph_for("push_sum", graph, axis, doubly=False)
         numerator = jax.tree.map(
             lambda z, u: state.weight * z.astype(jnp.float32) + u, params, updates
         )
-        mixed = mix_shards(numerator, axis, over, state.rounds, codec, wire)
-        weight = mix(mark_varying(state.weight, axis), axis, over, state.rounds)
+        mixed = mix_shards(numerator, axis, mixing_graph, state.rounds, codec, wire)
+        weight = mix(mark_varying(state.weight, axis), axis, mixing_graph, state.rounds)
         ratio = jax.tree.map(lambda x: x / weight, mixed)
         moves = updates_to(ratio, params, updates)
         note_new_params(wire, moves, ratio)
-        return moves, PushSumState(state.rounds + 1, weight, round_taken(over, state.rounds))
+        return moves, PushSumState(
+            state.rounds + 1, weight, round_taken(mixing_graph, state.rounds)
+        )
 
     settings = {"graph": graph, "codec": codec}
     description = MethodDescription("push_sum", "weights", settings=settings, model_weight="weight")

@@ -1,5 +1,8 @@
 """Computes the ensemble's outputs for each worker's samples.
 
+``distill_ensemble`` trains a separate model on each of K workers. *Relabeling* computes the mean
+output of all K models, which becomes the distillation target.
+
 There are two routes with the same result. On the route ``"outputs"`` the inputs are sent to all
 workers, each worker applies its own model, and the mean of the outputs returns to the owner of the
 inputs. On the route ``"parameters"`` the models are passed around a ring, and each worker applies
@@ -57,7 +60,12 @@ class RelabelTraffic(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Relabel:
-    """``(params, batches, key) -> (inputs, asked, ensemble)`` of ``RelabeledBatches``, compiled."""
+    """A compiled function that evaluates the ensemble on a list of input batches.
+
+    A call returns ``(inputs, asked, ensemble)`` as in ``RelabeledBatches``: each worker's local
+    inputs, the inputs of all workers (None unless ``share="inputs"``), and the ensemble's outputs.
+    The fields are the arguments of ``distill_ensemble``.
+    """
 
     apply_fn: Callable[[PyTree, PyTree, jax.Array | None], jax.Array]
     mesh: Mesh
@@ -71,7 +79,7 @@ class Relabel:
 
     @property
     def num_workers(self) -> int:
-        """K."""
+        """K, the number of workers."""
         return count_shards(self.workers, self.mesh)
 
     def __call__(self, params: PyTree, inputs: Sequence[PyTree], key: jax.Array | None) -> Any:
@@ -149,7 +157,7 @@ class Relabel:
                 )
 
     def _check_inputs(self, params: PyTree, inputs: Sequence[PyTree]) -> jax.ShapeDtypeStruct:
-        """Shape and dtype of a model's outputs for one worker's part of one batch."""
+        """Validates the inputs; returns the abstract output for one worker's shard of a batch."""
         if not inputs:
             raise ValueError(
                 "distill_ensemble: there are no batches to relabel; pass at least one."
@@ -220,35 +228,35 @@ class Relabel:
         specs: tuple[P, ...],
         route: Route,
     ) -> tuple[PyTree, PyTree, jax.Array]:
-        workers, asked = self.workers, jax.tree.map(self.stack, *batches)
-        each, everyones = P(workers), None
+        workers, stacked = self.workers, jax.tree.map(self.stack, *batches)
+        each, all_inputs = P(workers), None
         if self.common_inputs:
-            everyones = self.place(asked, P())
+            all_inputs = self.place(stacked, P())
             # A sharding constraint would need an extra gather.
-            own = self._on_leaves(
+            local_inputs = self._on_leaves(
                 lambda x: jax.lax.dynamic_index_in_dim(x, jax.lax.axis_index(workers)), P(), each
-            )(everyones)
+            )(all_inputs)
         else:
-            own = self.place(asked, each)
+            local_inputs = self.place(stacked, each)
             if route == "outputs" or self.share == "inputs":  # inputs may have any dtype
-                everyones = self._on_leaves(
+                all_inputs = self._on_leaves(
                     lambda x: jax.lax.all_gather(x, workers, tiled=True, to="invarying"), each, P()
-                )(own)
+                )(local_inputs)
         if route == "outputs":
-            outputs = self._over_workers(self._ask_all)(params, self._for_each(everyones))
-            # Averages [model, owner, m, b, ...] over the models; each owner gets its own part.
+            outputs = self._over_workers(self._ask_all)(params, self._for_each(all_inputs))
+            # Averages [model, owner, m, b, ...] over the models; each owner gets its shard.
             mean = self._on_leaves(
                 lambda x, key: reduce_scatter_mean(x[0], workers, self.codec, key=key), each, each
             )(outputs, key)
         else:
-            mean = self._ask_in_turn(params, own, specs)
+            mean = self._ask_in_turn(params, local_inputs, specs)
         answers = ensemble_output(mean, self.of)
         if self.share == "own":
-            return own, None, answers
+            return local_inputs, None, answers
         gather = self._on_leaves(
             lambda x, key: all_gather(x, workers, self.codec, key=key_of(key, 1)), each, P()
         )
-        return own, everyones, gather(answers, key)
+        return local_inputs, all_inputs, gather(answers, key)
 
     def _ask(self, params: PyTree, inputs: PyTree) -> jax.Array:
         """Outputs of one model for batches ``[m, b, ...]``, f32; processes one batch at a time."""
@@ -258,7 +266,7 @@ class Relabel:
         )
 
     def _ask_all(self, params: PyTree, inputs: PyTree) -> jax.Array:
-        """As :meth:`_ask`, for the batches of all workers, ``[K, m, b, ...]``."""
+        """Applies :meth:`_ask` to the batches of all workers, ``[K, m, b, ...]``."""
         return jax.lax.map(lambda x: self._ask(params, x), inputs)
 
     def _ask_in_turn(self, params: PyTree, own: PyTree, specs: tuple[P, ...]) -> jax.Array:

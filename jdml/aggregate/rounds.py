@@ -1,4 +1,8 @@
-"""Conversions for a run that resumes within a round, after the round's timing has changed."""
+"""Adapts optimizer state when a run resumes mid-round with a different exchange schedule.
+
+Methods such as local SGD communicate once per *round* of ``every`` steps. They use these functions
+as their ``MethodDescription.convert`` hook, which is called on the restored state.
+"""
 
 from typing import Any
 
@@ -12,24 +16,30 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 
 
 def align_rounds(every: Every, state: Any, resume: Resume) -> Any:
-    """After a change of ``every``, moves ``state.last`` so that rounds end at its multiples."""
+    """Makes rounds end at multiples of ``every``, if that setting has changed.
+
+    ``state.last``, the step of the last exchange, is set to the most recent multiple.
+    """
     if "every" not in resume.changed_settings or callable(every):
         return state
     return state._replace(last=state.steps - state.steps % every)
 
 
 def restart_delayed_rounds(state: Any, resume: Resume) -> Any:
-    """After a change of timing, lets the delayed exchanges begin at the checkpoint's step.
+    """Restarts delayed exchanges from the checkpoint's step if their schedule has changed.
 
-    The saved ``state.leaving`` may have been applied already, and would be applied again. If there
-    is none, zeros would discard the work since the last round.
+    ``state.leaving`` is the change that a worker is sending: the shared model ``state.anchor``
+    minus the worker's parameters when the exchange began. It is recomputed from the restored
+    parameters. The saved value may have been applied already, and would be applied twice. If no
+    value was saved, the initial zeros would discard the progress since the last round.
     """
     timing = {"every", "delay", "num_fragments", "fragment_of"}
     if not jax.tree.leaves(state.leaving) or not (
         "leaving" in resume.new_fields or timing & resume.changed_settings
     ):
         return state
-    # Under a mask, the state has only some of the parameters; under lookahead, the fast ones.
+    # Parameters are matched by path, because the state covers only some of them under optax.masked,
+    # and only the fast ones under optax.lookahead.
     params = dict(leaves_with_paths(resume.params))
 
     def distance(path: Any, leaving: jax.Array, anchor: jax.Array) -> PyTree:

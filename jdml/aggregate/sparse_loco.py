@@ -39,7 +39,7 @@ class SparseLoCoState(NamedTuple):
       outer: State of the outer optimizer, the same on every worker.
       leaving: The worker's difference to the anchor when the round began, per worker; ``()``
         without a delay.
-      residual: What the worker has not sent of its changes, f32, in the units of the parameters.
+      residual: The unsent part of the worker's changes, f32, in the units of the parameters.
       metrics: Whether the workers exchanged in the last step.
     """
 
@@ -61,7 +61,7 @@ def sparse_loco(
     delay: int = 0,
     quantise: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
-    """Exchanges a sparse, 2-bit change after every ``every`` local steps; last in the chain.
+    """Exchanges a sparse, 2-bit change after every ``every`` local steps; last in the Optax chain.
 
     With the common anchor ``a``, worker k computes ``e_k <- decay e_k + (a - x_k)``, sends
     ``s_k = Q(top-k of each 64 × 64 tile of e_k)`` and keeps ``e_k <- e_k - s_k``. Then
@@ -69,25 +69,25 @@ def sparse_loco(
     each element by the number of workers that sent it, not by the number of all workers. The
     residual takes the place of DiLoCo's outer momentum. The method needs a hundred rounds or more.
 
-    The tiles are those of the whole leaf, so the result does not depend on how it is sharded. If
-    shards cut through tiles, the devices of a worker first reshard the leaf among themselves.
+    Tiles are defined on the full leaf, so the result does not depend on how it is sharded. If
+    shard boundaries cross tiles, the devices of a worker first reshard the leaf among themselves.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       every: Number H >= 1 of local steps per round.
-      density: The share of each tile that is sent, in (0, 1].
+      density: The fraction of each tile that is sent, in (0, 1].
       decay: beta, the factor for the residual in each round, in [0, 1].
       outer: Optax optimizer for the anchor, fed ``merge(s)`` as its gradient; by default
         ``optax.sgd(1.0)``.
-      delay: The number of steps that the exchange may take, ``0 <= delay <= every``. The work of
-        these steps is carried: ``x_k <- a + (x_k - x_k when the round began)``.
-      quantise: Q has 2 bits; with ``False`` values are sent as f32. With ``density=1`` this is
-        local SGD, except that a change of exactly 0 does not count as sent.
+      delay: The number of steps that the exchange may take, ``0 <= delay <= every``. Local progress
+        during these steps is preserved: ``x_k <- a + (x_k - x_k when the round began)``.
+      quantise: Whether Q quantizes to 2 bits; with ``False`` values are sent as f32. With
+        ``density=1`` this is local SGD, except that a change of exactly 0 does not count as sent.
 
     Bytes: in a round each of K workers sends its message to the K - 1 others. At the default
     density it has 0.3125 bit for each weight of a 64 × 64 tile (see ``SparseTiles``).
 
-    State kept: the workers' own models; one more copy of the parameters and the outer optimizer's
+    State kept: one model per worker; one more copy of the parameters and the outer optimizer's
     state, shared; an f32 residual per worker; with a delay one more copy per worker.
 
     Raises:
@@ -136,10 +136,10 @@ def sparse_loco(
             moves = updates_to(new, params, updates)
             return moves, new, anchor, outer_state, residual
 
-        alone = updates, moved, state.anchor, state.outer, state.residual
+        local_step = updates, moved, state.anchor, state.outer, state.residual
 
         due = (steps > delay) & ((steps - delay) % every == 0)
-        done, metrics = choose("sparse_loco", due, (lambda: alone, exchange))
+        done, metrics = choose("sparse_loco", due, (lambda: local_step, exchange))
         moves, new, anchor, outer_state, residual = done
         leaving = state.leaving
         if delay:
@@ -200,10 +200,10 @@ def _exchange(
 
 
 def _between_tiles(spec: PartitionSpec, shape: Shape) -> PartitionSpec:
-    """A spec whose shards consist of whole tiles.
+    """Adjusts ``spec`` so that every shard consists of whole tiles.
 
-    An axis of ``spec`` that would cut through tiles moves to another dim, or is dropped if none
-    has room for it.
+    A mesh axis that would split a tile moves to another dim, or is dropped if it would split tiles
+    along every dim.
     """
     sizes = jax.sharding.get_abstract_mesh().shape
     tile = tile_shape(shape)

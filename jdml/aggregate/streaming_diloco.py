@@ -54,14 +54,14 @@ def streaming_diloco(
     topology: str | None = None,
     carry: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-    """DiLoCo one fragment at a time; last in the chain.
+    """DiLoCo one fragment at a time; last in the Optax chain.
 
-    The leaves are divided into P fragments. Every ``every / P`` steps a round begins for the next
-    fragment: each worker computes its difference to the anchor, ``d_k = a - x_k``. The result of
-    the exchange is used ``delay`` steps later: ``a <- a + outer(mean_k d_k)`` and
-    ``x_k <- mixing x_k + (1 - mixing) a``, or with ``carry`` ``x_k <- a + (x_k - x_k when the round
-    began)``. With one fragment, no delay and ``mixing=0`` this is
-    ``average_params(axis, every, outer)``.
+    The leaves are split into P fragments. Every ``every / P`` steps a round begins for the next
+    fragment: each worker computes its difference to the anchor (the global model),
+    ``d_k = a - x_k``. The result of the exchange is used ``delay`` steps later:
+    ``a <- a + outer(mean_k d_k)`` and ``x_k <- mixing x_k + (1 - mixing) a``, or with ``carry``
+    ``x_k <- a + (x_k - x_k when the round began)``. With one fragment, no delay and ``mixing=0``
+    this is ``average_params(axis, every, outer)``.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
@@ -73,14 +73,14 @@ def streaming_diloco(
         ``carry`` it may also equal ``every``.
       mixing: The weight of a worker's own parameters, in ``[0, 1)``; the paper uses 0.5 with a
         delay.
-      fragment_of: ``params -> tree of int``, the fragment of each leaf; ``None`` divides the leaves
+      fragment_of: ``params -> tree of int``, the fragment of each leaf; ``None`` splits the leaves
         in order into fragments of about equal size.
       codec: ``None``, a codec (the paper uses ``e3m0()``), or ``error_feedback(codec)``.
       topology: See :func:`jdml.communicate.all_reduce_mean`. One fragment is sent every
         ``every / P`` steps. The total is that of DiLoCo, and the peak is P times lower.
-      carry: Keeps the work of the ``delay`` steps whole, instead of mixing.
+      carry: Whether to preserve all local progress of the ``delay`` steps, instead of mixing.
 
-    State kept: the workers' own models; one more copy of the parameters and the outer optimizer's
+    State kept: one model per worker; one more copy of the parameters and the outer optimizer's
     state, shared; with a delay one more copy per worker; with error feedback an f32 residual.
 
     Raises:
@@ -162,8 +162,8 @@ def streaming_diloco(
 
             begin = (p + 1) * every // num_fragments  # the step of the fragment's first round
             due = (steps % every == (begin + delay) % every) & (steps >= begin + delay)
-            alone = u, y, old, state.outer[p], state.residual[p]
-            result, metric = choose(_name(p), due, (lambda: alone, exchange))
+            local_step = u, y, old, state.outer[p], state.residual[p]
+            result, metric = choose(_name(p), due, (lambda: local_step, exchange))
             metrics.update(metric)
             moves, new, anchor, outer_state, residual = result
             if delay:  # a round ends before the fragment's next one begins
@@ -210,7 +210,7 @@ def _name(p: int) -> str:
 
 
 def _balanced(params: PyTree, num_fragments: int) -> PyTree:
-    """Divides the leaves in order into fragments of about equal size."""
+    """Splits the leaves in order into fragments of about equal size."""
     leaves, treedef = jax.tree.flatten(params)
     if num_fragments > len(leaves):
         raise ValueError(
@@ -238,12 +238,13 @@ def _part(tree: PyTree, ids: list[int], p: int) -> PyTree:
 
 
 def _joined(like: PyTree, ids: list[int], parts: tuple[PyTree, ...]) -> PyTree:
+    """Merges the fragments from :func:`_part` into one tree with the structure of ``like``."""
     sources = [iter(jax.tree.leaves(part)) for part in parts]
     return jax.tree.unflatten(jax.tree.structure(like), [next(sources[i]) for i in ids])
 
 
 def carried(params: PyTree, anchor: PyTree, old_anchor: PyTree, change: PyTree) -> PyTree:
-    """The new anchor plus the work done since the round began: ``a_new + (x - x_sent)``.
+    """Adds the local progress since the round began to the new anchor: ``a_new + (x - x_sent)``.
 
     Args:
       params: x, the worker's parameters when the round ends.

@@ -1,4 +1,8 @@
-"""What the aggregators share: Optax's calling convention, and arithmetic on trees."""
+"""Helpers for writing distributed training methods as Optax transformations.
+
+The methods of ``jdml.aggregate`` receive a ``Wire`` in ``update``. It is the per-step context for
+communication, with the random key and the parameters' partition specs.
+"""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -46,7 +50,12 @@ def transformation(
 def if_due(
     name: str, every: Every, due: jax.Array, exchange: Callable[[], T], otherwise: T
 ) -> tuple[T, dict[str, jax.Array]]:
-    """``choose`` between an exchange and ``otherwise``; no branch or metric for ``every=1``."""
+    """Runs ``exchange()`` if ``due`` is true, and otherwise returns ``otherwise``.
+
+    Returns:
+      The result, and a metric that records which branch was taken. With ``every=1`` the exchange is
+      unconditional, and there is no metric.
+    """
     return (exchange(), {}) if every == 1 else choose(name, due, (lambda: otherwise, exchange))
 
 
@@ -61,10 +70,10 @@ def f32_zeros(params: PyTree) -> PyTree:
 
 
 def in_dtypes(tree: PyTree, like: PyTree) -> PyTree:
-    """Every leaf in the dtype of the same leaf of ``like``."""
+    """Casts every leaf to the dtype of the corresponding leaf of ``like``."""
     return jax.tree.map(lambda x, y: x.astype(y.dtype), tree, like)
 
 
 def in_f32(tree: PyTree) -> PyTree:
-    """Every leaf in f32."""
+    """Casts every leaf to f32."""
     return jax.tree.map(lambda x: x.astype(jnp.float32), tree)

@@ -190,11 +190,11 @@ def zero_one_adam(
             mean, _ = exchange_mean(gradients, (), axis, None, topology, wire)
             return jax.tree.map(lambda v, g: b2 * v + (1 - b2) * g * g, state.nu, mean)
 
-        looks = (state.steps == state.next_variance) & (state.steps < freeze_step)
-        nu, metrics = choose(_VARIANCE, looks, (lambda: state.nu, with_variance))
-        num_variances = state.num_variances + looks
+        variance_due = (state.steps == state.next_variance) & (state.steps < freeze_step)
+        nu, metrics = choose(_VARIANCE, variance_due, (lambda: state.nu, with_variance))
+        num_variances = state.num_variances + variance_due
         pause = jnp.left_shift(1, jnp.minimum(state.num_variances // kappa, 24))
-        next_variance = jnp.where(looks, state.steps + pause, state.next_variance)
+        next_variance = jnp.where(variance_due, state.steps + pause, state.next_variance)
 
         step_rate = rate_at(state.steps)
         corrected_rate = step_rate / (1 - jnp.asarray(b1, jnp.float32) ** steps)
@@ -214,17 +214,17 @@ def zero_one_adam(
         fields: dict[str, Any] = {"mu": mu, "progress": progress, "residual": state.residual}
         fields |= {"rate": rate, "decay_rate": decay_rate, "anchor": state.anchor}
 
-        def together() -> tuple[PyTree, PyTree, dict[str, Any]]:
-            mine = mu
+        def exchange() -> tuple[PyTree, PyTree, dict[str, Any]]:
+            sent = mu
             if local:
                 known = jnp.where(rate > 0, rate, 1)
-                mine = jax.tree.map(lambda u, m: jnp.where(rate > 0, u / known, m), progress, mu)
-            # The errors are those of the momentum; rescale them to the learning rates of their
-            # round.
+                sent = jax.tree.map(lambda u, m: jnp.where(rate > 0, u / known, m), progress, mu)
+            # The residual is in units of momentum, so it is rescaled to the learning rates of the
+            # round that produced it.
             before, counts = rates_before(state.last), decay_rate > 0
             weight = jnp.where(counts & (before > 0), before / jnp.where(counts, decay_rate, 1), 1)
             fed_back = scale_residual(codec, state.residual, weight)
-            mean, residual = exchange_mean(mine, fed_back, axis, codec, topology, wire)
+            mean, residual = exchange_mean(sent, fed_back, axis, codec, topology, wire)
             mean = jax.tree.map(lambda m, v: jnp.where(v == 0, 0, m), mean, nu)
             start = state.anchor if local else model
             move = jax.tree.map(lambda m: rate * m, mean)
@@ -237,12 +237,14 @@ def zero_one_adam(
             reset |= {"progress": f32_zeros(progress), "anchor": anchor}
             return jax.tree.map(jnp.subtract, anchor, model), in_dtypes(anchor, params), reset
 
-        def alone() -> tuple[PyTree, PyTree, dict[str, Any]]:
+        def local_step() -> tuple[PyTree, PyTree, dict[str, Any]]:
             change = decayed(model, step_rate, preconditioned(move, nu, correction, eps))
             return change, moved(change), fields
 
         due = is_due(interval, steps, state.last)
-        result, taken = choose(_MOMENTUM, due, (alone, together)) if local else (together(), {})
+        result, taken = (
+            choose(_MOMENTUM, due, (local_step, exchange)) if local else (exchange(), {})
+        )
         change, new, changed = result
         note_new_params(wire, change, new)
         last = jnp.where(due, steps, state.last)
@@ -251,7 +253,7 @@ def zero_one_adam(
         )
 
     def convert(state: ZeroOneAdamState, resume: Resume) -> ZeroOneAdamState:
-        if "nu" in resume.new_fields:  # a variance of 0 needs the first steps
+        if "nu" in resume.new_fields:  # No variance was restored, so the schedules restart.
             zero = jnp.zeros_like(state.steps)
             return state._replace(steps=zero, last=zero, next_variance=zero, num_variances=zero)
         if "num_variances" in resume.new_fields:  # Adam has updated its variance in every step
@@ -263,7 +265,8 @@ def zero_one_adam(
         if "freeze_step" in resume.changed_settings:  # the planned update may lie in the past
             state = state._replace(next_variance=jnp.maximum(state.next_variance, state.steps))
         if "progress" in resume.lost_fields and not local:
-            # The model is the workers' mean, which has taken the steps of the open round.
+            # The restored model is the workers' mean, which already includes the steps of the
+            # unfinished round.
             zero = jnp.zeros_like(state.rate)
             state = state._replace(last=state.steps, rate=zero, decay_rate=zero)
         if resume.saved_settings and "b2" in resume.changed_settings:

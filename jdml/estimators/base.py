@@ -74,6 +74,7 @@ class LinearEstimator(BaseEstimator):
         return tags
 
     def _checked(self, X: Any, y: Any, sample_weight: Any, **how: Any) -> tuple[Any, Any, Any]:
+        """Validates ``tol``, ``max_iter`` and the data; returns ``(X, y, sample_weight)``."""
         self._number("tol")
         if self.max_iter is not None:
             check_int(type(self).__name__, "max_iter", self.max_iter)
@@ -143,6 +144,10 @@ class LinearEstimator(BaseEstimator):
         return np.vstack(weights), np.hstack(intercepts)
 
     def _solve(self, problem: LinearProblem, seed: int) -> tuple[Any, int, float]:
+        """Returns the parameters, the number of steps, and the certificate of the solution.
+
+        The certificate is the convergence measure: a gradient norm or a duality gap.
+        """
         method = method_for(self.solver, problem, seed)
         value, slope = map(float, _at_start(problem))
         gap = method.certificate == "duality gap"
@@ -163,7 +168,7 @@ class LinearEstimator(BaseEstimator):
         return solution.params, solution.num_steps, solution.certificate
 
     def _number(self, name: str, **limits: Any) -> float:
-        """A parameter as a float, if it is within the ``limits`` of ``check_number``."""
+        """Returns the parameter ``name`` as a float, validated by ``check_number(**limits)``."""
         check_number(type(self).__name__, name, getattr(self, name), **limits)
         return float(getattr(self, name))
 
@@ -220,10 +225,10 @@ def method_for(solver: str | Method, problem: LinearProblem, seed: int) -> Metho
 
 
 def device_for(solver: str | Method, loss: Loss) -> contextlib.AbstractContextManager[Any]:
-    """A context in which dual coordinate ascent runs on the host's CPU.
+    """Returns a context that runs dual coordinate ascent on the host's CPU.
 
-    A pass over the samples is one kernel there, and several kernels for each sample on a GPU. Other
-    methods run on JAX's default device, and so does this one inside ``jax.default_device``.
+    A pass over the samples is a single kernel on a CPU, but several kernels per sample on a GPU.
+    The context does nothing for other solvers, or if the user has set ``jax.default_device``.
     """
     name = solver.name if isinstance(solver, Method) else solver
     by_sample = (

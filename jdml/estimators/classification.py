@@ -25,7 +25,11 @@ class LinearClassifier(ClassifierMixin, LinearEstimator):
     classes_: np.ndarray = field(init=False)
 
     def _checked_classes(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
-        """X, the class index of each sample, and sample weights times class weights."""
+        """Validates the data and sets ``classes_``.
+
+        Returns:
+          X, the class index of each sample, and the sample weights times the class weights.
+        """
         X, y, weight = self._checked(X, y, sample_weight)
         check_classification_targets(y)
         self.classes_, numbers = np.unique(y, return_inverse=True)
@@ -38,8 +42,8 @@ class LinearClassifier(ClassifierMixin, LinearEstimator):
             return X, numbers, weight
         if isinstance(self.class_weight, str) and self.class_weight == "balanced":
             # Scales the sample weights so that all classes have the same total weight.
-            heavy = np.bincount(numbers, weight)
-            factors = weight.sum() / (len(heavy) * np.where(heavy > 0, heavy, 1))
+            totals = np.bincount(numbers, weight)
+            factors = weight.sum() / (len(totals) * np.where(totals > 0, totals, 1))
         else:
             factors = compute_class_weight(self.class_weight, classes=self.classes_, y=y)
             if not (np.isfinite(factors) & (factors >= 0)).all():

@@ -1,12 +1,15 @@
-"""The interfaces of problems and methods, and the reasons why a method refuses a problem.
+"""Interfaces for convex problems and their solvers (*methods*), and compatibility checks.
 
 A method is a frozen dataclass. Its functions ``init`` and ``step`` are pure functions of the
 problem and a state. ``measure`` returns the objective and a **certificate** of a state: a measure
 of the distance to the minimum, such as the gradient norm or the duality gap, that is 0 only at a
 minimum. ``solve`` takes steps until the certificate is at most ``tol``.
 
-Every product asks for ``precision="highest"``. By default GPUs round f32 operands to TF32 and TPUs
+Every matmul uses ``precision="highest"``. By default GPUs round f32 operands to TF32 and TPUs
 to bfloat16, and the certificate then stops falling long before the limit of f32.
+
+Each ``*_refusal`` function returns the reason why a kind of method does not support a problem, or
+None if it does.
 """
 
 from typing import Any, ClassVar, Literal, Protocol
@@ -27,6 +30,9 @@ class Problem(Protocol):
     φ is the loss, R the penalty, and s are the sample weights, whose sum is n. A problem is a
     pytree; ``jdml.models.linear.LinearProblem`` implements this interface. Parameters are a
     NamedTuple with leaves ``w`` and ``b`` (None without an intercept).
+
+    ``rows`` is the data matrix X. ``slopes(margins)`` is the gradient of the mean loss with respect
+    to the margins, and ``pull(v)`` pulls such a gradient back to the parameters: ``(Xᵀ v, Σ v)``.
     """
 
     rows: Any
@@ -100,7 +106,7 @@ class Method:
             )
 
     def prepare(self, problem: Problem) -> Problem:
-        """The problem in the form that the other functions read fastest; not traced."""
+        """Converts the problem to the data layout that is fastest for this method; not traced."""
         return problem
 
     def init(self, problem: Problem, params: Params) -> State:
@@ -196,7 +202,7 @@ def stationarity(problem: Problem, params: Params, gradient: Params) -> jax.Arra
 
 
 def proximal_refusal(problem: Problem) -> str | None:
-    """The reason why the loss is not differentiable; None if it is.
+    """Returns a rejection reason if the loss is not differentiable, else None.
 
     The penalty need not be differentiable, because every penalty has a proximal operator.
     """
@@ -206,7 +212,7 @@ def proximal_refusal(problem: Problem) -> str | None:
 
 
 def bounded_refusal(problem: Problem) -> str | None:
-    """As ``proximal_refusal``, for methods whose step size needs a bound on the curvature."""
+    """Returns a rejection reason unless the loss is differentiable with bounded curvature."""
     if problem.loss.smoothness is None and problem.loss.differentiable:
         return (
             f"the step size needs a bound on the curvature, which the {problem.loss.name} loss "
@@ -216,7 +222,7 @@ def bounded_refusal(problem: Problem) -> str | None:
 
 
 def coordinate_refusal(problem: Problem) -> str | None:
-    """As ``bounded_refusal``, for methods that update single weights or blocks of weights."""
+    """Returns a rejection reason unless weights can be updated singly or in blocks."""
     if problem.loss.num_outputs is not None:
         return "it supports only losses with one margin per sample"
     if not problem.penalty.separable:
@@ -225,10 +231,10 @@ def coordinate_refusal(problem: Problem) -> str | None:
 
 
 def one_by_one_refusal(problem: Problem, what: Literal["samples", "columns"]) -> str | None:
-    """The reason why single samples or columns cannot be accessed; None if they can.
+    """Returns a rejection reason unless samples or columns can be read one at a time.
 
-    They can if all rows are on one device. If the rows are sharded over a mesh, each access would
-    need an all-reduce. A pass would then take n or d all-reduces, while methods that use all
+    This requires all rows to be on one device. If the rows are sharded over a mesh, each access
+    would need an all-reduce. A pass would then take n or d all-reduces, while methods that use all
     samples at once need one or two. The result would be correct, but much slower.
     """
     rows = problem.rows
@@ -266,7 +272,10 @@ def mesh_axes(rows: Any) -> tuple[str, ...]:
 
 
 def divided_refusal(problem: Problem, way: str) -> str | None:
-    """The reason why the data are not divided only by ``way`` ("sample" or "feature"), or None."""
+    """Returns a rejection reason unless the data are partitioned over workers by ``way`` only.
+
+    ``way`` is ``"sample"`` or ``"feature"``.
+    """
     rows = problem.rows
     if not hasattr(rows, "each"):
         return (

@@ -1,8 +1,9 @@
-"""What the descent methods share: points with margins, curvature, and the line search.
+"""Shared building blocks of the descent methods: iterates, curvature, and the line search.
 
-Along a direction p the margins are an affine function of the step, ``a(t) = X w + t X p``. They are
-stored with the parameters, so that a line search needs only one product with X; after it, each
-trial step costs a pass over the margins.
+The *margins* of a linear model are its predictions ``X w + b``. Along a direction p they are an
+affine function of the step size, ``a(t) = a(0) + t X p``. They are stored with the parameters, so
+that a line search needs only one matmul with X; after that, each trial step costs a pass over the
+margins. P is the objective: the mean loss plus the penalty.
 """
 
 from collections.abc import Callable
@@ -40,7 +41,7 @@ def objective(problem: Problem, at: Point) -> jax.Array:
 
 
 def smooth_part(problem: Problem, at: Point, with_penalty: bool) -> tuple[jax.Array, Params]:
-    """The value and gradient of the mean loss, or with a smooth penalty those of the objective."""
+    """Returns the value and gradient of the mean loss, plus the penalty if ``with_penalty``."""
     gradient = problem.pull(problem.slopes(at.margins))
     if not with_penalty:
         return problem.loss_at(at.margins), gradient
@@ -55,7 +56,7 @@ def hessian_product(problem: Problem, margins: jax.Array, v: Params) -> Params:
 
 
 def largest_eigenvalue(product: Callable[[Params], Params], start: Params) -> jax.Array:
-    """Estimates that of a symmetric linear map from below, by the power method."""
+    """Estimates the largest eigenvalue of a symmetric linear map from below (power method)."""
 
     def once(_, v):
         return product(jax.tree.map(lambda x: x / norm(v), v))
@@ -64,11 +65,13 @@ def largest_eigenvalue(product: Callable[[Params], Params], start: Params) -> ja
 
 
 class DescentState(NamedTuple):
-    """Attributes:
-    point: Parameters and margins.
-    value: The objective at this point.
-    gradient: ``∇P`` at this point.
-    memory: What else the method carries from step to step.
+    """State of a :class:`DescentMethod`.
+
+    Attributes:
+      point: Parameters and margins.
+      value: The objective at this point.
+      gradient: ``∇P`` at this point.
+      memory: Additional, method-specific state.
     """
 
     point: Point
@@ -110,6 +113,6 @@ def armijo(along: Callable[[Any], jax.Array], value: jax.Array, slope: jax.Array
 
 def backtrack(problem: Problem, state: DescentState, direction: Params) -> DescentState:
     """Moves along a direction by the step of :func:`armijo`."""
-    way, slope = point(problem, direction), dot(state.gradient, direction)
-    t = armijo(lambda t: objective(problem, add(state.point, t, way)), state.value, slope)
-    return state_at(problem, add(state.point, t, way), state.memory)
+    ray, slope = point(problem, direction), dot(state.gradient, direction)
+    t = armijo(lambda t: objective(problem, add(state.point, t, ray)), state.value, slope)
+    return state_at(problem, add(state.point, t, ray), state.memory)

@@ -8,9 +8,9 @@ import jax
 from jax.experimental.xla_metadata import set_xla_metadata
 
 
-@functools.lru_cache(maxsize=256)  # ``jit`` finds its programs by the function object
+@functools.lru_cache(maxsize=256)  # ``jit`` caches programs by function identity.
 def one_kernel(f: Callable[..., Any], *static: Any) -> Callable[..., Any]:
-    """``partial(f, *static)``, which XLA compiles with its loops and branches to one CPU function.
+    """Wraps ``partial(f, *static)`` so that XLA compiles all of it into one CPU function.
 
     By default XLA's CPU runtime dispatches each operation in the body of a loop separately. In a
     coordinate method this takes some microseconds per sample, while the arithmetic takes fifty

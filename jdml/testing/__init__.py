@@ -1,7 +1,7 @@
-"""The checks that jdml's codecs and methods pass, for those that you write yourself.
+"""Conformance checks for custom compression codecs and distributed training methods.
 
-They run on simulated devices, need no test framework, and raise ``AssertionError`` with the promise
-that was broken.
+jdml's built-in codecs and methods pass the same checks. They run on simulated devices, need no test
+framework, and raise an ``AssertionError`` that names the violated requirement.
 """
 
 from jdml.testing.codecs import check_codec

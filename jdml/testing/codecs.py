@@ -1,4 +1,8 @@
-"""Checks a codec against the contract of ``Codec``, on which the collectives rely."""
+"""Checks a codec against the contract of ``Codec``, on which the collectives rely.
+
+A codec compresses arrays for communication between workers. It encodes each row of a matrix
+separately, and the encoded arrays are its *payload*.
+"""
 
 import dataclasses
 from typing import Any
@@ -10,28 +14,28 @@ import numpy as np
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.packing import pack, unpack
 
-# XLA sends these dtypes with their own width. It widens 4-bit integers, 8-bit floats and, on CPUs,
+# XLA sends these dtypes at their native width. It widens 4-bit integers, 8-bit floats and, on CPUs,
 # bfloat16.
 _WIRE_DTYPES = ("uint8", "int8", "uint16", "int16", "uint32", "int32", "float32")
 _NUM_DRAWS = 150
 
 
 def check_codec(codec: Codec, *, unbiased: bool = False) -> None:
-    """Checks that a codec keeps the promises on which collectives and error feedback rely.
+    """Checks that a codec meets the requirements of the collectives and of error feedback.
 
     - It is a frozen dataclass, and encodes arrays of any shape.
     - Its payload has the size that ``payload_bytes`` states, in dtypes that XLA does not widen.
     - Rows are encoded independently; equal keys give equal payloads.
-    - Zeros stay zeros, the largest f32 does not overflow, and NaN and infinity stay visible.
+    - Zeros stay zeros, the largest f32 does not overflow, and NaN and infinity stay non-finite.
 
     How large the error may be depends on the codec, and is not checked.
 
     Args:
       codec: The codec.
-      unbiased: Whether to check too that the mean of many random encodings is the input.
+      unbiased: Whether to also check that the mean of many random encodings is the input.
 
     Raises:
-      AssertionError: a promise is broken; the message names it.
+      AssertionError: a requirement is violated; the message names it.
 
     Examples:
       >>> from jdml.communicate.codecs import int8
@@ -55,7 +59,7 @@ def check_codec(codec: Codec, *, unbiased: bool = False) -> None:
 
 
 class _Trial:
-    """The checks of one codec, which share one compiled program for three rows."""
+    """The checks for one codec, which share a compiled encode-decode round trip of three rows."""
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
@@ -80,6 +84,7 @@ class _Trial:
             raise AssertionError(f"{type(self.codec).__name__}: {promise}.")
 
     def is_a_value(self) -> None:
+        """Checks that the codec is a frozen dataclass that hashes by value."""
         codec: Any = self.codec
         self.expect(
             "__dataclass_params__" in dir(codec) and codec.__dataclass_params__.frozen,
@@ -140,6 +145,7 @@ class _Trial:
         )
 
     def key_decides(self) -> None:
+        """Checks that encoding is deterministic given the key, and random if it needs a key."""
         rows = np.tile(self.rows[0], (3, 1))
         payload, decoded, _ = self.run(rows)
         self.expect(_equal(payload, self.run(rows)[0]), "equal keys must give equal payloads")
@@ -188,7 +194,7 @@ class _Trial:
                 self.expect(np.isfinite(decoded[::2]).all(), f"{bad} must stay in its own row")
 
     def is_unbiased(self) -> None:
-        """The mean of the draws must be within six standard deviations of each element."""
+        """Checks that the mean of many encodings is within six standard errors of the input."""
         x = self.rows[0]
         rows = np.tile(x, (3, 1))
         draws = np.concatenate([self.run(rows, seed)[1] for seed in range(_NUM_DRAWS)])

@@ -1,4 +1,8 @@
-"""Checks that an Optax chain trains in ``make_step``, on several meshes and across a checkpoint."""
+"""Checks that an Optax chain trains in ``make_step``, on several meshes and across a checkpoint.
+
+The chain under test contains a distributed training *method*, such as local SGD, that communicates
+between the *workers* along the mesh axis ``"data"``.
+"""
 
 import math
 import tempfile
@@ -22,12 +26,12 @@ _SPECS = {"first": P(None, "model"), "bias": P("model"), "last": P("model", None
 
 
 class MethodReport(NamedTuple):
-    """What :func:`check_method` saw with several workers and no other axis.
+    """Measurements from the run of :func:`check_method` with several workers and no sharding.
 
     Attributes:
-      per_worker: Paths in the training state of what differs between workers, such as ``"params"``.
-      copies_sent: Mean bytes that a worker sent in a step, in copies of the f32 parameters. The
-        exact mean among K workers in every step gives 2 (K - 1) / K.
+      per_worker: Paths of the training state that differ between workers, such as ``"params"``.
+      copies_sent: Mean bytes that a worker sent per step, relative to the size of the f32
+        parameters. The exact mean among K workers in every step gives 2 (K - 1) / K.
     """
 
     per_worker: tuple[str, ...]
@@ -37,20 +41,22 @@ class MethodReport(NamedTuple):
 def check_method(
     tx: optax.GradientTransformation, *, num_steps: int = 12, num_workers: int = 4
 ) -> MethodReport:
-    """Trains a small network with a chain over the axis ``"data"``, and checks what users rely on.
+    """Tests an Optax chain by training a small network with it over the axis ``"data"``.
 
     - The loss falls: with one worker, with several, and with parameters that are sharded too.
-    - The samples of one worker change the model of another, so no exchange was forgotten.
+    - The examples of one worker change the model of another, so no exchange was forgotten.
     - One compiled program serves all steps, and the state stays finite.
     - A run that resumes from a checkpoint is equal to one that never stopped, bit for bit.
-    - On another number of workers it goes on without a jump in the loss, or the method says why.
+    - A run resumes on another number of workers without a jump in the loss, or the method logs why.
     - The chain works under ``optax.masked``, where it gets only some of the leaves.
-    - A method with a description exchanges in the steps that it names, and its result learns.
+    - A method with a description communicates in the declared steps, and its ``result`` model has a
+      lower loss than the initial one.
 
-    It cannot know your formula: also compare a few steps with a reference in NumPy.
+    These checks do not verify your update rule, so also compare a few steps with a reference in
+    NumPy.
 
     Args:
-      tx: The whole chain, with an optimizer.
+      tx: The complete chain, including the optimizer.
       num_steps: Steps of each run; enough for two exchanges.
       num_workers: Size of the axis ``"data"``. Twice as many devices are needed.
 
@@ -98,7 +104,7 @@ def _loss(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, dic
 
 
 class _MethodTrial:
-    """The chain on one mesh."""
+    """The checks for one Optax chain on one mesh."""
 
     def __init__(
         self, name: str, tx: Any, num_workers: int, num_shards: int, num_steps: int
@@ -126,27 +132,29 @@ class _MethodTrial:
         self, num_steps: int, state: TrainState | None = None, batch: PyTree = None
     ) -> tuple[TrainState, list[dict[str, Any]]]:
         state = self.init_state(self.params) if state is None else state
-        rows = []
+        records = []
         for _ in range(num_steps):
             state, metrics = self.step(state, batch or self.batch)
-            rows.append(jax.device_get(metrics))
+            records.append(jax.device_get(metrics))
             jax.block_until_ready(state)
-        return state, rows
+        return state, records
 
     def learns(self) -> float:
-        """Returns the mean bytes of a step between workers, in copies of the parameters."""
-        state, rows = self.train(self.num_steps)
+        """Checks that the loss falls and the state stays finite; returns ``copies_sent``."""
+        state, records = self.train(self.num_steps)
         for path, x in _arrays(state).items():
             self.expect(np.isfinite(x.astype(np.float32)).all(), f"{path} must stay finite")
-        first, last = rows[0]["loss"], rows[-1]["loss"]
+        first, last = records[0]["loss"], records[-1]["loss"]
         self.expect(
             last < first,
-            f"the loss must fall, but went from {first:.3g} to {last:.3g} in {len(rows)} steps",
+            f"the loss must fall, but went from {first:.3g} to {last:.3g} in {len(records)} steps",
         )
-        return float(np.mean(self.bytes_sent(rows))) / (4 * sum(map(math.prod, _SHAPES.values())))
+        return float(np.mean(self.bytes_sent(records))) / (
+            4 * sum(map(math.prod, _SHAPES.values()))
+        )
 
     def bytes_sent(self, rows: list[dict[str, Any]]) -> list[int]:
-        """What a worker has sent to the others in each of the steps with these metrics."""
+        """Returns the bytes that a worker sent in each step, given each step's metrics."""
         listed, sent = collectives(self.step, self.mesh), []
         for row in rows:
             branches = (name for name in row if name.startswith("branch."))
@@ -155,21 +163,22 @@ class _MethodTrial:
         return sent
 
     def is_as_described(self) -> None:
+        """Checks the result model and the exchange schedule against the ``MethodDescription``."""
         methods = [x.description for x in self.train_step.methods]
-        state, rows = self.train(self.num_steps)
+        state, records = self.train(self.num_steps)
         if kept := next((x for x in methods if x.result), None):
             field = f"{kept.name}'s result, {kept.result!r},"
             self.expect(self.train_step.results, f"{field} must have the tree of the parameters")
             loss, _ = _loss(self.train_step.consensus(state)[0], self.batch, state.key)
             self.expect(
-                loss < rows[0]["loss"],
+                loss < records[0]["loss"],
                 f"{field} must have a lower loss than the initial parameters",
             )
-        # Of several methods, the bytes do not tell which one has sent them.
+        # With several methods, the traffic cannot be attributed to one of them.
         if len(methods) != 1 or (method := methods[0]).period in (None, 1):
             return
-        first, sent = method.first_exchange or method.period, self.bytes_sent(rows)
-        named = list(range(first, len(rows) + 1, method.period))
+        first, sent = method.first_exchange or method.period, self.bytes_sent(records)
+        named = list(range(first, len(records) + 1, method.period))
         seen = [number for number, x in enumerate(sent, 1) if x > min(sent)]
         self.expect(
             seen == named,
@@ -178,12 +187,14 @@ class _MethodTrial:
         )
 
     def exchange(self) -> None:
+        """Checks that the last worker's model depends on the other workers' examples."""
+
         def last_model(batch: PyTree) -> np.ndarray:
             matrix = np.asarray(self.train(self.num_steps, batch=batch)[0].params["last"])
             return matrix if matrix.ndim == 2 else matrix[-1]
 
         y = self.batch["y"].copy()
-        y[:-32] *= -1  # the samples of all workers but the last
+        y[:-32] *= -1  # the examples of all workers but the last
         self.expect(
             (last_model(self.batch) != last_model({**self.batch, "y": y})).any(),
             f"the other workers' examples did not change a worker's model in {self.num_steps} "
@@ -191,7 +202,8 @@ class _MethodTrial:
         )
 
     def resumes(self) -> None:
-        before = self.num_steps // 2 | 1  # odd, so that it is likely to lie within a round
+        """Checks that a resumed run matches an uninterrupted run bit for bit."""
+        before = self.num_steps // 2 | 1  # odd, so that it is likely to fall between exchanges
         with tempfile.TemporaryDirectory() as folder, Checkpointer(folder) as checkpointer:
             checkpointer.save(before, self.train(before)[0], wait=True)
             restored = checkpointer.restore(self.abstract).state
@@ -204,6 +216,7 @@ class _MethodTrial:
             )
 
     def per_worker(self) -> tuple[str, ...]:
+        """Returns the paths of the training state that are stored per worker."""
         found: dict[str, None] = {}
         for path, x in jax.tree_util.tree_leaves_with_path(self.abstract):
             if tuple(x.sharding.spec)[:1] == ("data",):

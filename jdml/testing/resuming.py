@@ -1,4 +1,8 @@
-"""Checks that a run goes on from its checkpoint without a jump, on other workers or settings."""
+"""Checks that training resumes from a checkpoint without a jump in the loss.
+
+The resumed run may use another number of data-parallel workers, or another Optax chain.
+``check_method`` uses this to test how a distributed training method converts its saved state.
+"""
 
 import os
 from collections.abc import Callable
@@ -14,22 +18,25 @@ from jdml.train import Checkpointer, TrainState, make_step
 from jdml.train.step.compiled import Step, TrainStep
 
 JUMP = 1.25
-"""A resumed run jumps if its loss exceeds by this factor both the saved model's loss and the
-highest one of the unchanged run."""
+"""The factor by which a resumed run's loss must rise to count as a jump.
+
+The baseline is the larger of the saved model's loss and the unchanged run's highest loss.
+"""
 
 
 class StoppedRun:
-    """A run over the axis ``"data"`` that has saved a checkpoint. All its steps get one batch.
+    """A training run over the axis ``"data"`` that has saved a checkpoint to resume from.
 
     Args:
-      loss_fn, params, batch: The problem. Every number of workers must divide the batch.
-      tx: The whole chain.
-      folder: For the checkpoint.
-      num_workers: The number of workers that save it.
-      num_steps: The steps before it; a resumed run takes as many.
+      loss_fn, params, batch: The training problem. Every step uses the same batch, whose size must
+        be divisible by each number of workers that is tested.
+      tx: The complete Optax chain.
+      folder: The checkpoint directory.
+      num_workers: The number of workers before the checkpoint.
+      num_steps: The number of steps before the checkpoint, and again after resuming.
 
     Attributes:
-      saved: The state in the checkpoint, in NumPy and without its key.
+      saved: The checkpointed state as NumPy arrays, without its random key.
     """
 
     def __init__(
@@ -50,7 +57,8 @@ class StoppedRun:
             checkpointer.track(step)
             checkpointer.save(num_steps, state, wait=True)
         self.saved = jax.tree.map(np.array, state._replace(key=()))
-        # Other workers start from one model, which fits a worker's samples less than its own did.
+        # With a new number of workers, all start from the consensus model, which fits each worker's
+        # examples less well than its local model did.
         of_model = float(jax.jit(loss_fn)(step.consensus(state)[0], batch, state.key)[0])
         self._losses = [before[-1], *self.train(step, state, num_steps)[1]]
         self._highest = max(of_model, *self._losses)
@@ -58,7 +66,7 @@ class StoppedRun:
     def train(
         self, step: TrainStep, state: TrainState, num_steps: int
     ) -> tuple[TrainState, list[float]]:
-        """The state after some more steps, and their losses."""
+        """Runs ``num_steps`` steps; returns the new state and the losses."""
         losses = []
         for _ in range(num_steps):
             state, metrics = jax.block_until_ready(step(state, self._batch))
@@ -68,41 +76,51 @@ class StoppedRun:
     def restore(
         self, tx: optax.GradientTransformation | None = None, num_workers: int | None = None
     ) -> tuple[TrainStep, TrainState, list[str]]:
-        """The step and the state for another chain or other workers, and the lines about these.
+        """Restores the checkpoint, optionally with another chain or number of workers.
+
+        Returns:
+          The step function, the restored state, and the messages logged while restoring.
 
         Raises:
-          ValueError: the chain or the checkpoint refuses the change.
+          ValueError: the chain or the checkpoint does not support the change.
         """
         init_state, step = self._made(tx or self._tx, num_workers or self._num_workers)
-        lines: list[str] = []
+        messages: list[str] = []
         with Checkpointer(self._folder, read_only=True) as checkpointer:
-            state = checkpointer.restore(init_state.abstract(self._params), say=lines.append).state
-        return step, state, lines
+            state = checkpointer.restore(
+                init_state.abstract(self._params), say=messages.append
+            ).state
+        return step, state, messages
 
     def try_going_on(
         self, tx: optax.GradientTransformation | None = None, num_workers: int | None = None
     ) -> tuple[bool, list[str]]:
-        """Whether the loss goes on without a jump after :meth:`restore`, and that one's lines."""
-        step, state, lines = self.restore(tx, num_workers)
+        """Restores the checkpoint and continues training.
+
+        Returns:
+          Whether the loss avoids a jump and keeps falling (if it clearly fell in the unchanged
+          run), and the messages from :meth:`restore`.
+        """
+        step, state, messages = self.restore(tx, num_workers)
         _, losses = self.train(step, state, self._num_steps)
-        # A NaN is below nothing.
+        # A NaN loss fails this comparison, so it counts as a jump.
         is_smooth = all(loss <= JUMP * self._highest for loss in losses)
         keeps_learning = losses[-1] < losses[0] or self._losses[-1] > self._losses[0] / JUMP
-        return is_smooth and keeps_learning, lines
+        return is_smooth and keeps_learning, messages
 
     def check_other_workers(self) -> None:
         """Resumes on one worker, on two, and on twice as many.
 
         Raises:
-          AssertionError: the loss jumps or stops falling, and the method says nothing.
+          AssertionError: the loss jumps or stops falling, and the method logs no explanation.
         """
         for num_workers in sorted({1, 2, 2 * self._num_workers} - {self._num_workers}):
             try:
-                goes_on, lines = self.try_going_on(num_workers=num_workers)
-            except ValueError:  # such as a graph of another size; its user is told
+                is_ok, lines = self.try_going_on(num_workers=num_workers)
+            except ValueError:  # An explicit error is fine, e.g. for a graph of another size.
                 continue
-            # This line is printed for every method, so it does not explain a jump.
-            if not goes_on and all(x.startswith("the number of workers changes") for x in lines):
+            # This message is logged for every method, so it does not explain a jump.
+            if not is_ok and all(x.startswith("the number of workers changes") for x in lines):
                 raise AssertionError(
                     f"Resumed on {num_workers} workers of {self._num_workers}: the loss must keep "
                     "falling without a jump. Give the method's description a convert function, "

@@ -1,8 +1,8 @@
 """Distributed solvers for linear models, on a mesh axis or on simulated workers.
 
 Each solver is a ``jdml.optimize.Method`` for ``solve``. It needs a problem that
-``jdml.models.linear.divide`` has divided. The solvers of ``jdml.optimize`` that use all samples in
-each step also run on several devices: if ``shard_problem`` has sharded the data, the compiler
+``jdml.models.linear.divide`` has partitioned. The solvers of ``jdml.optimize`` that use all samples
+in each step also run on several devices: if ``shard_problem`` has sharded the data, the compiler
 inserts the necessary all-reduces.
 """
 

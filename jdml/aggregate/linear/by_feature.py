@@ -1,6 +1,11 @@
-"""Descent on data divided by feature: CoCoA, and block coordinate descent (Jacobi, Gauss-Seidel).
+"""Solvers for linear models partitioned by feature: CoCoA, Jacobi and Gauss-Seidel.
 
-Each worker optimizes the weights of its own columns, and all know all margins.
+Each worker holds some columns of X and optimizes their weights. The margins are replicated.
+
+Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
+sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
+blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
+*certificate* is the convergence measure that ``solve`` compares with its tolerance.
 """
 
 import dataclasses
@@ -15,7 +20,7 @@ from jdml.optimize.descent import Point, objective, point
 
 
 class FeatureMethod(Method):
-    """Base class of the solvers for data divided by feature.
+    """Base class of the solvers for data partitioned by feature.
 
     A state has ``params``, of which each worker holds its own weights, and all ``margins``.
     """
@@ -39,7 +44,7 @@ def curvature_bounds(problem: Problem) -> jax.Array:
 
 
 def shifted(problem: Problem, state: Point) -> Point:
-    """A step of the intercept; every worker computes it from the margins, without communication."""
+    """Updates the intercept; every worker does so from the margins, without communication."""
     params, margins = state
     if params.b is None:
         return state
@@ -48,7 +53,11 @@ def shifted(problem: Problem, state: Point) -> Point:
 
 
 def updated_at_once(rows: Any, state: Point, share: float, local_step: Any, shared: Any) -> Point:
-    """Adds a share of each worker's ``local_step(block, w, *shared) -> (Δ_k, X_k Δ_k)``."""
+    """Updates all blocks in parallel, with each update scaled by ``share``.
+
+    ``local_step(block, w, *shared)`` returns ``(Δ_k, X_k Δ_k)``, the changes of one worker's
+    weights and of the margins.
+    """
     own = rows.parts(state.params.w)
     moved, changes = rows.each(local_step, (own,), shared)
     params = state.params._replace(w=(own + share * moved).ravel())
@@ -104,15 +113,15 @@ def feature_cocoa(
       passes: Number of passes over the worker's columns in a round.
 
     Supports differentiable losses with bounded curvature and one margin per sample, and penalties
-    and constraints that are sums over coordinates, with or without an intercept, on data divided by
-    feature. Certificate: ``|∇P|``, or the prox-gradient norm. State: d numbers over all workers,
-    and n on each.
+    and constraints that are sums over coordinates, with or without an intercept, on data
+    partitioned by feature. Certificate: ``|∇P|``, or the prox-gradient norm. State: d numbers over
+    all workers, and n on each.
 
     Bytes a worker sends per round: an all-reduce of n margins, ``2 (K-1)/K · n`` times their size.
     A certificate adds a few scalars.
 
     Reference: Smith et al., "CoCoA: A General Framework for Communication-Efficient Distributed
-    Optimization", JMLR 2018 (the primal form, for lasso and its like).
+    Optimization", JMLR 2018 (the primal form, for lasso and similar problems).
     """
     check_number("feature_cocoa", "gamma", gamma, above=0, most=1, optional=True)
     check_number("feature_cocoa", "sigma", sigma, above=0, optional=True)
@@ -130,7 +139,10 @@ class BlockDescent(FeatureMethod):
     local_steps: int
 
     def _local_step(self, problem):
-        """The update of one block with all others fixed: ``(Δ_k [d_k], X_k Δ_k [n])``."""
+        """Returns a function that updates one block with the others fixed, and its shared inputs.
+
+        The function returns ``(Δ_k [d_k], X_k Δ_k [n])``.
+        """
         loss = problem.loss
 
         def local_step(block, w, margins, y, scale, curved, penalty):

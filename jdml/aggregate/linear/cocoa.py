@@ -1,4 +1,10 @@
-"""CoCoA and CoCoA+: workers optimize the dual on their own samples and exchange changes of w."""
+"""CoCoA and CoCoA+: workers optimize the dual on their own samples and exchange changes of w.
+
+Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
+sample weights, and the *margins* are the predictions ``X w + b``. D is the dual objective, α holds
+one dual variable per sample, and λ is the l2 strength. ``problem.rows`` is X in K blocks, one per
+worker, and ``rows.each(f, per_worker, shared)`` runs f on every block.
+"""
 
 import dataclasses
 from collections.abc import Callable
@@ -20,8 +26,7 @@ from jdml.optimize.dual.sdna import ascend_blocks
 SPREAD = 0x85EBCA6B
 """Difference between the seeds of consecutive workers; it is odd, so that all seeds differ."""
 STEPS = (0.0, *(2.0**power for power in range(-5, 2)))
-"""Step sizes that the search for the primal point tries; 1 reaches the point that the workers'
-updates lead to."""
+"""Candidate step sizes for the primal line search; 1 applies the workers' updates in full."""
 LEAST_SIGMA = 0.25
 """Default of the smallest σ' with ``gamma="search"``."""
 SLOW = 0.9
@@ -177,13 +182,13 @@ class CoCoA(gap.DualMethod, Stochastic):
         first = gap.seed_of(state.key, state.num_rounds)
         seeds = first + jnp.arange(max(rows.grid), dtype=jnp.uint32) * jnp.uint32(SPREAD)
 
-        def alone(block, y, scale, q, weight, alpha, seed, u, kappa, sigma):
+        def on_worker(block, y, scale, q, weight, alpha, seed, u, kappa, sigma):
             own = Samples(block, y, scale, q, kappa)
             return self.local(problem.loss, own, weight, alpha, u, seed, sigma)
 
         own = [samples.y, samples.scale, samples.q, problem.sample_weight]
         return rows.each(
-            alone,
+            on_worker,
             (*map(rows.parts, own), state.alpha, seeds),
             (u, samples.kappa, sigma),
         )
@@ -304,7 +309,7 @@ def cocoa(
 
     **Searched steps.** A large σ' also slows down updates that differ between workers, although
     these partly cancel. With ``gamma="search"`` σ' can be small, because the solution is a separate
-    primal point v, which need not equal u, the sum that belongs to the dual variables. Each worker
+    primal point v, which need not equal u, the point implied by the dual variables. Each worker
     optimizes from ``τ u + (1 - τ) v`` with ``τ = σ'/K``. After the exchange, every worker computes
     the same steps for α and v:
 
@@ -325,7 +330,7 @@ def cocoa(
       topology: See :func:`jdml.communicate.all_reduce_mean`.
       seed: Seed of the random order of samples.
 
-    Supports the losses and penalties of ``sdca``, on data divided by sample
+    Supports the losses and penalties of ``sdca``, on data partitioned by sample
     (``jdml.models.linear.divide``), on a mesh axis or on simulated workers. Certificate: the
     duality gap; with a codec it is computed at the exact ``w(α)``. State: n numbers over all
     workers, and on each worker d numbers, or 2 d with a codec or searched steps.

@@ -1,4 +1,10 @@
-"""Consensus ADMM for linear models, with Newton's method for the local problems."""
+"""Consensus ADMM for linear models, with Newton's method for the local problems.
+
+Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
+sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
+blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
+*certificate* is the convergence measure that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 import math
@@ -70,14 +76,14 @@ class ConsensusADMM(Method):
         num = max(rows.grid)
         flat, unravel = ravel_pytree(state.z)
 
-        def alone(block, y, weight, x, dual, curvature, flat, rho, penalty):
-            own = problem.replace(rows=block, y=y, sample_weight=weight, penalty=penalty)
+        def on_worker(block, y, weight, x, dual, curvature, flat, rho, penalty):
+            local_problem = problem.replace(rows=block, y=y, sample_weight=weight, penalty=penalty)
             linear, quadratic = -rho * (flat - dual), jnp.full_like(flat, rho)
-            return minimise(own, x, unravel, linear, quadratic, self.accuracy, curvature)
+            return minimise(local_problem, x, unravel, linear, quadratic, self.accuracy, curvature)
 
         samples = rows.parts(problem.y), rows.parts(problem.sample_weight)
         x, curvature = rows.each(
-            alone,
+            on_worker,
             (*samples, state.x, state.dual, state.curvature),
             (flat, state.rho, problem.penalty),
         )
@@ -120,11 +126,11 @@ def consensus(
       adaptive: Whether to adapt ρ. It doubles if the primal residual is over 10 times the dual one,
         and halves in the opposite case. The residuals are relative to the norms of the iterates, so
         the units of the data do not matter.
-      accuracy: The local problem is solved until its gradient norm is this share of the norm at the
-        start of the round.
+      accuracy: The local problem is solved until its gradient norm is this fraction of the norm at
+        the start of the round.
 
     Supports differentiable losses and any penalty or constraint, with or without an intercept, on
-    data divided by sample. Certificate: ``|∇P(z)|``, or the prox-gradient norm; it takes a pass
+    data partitioned by sample. Certificate: ``|∇P(z)|``, or the prox-gradient norm; it takes a pass
     over the data. State: p parameters, and ``2 p + p²`` numbers on each worker.
 
     Bytes a worker sends per round: an all-reduce of p elements, ``2 (K-1)/K · p`` times their size,

@@ -1,6 +1,11 @@
 """DANE and GIANT: Newton methods that average the directions from the workers' local Hessians.
 
 :func:`minimise` is Newton's method for a worker's local problem, which consensus ADMM needs too.
+
+Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
+sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
+blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
+*certificate* is the convergence measure that ``solve`` compares with its tolerance.
 """
 
 import dataclasses
@@ -43,7 +48,7 @@ class _At(NamedTuple):
 
 
 def no_curvature(like: jax.Array) -> Curvature:
-    """The initial :class:`Curvature` for parameters ``like``, which must not be used by a step."""
+    """Returns a placeholder for parameters ``like``, so that the first step computes a Hessian."""
     matrix = jnp.zeros((like.size, like.size), like.dtype)
     return Curvature(matrix, jnp.zeros((), jnp.bool_))
 
@@ -147,18 +152,19 @@ class MeanDirection(DescentMethod):
         quadratic, _ = ravel_pytree(zeros._replace(w=jnp.full_like(zeros.w, l2)))
         quadratic = jnp.where(quadratic > 0, quadratic, 1e-6 * l2).astype(here.dtype)
 
-        def alone(block, y, weight, margins, here, gradient, quadratic, penalty):
-            own = problem.replace(rows=block, y=y, sample_weight=weight, penalty=penalty)
-            return self._direction(own, margins, here, gradient, quadratic, unravel)
+        def on_worker(block, y, weight, margins, here, gradient, quadratic, penalty):
+            local = problem.replace(rows=block, y=y, sample_weight=weight, penalty=penalty)
+            return self._direction(local, margins, here, gradient, quadratic, unravel)
 
         parts = (problem.y, problem.sample_weight, state.point.margins)
-        found = rows.each(
-            alone, tuple(map(rows.parts, parts)), (here, gradient, quadratic, problem.penalty)
+        directions = rows.each(
+            on_worker, tuple(map(rows.parts, parts)), (here, gradient, quadratic, problem.penalty)
         )
-        direction = unravel(jnp.sum(found, axis=0) / max(rows.grid))
+        direction = unravel(jnp.sum(directions, axis=0) / max(rows.grid))
         return backtrack(problem, state, direction)
 
     def _direction(self, own, margins, here, gradient, quadratic, unravel):
+        """Returns a worker's direction for its local problem ``own`` at the point ``here``."""
         raise NotImplementedError
 
 
@@ -195,7 +201,7 @@ def giant() -> GIANT:
     approximates the inverse of the global Hessian; the approximation is better the more samples
     each worker has. t is found by backtracking. With one worker this is Newton's method.
 
-    Supports differentiable losses with an l2 penalty, on data divided by sample. Certificate:
+    Supports differentiable losses with an l2 penalty, on data partitioned by sample. Certificate:
     ``|∇P|``. State: p parameters, and n margins over all workers. A step costs each worker
     ``n d² / K`` operations for the Hessian and ``d³/3`` for its factorization.
 
@@ -220,10 +226,10 @@ def dane(eta: float = 1.0, mu: float = 0.0, accuracy: float = 1e-2) -> DANE:
     Args:
       eta: η > 0.
       mu: μ >= 0. If the workers' samples differ, a larger μ is safer but slower.
-      accuracy: The local problem is solved until its gradient norm is this share of its initial
+      accuracy: The local problem is solved until its gradient norm is this fraction of its initial
         value.
 
-    Supports differentiable losses with an l2 penalty, on data divided by sample. Certificate:
+    Supports differentiable losses with an l2 penalty, on data partitioned by sample. Certificate:
     ``|∇P|``. State and bytes: as for ``giant``.
 
     Reference: Shamir, Srebro & Zhang, "Communication-Efficient Distributed Optimization using an

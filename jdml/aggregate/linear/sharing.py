@@ -1,4 +1,10 @@
-"""Sharing ADMM: for data divided by feature; the workers agree on the sum of their margins."""
+"""Sharing ADMM for data partitioned by feature: workers agree on the sum of their margins.
+
+Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
+sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
+blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
+*certificate* is the convergence measure that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 import math
@@ -71,11 +77,11 @@ class Sharing(FeatureMethod):
         num = max(rows.grid)
         ones = jnp.ones(rows.shape[0], rows.dtype)
 
-        def alone(block, w, ones):
+        def on_worker(block, w, ones):
             values, vectors = jnp.linalg.eigh(block.gram(ones))
             return block.matvec(w), vectors, jnp.maximum(values, 0)
 
-        own, vectors, values = rows.each(alone, (rows.parts(params.w),), (ones,))
+        own, vectors, values = rows.each(on_worker, (rows.parts(params.w),), (ones,))
         margins = jnp.sum(own, axis=0)
         spread = jnp.sum(values) / rows.shape[1]
         rho = jnp.asarray(self.rho or _first_penalty(problem, margins, spread), rows.dtype)
@@ -85,7 +91,7 @@ class Sharing(FeatureMethod):
     def step(self, problem, state):
         rows, num = problem.rows, max(problem.rows.grid)
 
-        def alone(block, own, vectors, values, shift, rho, l2):
+        def on_worker(block, own, vectors, values, shift, rho, l2):
             # argmin l2/2 |w|² + rho/2 |X w - (own + shift)|²
             right = rho * block.rmatvec(own + shift)
             bend = l2 + rho * values
@@ -96,7 +102,7 @@ class Sharing(FeatureMethod):
 
         shift = state.share - state.margins / num - state.dual
         w, own = rows.each(
-            alone,
+            on_worker,
             (state.own, state.vectors, state.values),
             (shift, state.rho, problem.penalty.strong_convexity),
         )
@@ -167,7 +173,7 @@ def loss_prox(loss: Any, at: jax.Array, q: jax.Array, y: jax.Array) -> jax.Array
 
 
 def sharing(rho: float | None = None, adaptive: bool = True) -> Sharing:
-    """Sharing ADMM: minimizes ``Σ_k R(w_k) + ℓ(Σ_k X_k w_k)`` for data divided by feature.
+    """Sharing ADMM: minimizes ``Σ_k R(w_k) + ℓ(Σ_k X_k w_k)`` for data partitioned by feature.
 
     With the mean ā of the workers' margins, each round has three steps:
 
@@ -184,8 +190,8 @@ def sharing(rho: float | None = None, adaptive: bool = True) -> Sharing:
         the units of the data do not matter.
 
     Supports differentiable losses with one margin per sample, with an l2 penalty or none, without
-    an intercept, on data divided by feature. Certificate: ``|∇P|``. State: ``5 n + d_k²`` numbers
-    on each worker.
+    an intercept, on data partitioned by feature. Certificate: ``|∇P|``. State: ``5 n + d_k²``
+    numbers on each worker.
 
     Bytes a worker sends per round: an all-reduce of n margins, ``2 (K-1)/K · n`` times their size,
     and of three scalars if adaptive. A certificate adds a few scalars.

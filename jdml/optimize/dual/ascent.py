@@ -6,12 +6,14 @@ updates the dual variable ``β_i``, which is feasible for the loss without the s
     w = soft(u, κ),   u = (1/λn) Σ_i s_i β_i x_i,   a = x_iᵀ w,   q_i = s_i |x_i|² / λn,
     Δ = dual_step(a, q_i, β_i, y_i),   β_i <- β_i + Δ,   u <- u + s_i Δ x_i / λn.
 
-κ is ``l1 / l2`` for an elastic net. Without an l1 penalty, w equals u. ``dual_step`` is a function
-of the loss.
+λ is the l2 strength, ``soft`` is soft thresholding, and κ is ``l1 / l2`` for an elastic net.
+Without an l1 penalty, w equals u. ``dual_step`` is a function of the loss.
 
-With shrinking, samples whose dual variable stays at a bound are skipped in later passes.
+With shrinking, samples whose dual variable stays at a bound are skipped in later passes. The
+*slope* of a sample is the absolute derivative of the dual objective along its variable, up to
+scaling; the largest slope among the updated samples measures convergence.
 
-GPUs have a loop of their own, with a fixed number of turns and no branch (``_without_branches``).
+GPUs use a separate loop with a fixed number of iterations and no branches (``_without_branches``).
 """
 
 import functools
@@ -33,7 +35,7 @@ NEIGHBOURS = 16
 Consecutive samples share cache lines and memory pages."""
 
 MANY = 2048
-"""Number of samples from which on a permutation keeps consecutive samples together."""
+"""Smallest number of samples for which a permutation keeps consecutive samples together."""
 
 CAUTION = 0.1
 """Safety margin of shrinking. A sample at a bound is skipped only if its dual variable would stay
@@ -89,12 +91,13 @@ def samples_of(problem: Any, squared_norms: jax.Array | None = None) -> Samples:
 
 
 def kappa_of(problem: Any) -> jax.Array | None:
+    """Returns the soft threshold ``κ = l1 / l2``, or None for a pure l2 penalty."""
     penalty = problem.penalty
     return None if penalty.name == "l2" else jnp.asarray(penalty.l1 / penalty.l2, problem.dtype)
 
 
 def everyone(n: int, dtype: Any) -> Active:
-    """All samples, active and in the order of the data, with no condition on earlier slopes."""
+    """Returns an active set of all n samples in order, with no shrinking or stopping threshold."""
     order = jnp.arange(n, dtype=jnp.uint32)
     return Active(order, jnp.uint32(n), jnp.full((), jnp.inf, dtype), jnp.full((), -1, dtype))
 
@@ -132,7 +135,7 @@ def ascend(
       active: The samples to visit.
       num_steps: uint32.
       seed: uint32, a different one for each pass.
-      most_steps: A static bound on ``num_steps``, n by default; a GPU takes this many turns.
+      most_steps: A static bound on ``num_steps``, n by default; a GPU runs this many iterations.
 
     Returns:
       β, u and ``active``, whose threshold is now the largest slope of this pass.
@@ -176,6 +179,7 @@ def _passes(loss, sampling, samples, alpha, u, active, num_steps, seed):
 
 
 def _pass(loss, sampling, samples, alpha, u, active, num_steps, seed):
+    """Runs one pass; returns ``(alpha, u, largest slope)``, plus order and size if shrinking."""
     rows, y, scale, q, kappa = samples
     order, count, threshold, _ = active
     shrink = threshold is not None
@@ -225,15 +229,21 @@ def _pass(loss, sampling, samples, alpha, u, active, num_steps, seed):
 
 
 def _stays_nearby(loss, threshold, margin, *sample):
-    """Whether the dual variable would also stay for margins within the safety margin."""
+    """Checks whether the dual step is zero for all margins within ``CAUTION * threshold``."""
     near = CAUTION * threshold
     below, above = loss.dual_step(margin - near, *sample), loss.dual_step(margin + near, *sample)
     return (below == 0) & (above == 0)
 
 
 class _Progress(NamedTuple):
-    """A pass in progress: its ``number``, the position ``at`` in the order, the number of samples
-    ``kept`` for the next pass, the ``largest`` slope so far, and the steps ``left`` at its start.
+    """Loop state of the current pass in ``_without_branches``.
+
+    Attributes:
+      number: The index of the pass.
+      at: The position in the sample order.
+      kept: The number of samples retained for the next pass.
+      largest: The largest slope so far.
+      left: The number of steps that remained when the pass started.
     """
 
     number: jax.Array
@@ -244,10 +254,10 @@ class _Progress(NamedTuple):
 
 
 def _without_branches(loss, sampling, shrink, turns, samples, alpha, u, active, num_steps, seed):
-    """``_passes`` or ``_pass`` as one loop of fixed length; turns after the last step do nothing.
+    """Runs ``_passes`` or ``_pass`` as one branch-free loop of ``turns`` iterations, for GPUs.
 
-    Each turn also takes one step of the shuffle, of single samples. Below ``MANY`` samples, the
-    order is that of ``shuffled``.
+    Iterations after the last step do nothing. Each iteration also performs one swap of the shuffle,
+    always of single samples. With fewer than ``MANY`` samples, the order matches ``shuffled``.
     """
     rows, y, scale, q, kappa = samples
     rows, zero = rows.at_once(), jnp.uint32(0)

@@ -1,4 +1,10 @@
-"""The dual objective, its box constraints, the duality gap, and for which problems they exist."""
+"""The dual objective of a linear model, its box constraints, and the duality gap.
+
+Each of the n samples has a dual variable ``α_i`` and a weight ``s_i``. With the l2 strength λ, they
+determine ``u = (1/λn) Σ_i s_i α_i x_i``, from which the model's weights w follow. P is the primal
+objective, D the dual objective, and φ* the convex conjugate of the loss. R* is the conjugate of the
+penalty.
+"""
 
 from typing import Any
 
@@ -97,9 +103,9 @@ def seed_of(key: jax.Array, number: jax.Array) -> jax.Array:
 
 
 class DualBounds:
-    """The box in which the α of samples with these labels are feasible.
+    """Box constraints on the dual variables α of samples with labels ``y``.
 
-    A ``gradient`` is that of the function to be minimized.
+    The ``gradient`` arguments are gradients of the function being minimized, the negated dual.
     """
 
     def __init__(self, loss: Any, y: jax.Array) -> None:
@@ -129,7 +135,7 @@ class DualBounds:
 
 
 def first_alpha_inside(problem: Problem, params: Params) -> jax.Array:
-    """As ``first_alpha``, but off open bounds by the machine epsilon of the problem's dtype."""
+    """Returns initial dual variables that are at least one machine epsilon inside open bounds."""
     loss, y = problem.loss, problem.y
     if not loss.dual_open:
         return first_alpha(problem, params)

@@ -1,4 +1,9 @@
-"""Newton's method on the dual problem, with all samples in each step."""
+"""Newton's method on the dual problem, with all samples in each step.
+
+Each of the n samples has a dual variable ``α_i`` and a weight ``s_i``. With the l2 strength λ, they
+determine ``u = (1/λn) Σ_i s_i α_i x_i``, from which the model's weights w follow. P is the primal
+objective, D the dual objective, and φ* the convex conjugate of the loss.
+"""
 
 import dataclasses
 from typing import NamedTuple
@@ -60,16 +65,18 @@ class DualNewton(gap.DualMethod):
         distance, is_free = box.distance(alpha, gradient), box.free(alpha, gradient)
         change = self._direction(problem, state, gradient, is_free, jnp.minimum(distance, 1))
 
-        def tried(size):
+        def try_step(size):
             return self._at(problem, box.moved(alpha, size * change))
 
-        def refused(carry):
+        def is_rejected(carry):
             size, new = carry
             gain = dot(gradient, alpha - new.alpha) / n
             return ~(new.value >= state.value + 1e-4 * gain) & (size > 0.5**HALVINGS)
 
         one = jnp.ones((), problem.dtype)
-        _, new = lax.while_loop(refused, lambda c: (c[0] / 2, tried(c[0] / 2)), (one, tried(one)))
+        _, new = lax.while_loop(
+            is_rejected, lambda c: (c[0] / 2, try_step(c[0] / 2)), (one, try_step(one))
+        )
         return jax.tree.map(lambda a, b: jnp.where(new.value > state.value, a, b), new, state)
 
     def _direction(self, problem, state, gradient, is_free, distance):

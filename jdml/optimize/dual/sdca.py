@@ -1,7 +1,13 @@
 """Dual coordinate ascent: stochastic (SDCA), cyclic, and as the local solver of CoCoA.
 
-Products with packed rows are faster, but packing takes as long as several passes of such a method.
-Here all products are loops over the rows as they are stored, each a single kernel on a CPU.
+Each of the n samples has a dual variable ``α_i`` and a weight ``s_i``. With the l2 strength λ, they
+determine ``u = (1/λn) Σ_i s_i α_i x_i``, from which the model's weights w follow. P is the primal
+objective and D the dual objective. *Shrinking* temporarily skips samples whose dual variable stays
+at a bound; the others are *active*.
+
+Matmuls with a sparse X are faster after its rows have been packed, but packing takes as long as
+several passes of coordinate ascent. On a CPU these methods therefore loop over the rows as they are
+stored, with a single kernel per matmul.
 """
 
 import dataclasses
@@ -102,14 +108,14 @@ class CoordinateAscent(DualMethod):
         number = state.num_passes
         is_due = (number > 0) & (number % PASSES == 0)
         u = lax.cond(is_due, lambda: dual_to_primal(problem, state.alpha), lambda: state.u)
-        whole = number == state.next_whole
+        is_full_pass = number == state.next_whole
         active = state.active
         if self.shrink:
-            everybody = everyone(problem.num_samples, problem.dtype)._replace(
+            all_samples = everyone(problem.num_samples, problem.dtype)._replace(
                 threshold=state.largest
             )
             left = active._replace(enough=FALL * state.largest)
-            active = jax.tree.map(lambda a, b: jnp.where(whole, a, b), everybody, left)
+            active = jax.tree.map(lambda a, b: jnp.where(is_full_pass, a, b), all_samples, left)
         alpha, u, active = ascend(
             problem.loss,
             self.draw,
@@ -121,9 +127,9 @@ class CoordinateAscent(DualMethod):
             jnp.uint32(problem.num_samples),
             seed_of(state.key, number),
         )
-        largest = jnp.where(whole, active.threshold, state.largest)
-        settled = ~whole & (active.threshold <= FALL * largest)
-        after = jnp.where(whole, number + PASSES, state.next_whole)
+        largest = jnp.where(is_full_pass, active.threshold, state.largest)
+        settled = ~is_full_pass & (active.threshold <= FALL * largest)
+        after = jnp.where(is_full_pass, number + PASSES, state.next_whole)
         return state._replace(
             alpha=alpha,
             u=u,

@@ -1,4 +1,9 @@
-"""Stochastic dual Newton ascent (SDNA): maximizes the dual over one block of samples at a time."""
+"""Stochastic dual Newton ascent (SDNA): maximizes the dual over one block of samples at a time.
+
+Each of the n samples has a dual variable ``α_i`` and a weight ``s_i``. With the l2 strength λ, they
+determine ``u = (1/λn) Σ_i s_i α_i x_i``, from which the model's weights w follow. P is the primal
+objective, D the dual objective, and φ* the convex conjugate of the loss.
+"""
 
 import dataclasses
 from typing import Any, NamedTuple
@@ -57,7 +62,7 @@ class SDNA(DualMethod, Stochastic):
         samples = samples_of(problem)
         n, size = problem.num_samples, self.block
         order = jax.random.permutation(jax.random.fold_in(state.key, state.num_passes), n)
-        # The last block is filled up with samples of the first one, so that all have equal sizes.
+        # The last block is padded with samples of the first one, so that all have equal sizes.
         order = jnp.resize(order, (-(-n // size), size))
         u = dual_to_primal(problem, state.alpha)
         weight = problem.sample_weight
@@ -148,7 +153,7 @@ def sdna(block: int = 32, seed: int = 0) -> SDNA:
     The variables outside S are fixed. The method uses the exact curvature within a block,
     ``diag(s φ*'') + S X_S X_Sᵀ S / λn``, and therefore needs far fewer passes than ``sdca`` if
     samples are similar to each other. A step of ``solve`` is a pass over all samples, a random
-    permutation cut into blocks. A block costs ``O(τ² d + τ³)`` operations.
+    permutation split into blocks. A block costs ``O(τ² d + τ³)`` operations.
 
     Args:
       block: τ, from 1 (which is SDCA) to n.

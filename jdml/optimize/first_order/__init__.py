@@ -1,1 +1,1 @@
-"""Deterministic methods of first order: the gradient of all samples at every step."""
+"""Deterministic first-order methods, which use the full gradient in every step."""

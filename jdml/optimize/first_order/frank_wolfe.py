@@ -1,6 +1,8 @@
 """Frank-Wolfe method: each step minimizes a linear function over the constraint set.
 
-It needs no projection onto the set.
+It needs no projection onto the set. f is the mean loss of a linear model, and the *margins* are its
+predictions ``X w``. A *certificate* is the convergence measure that ``solve`` compares with its
+tolerance.
 """
 
 import dataclasses
@@ -18,12 +20,14 @@ BISECTIONS = 30
 
 
 class FrankWolfeState(NamedTuple):
-    """Attributes:
-    point: Parameters and margins.
-    corner: s, the corner of the constraint set towards which the next step goes.
-    value: The objective.
-    gap: The Frank-Wolfe gap.
-    num_steps: Number of steps taken.
+    """State of :func:`frank_wolfe`.
+
+    Attributes:
+      point: Parameters and margins.
+      corner: s, the corner of the constraint set towards which the next step goes.
+      value: The objective.
+      gap: The Frank-Wolfe gap.
+      num_steps: Number of steps taken.
     """
 
     point: Point

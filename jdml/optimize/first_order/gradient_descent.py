@@ -6,7 +6,10 @@ Their common step minimizes a quadratic upper bound of the objective:
 
 L is increased until the bound holds (backtracking), so that no constant of the problem need be
 known. f is the mean loss and R the penalty. A smooth penalty may be part of f instead; the step
-then needs no proximal operator. A step costs one product with X and one with Xᵀ.
+then needs no proximal operator. A step costs one matmul with X and one with Xᵀ.
+
+P is the objective, f plus any separate penalty, and P* its minimum. A *certificate* is the
+convergence measure that ``solve`` compares with its tolerance.
 """
 
 import dataclasses
@@ -27,7 +30,7 @@ RAISE = 1.3
 def first_bound(
     problem: Problem, at: Point, with_penalty: bool, step_size: float | None
 ) -> jax.Array:
-    """``1 / step_size``, or else the largest curvature of f at a point, by the power method."""
+    """Returns the initial L: ``1 / step_size``, or a power-method estimate of the curvature."""
     if step_size is not None:
         return jnp.asarray(1 / step_size, problem.dtype)
 
@@ -98,7 +101,7 @@ def descend(
 
 @dataclasses.dataclass(frozen=True)
 class GradientDescent(DescentMethod):
-    """The ``memory`` of a state is L, the reciprocal of the step size."""
+    """Gradient descent; ``state.memory`` holds L, the reciprocal of the step size."""
 
     step_size: float | None
     name = "gradient_descent"
@@ -137,13 +140,15 @@ def checked_step(name: str, step_size: float | None) -> float | None:
 
 
 class AcceleratedState(NamedTuple):
-    """Attributes:
-    point: x, the solution so far.
-    ahead: y, the extrapolated point from which the next step starts.
-    momentum: t in Beck & Teboulle; 1 after a restart.
-    value: The objective at x.
-    mapping: The prox-gradient norm at the point y from which the last step started.
-    bound: L, the curvature bound.
+    """State of :func:`accelerated`, :func:`proximal` and :func:`projected`.
+
+    Attributes:
+      point: x, the solution so far.
+      ahead: y, the extrapolated point from which the next step starts.
+      momentum: t in Beck & Teboulle; 1 after a restart.
+      value: The objective at x.
+      mapping: The prox-gradient norm at the point y from which the last step started.
+      bound: L, the curvature bound.
     """
 
     point: Point
@@ -156,7 +161,10 @@ class AcceleratedState(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Accelerated(Method):
-    """``with_penalty``: whether the penalty is part of f; otherwise its prox is used."""
+    """Nesterov's accelerated gradient descent.
+
+    If ``with_penalty`` is true, the penalty is part of f; otherwise its proximal operator is used.
+    """
 
     step_size: float | None
     restart: bool

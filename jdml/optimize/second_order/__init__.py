@@ -1,1 +1,1 @@
-"""Deterministic methods of second order: curvature from products, a matrix, or past gradients."""
+"""Deterministic second-order methods: Newton-CG, Newton with Cholesky, and L-BFGS."""

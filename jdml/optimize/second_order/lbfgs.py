@@ -1,4 +1,9 @@
-"""L-BFGS, with the search direction and the line search of Optax."""
+"""L-BFGS, with the search direction and the line search of Optax.
+
+The objective P is the mean loss of a linear model plus a penalty, and the *margins* are the
+predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
+that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 
@@ -24,7 +29,7 @@ REFRESH = 16
 
 @dataclasses.dataclass(frozen=True)
 class Lbfgs(DescentMethod):
-    """The ``memory`` of a state is the state of Optax's L-BFGS, which counts the steps."""
+    """L-BFGS; ``state.memory`` holds Optax's L-BFGS state, which also counts the steps."""
 
     memory: int
     max_trials: int

@@ -1,4 +1,9 @@
-"""Newton's method, with conjugate gradients or a Cholesky factorization for the linear system."""
+"""Newton's method, with conjugate gradients or a Cholesky factorization for the linear system.
+
+The objective P is the mean loss of a linear model plus a penalty, and the *margins* are the
+predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
+that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 from typing import NamedTuple
@@ -18,7 +23,10 @@ MOST = 16384
 
 
 class _CG(NamedTuple):
-    """State of the conjugate gradient method: solution x, residual r and search direction p."""
+    """State of the conjugate gradient method: solution x, residual r and search direction p.
+
+    ``squared`` is ``|r|²``, and ``flat`` is whether the last direction had no curvature.
+    """
 
     x: Params
     r: Params
@@ -30,7 +38,7 @@ class _CG(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class NewtonCG(DescentMethod):
-    """The ``memory`` of a state is ``|∇P|`` at the starting point."""
+    """Newton-CG; ``state.memory`` holds ``|∇P|`` at the starting point."""
 
     max_products: int
     name = "newton_cg"
@@ -47,17 +55,17 @@ class NewtonCG(DescentMethod):
         """Approximates ``-H⁻¹ g``, up to the residual that :func:`newton_cg` states."""
         size = norm(state.gradient)
         left = size / jnp.where(state.memory > 0, state.memory, 1.0)
-        enough = jnp.minimum(0.5, jnp.sqrt(left)) * size
+        tolerance = jnp.minimum(0.5, jnp.sqrt(left)) * size
 
         def unfinished(cg: _CG) -> jax.Array:
-            return (cg.squared > enough**2) & (cg.num_products < self.max_products) & ~cg.flat
+            return (cg.squared > tolerance**2) & (cg.num_products < self.max_products) & ~cg.flat
 
         def more(cg: _CG) -> _CG:
             hp = hessian_product(problem, state.point.margins, cg.p)
-            bend = dot(cg.p, hp)
+            curvature = dot(cg.p, hp)
             # There is no curvature along p, up to rounding: stop with the current solution.
-            flat = ~(bend > 4 * jnp.finfo(bend.dtype).eps * norm(cg.p) * norm(hp))
-            length = jnp.where(flat, 0.0, cg.squared / bend)
+            flat = ~(curvature > 4 * jnp.finfo(curvature.dtype).eps * norm(cg.p) * norm(hp))
+            length = jnp.where(flat, 0.0, cg.squared / curvature)
             x, r = add(cg.x, length, cg.p), add(cg.r, -length, hp)
             squared = dot(r, r)
             return _CG(x, r, add(r, squared / cg.squared, cg.p), squared, cg.num_products + 1, flat)

@@ -1,4 +1,7 @@
-"""Mini-batches, their gradients, and curvature bounds for the stochastic methods."""
+"""Mini-batches, their gradients, and curvature bounds for the stochastic methods.
+
+The *margins* are a linear model's predictions ``X w + b``, and ``s_i`` are the sample weights.
+"""
 
 from typing import Any, NamedTuple
 
@@ -42,7 +45,10 @@ def margins(batch: Batch, params: Params) -> jax.Array:
 
 
 def mean_pull(batch: Batch, v: jax.Array, like: Params) -> Params:
-    """``(1/b) Σ s_i v_i [x_i; 1]``, in the structure of the parameters ``like``."""
+    """Pulls per-sample derivatives v back to the parameters: ``(1/b) Σ s_i v_i [x_i; 1]``.
+
+    The result has the structure of ``like``.
+    """
     v = times(batch.weight / batch.weight.size, v)
     b = None if like.b is None else jnp.sum(v, axis=0)
     return like._replace(w=batch.rows.rmatvec(v), b=b)

@@ -1,4 +1,9 @@
-"""Randomized coordinate descent on the columns of X, or on its Gram matrix for squared losses."""
+"""Randomized coordinate descent on the columns of X, or on its Gram matrix for squared losses.
+
+The objective P is the mean loss of a linear model plus a penalty R, and the *margins* are the
+predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
+that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 import functools
@@ -20,13 +25,15 @@ while such an epoch does not read X at all."""
 
 
 class CoordinateDescentState(NamedTuple):
-    """Attributes:
-    params: The parameters.
-    num_steps: Number of epochs; the coordinates drawn in an epoch depend on it and the key.
-    key: Random key.
-    bounds: Curvature bound ``L_j`` of each weight, ``[d]``, a constant of the problem.
-    quadratic: ``(H, g)`` of the mean loss ``<p, H p>/2 - <g, p>`` plus a constant, with the
-      intercept last in p, if the Gram matrix is used; None if columns of X are used.
+    """State of :func:`coordinate_descent`.
+
+    Attributes:
+      params: The parameters.
+      num_steps: Number of epochs; the coordinates drawn in an epoch depend on it and the key.
+      key: Random key.
+      bounds: Curvature bound ``L_j`` of each weight, ``[d]``, a constant of the problem.
+      quadratic: ``(H, g)`` of the mean loss ``<p, H p>/2 - <g, p>`` plus a constant, with the
+        intercept last in p, if the Gram matrix is used; None if columns of X are used.
     """
 
     params: Params

@@ -1,4 +1,9 @@
-"""Stochastic quasi-Newton method: SGD preconditioned by an L-BFGS approximation."""
+"""Stochastic quasi-Newton method: SGD preconditioned by an L-BFGS approximation.
+
+The objective P is the mean loss of a linear model plus a penalty, and the *margins* are the
+predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
+that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 import math
@@ -22,15 +27,17 @@ from jdml.optimize.stochastic.batch import (
 
 
 class QuasiNewtonState(NamedTuple):
-    """Attributes:
-    params: The parameters.
-    mean: Mean of the parameters over the last cycle, flattened.
-    moves: ``s`` of the L-BFGS pairs, ``[memory, p]``, oldest first.
-    bends: ``y`` of the L-BFGS pairs, ``[memory, p]``.
-    pairs: Number of pairs stored so far.
-    cycle: Number of cycles done; the samples of a cycle depend on it and the key.
-    first: 1/L, the scale of the gradient while there are no pairs.
-    key: Random key.
+    """State of :func:`quasi_newton`.
+
+    Attributes:
+      params: The parameters.
+      mean: Mean of the parameters over the last cycle, flattened.
+      moves: ``s`` of the L-BFGS pairs, ``[memory, p]``, oldest first.
+      bends: ``y`` of the L-BFGS pairs, ``[memory, p]``.
+      pairs: Number of pairs stored so far.
+      cycle: Number of cycles done; the samples of a cycle depend on it and the key.
+      first: 1/L, the scale of the gradient while there are no pairs.
+      key: Random key.
     """
 
     params: Params
@@ -115,6 +122,7 @@ class QuasiNewton(MiniBatchMethod):
         )
 
     def _product(self, problem, chosen, params, change) -> Params:
+        """Returns the Hessian-vector product with ``change`` on the samples ``chosen``."""
         batch = take(problem, chosen)
         bend = problem.loss.curvature_product(
             margins(batch, params), batch.y, margins(batch, change)

@@ -1,4 +1,8 @@
-"""Stochastic gradient descent with any Optax optimizer."""
+"""Stochastic gradient descent with any Optax optimizer.
+
+The objective P is the mean loss of a linear model plus a penalty. A *certificate* is the
+convergence measure that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 from typing import Any, NamedTuple
@@ -13,12 +17,14 @@ from jdml.optimize.stochastic.batch import MiniBatchMethod, gradient
 
 
 class SgdState(NamedTuple):
-    """Attributes:
-    params: The parameters.
-    average: The averaged parameters.
-    chain: The state of the Optax transformation.
-    num_steps: Number of steps taken; the samples of a step depend on it and the key.
-    key: Random key.
+    """State of :func:`sgd`.
+
+    Attributes:
+      params: The parameters.
+      average: The averaged parameters.
+      chain: The state of the Optax transformation.
+      num_steps: Number of steps taken; the samples of a step depend on it and the key.
+      key: Random key.
     """
 
     params: Params

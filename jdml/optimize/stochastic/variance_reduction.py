@@ -1,4 +1,9 @@
-"""Variance reduction, from a table of past gradients (SAGA) or from a snapshot (SVRG)."""
+"""Variance reduction, from a table of past gradients (SAGA) or from a snapshot (SVRG).
+
+The objective P is the mean loss of a linear model plus a penalty R, and the *margins* are the
+predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
+that ``solve`` compares with its tolerance.
+"""
 
 import dataclasses
 from typing import NamedTuple
@@ -17,13 +22,15 @@ PASSES = 2
 
 
 class SagaState(NamedTuple):
-    """Attributes:
-    params: The parameters.
-    slopes: The table: the loss derivative φ' of each sample when it was last drawn, in the shape
-      of the margins.
-    step_size: η.
-    num_steps: Number of epochs; the samples drawn in an epoch depend on it and the key.
-    key: Random key.
+    """State of :func:`saga`.
+
+    Attributes:
+      params: The parameters.
+      slopes: The table: the loss derivative φ' of each sample when it was last drawn, in the shape
+        of the margins.
+      step_size: η.
+      num_steps: Number of epochs; the samples drawn in an epoch depend on it and the key.
+      key: Random key.
     """
 
     params: Params
@@ -87,7 +94,7 @@ def saga(step_size: float | None = None, batch_size: int = 1, seed: int = 0) -> 
 
     f is the mean loss, and ``g_i`` is the gradient of sample i when it was last drawn. For a linear
     model, storing ``g_i`` takes one number per sample and output. A step of ``solve`` is an epoch
-    of n/b updates, whose mini-batches are drawn with replacement from a random division of the
+    of n/b updates, whose mini-batches are drawn with replacement from a random partition of the
     samples. Each update costs d operations even if X is sparse, because the mean gradient is dense.
     With b = 1 and ``η = 1/3L_max``, each update reduces ``E |p - p*|²`` by the factor
     ``1 - min(1/4n, μ/3L_max)``.
@@ -109,13 +116,15 @@ def saga(step_size: float | None = None, batch_size: int = 1, seed: int = 0) -> 
 
 
 class SvrgState(NamedTuple):
-    """Attributes:
-    params, margins: The snapshot.
-    value: The objective at the snapshot.
-    gradient: The gradient of the mean loss at the snapshot.
-    step_size: η.
-    num_steps: Number of snapshots; the samples drawn after a snapshot depend on it and the key.
-    key: Random key.
+    """State of :func:`svrg`.
+
+    Attributes:
+      params, margins: The snapshot.
+      value: The objective at the snapshot.
+      gradient: The gradient of the mean loss at the snapshot.
+      step_size: η.
+      num_steps: Number of snapshots; the samples drawn after a snapshot depend on it and the key.
+      key: Random key.
     """
 
     params: Params
