@@ -1,4 +1,7 @@
-"""The attention that a model chooses on these devices, against all scores in full precision."""
+"""Checks the attention kernel of the attached devices against a naive float32 reference.
+
+This part of ``jdml check`` compares the output and the gradients of queries, keys and values.
+"""
 
 import dataclasses
 import functools
@@ -19,7 +22,10 @@ from jdml.sharding import Rules, make_mesh, use_rules
 SEQ = 1024
 """The shortest length at which every platform uses its algorithm for long sequences."""
 LIMIT = 0.02
-"""bfloat16 rounds probabilities and results by up to 2⁻⁸, and a TPU does so in float32 too."""
+"""Relative error tolerance.
+
+bfloat16 rounds probabilities and results by up to 2⁻⁸, and a TPU does so in float32 too.
+"""
 _REMEDY = (
     "Update the driver and JAX's plugin for it. Until then, jdml train --model.attention full "
     "needs no kernel."
@@ -27,7 +33,7 @@ _REMEDY = (
 
 
 def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:
-    """One check for each way in which the kernel is called; every device has its own sample."""
+    """Returns one check per kernel configuration. Each device processes one example."""
     usual = TransformerConfig(num_heads=4, num_kv_heads=2, head_dim=64, dtype=dtype)
     cases = {
         "causal": (usual, False),

@@ -1,8 +1,9 @@
-"""The all-reduce with every codec, against NumPy's mean.
+"""Checks the all-reduce with every compression codec against NumPy's mean, for ``jdml check``.
 
-A codec changes the mean, so two things are compared. With error feedback, the result plus the mean
-of the workers' residuals is the exact mean; this shows that every message has arrived. And the
-result alone is as near as the format allows; this shows that encoding and decoding work.
+A lossy codec changes the mean, so there are two comparisons. With error feedback, the result plus
+the mean of the workers' residuals must equal the exact mean, which shows that every message
+arrived. The result alone must be as accurate as the format allows, which shows that encoding and
+decoding work.
 """
 
 from collections.abc import Sequence
@@ -22,7 +23,7 @@ from jdml.sharding import make_mesh
 SIDE = 256
 """Each worker has a square matrix of this size."""
 ROUNDING = 1e-5
-"""The limit for sums of float32 in another order."""
+"""Tolerance for float32 sums that differ only in summation order."""
 
 CODECS: dict[str, tuple[Any, float]] = {
     "exact": (None, ROUNDING),
@@ -41,7 +42,7 @@ CODECS: dict[str, tuple[Any, float]] = {
     "threshold": (codecs.threshold(0.75, capacity=0.6), 0.75),
     "power_sgd": (codecs.power_sgd(4), 0.04),
 }
-"""Each with a limit for its error: 1.2 to 1.5 times that on 2 and on 16 simulated devices."""
+"""Each codec with its tolerance: 1.2 to 1.5 times its error on 2 and on 16 simulated devices."""
 
 _REMEDY = (
     "If the exact all-reduce fails too, look at the links: NCCL_DEBUG=INFO shows what GPUs use, "

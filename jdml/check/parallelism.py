@@ -1,4 +1,8 @@
-"""The commands' training step with each kind of parallelism, against one device; and a resume."""
+"""Checks a training step under each kind of parallelism against a single-device reference.
+
+This part of ``jdml check`` runs the step of ``jdml train`` on a small decoder, and compares the
+loss and every gradient. It also checks that a resumed run matches an uninterrupted one.
+"""
 
 import dataclasses
 import functools
@@ -30,7 +34,7 @@ from jdml.trainer import Trainer
 SEQ = 128
 SMALL = TransformerConfig(num_layers=4, embed_dim=64, num_kv_heads=4, head_dim=16, mlp_dim=128)
 MOST_PARTS = 4
-"""The most devices on an axis that divides ``SMALL``; further devices form more workers."""
+"""Maximum number of shards of ``SMALL``. Remaining devices are used for data parallelism."""
 KINDS = {
     "data": "data parallelism",
     "fsdp": "FSDP",
@@ -39,13 +43,13 @@ KINDS = {
     "seq": "ring attention",
     "expert": "expert parallelism",
 }
-"""By the axis of the mesh."""
+"""The kind of parallelism that each mesh axis provides."""
 LIMITS = {"float32": 1e-3, "bfloat16": 0.1, "float16": 0.03}
-"""For the gradient of each array. A missing sum or message changes one by a half or more."""
+"""Relative tolerance of each gradient. A missing sum or message causes an error of 0.5 or more."""
 
 
 def checks(devices: Sequence[Any], dtype: Any, folder: Path) -> list[Check]:
-    """The steps that these devices allow; ``folder`` gets the checkpoints for a while."""
+    """Returns the step checks and the resume check. ``folder`` holds temporary checkpoints."""
     parts = math.gcd(len(devices), MOST_PARTS)
     found = [_step_check(devices, dtype, axis, -1 if axis == "data" else parts) for axis in KINDS]
     return [*found, _resume_check(_layout(devices, dtype, "fsdp", parts), folder)]
@@ -53,11 +57,12 @@ def checks(devices: Sequence[Any], dtype: Any, folder: Path) -> list[Check]:
 
 def _layout(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> DeviceLayout:
     shape = dataclasses.replace(SMALL, dtype=dtype)
-    if axis == "stage" and dtype == "float16":  # as in the commands: it cannot scale the loss
+    # As in the commands, a pipeline does not support the loss scaling that float16 needs.
+    if axis == "stage" and dtype == "float16":
         shape = SMALL
     if axis == "expert":
-        # In 16 bits some tokens would choose other experts than in the reference. The routers'
-        # losses are those of each worker's tokens, by design.
+        # In 16 bits, some tokens would be routed to different experts than in the reference. Router
+        # losses are disabled because, by design, each worker computes them on its local tokens.
         shape = dataclasses.replace(
             SMALL, num_experts=MOST_PARTS, balance_weight=0.0, z_weight=0.0, dtype="float32"
         )
@@ -104,19 +109,21 @@ def _resume_check(layout: DeviceLayout, folder: Path) -> Check:
     def run() -> CheckResult:
         tx = optax.chain(mean_gradients("data"), optax.adamw(1e-2))
         batches = functools.partial(_batch, layout.batch)
-        own = folder / broadcast_from_first(f"resume-{uuid.uuid4().hex[:8]}")
+        run_folder = folder / broadcast_from_first(f"resume-{uuid.uuid4().hex[:8]}")
 
         def trained(name: str, num_steps: int) -> np.ndarray:
             trainer = _trainer(layout, tx)
             first = _flat(trainer.model)
-            return _flat(trainer.fit(batches, own / name, num_steps, plot=False).params) - first
+            return (
+                _flat(trainer.fit(batches, run_folder / name, num_steps, plot=False).params) - first
+            )
 
         try:
             trained("stopped", 2)
             error = relative_error(trained("stopped", 4), trained("whole", 4))
         finally:
             if jax.process_index() == 0:
-                remove(own)
+                remove(run_folder)
         # GPUs add in varying order, and Adam enlarges that where a gradient is near 0.
         return compared({"the resumed run": (error, 0.02)})
 
@@ -137,7 +144,7 @@ def _trainer(layout: DeviceLayout, tx: optax.GradientTransformation) -> Trainer:
 
 
 def _drawn(shapes: PyTree) -> PyTree:
-    """The same weights on every host and for every mesh, without compiling."""
+    """Returns random weights that are identical on every host and mesh, without compiling."""
     draws = np.random.default_rng(0)
 
     def draw(path: Any, x: Any) -> np.ndarray:
@@ -158,7 +165,7 @@ def _flat(tree: PyTree) -> np.ndarray:
 
 @functools.cache
 def _on_one_device(shape: TransformerConfig, rows: int) -> tuple[float, dict[str, np.ndarray]]:
-    """Loss and gradient of the whole first batch, in float32 and without a kernel for attention."""
+    """Returns the reference loss and gradients of batch 0, in float32 with unfused attention."""
     plain = dataclasses.replace(shape, dtype="float32", attention="full")
     with no_mesh(), jax.default_matmul_precision("highest"):
         graphdef, state = nnx.split(nnx.eval_shape(lambda: Transformer(plain, rngs=nnx.Rngs(0))))

@@ -1,4 +1,4 @@
-"""Writes the report: the machine, and the findings of the checks while they run."""
+"""Runs the checks of ``jdml check``, and reports the machine's setup and each result."""
 
 import collections
 import os
@@ -67,6 +67,7 @@ def run_checks(
 
 
 def _finding(check: Check) -> CheckResult:
+    """Runs a check, and converts an exception into a failed result."""
     try:
         return check.run()
     except Exception as error:  # whatever a compiler or a driver raises belongs in the report
@@ -77,7 +78,7 @@ def _finding(check: Check) -> CheckResult:
 
 
 def describe(devices: Sequence[Any], dtype: str) -> list[str]:
-    """Lines on the versions, the devices and the settings."""
+    """Returns the report's header: package versions, devices and environment variables."""
     packages = ", ".join(f"{name} {version(name)}" for name in _PACKAGES)
     kinds = collections.Counter(device.device_kind for device in devices)
     listed = " and ".join(f"{count} × {kind}" for kind, count in kinds.items())
@@ -95,7 +96,10 @@ def describe(devices: Sequence[Any], dtype: str) -> list[str]:
 
 
 def machine_checks(devices: Sequence[Any]) -> list[Check]:
-    """Without its plugin JAX computes on the CPU, and all other checks pass there."""
+    """Returns a check that JAX uses the accelerators.
+
+    Without its plugin, JAX falls back to the CPU, where all other checks would pass.
+    """
 
     def run() -> CheckResult:
         if devices[0].platform != "cpu":
@@ -107,6 +111,6 @@ def machine_checks(devices: Sequence[Any]) -> list[Check]:
         )
 
     remedy = f"{install_command('cuda')}, which needs NVIDIA's driver 580 or later."
-    if installed_version("jax-cuda12-plugin"):  # it must not get a second one beside it
+    if installed_version("jax-cuda12-plugin"):  # Do not suggest installing a second CUDA plugin.
         remedy = pip_command("install", f"jax[cuda12]=={version('jax')}")
     return [Check("accelerators", run, remedy)]

@@ -1,4 +1,4 @@
-"""A check, and what it finds."""
+"""The types for one self-test of ``jdml check`` and for its result."""
 
 import dataclasses
 from collections.abc import Callable
@@ -18,13 +18,13 @@ class CheckResult(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Check:
-    """One line of the report.
+    """One self-test, shown as one line of the report.
 
     Attributes:
-      name: Its name there.
-      run: Runs it; every process calls it, and gets the same status.
-      remedy: What to do if it fails or is slow.
-      lower: Lowers its program from shapes alone, so also for devices that are not attached.
+      name: The name in the report.
+      run: Runs the check. Every process calls it and gets the same status.
+      remedy: Advice to print if the check fails or is slow.
+      lower: Lowers the check's program from shapes, which also works without attached devices.
     """
 
     name: str
@@ -34,7 +34,7 @@ class Check:
 
 
 def skipped(name: str, reason: str) -> Check:
-    """A check that these devices do not allow."""
+    """Returns a placeholder for a check that cannot run on these devices."""
     return Check(name, lambda: CheckResult("skipped", reason), "")
 
 
@@ -44,7 +44,7 @@ def relative_error(found: Any, expected: Any) -> Any:
 
 
 def compared(errors: dict[str, tuple[float, float]]) -> CheckResult:
-    """The finding for relative errors by name, each with its limit; NaN exceeds every limit."""
+    """Checks each named ``(relative error, tolerance)`` pair. A NaN error always fails."""
     too_large = {name: pair for name, pair in errors.items() if not pair[0] <= pair[1]}
     if too_large:
         name, (error, limit) = next(iter(too_large.items()))

@@ -28,18 +28,18 @@ from jdml.sharding.host_arrays import broadcast_from_first
 
 REPEATS = 5
 SLOW_PRODUCT, SLOW_STEP = 0.25, 0.1
-"""Shares of the data sheet's peak below which a device is reported as slow."""
+"""Fractions of peak FLOP/s below which the matmul and the training step are reported as slow."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Sizes:
-    """The work of one device.
+    """The per-device problem sizes of the benchmarks.
 
     Attributes:
-      side: Of the square matrices that it multiplies.
-      elements: Of the float32 vector in the all-reduce.
-      model: The decoder that it trains.
-      rows, seq_len: Its part of a batch.
+      side: Side length of the square matrices in the matmul.
+      elements: Length of the float32 vector in the all-reduce.
+      model: The decoder to train.
+      rows, seq_len: Per-device batch size and sequence length.
     """
 
     side: int
@@ -55,14 +55,15 @@ _WIDE = TransformerConfig(
     tie_embeddings=True, remat="dots",
 )  # fmt: skip
 ON_ACCELERATORS = Sizes(8192, 1 << 26, _WIDE, 2, 2048)
-"""By the GPU compiler the step takes 6.6 GB, so it fits a T4."""
+"""According to the GPU compiler, this step needs 6.6 GB, so it fits on a T4."""
 
 
 def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:
-    """The measurements, on all devices at once, so that the slowest decides."""
+    """Returns the benchmarks. Each runs on all devices at once, so the slowest sets the time."""
     sizes = ON_CPUS if devices[0].platform == "cpu" else ON_ACCELERATORS
     chip = find_chip(devices[0].device_kind)
-    peak = chip.flops if chip and dtype != "float32" else None  # the data sheet's is for 16 bits
+    # The published peak applies to 16-bit matmuls only.
+    peak = chip.flops if chip and dtype != "float32" else None
     mesh = make_mesh({"data": len(devices)}, devices=devices)
     return [
         _product(mesh, sizes, dtype, peak),
@@ -136,18 +137,18 @@ def _step(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
 
 
 def _of_each(mesh: Mesh, shape: tuple[int, ...], dtype: Any) -> jax.ShapeDtypeStruct:
-    """An array of this shape on each device."""
+    """Returns an abstract array that stacks one array of ``shape`` per device."""
     return jax.ShapeDtypeStruct((mesh.size, *shape), dtype, sharding=NamedSharding(mesh, P("data")))
 
 
 def _random(like: jax.ShapeDtypeStruct) -> jax.Array:
-    """Chips multiply zeros with less power, and so at a higher clock, than random numbers."""
+    """Returns random inputs, because chips multiply zeros with less power and a higher clock."""
     draw = functools.partial(jax.random.normal, shape=like.shape, dtype=like.dtype)
     return jax.jit(draw, out_shardings=like.sharding)(jax.random.key(0))
 
 
 def _seconds(call: Callable[[], Any]) -> float:
-    """The median time of a call on the first host, after one that compiles."""
+    """Returns the median duration of ``call`` on host 0, after one warm-up call."""
     ends = []
     for _ in range(REPEATS + 1):
         jax.block_until_ready(call())

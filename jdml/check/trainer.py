@@ -1,4 +1,7 @@
-"""A model with convolutions and no annotations, whose step ``Trainer.verify`` compares."""
+"""Checks the Trainer's automatic sharding on a convolutional model without annotations.
+
+This part of ``jdml check`` reports the errors that ``Trainer.verify`` finds in the sharded step.
+"""
 
 import contextlib
 import logging
@@ -42,7 +45,7 @@ class Denoiser(nnx.Module):
 
 
 def checks(devices: Sequence[Any]) -> list[Check]:
-    """One check, in float32, with as many of ``fsdp`` and ``model`` as the devices allow."""
+    """Returns one float32 check, with FSDP and tensor parallelism if the device count allows."""
     if len(devices) == 1:
         return [skipped(NAME, "needs two devices")]
     fsdp = math.gcd(len(devices), 2)
@@ -67,7 +70,8 @@ def checks(devices: Sequence[Any]) -> list[Check]:
             found = trainer.verify(images)
         names = {path: f"the gradient of {path}" for path in found.errors}
         errors = (found.other_errors | found.errors).items()
-        # An error that rounding may hide has not been shown to be small.
+        # Where rounding could hide an error, the comparison is inconclusive, so the strictest
+        # tolerance applies.
         limits = found.tolerances | dict.fromkeys(found.undecided, min_tolerance(0))
         return compared({names.get(x, x): (error, limits[x]) for x, error in errors})
 
@@ -77,7 +81,11 @@ def checks(devices: Sequence[Any]) -> list[Check]:
 
 @contextlib.contextmanager
 def _quietly() -> Iterator[None]:
-    """The report names what differs, and advice on this model's speed would not help the user."""
+    """Suppresses warnings and sharding logs.
+
+    The report already names any mismatch, and performance advice on this model would not help the
+    user.
+    """
     logger = logging.getLogger("jdml.sharding")
     was_disabled = logger.disabled
     logger.disabled = True

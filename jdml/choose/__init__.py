@@ -1,4 +1,4 @@
-"""Finds the method that reaches a loss first on a given network: ``jdml choose``.
+"""Finds the fastest distributed training method for a given network: ``jdml choose``.
 
 Times come from models (:func:`jdml.communicate.collective_cost` and a simulation of stragglers).
 Losses were measured in this repository's benchmarks and experiments (:mod:`jdml.choose.measured`).

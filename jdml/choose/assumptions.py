@@ -1,4 +1,8 @@
-"""Completes the description of a run, and keeps where each value comes from."""
+"""Collects the inputs of ``jdml choose``, and records the source of each value.
+
+A command-line option takes precedence over a value measured in an existing run, which takes
+precedence over the default.
+"""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -28,20 +32,22 @@ class Assumption(NamedTuple):
 
 
 def assumptions(given: Mapping[str, Any], run: MeasuredRun | None) -> dict[str, Assumption]:
-    """A value for each of :data:`DEFAULTS`; in ``given``, None stands for one that is left open."""
+    """Returns a value for each key of :data:`DEFAULTS`. In ``given``, None means unset."""
     assumed = {name: Assumption(value, "assumed") for name, value in DEFAULTS.items()}
-    own = {name: Assumption(given[name], "given") for name in DEFAULTS if given[name] is not None}
+    explicit = {
+        name: Assumption(given[name], "given") for name in DEFAULTS if given[name] is not None
+    }
     bandwidth = given["run_bandwidth"]
-    if bandwidth is not None and (run is None or "step_seconds" in own):
+    if bandwidth is not None and (run is None or "step_seconds" in explicit):
         raise ValueError(
             "--run-bandwidth corrects the time of a step that is read from a run; give a run's "
             "folder and no --step-seconds, or leave it out."
         )
-    return assumed | (_of_run(run, bandwidth) if run else {}) | own
+    return assumed | (_of_run(run, bandwidth) if run else {}) | explicit
 
 
 def link_of(found: Mapping[str, Assumption]) -> Link:
-    """The link, from milliseconds and Gbit/s."""
+    """Returns the network link, converting from milliseconds and Gbit/s."""
     return Link(found["latency"].value * 1e-3, found["bandwidth"].value * 1e9 / 8)
 
 
@@ -57,7 +63,7 @@ def _of_run(run: MeasuredRun, bandwidth: float | None) -> dict[str, Assumption]:
 
 
 def _computing_seconds(run: MeasuredRun, bandwidth: float | None) -> Assumption:
-    """A step's time, less that of its bytes if the Gbit/s of the run's own link are known."""
+    """Returns the run's step time, minus communication if its ``bandwidth`` (Gbit/s) is known."""
     sent = format_bytes(run.step_bytes)
     if bandwidth is None:
         source = "from the run, with its per-worker batch size"

@@ -14,17 +14,17 @@ from jdml.train.saving.record import Json
 
 @dataclasses.dataclass(frozen=True)
 class MeasuredRun:
-    """The sizes and the speed of a run.
+    """The sizes and the speed of an existing training run.
 
     Attributes:
-      parameters: The trained ones; frozen weights are not exchanged.
-      state_bytes: One worker's part of a checkpoint, with what all share.
-      workers: The size of ``data``, or else the number of processes.
-      processes: Their number; 1 if the run has not recorded it.
-      step_seconds: The mean time of a step in the second half of the run.
-      step_bytes: What a device has sent in such a step.
-      steps: The length that a command has planned.
-      is_fine_tuning: Whether it has frozen weights, or is a run of ``jdml finetune``.
+      parameters: Number of trainable parameters; frozen weights are not exchanged.
+      state_bytes: Checkpoint bytes of one worker, including the state that all workers share.
+      workers: The size of the ``data`` axis, or the number of processes if that size is 1.
+      processes: Number of processes; 1 if the run has not recorded it.
+      step_seconds: Mean step time in the second half of the run.
+      step_bytes: Mean bytes that a device sent per step in the same period.
+      steps: The planned length of a ``jdml train`` or ``jdml finetune`` run; otherwise None.
+      is_fine_tuning: Whether the run has frozen weights, or comes from ``jdml finetune``.
     """
 
     parameters: int
@@ -38,24 +38,24 @@ class MeasuredRun:
 
 
 def read_run(folder: Path) -> MeasuredRun:
-    """Reads the log and the record of the newest checkpoint, but no array.
+    """Reads the metrics log and the newest checkpoint's metadata, without loading arrays.
 
     Raises:
       ValueError: the folder lacks one of them, or has too few steps.
     """
-    record, rows = newest_record(folder / "checkpoints"), read_metrics(folder / "metrics.jsonl")
-    if not record or len(rows) < 2:
-        has = f"a log of {len(rows)} steps" if record else "no checkpoint"
+    record, metrics = newest_record(folder / "checkpoints"), read_metrics(folder / "metrics.jsonl")
+    if not record or len(metrics) < 2:
+        has = f"a log of {len(metrics)} steps" if record else "no checkpoint"
         raise ValueError(
             f"{folder} has {has}; expected the folder of fit, jdml train or jdml finetune, with a "
             "checkpoint and at least 2 steps. Or leave it out, and give --parameters and "
             "--step-seconds."
         )
-    # The first steps connect the workers, and the last one may average their models.
-    first, last = rows[(len(rows) - 2) // 2], rows[max(len(rows) - 2, 1)]
+    # Skip the first steps, which set up connections, and the last, which may average the models.
+    first, last = metrics[(len(metrics) - 2) // 2], metrics[max(len(metrics) - 2, 1)]
     count = last["step"] - first["step"]
-    leaves, own = record["leaves"], get_per_worker_paths(record)
-    sizes = {path: math.prod(x["shape"][path in own :]) for path, x in leaves.items()}
+    leaves, per_worker = record["leaves"], get_per_worker_paths(record)
+    sizes = {path: math.prod(x["shape"][path in per_worker :]) for path, x in leaves.items()}
     config = record["config"] if isinstance(record["config"], dict) else {}
     is_of_command, has_frozen = "begun" in config, bool(record.get("inputs", {}).get("frozen"))
     processes = record.get("layout", {}).get("processes", 1)
@@ -80,7 +80,11 @@ def _itemsize(leaf: Json) -> int:
 
 
 def _size_of_data(record: Json) -> int:
-    """Runs of jdml 0.5 and before show it only in a worker dim."""
+    """Returns the size of the ``data`` axis.
+
+    jdml 0.5 and earlier did not record the mesh, so the size is then read from the leading dim of
+    the per-worker arrays.
+    """
     if "layout" in record:
         return record["layout"]["mesh"].get("data", 1)
     shapes = (record["leaves"][path]["shape"] for path in get_per_worker_paths(record))

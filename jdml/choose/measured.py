@@ -1,4 +1,8 @@
-"""The methods, and by how much their measured loss exceeds that of exact synchronous training."""
+"""The distributed training methods that ``jdml choose`` ranks, with their measured losses.
+
+Each loss is relative to "exact" training: a synchronous, uncompressed all-reduce in every step. In
+the methods' names, H is the number of local steps between exchanges.
+"""
 
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -20,7 +24,8 @@ class MeasuredMethod:
 
     Attributes:
       name: Name in tables.
-      code: The Trainer's optimizer, with ``opt`` for the user's; or the rule of a server.
+      code: Source code of the Trainer's optimizer, in which ``opt`` is the user's optimizer; or of
+        a parameter server's update rule.
       loss_gap: Final loss divided by that of exact synchronous training after the same number of
         steps, minus 1; 0 if both needed the same number of steps to a loss, within their deviation.
       source: Where the loss was measured.
@@ -74,7 +79,7 @@ _FOR_SLOW_WORKERS = (
 
 
 def _local_steps(codec: str, loss_gap: float) -> MeasuredMethod:
-    """Local SGD in a fine-tuning, with error feedback, and with the codec of this name."""
+    """Returns the fine-tuning entry for local SGD with the named codec and error feedback."""
     return MeasuredMethod(
         f"local SGD, H=10, {codec}",
         f'chain(opt, average_params("data", 10, codec=error_feedback({codec}())))',
@@ -152,7 +157,7 @@ FINE_TUNING = (
     ),
     *_FOR_SLOW_WORKERS,
 )
-"""Measured with all weights of SmolLM2-135M on four workers, except the methods for slow ones."""
+"""Measured by fully fine-tuning SmolLM2-135M on four workers, except the straggler methods."""
 
 MEASURED: dict[Task, tuple[MeasuredMethod, ...]] = {
     "pre-training": METHODS,

@@ -1,4 +1,4 @@
-"""A map of the fastest method over bandwidth and latency."""
+"""Plots the fastest training method over bandwidth and latency, for ``jdml choose --map``."""
 
 import dataclasses
 from pathlib import Path
@@ -17,7 +17,7 @@ COLOURS = (
 )
 """The color of each method of a task, in the order of ``MEASURED``."""
 _LABELLED = np.s_[2::4, 2::7]
-"""The networks at which the speed-up is written."""
+"""The grid points that are labeled with their speed-up."""
 
 
 def draw(setting: Setting, max_loss_gap: float, file: Path) -> None:
@@ -66,7 +66,7 @@ def draw(setting: Setting, max_loss_gap: float, file: Path) -> None:
 
 
 def _table(setting: Setting, max_loss_gap: float) -> tuple[np.ndarray, np.ndarray]:
-    """``[latencies, bandwidths]``: the method's number, and the factor by which exact is slower."""
+    """Returns the best method's index and its speed-up, both as ``[latencies, bandwidths]``."""
     methods = MEASURED[setting.task]
     chosen = np.zeros((len(LATENCIES), len(BANDWIDTHS)), int)
     gain = np.ones(chosen.shape)

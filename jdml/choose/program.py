@@ -1,4 +1,4 @@
-"""Writes a small program that trains with a method, with its imports."""
+"""Generates the runnable example script that ``jdml choose`` prints for its recommended method."""
 
 import re
 
@@ -42,7 +42,7 @@ simulate(server, [SgdWorker(k, task) for k in range(num_workers)], constant(1.0)
 
 
 def program_for(method: MeasuredMethod, num_workers: int) -> str:
-    """The program, whose model stands in for the user's."""
+    """Returns the source of a script that trains a placeholder model with ``method``."""
     if method.kind == "synchronous":
         body = _FOR_TRAINER.format(code=method.code, rows=8 * num_workers)
         head = ["import jdml", "import numpy as np", "from flax import nnx"]

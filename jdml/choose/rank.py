@@ -38,7 +38,7 @@ class Setting:
       slow_worker: Factor by which one of the workers is always slower.
       codec_rate: Bytes of f32 that a worker encodes per second; ``None`` ignores this time.
       task: ``"pre-training"`` or ``"fine-tuning"``; each has its own measured losses.
-      gradient_bytes: Those of one number in the exchange of a plain optimizer.
+      gradient_bytes: Bytes per gradient element in the all-reduce of a plain Optax optimizer.
     """
 
     workers: int
@@ -94,7 +94,8 @@ def best(found: list[Estimate]) -> Estimate:
     """The method with the lowest loss among those within ``ABOUT_EQUAL`` times the fastest."""
     fastest = min(one.seconds for one in found if one.refusal is None)
     near = [one for one in found if not one.refusal and one.seconds <= ABOUT_EQUAL * fastest]
-    # Of equal losses, the one that changes training least: it waits for all, and sends most.
+    # Among equal losses, prefer the method closest to exact training: synchronous, and with the
+    # most communication.
     return min(
         near,
         key=lambda one: (one.method.loss_gap, get_args(Kind).index(one.method.kind), -one.seconds),

@@ -38,7 +38,7 @@ class Config(Options):
 
 def main(config: Config) -> None:
     """Prints the report line by line, and keeps it in a file."""
-    # Before JAX loads the plugins, because one of these faults can end the process.
+    # Report plugin problems before JAX loads the plugins, because loading may crash the process.
     for fault in (faults := plugin_faults()):
         print(f"FAILED  {fault}", flush=True)
     start_devices(LayoutOptions(simulate=config.simulate))

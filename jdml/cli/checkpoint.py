@@ -143,7 +143,7 @@ class Export:
         write_npz(storage.as_path(self.file), plain)
         print(f"{counted(len(arrays), 'array')} written to {self.file}")
         _note_guarantee(saved.metadata(step))
-        # A checkpoint does not say which axis had the workers, only how its arrays were sharded.
+        # A checkpoint records how its arrays were sharded, but not which axis was the worker axis.
         rows = orbax.find_per_worker_candidates(arrays_path(saved.folder, step))
         if paths := [path for path in arrays if path in rows and path.split("/")[0] == "params"]:
             print(
@@ -167,6 +167,7 @@ def main(command: Command) -> None:
 
 
 def _opened(folder: Path) -> Checkpointer:
+    """Opens the checkpoints in ``folder``, or in the single run below it, as read-only."""
     folder = storage.as_path(folder)
     inner = folder / "checkpoints"
     # jdml train keeps each of its runs in a subfolder.
@@ -188,6 +189,7 @@ def _step(saved: Checkpointer, step: int | None) -> int:
 
 
 def _note_guarantee(about: record.Json) -> None:
+    """Warns if the checkpoint has lost its differential privacy guarantee."""
     if is_void(about):
         print(f"Warning: step {about['step']}: {VOID_MESSAGE}.", file=sys.stderr)
 

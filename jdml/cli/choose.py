@@ -98,7 +98,7 @@ def main(options: Options) -> None:
 
 
 def _notes(setting: Setting, chosen: Estimate, run: MeasuredRun | None) -> list[str]:
-    """What the table leaves out."""
+    """Returns caveats about the costs and effects that the table omits."""
     lines = [
         "The losses were measured on other models, so compare a short run with exact training."
     ]

@@ -1,4 +1,4 @@
-"""``jdml data show`` and ``jdml data prepare``: the text of ``jdml finetune``, without training."""
+"""``jdml data``: previews or tokenizes the dataset of ``jdml finetune``, without training."""
 
 import dataclasses
 import functools
@@ -46,7 +46,7 @@ def show(options: Show) -> None:
     shape = _shape(options)
     window = max_length = max_length_of(options, shape)
     is_measured = bool(options.data) and options.long == "refuse"
-    if is_measured:  # documents that a run would refuse are shown and counted
+    if is_measured:  # Also show and count the documents that training would reject as too long.
         max_length = max(window, MOST_MEASURED)
         shape = dataclasses.replace(shape, max_seq_len=max_length)
         options = dataclasses.replace(options, long="cut")
@@ -69,7 +69,8 @@ def prepare(options: Prepare, words: Sequence[str]) -> None:
 
 def _shape(options: TextOptions) -> TransformerConfig:
     require_text("jdml data")
-    jax.config.update("jax_platforms", "cpu")  # a run may have this machine's accelerators
+    # A training run may be using this machine's accelerators.
+    jax.config.update("jax_platforms", "cpu")
     return pretrained_config(options.model)
 
 

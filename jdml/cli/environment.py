@@ -1,4 +1,4 @@
-"""The commands' defaults for JAX and for glibc, as variables that these read at their start.
+"""Default environment variables for JAX and glibc, which the ``jdml`` command sets at startup.
 
 A variable that the user has set is never replaced.
 """
@@ -19,7 +19,7 @@ from jdml.runtime.plugins import has_cpus_alone
 GPU_SHARE = 0.9
 """The share of a GPU's memory that a command may use; CUDA's libraries need the rest."""
 
-_FRACTIONS = ("XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION")  # JAX refuses both
+_FRACTIONS = ("XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION")  # JAX allows only one
 
 KEEP_MEMORY = ":".join(
     f"glibc.malloc.{name}={value}"
@@ -38,7 +38,7 @@ large ones with pages of 2 MB."""
 
 
 def for_gpu_memory(given: Mapping[str, str]) -> dict[str, str]:
-    """The variables with which a job takes a GPU's memory as it needs it, so that two can run."""
+    """Returns variables that allocate GPU memory on demand, so that two jobs can share a GPU."""
     if any(name in given for name in _FRACTIONS):
         return {}
     wanted = {_FRACTIONS[0]: str(GPU_SHARE), "XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
@@ -46,7 +46,7 @@ def for_gpu_memory(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def for_compilation_cache(given: Mapping[str, str]) -> dict[str, str]:
-    """The variables with which JAX keeps every compiled program; prepares the default folder."""
+    """Returns variables that make JAX cache every program, and prepares the default folder."""
     enabled = given.get("JAX_ENABLE_COMPILATION_CACHE", "true")
     if enabled.lower() in ("0", "f", "false", "n", "no", "off"):  # as JAX reads it
         return {}
@@ -64,7 +64,10 @@ def for_compilation_cache(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def tuned(environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables for a training process; the user's ``GLIBC_TUNABLES``, even empty, stays."""
+    """Returns ``environment`` with glibc's malloc tuned, if training will run on CPUs.
+
+    An existing ``GLIBC_TUNABLES`` is preserved, even if it is empty.
+    """
     if platform.libc_ver()[0] != "glibc" or not has_cpus_alone(environment.get("JAX_PLATFORMS")):
         return dict(environment)
     return {"GLIBC_TUNABLES": KEEP_MEMORY, **environment}

@@ -1,4 +1,8 @@
-"""``jdml export``: writes the model of a run, of a store or of adapters for other programs."""
+"""``jdml export``: writes a trained model in Hugging Face's format.
+
+The source is a training run, a folder of LoRA adapters, or an island store: the shared folder or
+bucket through which independent machines train one model.
+"""
 
 import dataclasses
 import sys
@@ -29,8 +33,8 @@ class Config(ModelChoice):
 
 
 def main(config: Config) -> None:
-    """Writes the model, and says which step it holds."""
-    jax.config.update("jax_platforms", "cpu")  # the run may have this machine's accelerators
+    """Writes the model, and prints which step it holds."""
+    jax.config.update("jax_platforms", "cpu")  # The run may be using this machine's accelerators.
     for note in export(config.folder, config.out, config, config.dtype):
         print(printable(note), file=sys.stderr)
     print(f"The model is in {config.out}")

@@ -79,13 +79,13 @@ def _write(config: Config) -> None:
     prompt: Any = as_typed(
         sys.stdin.read() if config.prompt == "-" else config.prompt, "The prompt"
     )
-    answers = tokenizer.template is not None and not config.continue_text
-    if config.system is not None and not answers:
+    is_chat = tokenizer.template is not None and not config.continue_text
+    if config.system is not None and not is_chat:
         reason = "--continue-text skips it" if tokenizer.template else f"{config.folder} has none"
         raise ValueError(f"--system needs a chat template, and {reason}; leave out --system.")
-    if answers and trained.record.seq_len:  # only jdml train records it
+    if is_chat and trained.record.seq_len:  # only jdml train records it
         print("Using the chat template; for plain text, give --continue-text.", file=sys.stderr)
-    if answers:
+    if is_chat:
         prompt = [{"role": "user", "content": prompt}]
         if config.system is not None:
             prompt.insert(0, {"role": "system", "content": as_typed(config.system, "--system")})
@@ -101,13 +101,13 @@ def _write(config: Config) -> None:
         top_p=config.top_p or None,
     )
     replicated = get_kv_rule_overrides(trained.model.config, mesh.shape["model"])
-    length = len(tokenizer.prompt(prompt) if answers else tokenizer.encode(prompt))
+    length = len(tokenizer.prompt(prompt) if is_chat else tokenizer.encode(prompt))
     with use_rules(mesh, rules.replace(batch=None, **replicated)):
-        for (news,) in texts:
-            print(printable(news), end="", flush=True)
+        for (new_text,) in texts:
+            print(printable(new_text), end="", flush=True)
             length += 1
     print()
-    # The last token is only predicted, so a sequence of the training has one more too.
+    # A training sequence has seq_len + 1 tokens, because its last token is only a target.
     if (seq_len := trained.record.seq_len) and length > seq_len + 1:
         print(
             f"Warning: the text has {length:,} tokens, but the model was trained on sequences of "

@@ -1,4 +1,9 @@
-"""``jdml islands``: reads the store of a job, without an island or any change; or makes a key."""
+"""``jdml islands``: inspects, verifies or exports a multi-island job, or creates its key.
+
+Islands are independent machines or clusters that train one model by exchanging updates, in rounds,
+through a shared folder or bucket (the store). These commands only read the store, and do not join
+the job.
+"""
 
 import dataclasses
 import json
@@ -63,7 +68,7 @@ class Export(Options):
     model: str | None = None
     """Where this machine has the model that jdml finetune began with; by default its --model."""
     adapter: Path | None = None
-    """The same for the adapters, if it began with --adapter."""
+    """Path of the initial adapters on this machine, if the job was started with --adapter."""
     dtype: Literal["base", "float32", "bfloat16", "float16"] | None = None
     """Dtype of the saved model; by default as the job itself would save it."""
     arrays: bool = False
@@ -94,7 +99,7 @@ def main(command: Command) -> None:
             "give it as --islands.key. Keep it: the store cannot be read without it."
         )
         return
-    jax.config.update("jax_platforms", "cpu")  # an island may have this machine's accelerators
+    jax.config.update("jax_platforms", "cpu")  # An island may be using this machine's accelerators.
     actions: dict[type, Any] = {Status: _status, Verify: _verify, Export: _export}
     actions[type(command)](command, Job.open(command.store, key=command.key))
 
@@ -153,7 +158,8 @@ def _export(command: Export, job: Job) -> None:
     newest = job.newest(command.round)
     guarantee = guarantee_of_job(job, newest.round)
     write_npz(out / ARRAYS, all_arrays(job, newest))
-    if not (out / "config.json").exists():  # the statement of a model in the folder stays its own
+    # If the folder also holds an exported model, preserve that model's privacy statement.
+    if not (out / "config.json").exists():
         remove_card(out)
         for name, text in card(guarantee).items():
             replace_text(out / name, text)

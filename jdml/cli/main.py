@@ -1,4 +1,7 @@
-"""The table of subcommands. Only the one that is called is imported, so ``--help`` needs no JAX."""
+"""The entry point of the ``jdml`` command, which dispatches to a subcommand.
+
+Only the requested subcommand is imported, so ``jdml --help`` does not import JAX.
+"""
 
 import difflib
 import gc
@@ -31,7 +34,7 @@ SUBCOMMANDS = {
 
 
 def program() -> None:
-    """The program ``jdml``; unlike :func:`main`, it changes the process, and may replace it."""
+    """Configures the process, re-executing it if necessary, and then calls :func:`main`."""
     name = sys.argv[1] if sys.argv[1:] else None
     if sys.platform == "win32" and name in ("train", "finetune", "generate", "check", "launch"):
         sys.exit(f"jdml {name} does not run on Windows; use Linux, for example in WSL 2.")
@@ -76,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(_unknown(name), file=sys.stderr)
             sys.exit(2)
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader has had enough, as in `jdml data show … | head`
+    except BrokenPipeError:  # the reader closed the pipe, as in `jdml data show … | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(128 + signal.SIGPIPE)
 

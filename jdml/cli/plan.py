@@ -44,7 +44,7 @@ class Options:
     algorithm: str = "exact"
     """How workers exchange updates: exact, int8, int4, one_bit, local_sgd:EVERY, diloco:EVERY."""
     remat: str | None = None
-    """Recomputation: none, dots or full. By default full, or as in a file of fields."""
+    """Rematerialization: none, dots or full. By default full, or as in a file of fields."""
     dtype: str | None = None
     """Dtype of activations and matmuls: bfloat16 or float32. By default bfloat16, or as in a file
     of fields."""
@@ -61,7 +61,7 @@ class Options:
     json: NewFile | None = None
     """File for all results as JSON."""
     picture: NewFile | None = None
-    """File for a picture (.png, .svg, .pdf)."""
+    """File for a plot (.png, .svg, .pdf)."""
     memory_share: float | None = None
     """Share of a GPU's memory that the run may use, as set by XLA_PYTHON_CLIENT_MEM_FRACTION; by
     default JAX's 0.75."""

@@ -22,9 +22,13 @@ def command(
 
 
 def with_model(given: Overrides, kind: type[PretrainOptions] = PretrainOptions) -> Overrides:
-    """Adds the shape of ``--preset`` or ``--published``, which ``--model.*`` changes."""
+    """Adds the model config of ``--preset`` or ``--published`` as defaults for ``--model.*``.
+
+    An entry's ``place`` is its location in a config file, and is empty for a command-line option.
+    """
     given = dict(given)
-    # In the file of a run, the model's vocabulary is only a record of the data's.
+    # On the command line, --model.vocab-size means --vocab-size. In a run's config file, it only
+    # records the vocabulary size of the data.
     if ("model", "vocab_size") in given and not given["model", "vocab_size"].place:
         size, other = given.pop(("model", "vocab_size")), given.get(("vocab_size",))
         option_names.check_same(size, other if other and not other.place else None)
@@ -34,7 +38,7 @@ def with_model(given: Overrides, kind: type[PretrainOptions] = PretrainOptions) 
     if shape is None:
         return given
     source = preset if preset.value else published
-    # A name that was typed, and that is not the one in a file which has all the sizes.
+    # A different model named on the command line has no effect if a config file sets all sizes.
     is_new = not source.place and source.value != source.replaces
     if is_new and all(key in given and given[key].place for key in _SIZES):
         raise ValueError(

@@ -1,11 +1,11 @@
-"""Whole jobs: pre-training and fine-tuning of a decoder, and their options.
+"""Complete pre-training and fine-tuning jobs for a decoder, and their options.
 
 These are the commands ``jdml finetune`` and ``jdml train`` as functions. The fields of the options
 are those of the commands, which ``--help all`` describes.
 """
 
-# Both commands have the same stages, each of which has a folder: parse, resolve, build, run and
-# export. pipeline.py leads through those after parse, and says how to add an option.
+# Both commands have the same stages, each in a folder: parse, resolve, preflight, run and export.
+# pipeline.py runs the stages after parse, and explains how to add an option.
 
 import importlib
 from types import ModuleType

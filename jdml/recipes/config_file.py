@@ -70,7 +70,7 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
 
 
 def _add(found: Overrides, key: Key, entry: Entry, hint: Any) -> None:
-    """Adds an entry whose value is still a node."""
+    """Converts an entry's YAML node to the type ``hint``, and adds the entry to ``found``."""
     node, group = entry.value, group_of(hint)
     is_null = isinstance(node, yaml.ScalarNode) and not node.style and node.value in NULL
     if group and not (is_null and type(None) in alternatives(hint)):
@@ -111,6 +111,7 @@ def write_config(options: Any, path: str | os.PathLike[str], *, omit: Collection
 
 
 def _plain(value: Any, hint: Any = None) -> Any:
+    """Converts options to plain YAML values, with absolute local paths."""
     if dataclasses.is_dataclass(value):
         return {
             spelled(name): _plain(getattr(value, name), inner)

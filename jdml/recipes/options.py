@@ -1,4 +1,4 @@
-"""The base class and types of options; the types define valid values, checked before any work.
+"""~, below the command line.|; the command line overrides it.
 
 A command's options are a frozen dataclass derived from :class:`Options`::
 
@@ -195,7 +195,7 @@ def parse(
 
     ``--config FILE`` replaces the defaults by a file's values; of several files the last wins. The
     options are created, and thereby checked, once: from the files and the command line together.
-    With ``files_of``, the options of another command, that command's files are accepted too.
+    If ``files_of`` is another command's options class, its config files are accepted too.
     ``amend`` may change what was given before that, for example by defaults that depend on it.
 
     Raises:
@@ -237,6 +237,7 @@ def _parsed(
     files_of: Any,
     amend: Callable[..., Overrides],
 ) -> Any:
+    """Parses the arguments ``words`` and any config files into the dataclass ``kind``."""
     if dataclasses.is_dataclass(default):
         kind = type(default)  # a subclass has further options
     known = fields.options_of(kind) if dataclasses.is_dataclass(kind) else {}
@@ -259,7 +260,7 @@ def _parsed(
         print(usage.help_text(kind, default, given, prog, topics[0]))
         raise SystemExit(0)
     typed = command_line.read(words, known)
-    # A typed option also overrides a file's other form of it, as --epochs does steps.
+    # A command-line option also overrides its alternative in a file, as --epochs overrides steps.
     for forms in getattr(kind, "alternatives", ()):
         if any((name,) in typed for name in forms):
             given = {key: entry for key, entry in given.items() if key[0] not in forms}
@@ -298,7 +299,8 @@ def run(
         print("Interrupted.", file=sys.stderr)
         _leave(130)
     except Exception as error:
-        if getattr(error, "is_orderly", False):  # all processes end together, and have said why
+        # All processes exit together, and the reason has already been printed.
+        if getattr(error, "is_orderly", False):
             sys.exit(error.exit_status)  # type: ignore[attr-defined]
         can_be_corrected = isinstance(error, _CORRECTABLE) and _is_own(error, main)
         with_traceback = os.environ.get("JDML_TRACEBACK")

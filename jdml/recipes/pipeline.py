@@ -41,7 +41,7 @@ from jdml.train.monitor.report import write_report
 
 
 class Outcome(NamedTuple):
-    """A finished run: its log, the row of the saved step, and the lines of its generated texts."""
+    """A finished run: its log records, the record of the saved step, and generated sample text."""
 
     rows: list[dict[str, Any]]
     saved: dict[str, Any]
@@ -59,8 +59,8 @@ def run_command(
     Args:
       options: The parsed options; every process passes the same.
       defaults: The command's rules for unset options.
-      profile_of: Gives the memory of a job from shapes.
-      run: Trains a job. It also gets those with which the job is compared.
+      profile_of: Returns the memory profile of a job, computed from shapes.
+      run: Trains a job. Any ``--compare`` baselines are passed as further arguments.
     """
     devices = start_devices(options)
     check_fingerprint(dataclasses.asdict(options))
@@ -81,7 +81,7 @@ def run_command(
 def _prepared(
     job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
 ) -> Job[OptionsT] | None:
-    """The job as it fits the devices; None after a preview."""
+    """Fits the job into memory and prints its plan. Returns None if this is only a preview."""
     log = job.console.print
     if job.options.num_shown:
         log(preview(job.data, job.options.num_shown))
@@ -107,7 +107,7 @@ def show_costs(job: Job[Any], program: DecoderProgram) -> None:
 
 
 def exporter(job: Job[Any], model: Transformer) -> Callable[..., object]:
-    """The function ``(trained model, step=)`` that saves the result; refuses now if it cannot."""
+    """Returns ``save(trained_model, step)``. Raises before training if export is impossible."""
     dtype = dtype_to_save(model, job.options.dtype_of_saved)
     check_export(model, job.results / "model", dtype=dtype)
     about: Any = {"files": job.files, "run": job.folder, "privacy": job.identity.get("privacy")}
@@ -123,7 +123,7 @@ def report(
     unit: str = "nats per token",
     is_exported: bool = True,
 ) -> None:
-    """Writes and prints the report of a job and of those with which it was compared."""
+    """Writes and prints the final report of a job and its baselines."""
     if jax.process_index() != 0:
         return
     outcome = outcomes[job.name]

@@ -1,1 +1,1 @@
-"""The training data of both commands."""
+"""The training data of ``jdml train`` and ``jdml finetune``."""

@@ -1,4 +1,7 @@
-"""Text that needs no download: functions of Python's standard library with their docstrings."""
+"""The built-in dataset of ``jdml finetune``: standard-library functions and their docstrings.
+
+It is read from the local Python installation, so it needs no download.
+"""
 
 import ast
 import random
@@ -54,7 +57,10 @@ def question(function: str) -> list[dict[str, str]]:
 
 
 def functions(source: str) -> Iterator[tuple[str, str]]:
-    """Short functions without their docstrings, and these, if they begin with one sentence."""
+    """Yields ``(source without docstring, summary)`` for short functions.
+
+    A function is included only if the first paragraph of its docstring is a single sentence.
+    """
     try:
         tree = ast.parse(source)
     except SyntaxError:
@@ -62,8 +68,8 @@ def functions(source: str) -> Iterator[tuple[str, str]]:
     for node in ast.walk(tree):
         if not isinstance(node, ast.FunctionDef) or len(node.body) < 2:
             continue
-        said = ast.get_docstring(node)
-        first = " ".join((said or "").split("\n\n")[0].split())
+        docstring = ast.get_docstring(node)
+        first = " ".join((docstring or "").split("\n\n")[0].split())
         is_sentence = first[:1].isupper() and first.endswith(".") and ". " not in first
         if not (is_sentence and 15 <= len(first) <= 100):
             continue

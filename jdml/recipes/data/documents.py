@@ -1,4 +1,8 @@
-"""The tokenizer, and the documents for training and for validation, according to the options."""
+"""Tokenizes the training and validation documents of ``jdml finetune`` and ``jdml train``.
+
+A document is one text or conversation, and a source is one file, folder or dataset of documents.
+Documents are packed into sequences of ``seq_len`` tokens, which the code calls rows.
+"""
 
 import contextlib
 import dataclasses
@@ -120,23 +124,23 @@ class TextOptions(HoldoutOptions):
 
 
 class TextRules(NamedTuple):
-    """The versions of the rules for chat templates and for reading files; by default today's."""
+    """The versions of chat templating and of file parsing. A resumed run may need older ones."""
 
     chat: int = CHAT_VERSION
     reading: int = TOKENIZATION_VERSION
 
 
 class TokenizedDataset(NamedTuple):
-    """The prepared text of a run.
+    """The tokenized documents of a run.
 
     Attributes:
-      tokenizer: The model's tokenizer, with the run's template.
-      read: Every source, before a part of it was held out.
-      trained: The documents of each ``--data``.
-      held_out: The documents for validation; there may be none.
-      seq_len: The length of a row.
-      unsplit: The places in ``trained`` of the sources that have no validation data yet.
-      is_tight: Whether the training batches have ``tight=True``.
+      tokenizer: The model's tokenizer, with the run's chat template.
+      read: Every source, before validation documents were held out.
+      trained: The training documents of each ``--data`` source.
+      held_out: The validation documents; may be empty.
+      seq_len: The length of a packed sequence.
+      unsplit: Indices into ``trained`` of the sources that have no validation data yet.
+      is_tight: Whether training uses ``PackedBatches(tight=True)``.
     """
 
     tokenizer: Tokenizer
@@ -172,7 +176,7 @@ class TokenizedDataset(NamedTuple):
         return max(int(np.max(part.lengths)) for part in self.read)
 
     def with_holdout(self, options: HoldoutOptions) -> "TokenizedDataset":
-        """The text after a part of the sources without validation data has been held out."""
+        """Returns the dataset with validation documents split off the sources that lack them."""
         trained, held_out = list(self.trained), list(self.held_out)
         # The seed is fixed, so that runs with different --seed have comparable losses.
         seed = 0 if options.holdout_from == "random" else None
@@ -182,9 +186,9 @@ class TokenizedDataset(NamedTuple):
         return self._replace(trained=trained, held_out=held_out, unsplit=[])
 
     def packed_tightly(self) -> "TokenizedDataset":
-        """The same text with tight packing, if it is one source of at least a group of rows.
+        """Enables tight packing for a single source that fills at least ``BINS`` sequences.
 
-        Each epoch then ends in a partly filled row, which would be much of a shorter one.
+        Each epoch then ends in a partly filled sequence, which would waste much of a shorter epoch.
         """
         first, *others = self.trained
         return self._replace(is_tight=not others and first.num_tokens >= BINS * self.seq_len)
@@ -199,13 +203,13 @@ class TokenizedDataset(NamedTuple):
         )
 
     def eval_batches(self, batch: int, sharding: Any = None, only: Any = None) -> PackedBatches:
-        """The batches of the validation data or ``only`` one part; else of the training data."""
+        """Returns batches of the source ``only``, else of validation or else training data."""
         both: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
         parts = (self.held_out or self.trained) if only is None else [only]
         return PackedBatches(parts, batch, self.seq_len, shuffle=False, **both)
 
     def num_eval_batches(self, batch: int, num_documents: int) -> int:
-        """The number of batches that hold so many documents of an evaluation, or all."""
+        """Returns how many evaluation batches cover ``num_documents``, up to one epoch."""
         number = seen = 0
         for one in self.eval_batches(batch).one_epoch():
             number, seen = number + 1, seen + int(one["segment_ids"].max(1).sum())
@@ -214,32 +218,36 @@ class TokenizedDataset(NamedTuple):
         return number
 
     def documents_per_row(self, batch: int, mix: Sequence[float] | None) -> float:
-        """An estimate from one pass over the data, or from its first few thousand documents."""
+        """Estimates documents per sequence from one epoch, or its first few thousand documents."""
         enough = min(self.num_documents, _DOCUMENTS_TO_COUNT)
         return self.batches(batch, 0, mix).documents_per_row(_ROWS_TO_COUNT, enough)
 
     def steps_per_epoch(self, batch: int, mix: Sequence[float] | None) -> float:
-        """Steps that draw as many documents as there are, judged by 1,024 rows."""
+        """Estimates the number of steps per epoch from about 1,024 packed sequences."""
         per_row = self.batches(batch, 0, mix).documents_per_row(-(-_ROWS_TO_COUNT // batch) * batch)
         return self.num_documents / (per_row * batch)
 
     def steps_of(
         self, epochs: float, batch: int, mix: Sequence[float] | None, seed: int = 0
     ) -> int:
-        """The steps of so many epochs; a short run's rows are counted in the order of its seed."""
+        """Converts epochs to steps. A short, tightly packed run is counted exactly for its seed."""
         steps = math.ceil(round(epochs * self.steps_per_epoch(batch, mix), 6))
         if self.is_tight and steps * batch <= _ROWS_TO_COUNT:
             return math.ceil(self.batches(batch, seed, mix).rows_of_epochs(epochs) / batch)
         return steps
 
     def passes(self, num_documents: float, mix: Sequence[float] | None) -> list[float]:
-        """How often each source is read when so many documents are drawn."""
+        """Returns the epochs of each source after ``num_documents`` have been drawn in total."""
         weights = mix or [1.0] * len(self.trained)
         pairs = zip(weights, self.trained, strict=True)
         return [num_documents * weight / sum(weights) / len(part) for weight, part in pairs]
 
     def max_counted(self) -> int | None:
-        """Twice the mean number of tokens with a loss per row, if this saves half of the head."""
+        """Returns a per-sequence cap on tokens with a loss, so the output head can skip the rest.
+
+        The cap is twice the mean count, and large enough for any single document. Returns None
+        unless it saves at least half of the head's computation.
+        """
         parts = self.trained + self.held_out
         share = max(int(part.num_counted().sum()) / part.num_tokens for part in parts)
         most = 16 * math.ceil(2 * share * self.seq_len / 16)
@@ -253,7 +261,7 @@ def require_text(purpose: str) -> None:
 
 
 def max_length_of(options: TextOptions, shape: TransformerConfig) -> int:
-    """The length for which text is tokenized. It depends on no device, so any machine can do it."""
+    """Returns the length limit for tokenizing. It is device-independent, so any machine agrees."""
     if not is_unset(options.seq_len):
         return options.seq_len
     longest = _LONGEST_ROW if options.long == "refuse" else _LONGEST_PIECE
@@ -272,7 +280,7 @@ def tokenize_dataset(
 ) -> TokenizedDataset:
     """Prepares the text on the first process; the others then find its shards.
 
-    Nothing is held out yet. The rows have ``max_length`` tokens, by default :func:`max_length_of`.
+    Nothing is held out yet. Sequences have ``max_length`` tokens, by default :func:`max_length_of`.
     With a ``scratch`` folder, nothing is written elsewhere. ``default_template`` replaces the
     model's chat template unless ``--template`` does.
 
@@ -318,7 +326,10 @@ def tokenize_dataset(
 
 @contextlib.contextmanager
 def _first_process_first() -> Iterator[None]:
-    """The others also start after an error in the data, which each then reports in one line."""
+    """Runs the block on process 0 first, and then on the other processes.
+
+    The others also run after a data error on process 0, so that each reports the error in one line.
+    """
     if jax.process_index() != 0:
         barrier("text", timeout=None)
     try:
@@ -362,6 +373,7 @@ def _sources(options: TextOptions) -> Iterator[tuple[Documents, str]]:
 
 
 def _check_apart(sources: list[Documents], validation: list[Documents]) -> None:
+    """Raises ``ValueError`` if a file is in both the training and the validation data."""
     trained = {part for source in sources for part in source.parts}
     for source in validation:
         if both := trained.intersection(source.parts):
@@ -372,7 +384,7 @@ def _check_apart(sources: list[Documents], validation: list[Documents]) -> None:
 
 
 def _on_first_day(tokenizer: Tokenizer, options: TextOptions, may_write: bool) -> Tokenizer:
-    """The tokenizer, with a template that writes the day on which the run began."""
+    """Pins the date in the chat template to the run's start date, which ``date.txt`` stores."""
     if not tokenizer.writes_date:
         return tokenizer
     file = options.out / "date.txt"

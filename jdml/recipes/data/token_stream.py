@@ -1,4 +1,8 @@
-"""Bytes or a token file as one stream, with the methods of ``TokenizedDataset`` that runs use."""
+"""Pre-training data that is one continuous stream of bytes or token ids.
+
+``TokenStream`` has the same batching methods as ``TokenizedDataset``, which holds separate
+documents, so that the training commands can use either.
+"""
 
 import math
 from collections.abc import Iterator
@@ -12,7 +16,15 @@ from jdml.text import Batches, Corpus, show_documents
 
 
 class TokenStream(NamedTuple):
-    """A corpus and its parts. A token file may have None as its ``tokenizer``."""
+    """A token stream with its training and validation splits.
+
+    Attributes:
+      tokenizer: The tokenizer; may be None for a token file.
+      whole: The corpus before any holdout.
+      trained: The training split.
+      held_out: The validation split, as a list of at most one corpus.
+      seq_len: Tokens per sequence.
+    """
 
     tokenizer: Any
     whole: Corpus
@@ -44,7 +56,7 @@ class TokenStream(NamedTuple):
 
 
 class _Padded(Batches):
-    """Batches of an evaluation, in which each row counts once."""
+    """Evaluation batches that are padded, so that each sequence counts exactly once."""
 
     def one_epoch(self, *args: Any, **options: Any) -> Iterator[Any]:
         return super().one_epoch(*args, **options, padded=True)
@@ -54,7 +66,7 @@ Dataset = TokenizedDataset | TokenStream
 
 
 def passes_per_step(data: Dataset, batch: int, mix: Any) -> list[float]:
-    """The share of each source that a step reads; for documents an estimate."""
+    """Returns the fraction of each source that one step reads; an estimate for documents."""
     if isinstance(data, TokenStream):
         return [1 / data.steps_per_epoch(batch, mix)]
     return data.passes(batch * data.documents_per_row(batch, mix), mix)

@@ -16,6 +16,7 @@ ARRAYS = "weights.npz"
 """The file of ``jdml islands export --arrays``."""
 
 _OF_MODELS = ("config.json", ".safetensors", ".index.json", "checkpoints", "run.json")
+"""File name suffixes that identify a model, a run or an island store."""
 
 
 def export(
@@ -35,7 +36,7 @@ def export(
       allow_other_files: Whether ``out`` may hold files that are not part of a model, run or store.
 
     Returns:
-      What to tell the user.
+      Messages to show to the user.
 
     Raises:
       ValueError: ``out`` may not be replaced; ``transformers`` has no such model; or as
@@ -57,6 +58,7 @@ def export(
 
 
 def _check_destination(out: Path, allow_other_files: bool) -> None:
+    """Raises ``ValueError`` if ``out`` holds conflicting files that no earlier export wrote."""
     for folder in (out, out / "adapters"):
         names = sorted(x.name for x in folder.iterdir()) if folder.is_dir() else []
         names = [x for x in names if x not in ("adapters", ARRAYS, CARD) and not x.startswith(".")]

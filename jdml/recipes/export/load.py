@@ -1,7 +1,9 @@
-"""Opens the model of a run at any checkpoint, of a store, of adapters, or a saved one.
+"""Loads a trained model for ``jdml export`` and ``jdml generate``.
 
-Runs, stores and adapters only hold what was trained. The loader rebuilds the model with which the
-training began, checks that it has the same weights as then, and puts the trained ones into it.
+The source is a run's checkpoint, a saved model, a folder of LoRA adapters, or an island store (the
+shared folder through which independent machines train one model). Checkpoints, adapters and stores
+hold only the trained parameters. The loader therefore rebuilds the base model, checks that its
+weights have not changed since training started, and inserts the trained parameters.
 """
 
 import dataclasses
@@ -54,9 +56,9 @@ class ModelChoice(Options):
     best: bool = False
     """Use the parameters with the lowest validation loss, or fail if the run has kept none."""
     model: str | None = None
-    """Where the model is that a fine-tuning or its adapters began with, if it has moved."""
+    """Path of the base model of a fine-tuning run or of adapters, if it has moved."""
     adapter: Path | None = None
-    """The same for the adapters, if the run began with --adapter."""
+    """Path of the initial adapters, if the run was started with --adapter and they have moved."""
     key: Path | None = None
     """For an encrypted store of islands: its --islands.key."""
     round: CountOrNone | None = None
@@ -76,14 +78,14 @@ class ModelChoice(Options):
 
 @dataclasses.dataclass(frozen=True)
 class Trained:
-    """A model that was opened.
+    """A loaded model with its tokenizer files and its provenance.
 
     Attributes:
       model: The decoder, with its adapters if it was not read from a merged model.
       files: The tokenizer's files that replace those of its origin, as for ``save_pretrained``.
       record: Which step it holds, if that is known.
       options: The options of its run, if it has one.
-      notes: What to tell the user: which step this is, and what else there is.
+      notes: Messages for the user on which step was loaded, and on the alternatives.
     """
 
     model: Transformer
@@ -133,8 +135,8 @@ def open_trained(
     Args:
       path: The folder of a run, a store or adapters, or a path for ``load_pretrained``.
       choice: Which step, and where the base model is.
-      mesh: As for ``load_pretrained``; or a placement, which chooses it and the dtypes that are
-        open once the model's shape is known.
+      mesh: As for ``load_pretrained``; or a placement, which chooses the mesh and any unset dtypes
+        once the model's shape is known.
       rules: As for ``load_pretrained``.
       frozen_dtype: As for ``load_pretrained``; by default as the weights were stored in training.
       prefer_checkpoint: Whether to read a checkpoint although ``model/`` holds the same step. It
@@ -170,6 +172,8 @@ def describes_model(job: Job) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class _Loader:
+    """The arguments of :func:`open_trained`, with one loading method per kind of source."""
+
     choice: ModelChoice
     mesh: Mesh | Placement
     rules: Rules
@@ -206,6 +210,7 @@ class _Loader:
         return Trained(model, files, record, options, (*notes, *placed.notes))
 
     def of_run(self, run: Run, prefer_checkpoint: bool) -> Trained:
+        """Loads a run from its saved ``model/`` if that is current, or else from a checkpoint."""
         choice, saved = self.choice, run.results / "model"
         checkpoint = run.checkpoint(choice.step, choice.best)
         record, is_last = read_record(saved), run.is_finished and choice.step is None
@@ -230,6 +235,7 @@ class _Loader:
             return of_saved(f"{used}, because the checkpoint cannot be used: {error}")
 
     def of_store(self, job: Job) -> Trained:
+        """Loads the global model of a multi-island job after the chosen round."""
         name = job.store.name
         if not describes_model(job):
             raise ValueError(
@@ -299,7 +305,7 @@ class _Loader:
         dtype: FrozenDtype | None,
         shape: TransformerConfig | None = None,
     ) -> tuple[Transformer, Placed]:
-        """The ``--model`` and ``--adapter`` of a fine-tuning that ``began`` with these options."""
+        """Loads the base ``--model`` and ``--adapter`` from ``began``, a run's original options."""
         choice = self.choice
         if choice.adapter and began.get("model") and not began.get("adapter"):
             raise ValueError("The training began without --adapter; leave it out.")
@@ -327,7 +333,7 @@ class _Loader:
     def _abstract(
         self, shape: TransformerConfig, dtype: FrozenDtype | None, where: str | Path
     ) -> tuple[Transformer, Placed]:
-        """The model of a pre-training, without values."""
+        """Returns the abstract model (shapes and shardings) of a pre-training run."""
         self.choice.refuse(f"{where} began without a pretrained model", "model", "adapter")
         placed = self._place(lambda: shape, dtype)
         config = dataclasses.replace(shape, **placed.changes)
@@ -352,7 +358,7 @@ class _Loader:
         return isinstance(placement, Placement) and not placement.holds(shape, "bfloat16")
 
     def _as_trained(self, dtype: FrozenDtype | None, where: str | Path) -> FrozenDtype | None:
-        """The dtype of the training, the only one in which the base model can be compared."""
+        """Returns the frozen dtype of training, the only one in which base checksums match."""
         if dtype and self.frozen_dtype not in (None, dtype):
             raise ValueError(
                 f"{where} was trained with weights in {dtype}; leave out --frozen-dtype, or give "
@@ -382,7 +388,7 @@ def _other_weights(model: Transformer, where: str | Path) -> ValueError:
 
 
 def _notes_on(folder: Path, record: Record | None, run: Run | None) -> tuple[str, ...]:
-    """Says which step a saved model holds, and whether its run has another by now."""
+    """Returns messages on which step a saved model holds, and whether its run has moved on."""
     is_known = record is not None and record.step is not None
     notes = [f"Using step {record.step}, from {folder}."] if record and is_known else []
     if run and not (current := run.checkpoint()).is_held_by(record):

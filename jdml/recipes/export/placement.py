@@ -17,11 +17,19 @@ from jdml.recipes.layout.devices import usual_dtype
 from jdml.sharding import make_mesh
 
 PROMPT = 1024
-"""Tokens of a prompt that there should be room for."""
+"""The prompt length in tokens that the memory estimate assumes."""
 
 
 class Placed(NamedTuple):
-    """The arguments of ``load_pretrained``, what to tell the user, and changes to the rules."""
+    """The chosen way to load a model.
+
+    Attributes:
+      mesh: The mesh for ``load_pretrained``.
+      frozen_dtype: The storage dtype of the weights.
+      changes: Overrides of the model's configuration.
+      notes: Messages that explain the choices to the user.
+      replicated: Sharding rule overrides for logical dims that must be replicated.
+    """
 
     mesh: Mesh
     frozen_dtype: FrozenDtype
@@ -32,13 +40,13 @@ class Placed(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Placement:
-    """What ``jdml generate`` may use.
+    """The devices available to ``jdml generate``, and the user's constraints.
 
     Attributes:
       devices: The attached devices.
-      num_tokens: Length of the answer.
-      num_devices: How many shard the model; None for the fewest that hold it.
-      dtype: Of activations and products; None for the best of these devices.
+      num_tokens: Number of tokens to generate.
+      num_devices: The tensor-parallel size; None for the smallest that fits.
+      dtype: Dtype of activations and matmuls; None for the default of these devices.
     """
 
     devices: Sequence[Any]
@@ -51,14 +59,14 @@ class Placement:
         return self._fewest(shape, frozen_dtype) is not None
 
     def place(self, shape: TransformerConfig, frozen_dtype: FrozenDtype | None) -> Placed:
-        """The widest weights that fit, unless their dtype is given, on the fewest devices.
+        """Chooses the most precise weight dtype that fits, unless given, and the fewest devices.
 
-        If nothing fits by the formulas, the smallest choice is tried.
+        If nothing is estimated to fit, returns the choice that needs the least memory.
         """
         dtype, reason = self._dtype(shape)
         possible: list[FrozenDtype] = ["float32", "bfloat16", "int8", "nf4"]
         if dtype == "bfloat16" and self.devices[0].platform != "cpu":
-            possible.remove("float32")  # each product would round the weights to bfloat16 anyway
+            possible.remove("float32")  # each matmul would round the weights to bfloat16 anyway
         possible = [frozen_dtype] if frozen_dtype else possible
         stored = next((one for one in possible if self.holds(shape, one)), possible[-1])
         number = self._fewest(shape, stored) or self._numbers(shape)[-1]
@@ -75,13 +83,14 @@ class Placement:
         return (self.dtype, "") if self.dtype else usual_dtype(self.devices[0], shape)
 
     def _numbers(self, shape: TransformerConfig) -> list[int]:
-        """The numbers of devices that can shard the model; those of a CPU share their memory."""
+        """Returns the valid tensor-parallel sizes. CPU devices share memory, so one is enough."""
         if self.num_devices or self.devices[0].platform == "cpu":
             return [self.num_devices or 1]
         sizes = (*tensor_parallel_sizes(shape).values(), shape.vocab_size)
         return [n for n in range(1, len(self.devices) + 1) if not any(x % n for x in sizes)]
 
     def _fewest(self, shape: TransformerConfig, frozen_dtype: FrozenDtype) -> int | None:
+        """Returns the smallest number of devices on which the model fits, or None."""
         shape = dataclasses.replace(shape, dtype=self._dtype(shape)[0])
         positions = min(PROMPT + self.num_tokens, shape.max_seq_len)
         for number in self._numbers(shape):

@@ -1,4 +1,9 @@
-"""Reads the folder of a run of ``jdml train`` or ``jdml finetune``; it may be read-only."""
+"""Reads the folder of a run of ``jdml train`` or ``jdml finetune``; it may be read-only.
+
+``load.py`` uses this to find a run's checkpoints, options and tokenizer. ``jdml train`` gives each
+distributed training method a subfolder of ``--out``. The first method to run there saves its model
+in ``--out`` itself.
+"""
 
 import dataclasses
 from pathlib import Path
@@ -30,7 +35,7 @@ from jdml.weight_files.hub import local_path
 
 
 class Checkpoint(NamedTuple):
-    """One step in ``checkpoints/`` or ``best/``, with its record."""
+    """One saved step in ``checkpoints/`` or ``best/``. ``about`` is its metadata."""
 
     saved: Checkpointer
     step: int
@@ -45,7 +50,9 @@ class Checkpoint(NamedTuple):
     def record(self) -> Record:
         """The record of a model that is saved from this checkpoint."""
         privacy = self.config.get("privacy")
-        if is_void(self.about):  # a script has trained on, and its copy has kept the configuration
+        # A script that continued the run has voided the guarantee, although the copied
+        # configuration still lists it.
+        if is_void(self.about):
             privacy = {FORMAT: VOID_MESSAGE}
         elif privacy:
             privacy = of_island(self.config.get("island", {}).get("name"), privacy)
@@ -65,9 +72,10 @@ class Checkpoint(NamedTuple):
         }
 
     def restore_into(self, model: Transformer) -> Transformer:
-        """The model with these parameters; those that they replace are deleted.
+        """Returns the model with this checkpoint's parameters, deleting the replaced arrays.
 
-        As in ``step.consensus``, they are the method's result, or else the mean over the workers.
+        As in ``step.consensus``, per-worker parameters are averaged, unless the training method
+        stores a separate final model.
         """
         graphdef, state = nnx.split(model)
         leaves, wanted = dict(leaves_with_paths(state)), {}
@@ -106,7 +114,7 @@ class Run:
     Attributes:
       folder: The folder with ``checkpoints/``.
       results: The folder with ``model/``: ``--out``, if the run is the method that owns it.
-      options: Those of its ``config.yaml`` that are in no group; none if the file is missing.
+      options: The top-level options in its ``config.yaml``; empty if the file is missing.
       newest: The newest checkpoint.
       others: The folders of the other methods in the same ``--out``.
     """
@@ -152,7 +160,7 @@ class Run:
         options = self.options
         if model.origin is None:
             if source := options.get("tokenizer") or options.get("published"):
-                load_tokenizer(source)  # says what is missing
+                load_tokenizer(source)  # Raises an error that names what is missing.
                 return read_companions(epath.Path(local_path(source)))
             has_ids = options.get("data") is not None and holds_tokens(options["data"])
             return ByteTokenizer.files() if options and not has_ids else {}

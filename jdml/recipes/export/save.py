@@ -1,10 +1,10 @@
-"""Saves the result of a run: the model and its adapters, with a record of what they hold.
+"""Saves the trained model and adapters of a run, with a provenance record.
 
-The record is in the header of the weights, so that it is replaced together with them.
+The record is stored in the safetensors header, so that it is replaced together with the weights.
 
-No command replaces the weights that a run or a store began from. A model that jdml did not write is
-never replaced. One that it did write may have become the base of a fine-tuning, which then leaves a
-hidden file in its folder.
+No command overwrites weights from which another run or a multi-island job started. A model that
+jdml did not write is never replaced. If a model that jdml did write becomes the base of a
+fine-tuning run, that run protects it with a hidden marker file in the model's folder.
 """
 
 import contextlib
@@ -51,7 +51,7 @@ _TOKENIZER, _LISTING = "jdml.tokenizer.1", "files.json"
 
 @dataclasses.dataclass(frozen=True)
 class Record:
-    """What a saved model, or a folder of adapters, holds.
+    """The provenance of a saved model or of a folder of adapters.
 
     Attributes:
       step: The step of the run; None if it is not known.
@@ -76,7 +76,8 @@ class Record:
     def of_checkpoint(cls, step: int, about: Mapping[str, Any]) -> "Record":
         """The record of a model that is saved from the checkpoint with this metadata."""
         config, data = about["config"] or {}, about.get("data") or {}
-        # Only a fine-tuning has base weights, which were trained on longer sequences than its own.
+        # Only fine-tuning runs have the key "weights". Their sequence length is not recorded,
+        # because the base model was trained on longer sequences.
         seq_len = None if "weights" in config else data.get("seq_len")
         return cls(step, params_digest(about), seq_len=seq_len)
 
@@ -166,7 +167,12 @@ def check_results(folder: Path) -> None:
 
 
 def protect_inputs(inputs: Iterable[Location], users: Iterable[Location]) -> None:
-    """Records in the folders that jdml wrote, and so might replace, which runs began from them."""
+    """Marks the ``inputs`` that jdml wrote, and so might overwrite, as needed by ``users``.
+
+    Args:
+      inputs: The base model and the adapters from which training starts.
+      users: The run folders and island stores that depend on them.
+    """
     folders = folders_with_weights(inputs) if jax.process_index() == 0 else ()
     for folder, user in itertools.product(filter(read_record, folders), [x for x in users if x]):
         name = str(_resolved(as_path(user)))
@@ -186,7 +192,10 @@ def folders_with_weights(inputs: Iterable[Location]) -> list[Path]:
 
 
 def why_needed(folder: Path, inputs: Iterable[Location] = ()) -> str | None:
-    """Says who needs the weights in a folder: a command with these ``inputs``, or another run."""
+    """Returns the reason why the weights in ``folder`` must not be overwritten, or None.
+
+    They are needed if they are among this command's ``inputs``, or if another run has marked them.
+    """
     if not folder.is_dir():
         return None
     if _resolved(folder) in folders_with_weights(inputs):
@@ -251,7 +260,7 @@ def params_digest(checkpoint: Mapping[str, Any]) -> str:
 
 
 def sum_of_bits(model: Transformer, *, adapters: bool = True) -> int:
-    """Sum of all parameters' bits, modulo 2³²; detects other weights, however they are sharded."""
+    """Returns a sharding-independent checksum: the sum of all weights' bit patterns mod 2³²."""
     leaves = leaves_with_paths(nnx.state(model))
     return sum(_sum(x) for path, x in leaves if adapters or TRAINED not in path) % 2**32
 

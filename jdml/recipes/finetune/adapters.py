@@ -1,4 +1,8 @@
-"""What a fine-tuning takes from earlier adapters, and which tokens new adapters must learn."""
+"""LoRA helpers for ``jdml finetune``.
+
+They read the chat template and base model of existing adapters, and find tokens whose embeddings
+were never trained and must be learned together with new adapters.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -14,10 +18,12 @@ from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.export.save import Record, read_record, sum_of_bits
 from jdml.weight_files.folder import TEMPLATE, read_json
 
-_SAMPLE = 2000  # documents of each source, and rows of a table
+_SAMPLE = 2000  # Sample size for each source's documents, and for the embedding table's rows.
 _CLOSE = 0.1
-"""Rows count as equal within this share of a usual row's distance from the mean. It is several
-times the error of the sample's mean, and two random rows lie 1.4 apart."""
+"""Two embeddings count as equal within this fraction of the median distance from the mean.
+
+It is several times the error of the sample mean, while two random embeddings are 1.4 apart.
+"""
 
 
 def template_of(adapters: Path) -> str | None:
@@ -53,7 +59,11 @@ def check_base(model: Transformer, adapters: Path, log: Callable[[str], object])
 
 
 def unlearnt_tokens(model: Transformer, text: TokenizedDataset) -> tuple[int, ...]:
-    """The added tokens of the data whose row is zero, the mean, or that of another added token."""
+    """Returns the ids of the tokenizer's added tokens that occur in the data but look untrained.
+
+    A token looks untrained if its row in the embedding table or the output head is close to zero,
+    to the mean row, or to the row of another added token.
+    """
     added = sorted(text.tokenizer.model.get_added_tokens_decoder())
     added = [n for n in added if n < model.config.vocab_size]
     is_input, is_target = np.zeros((2, model.config.vocab_size), bool)
@@ -61,7 +71,7 @@ def unlearnt_tokens(model: Transformer, text: TokenizedDataset) -> tuple[int, ..
         for ids, has_loss in part.read(_spread(len(part))):
             is_input[ids[:-1]] = is_target[ids[1:][has_loss[1:]]] = True
     unlearnt = set()
-    # A token that is never predicted needs no row in the head, and so for the embedding.
+    # The embedding matters only for input tokens, and the head only for target tokens.
     for layer, is_used in (model.embed, is_input), (model.head or model.embed, is_target):
         table = host_copy(rows_of(layer, [*added, *_spread(model.config.vocab_size)]))
         rows, sample = np.split(table, [len(added)])
@@ -69,10 +79,12 @@ def unlearnt_tokens(model: Transformer, text: TokenizedDataset) -> tuple[int, ..
         radius = _CLOSE * np.median(np.linalg.norm(sample - mean, axis=1))
         others = np.vstack([rows, mean, 0 * mean])
         for place in np.flatnonzero(is_used[added]):
-            if np.sum(np.linalg.norm(others - rows[place], axis=1) <= radius) > 1:  # one is itself
+            # Every row matches itself, so a second match is required.
+            if np.sum(np.linalg.norm(others - rows[place], axis=1) <= radius) > 1:
                 unlearnt.add(added[place])
     return tuple(sorted(unlearnt))
 
 
 def _spread(size: int) -> list[int]:
+    """Returns up to ``_SAMPLE`` evenly spaced indices below ``size``."""
     return np.linspace(0, size - 1, min(size, _SAMPLE), dtype=int).tolist()

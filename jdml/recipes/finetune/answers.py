@@ -1,4 +1,4 @@
-"""The answers that the report of ``jdml finetune`` shows."""
+"""Generates the sample answers, before and after training, for the report of ``jdml finetune``."""
 
 from collections.abc import Sequence
 
@@ -34,17 +34,17 @@ class Answers:
         self._most_positions = layout.eval_batch // layout.sizes.samples * layout.seq_len
         self._prompts: list[np.ndarray] = []
         self._expected: list[str] = []
-        firsts = np.cumsum([0, *map(len, parts)])
-        for place in np.linspace(0, firsts[-1] - 1, min(number, firsts[-1]), dtype=int):
-            part = np.searchsorted(firsts, place, side="right") - 1
-            ids, counts = parts[part][place - firsts[part]]
-            begins = int(np.argmax(counts)) or min(BEGINNING, len(ids) // 2)
-            ends = begins + int(np.argmin(np.append(counts[begins:], False)))
+        offsets = np.cumsum([0, *map(len, parts)])
+        for index in np.linspace(0, offsets[-1] - 1, min(number, offsets[-1]), dtype=int):
+            part = np.searchsorted(offsets, index, side="right") - 1
+            ids, has_loss = parts[part][index - offsets[part]]
+            begins = int(np.argmax(has_loss)) or min(BEGINNING, len(ids) // 2)
+            ends = begins + int(np.argmin(np.append(has_loss[begins:], False)))
             self._prompts.append(ids[:begins])
             self._expected.append(tokenizer.decode(ids[begins:ends]))
 
     def prompts(self) -> Prompts | None:
-        """The shape of one call: no more positions than a device has in a micro-batch."""
+        """Returns the shape of a generation batch, sized to one device's micro-batch of tokens."""
         if not self._prompts:
             return None
         length = max(map(len, self._prompts))
@@ -57,7 +57,7 @@ class Answers:
             return []
         answers: list[str] = []
         for first in range(0, len(self._prompts), shape.rows):
-            # The last group is filled up with the first prompts, so that it needs no compilation.
+            # Pad the last group with the first prompts to avoid recompiling.
             group = (self._prompts[first:] + self._prompts)[: shape.rows]
             prompts = np.stack([np.pad(p, (0, shape.length - len(p))) for p in group])
             lengths = np.array(list(map(len, group)), np.int32)

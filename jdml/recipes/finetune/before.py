@@ -18,9 +18,11 @@ from jdml.trainer import Trainer
 
 
 class Before:
-    """A resumed run takes these from its checkpoint, unless the data or their number has changed.
+    """The baseline losses and sample answers that the report compares with the trained model's.
 
-    Create it before the model's program, because a pipeline takes the frozen parameters.
+    A resumed run reads them from its checkpoint, unless the validation data or the evaluation sizes
+    have changed. Create this object before calling ``job.program(model)``, because a pipeline may
+    move the frozen parameters out of the model.
     """
 
     def __init__(self, job: Job[FinetuneOptions], model: Transformer) -> None:
@@ -31,15 +33,16 @@ class Before:
         if self._known.get("inputs") != inputs:
             job.console.print("Evaluating the model before training")
             self._known = {"inputs": inputs}
-            # New adapters add nothing, so the first model's answers can wait until the end.
+            # New adapters start as a no-op, so the baseline answers can be generated after training
+            # with the adapters zeroed. In all other cases they must be generated now.
             if options.adapter is not None or not options.rank or options.train_tokens:
                 self._known["answers"] = self._answers.generate(model)
 
     def evaluate(self, trainer: Trainer) -> tuple[Job[FinetuneOptions], dict[str, Any]]:
-        """The job whose checkpoints keep the first losses, and the report's row of step 0."""
+        """Returns the job with the initial losses in its metadata, and the log record of step 0."""
         job, options = self._job, self._job.options
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "evaluate: the loss is not finite")  # refused below
+            warnings.filterwarnings("ignore", "evaluate: the loss is not finite")  # checked below
             losses = self._known.get("metrics") or self._losses(trainer)
         if all(map(math.isfinite, losses.values())):
             metadata = dataclasses.replace(job.metadata, before=self._known | {"metrics": losses})
@@ -56,8 +59,9 @@ class Before:
     def _losses(self, trainer: Trainer) -> dict[str, float]:
         log = self._job.console.print
         with log_if_slow(log, "evaluating or compiling"), ThreadPoolExecutor() as pool:
-            # The loop finds the step in JAX's caches, or meets its error again. An accelerator
-            # must be idle while its compiler times kernels.
+            # Compile the training step in the background. The training loop then hits JAX's cache,
+            # or raises the same error again. This is for CPUs only, because an accelerator must be
+            # idle during autotuning.
             if self._job.layout.platform == "cpu" and jax.process_count() == 1:
                 pool.submit(lambda: trainer.lower().compile())
             losses = evaluate(self._job, trainer)
@@ -65,6 +69,6 @@ class Before:
         return losses
 
     def answers_beside(self, trained: Transformer) -> list[str]:
-        """Lines with the first answers and those of the trained model."""
+        """Returns report lines that compare the answers before and after training."""
         first = self._known.get("answers") or self._answers.without_adapters(trained)
         return self._answers.compared(first, self._answers.generate(trained))

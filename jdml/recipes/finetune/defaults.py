@@ -1,4 +1,9 @@
-"""Resolves the options of a fine-tuning from its data, its model and its devices."""
+"""Chooses values for the unset options of ``jdml finetune`` from the data, model and devices.
+
+``CommandDefaults.resolve`` calls the methods below. ``resolver.choose`` sets an option only if it
+is still unset. ``given`` holds the user's options, ``begun`` the metadata of a run that is being
+resumed, and ``one_pass`` the number of steps per epoch.
+"""
 
 import dataclasses
 import math
@@ -29,15 +34,15 @@ from jdml.weight_files.folder import TEMPLATE
 FEWEST_STEPS = 30
 SHORT_RUN = 60
 MOST_PASSES = 3
-"""Data that one pass would read in fewer than so many steps is read up to so many times."""
+"""A small dataset is repeated for up to this many epochs to reach ``SHORT_RUN`` steps."""
 WATCHED_RUN = 120
-"""Replaces :data:`SHORT_RUN` if the run can choose its model by validation data."""
+"""Replaces :data:`SHORT_RUN` if the best model is selected by validation loss."""
 
 _FEWEST_DOCUMENTS, _MOST_DOCUMENTS = 4, 64  # in a step
 
 
 class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
-    """The rules of ``jdml finetune``. The built-in data keeps the fixed values of its short run."""
+    """The default rules of ``jdml finetune``. The built-in demo dataset uses fixed values."""
 
     data: TokenizedDataset
 
@@ -70,7 +75,11 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         resolver.choose("schedule.peak", rate, f"for {trained} a model of width {config.embed_dim}")
 
     def choose_devices(self) -> Sequence[Any]:
-        """Simulated devices each read all weights, so they are kept only to show a method."""
+        """Uses one CPU device for the user's data, unless distributed options are given.
+
+        Each simulated device reads all weights, so several are only useful to demonstrate a
+        distributed training method.
+        """
         given = self.given
         devices = self.devices
         begun = self.begun
@@ -93,7 +102,7 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         config = self.model_config
         begun = self.begun
         self.max_length = max_length_of(options, config)
-        # A run tokenizes as when it began; one that has recorded no length does so for --seq-len.
+        # A resumed run tokenizes with its original length, or with --seq-len if it recorded none.
         if begun and (is_unset(self.given.seq_len) or not begun.max_length):
             self.max_length = begun.max_length
         template = None
@@ -101,7 +110,8 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         if options.adapter and options.template is None and uses_adapter_template:
             template = template_of(options.adapter)
         of_job = next((x.chat_template for x in self.extensions if x.chat_template), None)
-        # A run that began without the job's template may have joined its pairs without any.
+        # An island normally adopts the chat template of the job it joins. A run that started
+        # without that template may have concatenated prompts and answers, so it must not switch.
         may_take = begun is None or TEMPLATE in (kept_tokenizer(self.folder) or {})
         if of_job and may_take and options.template is None:
             template = of_job
@@ -169,8 +179,8 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         is_watched = text.held_out and given.best is not False and given.eval_every != 0
         is_watched = is_watched and self.allows_selection
         fewest = _fewest_steps(one_pass, WATCHED_RUN if is_watched else SHORT_RUN)
-        # A few long documents make all rows long, so that even the smallest batch may hold far more
-        # documents than wanted. The run then gets the passes that it would have without them.
+        # A few long documents make all sequences long, so even the smallest batch may hold far more
+        # documents than intended. The run is then limited to the epochs it would have without them.
         usual = int(np.quantile(np.concatenate([x.lengths for x in text.trained]), 0.9))
         wanted_pass = text.num_documents / _documents_per_step(text)
         is_inflated = text.longest > 4 * usual and one_pass < min(wanted_pass / 2, fewest)
@@ -187,8 +197,9 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         resolver = self.resolver
         if self.given.data and resolver.is_unset("eval_batches"):
             resolver.choose("eval_batches", self.data.num_eval_batches(layout.batch, MOST_HELD_OUT))
-        # A batch costs up to half a step. So evaluations take a ninth of the time, or up to a fifth
-        # of a run that would then have fewer than four.
+        # An evaluation batch costs up to half a training step. This interval limits evaluation to a
+        # ninth of the time, or to a fifth if the run would otherwise evaluate fewer than four
+        # times.
         batches = resolver.options.eval_batches
         least = max(2 * batches, min(4 * batches, math.ceil(num_steps / 4)))
         defaults.choose_schedule(resolver, num_steps, layout, eval_every=least, save_every=10)
@@ -207,7 +218,10 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
 
 
 def _documents_per_step(text: TokenizedDataset) -> float:
-    """Larger steps lower the noise, and more steps move further; both grow with the data."""
+    """Returns the target batch size in documents.
+
+    Larger batches reduce noise and more steps make more progress, so both grow with the dataset.
+    """
     return min(max(math.sqrt(text.num_documents) / 2, _FEWEST_DOCUMENTS), _MOST_DOCUMENTS)
 
 
@@ -224,7 +238,7 @@ def model_changes(options: FinetuneOptions, platform: str) -> dict[str, Any]:
 
 
 def _check_row_fits(layout: DeviceLayout, text: TokenizedDataset) -> None:
-    """Refuses a row length that the command chose, and that the memory cannot hold."""
+    """Raises ``ValueError`` if the automatically chosen sequence length does not fit in memory."""
     if not layout.fits and text.seq_len > SEQ_LEN:
         raise ValueError(
             f"The longest document has {text.longest:,} tokens, and {layout.shortage}; "

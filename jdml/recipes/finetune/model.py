@@ -1,4 +1,4 @@
-"""The model with which ``jdml finetune`` begins: pretrained weights, and adapters."""
+"""Builds the initial model of ``jdml finetune``: pretrained weights and LoRA adapters."""
 
 import dataclasses
 from collections.abc import Callable
@@ -21,7 +21,11 @@ from jdml.runtime.printable import printable
 
 
 def first_model(job: Job[FinetuneOptions]) -> tuple[Job[FinetuneOptions], Transformer]:
-    """The job with what the weights have decided, and the first model on its mesh."""
+    """Loads the initial model onto the job's mesh.
+
+    Returns:
+      The job, updated with the weights' checksum and the tokens to train; and the model.
+    """
     options = job.options
     layout = job.layout
     changes = model_changes(options, layout.platform) | layout.changes
@@ -32,7 +36,8 @@ def first_model(job: Job[FinetuneOptions]) -> tuple[Job[FinetuneOptions], Transf
     barrier("loaded", timeout=None)  # a host's download may outlast a collective's time limit
     if options.adapter is not None:
         model = load_adapters(model, options.adapter, dropout=options.dropout)
-        if not newest_record(job.folder):  # a checkpoint has its own sum of the weights
+        # A resumed run checks the weights against its checkpoint's checksum instead.
+        if not newest_record(job.folder):
             check_base(model, options.adapter, job.console.print)
     elif options.rank and options.train_tokens is None:
         options = dataclasses.replace(options, train_tokens=_choose_tokens(job, model))
@@ -59,6 +64,7 @@ def model_to_trace(job: Job[FinetuneOptions]) -> Callable[[], Transformer]:
 
 
 def _choose_tokens(job: Job[FinetuneOptions], model: Transformer) -> tuple[int, ...]:
+    """Returns the default of ``--train-tokens``: added tokens with untrained embeddings."""
     assert isinstance(job.data, TokenizedDataset)
     if ids := unlearnt_tokens(model, job.data):
         names = printable(" ".join(map(job.data.tokenizer.model.id_to_token, ids)))

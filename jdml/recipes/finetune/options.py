@@ -1,4 +1,8 @@
-"""Options of fine-tuning. The values of the unset ones are for the built-in data."""
+"""The options of ``jdml finetune``. Field docstrings are the text of ``--help``.
+
+An ``auto_default`` value suits the built-in dataset, and ``defaults.py`` may replace it. A
+``fixed_default`` is replaced only when the run joins a multi-island job that uses another value.
+"""
 
 import dataclasses
 from pathlib import Path

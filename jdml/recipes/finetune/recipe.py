@@ -1,4 +1,4 @@
-"""``jdml finetune`` from top to bottom."""
+"""The main flow of ``jdml finetune``: load the model, evaluate, train, save and report."""
 
 from jdml.recipes.data.documents import LIBRARY, require_text
 from jdml.recipes.finetune.answers import Answers
@@ -48,7 +48,7 @@ def _run(job: Job[FinetuneOptions]) -> None:
 
 
 def memory_profile(job: Job[FinetuneOptions]) -> MemoryProfile:
-    """The memory of each phase, from shapes."""
+    """Returns the memory profile of the job, computed from shapes without loading weights."""
     return MemoryProfile.of_job(job, model_to_trace(job), Answers(job).prompts())
 
 

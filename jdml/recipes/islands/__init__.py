@@ -1,1 +1,1 @@
-"""``--islands.store``: runs a job as an island."""
+"""``--islands.store``: trains one model on independent machines that share a folder or bucket."""

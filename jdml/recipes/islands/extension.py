@@ -1,4 +1,10 @@
-"""What a run takes from the job in its store, and the length that it gives a new job."""
+"""Runs ``jdml train`` or ``jdml finetune`` as one island of a shared job.
+
+Islands are independent machines or clusters that train one model by exchanging updates through a
+shared folder or bucket (the store). The first island creates the job and sets its length. Later
+islands adopt the job's options and are checked for compatibility. ``StoredJob`` describes the
+shared job, while ``Job`` is this island's local run.
+"""
 
 import contextlib
 import dataclasses
@@ -40,7 +46,7 @@ from jdml.train.privacy.budget import read_ledger
 from jdml.weight_files.folder import TEMPLATE
 
 PROBE_TIMEOUT = 10.0
-"""Seconds for a request that only informs: those of a dry run, and of measuring the link."""
+"""Timeout in seconds for optional store requests: dry runs and bandwidth measurements."""
 
 
 class OvertakenError(ValueError):
@@ -48,7 +54,7 @@ class OvertakenError(ValueError):
 
 
 def retry_on_create_race(command: Callable[[], None]) -> None:
-    """Runs a command, and once more if it must choose its unset options from a new job."""
+    """Runs ``command``, and retries once if another island created the job in the meantime."""
     with contextlib.suppress(OvertakenError):
         return command()
     return command()
@@ -68,7 +74,8 @@ class IslandExtension(Extension):
 
     Attributes:
       stored: The job that the run joins; None if the store was empty.
-      pooled: For a new job whose length follows this island's data; see the islands' ``run_with``.
+      pooled: The steps per epoch and the minimum steps per island, for a new job whose length is
+        derived from this island's data. Islands with the same data share the job's steps.
     """
 
     allows_selection = False  # all islands must end with one model
@@ -158,7 +165,8 @@ class IslandExtension(Extension):
             takes_every_step=False,
         )
         spec = self.stored.spec if self.stored else {}
-        if spec.get("format") == FORMATS[0]:  # in the first format each island has its own order
+        # In the first store format, each island shuffles its data with a different seed.
+        if spec.get("format") == FORMATS[0]:
             job = dataclasses.replace(job, seed=job.options.islands.seed(job.seed))
         # An island without conversations saves its model with the chat template of the others.
         if self.stored and options.fine_tuning and not job.files:
@@ -168,7 +176,10 @@ class IslandExtension(Extension):
         return job
 
     def _check_store(self, folder: Path) -> None:
-        """Refuses a store that is not the one of the run in the folder, before a job is created."""
+        """Raises ``ValueError`` if the run in ``folder`` belongs to another job or island, or none.
+
+        This runs before a job is created in the store.
+        """
         record, given = newest_record(folder), self._options.islands
         if not record or (self.stored is None and self._options.dry_run):
             return
@@ -254,7 +265,7 @@ class IslandExtension(Extension):
 def island_costs(
     options: IslandOptions, stored: StoredJob | None, leaves: list[list[Any]]
 ) -> list[str]:
-    """Lines on what the job costs; the link to the store is measured for them."""
+    """Measures the link to the store, and returns messages on the job's estimated costs."""
     island, link, notes = options.island(), None, []
     layout = FlatLayout([tuple(shape) for _, shape, _ in leaves], island.rule)
     try:
@@ -269,7 +280,7 @@ def island_costs(
 
 
 def job_in_store(options: JobOptions, log: Callable[[str], object]) -> StoredJob | None:
-    """The job in ``--islands.store``, if there is one. Only a dry run goes on without the store.
+    """Returns the job in ``--islands.store``, or None. Only previews tolerate a failing store.
 
     Raises:
       ValueError: the key is wrong, or a later version of jdml has written the store.
@@ -285,7 +296,7 @@ def job_in_store(options: JobOptions, log: Callable[[str], object]) -> StoredJob
         job = find_job(with_key(store, island.key))
         if job is None:
             return None
-        # Those of a pre-training are whole tokenizers, which its options name.
+        # A pre-training job's files are a full tokenizer, which its options already identify.
         names = job.file_names() if options.fine_tuning else []
         files = {name: job.file(name).decode() for name in names}
         return StoredJob(job.spec, job.num_steps, job.newest_record().step, files)
@@ -304,13 +315,15 @@ def job_in_store(options: JobOptions, log: Callable[[str], object]) -> StoredJob
 
 
 def _choose_shared(resolver: ConfigResolver[OptionsT], job: StoredJob | None) -> None:
-    """Fills in what all islands have in common: as the job has it, or for a new one."""
+    """Sets the options that all islands share, from the stored job or to a new job's defaults."""
     given = resolver.options.islands
     if job is not None:
         schedule = job.spec["shared"].get("schedule")
-        schedule = schedule if isinstance(schedule, dict) else {}  # a program may have any
+        # A custom script may have stored any value here.
+        schedule = schedule if isinstance(schedule, dict) else {}
         values = {f"schedule.{x}": schedule[x] for x in ("peak", "warmup_steps") if x in schedule}
-        if given.delay is None or job.spec["every"] != "auto":  # otherwise joining refuses it
+        # --islands.delay conflicts with "auto", which is reported when the island joins.
+        if given.delay is None or job.spec["every"] != "auto":
             values["islands.every"] = job.spec["every"]
         values |= {f"islands.{k}": x for k, x in _of_rule(given, Rule(**job.spec["rule"])).items()}
         resolver.keep({"steps": job.num_steps, **values}, "as in the job that this island joins")
@@ -328,7 +341,11 @@ def _choose_shared(resolver: ConfigResolver[OptionsT], job: StoredJob | None) ->
 
 
 def _of_rule(given: IslandOptions, rule: Rule) -> dict[str, Any]:
-    """The options for a job's rule; none if the given ones mean another, which joining refuses."""
+    """Converts the job's outer update rule to ``--islands.*`` values.
+
+    Returns an empty dict if the given options select a different rule. Joining then raises an
+    error.
+    """
     values: dict[str, Any]
     if rule.kind == "sparse":
         names, values = ["sparse"], {"density": rule.density, "outer_rate": rule.rate}

@@ -1,4 +1,8 @@
-"""What an island tells the store about its run."""
+"""Builds the run description that a training command writes to the island store.
+
+Islands are independent machines that train one model through a shared folder or bucket (the store).
+``jdml export`` and joining islands read the description to rebuild the model and options.
+"""
 
 import json
 from collections.abc import Mapping
@@ -13,24 +17,23 @@ _FOR_OTHERS = (
     *("steps", "model", "adapter", "frozen_dtype", "save_dtype", "train_tokens"),
     *("tokenizer", "vocab_size", "preset", "published"),
 )
-"""The further options that an export and a newcomer need; none follows the data."""
+"""Additional options that exports and joining islands need. None depends on the data."""
 
 _TOKENS_OF_A_DOCUMENT = 256
-"""The weight of a private document in a round; its real length would tell of the data."""
+"""Nominal document length for weighting a private island's updates; the real one would leak."""
 
 
 def job_info(job: Job[Any], shared: dict[str, Any], pooled: Mapping[str, Any] | None) -> JobInfo:
-    """The description of a command's job.
+    """Returns the description of ``job`` for the store.
 
-    The store keeps the options for an export and for newcomers, so whoever can read it sees the
-    names of the first island's files. A private island stores only options that do not follow its
-    data.
+    It includes the options, so anyone who can read the store sees the first island's file names. An
+    island with differential privacy stores only options that do not depend on its data.
     """
     options, recipe = job.options, command_of(job.options)
     given, shape = json.loads(to_json(options)), json.loads(to_json(job.model_config))
     if job.layout.privacy is not None:
         given = {name: given[name] for name in (*SHARED, *_FOR_OTHERS) if name in given}
-        # How the island computes the model may follow the length of its longest document.
+        # Omit execution settings, which may depend on the length of the longest document.
         shape = shared["model"] | {"dtype": shape["dtype"]}
         if recipe == "train":
             given["model"] = shape

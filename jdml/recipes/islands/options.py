@@ -1,4 +1,9 @@
-"""The options ``--islands.*`` of ``jdml train`` and ``jdml finetune``."""
+"""The options ``--islands.*`` of ``jdml train`` and ``jdml finetune``.
+
+Islands are independent machines or clusters that train one model. Each takes local steps and then
+exchanges its weight changes through a shared folder or bucket (the store); one such cycle is a
+round. Field docstrings are the text of ``--help``.
+"""
 
 import dataclasses
 import math
@@ -32,7 +37,7 @@ class IslandOptions:
     """Number of islands below which this one waits for others."""
     rule: Literal["auto", "local", "diloco", "sparse"] = "auto"
     """auto: as in the job, or diloco with its defaults; local: the mean of the islands' changes;
-    diloco: with outer momentum; sparse: 0.3 bit a weight, for a hundred rounds or more."""
+    diloco: with outer momentum; sparse: 0.3 bits per weight, for a hundred rounds or more."""
     codec: CodecName | None = None
     """Compression of the changes of all rules but sparse, with error feedback; by default int4."""
     density: Annotated[float, Within(above=0, most=1)] | None = None
@@ -43,7 +48,7 @@ class IslandOptions:
     outer_momentum: Annotated[float, Within(least=0, below=1)] | None = None
     """Nesterov momentum of diloco; by default what suits the islands and rounds."""
     delay: CountOrNone | None = None
-    """Apply a round exactly so many steps after sending, which makes the job reproducible. By
+    """Apply a round exactly this many steps after sending, which makes the job reproducible. By
     default it is applied when it arrives, and slower islands cut their rounds short."""
     grace: Positive = 30.0
     """Timeout in seconds for a silent island; it grows with long steps and rounds."""
@@ -61,7 +66,7 @@ class IslandOptions:
     """Factor by which this island's tokens count; by default 1, or 4 / passes for data that is read
     more than four times."""
     require_privacy: bool = False
-    """Refuse islands without --privacy.epsilon; the island that creates the job decides this."""
+    """Reject islands without --privacy.epsilon; the island that creates the job decides this."""
 
     def __post_init__(self) -> None:
         def refuse(names: list[str], why: str) -> None:
@@ -90,7 +95,7 @@ class IslandOptions:
 
     @property
     def rule_name(self) -> str:
-        """The rule; an outer rate without one means local."""
+        """The outer update rule. An outer rate without an explicit rule selects ``local``."""
         return "local" if self.rule == "auto" and self.outer_rate else self.rule
 
     def island(self) -> islands.Island:
@@ -110,11 +115,11 @@ class IslandOptions:
         return islands.Island(**settings)
 
     def seed(self, seed: int) -> int:
-        """The seed of an order of the data that is this island's own; ``seed`` without a store."""
+        """Returns an island-specific shuffling seed, or ``seed`` itself if there is no store."""
         return seed if self.store is None else self.island().seed(seed)
 
     def warnings(self, num_steps: int) -> Iterator[str]:
-        """Lines on settings that do little, or do not suit a job of this length."""
+        """Yields warnings on settings that have little effect or do not suit ``num_steps``."""
         if self.store is not None:
             island = self.island()
             rule, every = island.rule, LEAST_EVERY if island.every == "auto" else island.every

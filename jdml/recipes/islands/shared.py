@@ -1,4 +1,9 @@
-"""What the islands of a job have in common, and how an island that joins takes it from the job."""
+"""The settings on which all islands of a job must agree.
+
+Islands are independent machines that train one model through a shared folder or bucket (the store).
+A joining island inherits the job's values for the options that its user omitted
+(:func:`options_of_job`). Its :func:`shared_settings` are then compared with the job's.
+"""
 
 import dataclasses
 import hashlib
@@ -22,10 +27,13 @@ SHARED = (
     *("seed", "optimizer", "schedule", "momentum", "weight_decay", "clip"),
     *("rank", "targets", "alpha", "dropout"),
 )
-"""The options that all islands must have in common, besides steps, model and weights. Data, batch,
-mesh and the method between an island's workers are its own."""
+"""The options that must match on all islands, in addition to steps, model and weights.
 
-# The rate and the warm-up have rules for their defaults, so the resolver takes them from the job.
+Data, batch size, mesh and the training method within an island may differ.
+"""
+
+# The options that a joining island inherits. The learning rate and the warm-up have computed
+# defaults, so they are inherited through the resolver instead.
 _TAKEN = (
     *("seed", "optimizer", "momentum", "weight_decay", "clip"),
     *("schedule.decay", "schedule.final_fraction"),
@@ -38,7 +46,7 @@ _TAKEN_BY_FINETUNE = (
 _OWN_FIELDS = {
     *("attention", "attention_block", "seq_order"),
     *("dtype", "matmul", "remat", "unroll", "flatten_tokens"),
-}  # of a model's configuration: how an island computes it
+}  # These model config fields only affect execution, so they may differ between islands.
 
 
 def command_of(options: JobOptions) -> str:
@@ -55,7 +63,8 @@ def shared_settings(job: Job[Any], stored: Mapping[str, Any] | None) -> dict[str
     """The JSON that the islands compare; ``stored`` is the ``run.json`` of the job to join."""
     given = json.loads(to_json(job.options))
     files = {name: hashlib.sha256(x).hexdigest()[:8] for name, x in as_bytes(job.files).items()}
-    # The files of a fine-tuning are its chat template, which a job that began on text gets later.
+    # In fine-tuning, the files hold the chat template. A job that started on plain text has none
+    # yet.
     if job.options.fine_tuning and stored is not None and not stored["files"]:
         files = {}
     shared = {name: given[name] for name in SHARED if name in given} | {
@@ -69,7 +78,7 @@ def shared_settings(job: Job[Any], stored: Mapping[str, Any] | None) -> dict[str
 def common_fields(shape: dict[str, Any]) -> dict[str, Any]:
     """The fields of a model that all islands must have in common.
 
-    The first stores do not have the later fields, so these are left out at their defaults.
+    Fields added in later releases are omitted at their defaults, because older stores lack them.
     """
 
     def without(fields: dict[str, Any], usual: Any, first_added: str) -> dict[str, Any]:
@@ -84,7 +93,10 @@ def common_fields(shape: dict[str, Any]) -> dict[str, Any]:
 
 
 def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, list[str]]:
-    """The options with the job's values for the common ones that were left out, and those as words.
+    """Fills in omitted shared options from ``spec``, the stored job's ``run.json``.
+
+    Returns:
+      The completed options, and the inherited values formatted as command-line arguments.
 
     Raises:
       ValueError: the job belongs to the other command or has another dtype of frozen weights, or
@@ -92,7 +104,8 @@ def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, 
     """
     about, where = spec.get("about"), f"The job in {given.islands.store}"
     if not isinstance(about, dict) or about.get("recipe") not in ("train", "finetune"):
-        return given, []  # a program has created the job; the comparison names what differs
+        # A custom script created the job. Any mismatch is reported when the island joins.
+        return given, []
     if about["recipe"] != command_of(given):
         raise ValueError(
             f"{where} was created by jdml {about['recipe']}; use that command, or another store."
@@ -120,7 +133,7 @@ def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, 
 
 
 def _left_out(given: Any, there: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
-    """The job's values of those options that were left out here, and differ."""
+    """Returns the job's values (``there``) for omitted options whose local default differs."""
     values = {}
     for name in names:
         group, _, last = name.rpartition(".")
@@ -136,10 +149,11 @@ def _left_out(given: Any, there: Mapping[str, Any], names: tuple[str, ...]) -> d
 def _of_pretraining(
     given: Any, there: Mapping[str, Any], shape: TransformerConfig
 ) -> dict[str, Any]:
-    """The job's tokenizer and model. A model's field that has its default counts as left out."""
+    """Returns the tokenizer and model options to inherit. Default model fields count as omitted."""
     if given.preset or given.published:
         return _left_out(given, there, ("tokenizer", "vocab_size"))
-    # The model is taken field by field, so only the tokens are needed of a known shape.
+    # The model is inherited field by field, so only the tokenizer and vocabulary size of the job's
+    # --preset or --published are needed.
     sets_vocabulary = any(there.get(name) for name in ("vocab_size", "preset", "published"))
     tokens = {
         "tokenizer": there.get("tokenizer") or there.get("published"),

@@ -1,4 +1,9 @@
-"""One run with all of its options resolved, and the hooks by which features extend it."""
+"""One run with all of its options resolved, and the hooks by which features extend it.
+
+``jdml train`` and ``jdml finetune`` resolve their options into a :class:`Job`, which all later
+stages read. An :class:`Extension` adds differential privacy, or makes the run an island: one of
+several independent machines that train one model through a shared folder.
+"""
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
@@ -27,24 +32,24 @@ from jdml.train.loss_scale import with_loss_scale
 from jdml.train.running.settings import RunKeywords
 
 Fit = Callable[..., RunResult]
-"""``Trainer.fit`` of a job, which takes only its keywords."""
+"""``Trainer.fit`` with a job's positional arguments already bound."""
 
 _SAME_RESULT = (
     *("steps", "accumulate", METADATA_KEY, "model.remat", "model.unroll", "model.flatten_tokens"),
     *("model.attention", "model.attention_block", "model.seq_order"),
 )
-"""What may differ from a checkpoint: the length, and how a step is computed."""
+"""Config keys that may change on resume: the run's length, and how a step is executed."""
 
 
 def first_console() -> Console:
-    """Prints plain lines, on the first process only."""
+    """Returns a plain-text console that prints only on process 0."""
     quiet = jax.process_index() != 0
     return PortableConsole(quiet=quiet, highlight=False, markup=False, emoji=False, soft_wrap=True)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Job(Generic[OptionsT]):
-    """The result of the stage ``resolve``.
+    """A training run with all options resolved.
 
     Attributes:
       options: The command's options, with a value for those that were unset.
@@ -52,20 +57,20 @@ class Job(Generic[OptionsT]):
       folder: The folder of its checkpoints and metrics.
       results: The folder of its model and report.
       model_config: The model's configuration, without the changes that the layout needs.
-      layout: The mesh, and how it divides the work.
+      layout: The mesh, and how the model and the batch are sharded.
       data: The data for training and validation.
       files: The tokenizer's files that are saved with the model, by name.
       num_steps: Steps of the whole run.
       seed: The seed of the order of the data.
-      identity: What a checkpoint must have in common with the options, besides ``model_config``.
+      identity: The settings that a checkpoint must match to resume, besides ``model_config``.
       may_change: The keys of ``identity`` that have no effect on this run.
-      metadata: What the checkpoints record of the options.
-      passes: How often the run reads each source; empty if that is not known in advance.
-      notes: Lines for the user on what was chosen.
+      metadata: The resolved options that are saved with each checkpoint.
+      passes: The number of epochs over each data source; empty if that is not known in advance.
+      notes: Messages for the user about automatic choices.
       extensions: The optional features that are in use.
       owns_length: False for an island that takes the length of the job that it joins.
       takes_every_step: False for an island, which takes only its share of the job's steps.
-      sampled_batches: What a private run trains on, instead of the packed ``data``.
+      sampled_batches: The Poisson samples of a private run, used instead of the packed ``data``.
       console: Where to print.
     """
 
@@ -91,7 +96,7 @@ class Job(Generic[OptionsT]):
     console: Console = dataclasses.field(default_factory=first_console)
 
     def with_memory_policy(self, policy: DecoderPolicy) -> "Job[OptionsT]":
-        """The same run with another accumulation and recomputation."""
+        """Returns the job with different gradient accumulation and remat settings."""
         accumulate, remat = policy
         values = {"accumulate": accumulate, self.options.remat_option: remat}
         return dataclasses.replace(
@@ -114,7 +119,7 @@ class Job(Generic[OptionsT]):
         return self.layout.shapes_of(next(self.data.batches(1, 0, None)))
 
     def optimizer(self) -> optax.GradientTransformation:
-        """The chain of the method and the optimizer; in float16, inside a dynamic loss scale."""
+        """Returns the Optax chain of exchange and optimizer, with loss scaling for float16."""
         workers, number = self.layout.workers, self.layout.num_workers
         log_norm = self.metadata.behavior.logs_gradient_norm
         chain = build_optimizer(self.options, self.num_steps, workers, number, log_norm=log_norm)
@@ -139,7 +144,7 @@ class Job(Generic[OptionsT]):
         }
 
     def saving(self) -> RunKeywords:
-        """The keywords of ``fit`` for when the run saves, and what a checkpoint must agree with."""
+        """Returns the ``fit`` keywords for checkpointing and for the config check on resume."""
         options = self.options
         own = {
             "model": dataclasses.asdict(self.model_config),
@@ -163,10 +168,10 @@ class Extension:
 
     Attributes:
       allows_selection: Whether the run may choose its model, or its end, by the validation loss.
-      hides_data: Whether nothing of the data but the number of its documents may decide an option,
-        or a file that is saved with the model.
-      divides_data: Whether other jobs may read a share of the data. The rows of a share are not
-        packed tightly, so the length of the run must not count on that.
+      hides_data: Whether options and exported files must be independent of the data, apart from the
+        number of documents.
+      divides_data: Whether other jobs may read a shard of the data. Shards are not packed tightly,
+        so the run's length must not assume tight packing.
       chat_template: A template that replaces the model's, unless ``--template`` does.
     """
 
@@ -176,20 +181,20 @@ class Extension:
     chat_template: str | None = None
 
     def complete_options(self, given: OptionsT) -> OptionsT:
-        """The options with values that count as given, before any rule or the model is read."""
+        """Adds values that count as user-specified, before defaults apply or the model is read."""
         return given
 
     def choose_first(self, resolver: ConfigResolver[Any], model_config: TransformerConfig) -> None:
         """Fills in unset options before the command's own rules do."""
 
     def prepare_data(self, data: Dataset) -> Dataset:
-        """The data to use, before a part is held out."""
+        """Returns the dataset to use. Called before validation data is held out."""
         return data
 
     def choose_for_data(
         self, resolver: ConfigResolver[Any], data: Dataset, model_config: TransformerConfig
     ) -> None:
-        """Fills in the options that follow the training data, before the command's rules do."""
+        """Fills in options that depend on the training data, before the command's rules do."""
 
     def length(
         self,
@@ -198,7 +203,7 @@ class Extension:
         steps_per_epoch: Callable[[], float],
         fewest: float,
     ) -> int:
-        """The run's length, given its own ``num_steps`` and the ``fewest`` that suit its data."""
+        """Returns the run's length, given the proposed ``num_steps`` and the data's minimum."""
         return num_steps
 
     def adapt(self, job: Job[OptionsT]) -> Job[OptionsT]:
@@ -206,10 +211,10 @@ class Extension:
         return job
 
     def check(self, job: Job[Any]) -> None:
-        """Refuses a run that is about to load its model; a dry run does not call this."""
+        """Raises if the run cannot start. Called before loading the model, but not in a dry run."""
 
     def costs(self, program: DecoderProgram) -> list[str]:
-        """Lines on what the feature costs, for the start of a run and for a dry run."""
+        """Returns messages on the feature's costs, printed at startup and in a dry run."""
         return []
 
     def first_row(self) -> dict[str, float]:
@@ -217,7 +222,7 @@ class Extension:
         return {}
 
     def wrap(self, fit: Fit, job: Job[Any]) -> Fit:
-        """``fit`` with the feature's keywords."""
+        """Returns ``fit`` wrapped to pass the feature's keyword arguments."""
         return fit
 
     def report(self) -> list[str]:

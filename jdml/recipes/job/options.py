@@ -1,4 +1,8 @@
-"""The options that ``jdml train`` and ``jdml finetune`` have in common."""
+"""The options that ``jdml train`` and ``jdml finetune`` have in common.
+
+Field docstrings are the text of ``--help``. A default of None or ``auto_default(...)`` marks an
+option whose value the command may choose from the data, model and devices.
+"""
 
 import dataclasses
 import json
@@ -52,7 +56,7 @@ class RunOptions(Options):
     """Keep the parameters with the lowest validation loss in best/, and save them as the model. By
     default on with --data and validation data, except with privacy, islands or --compare."""
     early_stopping: CountOrNone | None = None
-    """End the run once so many evaluations in a row are over 1 % above the lowest; 0: never. By
+    """End the run once this many evaluations in a row are over 1 % above the lowest; 0: never. By
     default those of one pass, if the command has chosen a length of several passes."""
     save_every: CountOrNone | None = None
     """Steps from one checkpoint to the next; 0 saves only at the end. By default about a twentieth
@@ -100,7 +104,7 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
 
     @property
     def can_scale_loss(self) -> bool:
-        """Whether float16 can have its loss scale, which pipelines and private steps refuse."""
+        """Whether float16 loss scaling is available. Pipelines and DP-SGD do not support it."""
         return self.mesh.stage == 1 and not self.is_private
 
     @property
@@ -125,7 +129,7 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
 
     @property
     def source_weights(self) -> tuple[float, ...] | None:
-        """The relative frequency of each source of data; None: that of its documents."""
+        """The sampling weight of each data source; None if no weights are set."""
         return None
 
     @property

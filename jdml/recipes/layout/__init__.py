@@ -1,4 +1,4 @@
-"""Divides a recipe's model and batch over the devices, by options.
+"""Shards the model and batch of ``jdml train`` and ``jdml finetune`` according to the options.
 
 Reading order: ``options``; ``devices``; ``sizes`` (the mesh that they ask for), ``automatic`` (the
 planner's choice); ``layout``; ``training`` (the loss).

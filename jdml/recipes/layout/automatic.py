@@ -1,4 +1,7 @@
-"""The decoder's formulas for a command's options: its memory, and the mesh of ``--mesh.auto``."""
+"""Estimates the memory of a training command, and chooses the mesh for ``--mesh.auto``.
+
+Both use the analytical decoder cost model in ``jdml.plan.decoder``, so nothing is compiled.
+"""
 
 import dataclasses
 from collections.abc import Sequence
@@ -21,11 +24,11 @@ from jdml.runtime.wording import format_bytes
 
 
 class MemoryEstimate(NamedTuple):
-    """Bytes on a device by the formulas.
+    """Estimated bytes per device.
 
     Attributes:
-      training: In a step. Loading, evaluation, checkpoints and the export need less.
-      samples: While a text of one row is generated; 0 if the run writes no samples.
+      training: During a training step. Loading, evaluation, checkpointing and export need less.
+      samples: While generating one sequence of sample text; 0 if the run generates none.
     """
 
     training: float
@@ -37,7 +40,9 @@ class NoMeshFitsError(ValueError):
 
 
 def fastest_mesh(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> plan.Layout:
-    """The fastest mesh that fits, if possible with its samples; every process makes this choice.
+    """Returns the fastest mesh that fits the memory budget ``room``.
+
+    Meshes that also fit sample generation are preferred. Every process makes this choice.
 
     Raises:
       ValueError: no mesh divides the model and the batch, or none fits.
@@ -80,7 +85,7 @@ def _training_memory(work: Workload, step: ChipStep) -> plan.Memory:
 
 
 def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: MemoryBudget) -> str:
-    """A clause with the options that would still save memory."""
+    """Returns advice for an error message: the options that would reduce memory further."""
     options, rows = work.options, work.batch // multiple_of(sizes, work.options)
     # The sum of the micro-batches' gradients can take more memory than their activations save.
     finest = dataclasses.replace(options, accumulate=rows * options.accumulate)
@@ -106,7 +111,7 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Mem
 
 
 def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
-    """The meshes that have the sizes that were given, and divide model and batch."""
+    """Returns the meshes that match the user's axis sizes and can shard the model and batch."""
     mesh = work.options.mesh
     given = {a: n for a in AXES if (n := getattr(mesh, a)) > 0 and not is_unset(n)}
     meshes = [
@@ -115,9 +120,10 @@ def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
         if given.items() <= sizes.items()
     ]
     possible = [sizes for sizes in meshes if work.refusal(sizes) is None]
-    if "model" not in given:  # replicated key and value heads cost memory, products and bytes
+    if "model" not in given:  # replicated key and value heads cost memory, matmuls and bytes
         possible = [x for x in possible if count_kv_shards(work.shape, x.model) == x.model]
-    if "stage" not in given:  # the formulas lack the bytes that move trained layers to their stages
+    # The cost model omits the traffic that moves trained layers to unequal stages.
+    if "stage" not in given:
         possible = [x for x in possible if x.stage == 1 or has_equal_stages(work.shape, x)]
     if not possible:
         kept = " with " + " × ".join(f"{a}={n}" for a, n in given.items()) if given else ""
@@ -132,12 +138,12 @@ def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
 def _micro_step(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> ChipStep:
     """The planner's step for one of the micro-batches of ``--accumulate``."""
     shape = dataclasses.replace(work.shape, **work.changes(sizes))
-    # The formulas divide the vocabulary, so it is rounded up.
+    # The cost model shards the vocabulary evenly, so round it up.
     shape = dataclasses.replace(
         shape, vocab_size=shape.vocab_size + -shape.vocab_size % sizes.model
     )
     batch = work.batch // work.options.accumulate
     algorithm = parse_algorithm(work.options.planned_algorithm)
-    # The formulas do not read the memory, which ``MemoryBudget`` has.
+    # The memory value is an unused placeholder; the real limit is in ``MemoryBudget``.
     topology = plan.topology_of(devices, memory=1, num_slices=work.num_slices)
     return ChipStep(shape, topology, sizes, batch, work.seq_len, algorithm)

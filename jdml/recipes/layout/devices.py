@@ -1,4 +1,4 @@
-"""The devices of a command: which they are, and their best dtype."""
+"""Initializes the devices of a command, and chooses their default compute dtype."""
 
 import sys
 from typing import Any
@@ -43,7 +43,7 @@ def lacks_bfloat16(device: Any) -> bool:
 def usual_dtype(
     device: Any, pretrained: TransformerConfig | None = None, *, can_scale_loss: bool = True
 ) -> tuple[Dtype, str]:
-    """The dtype of activations and products on a device, with the reason for it."""
+    """Returns the default dtype of activations and matmuls on a device, and the reason for it."""
     if device.platform == "cpu":
         return "float32", ""
     if not lacks_bfloat16(device):

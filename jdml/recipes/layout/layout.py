@@ -1,4 +1,9 @@
-"""A mesh for a model and a batch, with the rules that place both on it, and its peak FLOPs."""
+"""Builds the mesh and sharding rules for ``jdml train`` and ``jdml finetune``.
+
+:func:`choose_layout` turns the options into a :class:`DeviceLayout`, which estimates memory and
+configures the Trainer. A worker is one data-parallel replica. The module also counts the FLOPs
+needed to report model FLOPs utilization.
+"""
 
 import dataclasses
 import functools
@@ -44,7 +49,7 @@ from jdml.trainer import Trainer
 
 
 class DecoderPolicy(NamedTuple):
-    """The two options with which a command saves memory: micro-batches, and what is recomputed."""
+    """A memory policy: the number of gradient accumulation micro-batches, and the remat mode."""
 
     accumulate: int
     remat: Remat
@@ -52,19 +57,20 @@ class DecoderPolicy(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class DeviceLayout:
-    """The result of :func:`choose_layout`.
+    """The mesh, sharding rules and memory settings of a run, from :func:`choose_layout`.
 
     Attributes:
-      mesh: Has the axes data, fsdp and model, and those of the others that are longer than 1.
+      mesh: Has the axes data, fsdp and model, and any other axis whose size exceeds 1.
       sizes: The sizes of all axes, and the pipeline's schedule and micro-batches.
-      work: What is divided, with the options that chose the layout.
-      changes: Fields of the model's configuration that the mesh needs. They change no result.
-      step_rules: The rules inside a training step and an evaluation, without a codec.
-      memory_budget: The memory of a device.
-      memory_policies: The policies that the user's options allow, from the fastest on.
-      measured: The bytes of a device by the compiler, if it was asked.
-      privacy: The noise and clipping of a private step; it has :attr:`batch` rows on average.
-      padding: A private step takes so many times :attr:`batch` rows; it skips most of the padding.
+      work: The model and batch to shard, with the options that chose the layout.
+      changes: Model config overrides that the mesh requires. They do not affect results.
+      step_rules: The sharding rules for training steps and evaluation, without a codec.
+      memory_budget: The memory available on one device.
+      memory_policies: The policies that the user's options allow, fastest first.
+      measured: Bytes per device according to the compiler; None if not measured.
+      privacy: The DP-SGD noise and clipping. A step then has :attr:`batch` examples on average.
+      padding: A DP-SGD batch is padded to ``padding * batch`` examples. The step skips most of the
+        padding.
     """
 
     workers: ClassVar[str] = "data"
@@ -86,12 +92,12 @@ class DeviceLayout:
 
     @property
     def batch(self) -> int:
-        """Rows of a step, over all workers."""
+        """The global batch size, in sequences."""
         return self.work.batch
 
     @property
     def eval_batch(self) -> int:
-        """Rows that an evaluation reads at once: one micro-batch, which needs no more memory."""
+        """The evaluation batch size: one micro-batch, so it needs no more memory than training."""
         return self.batch // self.options.accumulate
 
     @property
@@ -113,7 +119,7 @@ class DeviceLayout:
 
     @property
     def needed(self) -> float:
-        """Bytes of a device for training: by the compiler if it was asked, else by the formulas."""
+        """Training bytes per device: the compiler's figure if available, else the estimate."""
         return self.measured or self.estimate.training
 
     @property
@@ -122,7 +128,7 @@ class DeviceLayout:
 
     @property
     def shortage(self) -> str:
-        """The two figures behind :attr:`fits`, as a clause."""
+        """The required and the available memory, worded for an error message."""
         needed, usable = format_bytes(self.needed), format_bytes(self.memory_budget.usable)
         if math.isinf(self.needed):
             return f"the compiler rejects it for a device that has {usable} available"
@@ -130,7 +136,7 @@ class DeviceLayout:
 
     @property
     def remedy(self) -> str:
-        """A clause with the options that would still save memory."""
+        """Advice for an error message: the options that would reduce memory further."""
         return remedy(self.work, self.sizes, list(self.mesh.devices.flat), self.memory_budget)
 
     @property
@@ -138,7 +144,7 @@ class DeviceLayout:
         return DecoderPolicy(int(self.options.accumulate), as_given(self.work.shape.remat))
 
     def with_memory_policy(self, division: DecoderPolicy) -> "DeviceLayout":
-        """The same mesh with another accumulation and recomputation."""
+        """Returns the layout with different gradient accumulation and remat settings."""
         options = dataclasses.replace(self.options, accumulate=division.accumulate)
         shape = dataclasses.replace(self.work.shape, remat=division.remat)
         work = dataclasses.replace(self.work, options=options, shape=shape)
@@ -149,7 +155,7 @@ class DeviceLayout:
 
     @property
     def rules(self) -> Rules:
-        """The rules that place the model. Sequences stay whole, so they also serve to generate."""
+        """The model's sharding rules. Sequences are unsharded, so they also work for generation."""
         rules = self.step_rules.replace(seq=None, layers=None)
         if self.sizes.stage == 1:
             return rules
@@ -160,7 +166,7 @@ class DeviceLayout:
 
     @property
     def sample_rules(self) -> Rules:
-        """The rules for writing a few texts, which all devices share; experts are gathered."""
+        """The rules for generating sample text: the batch is replicated, experts are gathered."""
         return self.rules.replace(batch=None, experts=None)
 
     @property
@@ -169,7 +175,7 @@ class DeviceLayout:
 
     @property
     def batch_axes(self) -> tuple[str, ...]:
-        """The axes that shard the samples of a worker."""
+        """The axes that shard a worker's batch."""
         return get_batch_axes(self.mesh)[1:]
 
     @property
@@ -200,14 +206,14 @@ class DeviceLayout:
         return f"{text} ({said})" if said else text
 
     def shapes_of(self, batch: PyTree, rows: int | None = None) -> PyTree:
-        """The shapes of such a batch on the mesh; by default with the rows of a step."""
+        """Returns an abstract, sharded ``batch`` of ``rows`` examples (default: one step's)."""
         rows, where = rows or self.batch * self.padding, self.batch_sharding
         return jax.tree.map(
             lambda x: jax.ShapeDtypeStruct((rows, *x.shape[1:]), x.dtype, sharding=where), batch
         )
 
     def program(self, model: Transformer, frozen: FrozenSelector | None = None) -> DecoderProgram:
-        """The parameters and the loss of a model with ``changes`` that ``rules`` have placed."""
+        """Returns the parameters and loss of a model built with ``changes`` and ``rules``."""
         return program_of(model, self.mesh, self.sizes, frozen)
 
     def trainer_options(self, program: DecoderProgram) -> dict[str, Any]:
@@ -215,13 +221,14 @@ class DeviceLayout:
         return self._step_options(program) | {
             "mesh": self.mesh,
             "specs": jax.tree.map(get_array_spec, program.params),
-            # The decoder fuses and recomputes by its configuration, and fit_to_memory checks it.
+            # The decoder's config controls fusion and remat, and fit_to_memory checks the memory.
             "fuse_attention": False,
             "memory": math.inf,
-            # Micro-batches are weighed by their tokens. Each draws and routes on its own.
+            # Micro-batches are weighted by token count. Each draws random numbers and routes to
+            # experts independently.
             "loss_per_part": True,
             "optimizer_paths": "full",
-            "console": Console(quiet=True),  # a command says what it has chosen by its own options
+            "console": Console(quiet=True),  # The command reports its choices itself.
         }
 
     def trainer(
@@ -231,7 +238,7 @@ class DeviceLayout:
         batch: PyTree,
         **options: Any,
     ) -> Trainer:
-        """A Trainer for rows like those of ``batch``; float16 gets a dynamic loss scale."""
+        """Returns a Trainer for examples like ``batch``; float16 gets a dynamic loss scale."""
         if self.work.shape.dtype == "float16":
             tx = with_loss_scale(tx, self.workers)
         options = self.trainer_options(program) | options
@@ -302,7 +309,7 @@ def choose_layout(
       shape: The model.
       batch: Sequences per step, over all workers.
       seq_len: Tokens per sequence.
-      adapters: Their rank, if only adapters are trained.
+      adapters: The LoRA rank, if only adapters are trained.
       frozen_dtype: How the other parameters are then stored.
       devices: All devices by default.
 
@@ -325,7 +332,8 @@ def choose_layout(
     crossing = "stage" if sizes.data % slices else "data"
     mesh = make_mesh(sizes.sizes, dcn={crossing: slices}, devices=devices)
     rules = make_decoder_rules(shape, sizes)
-    if options.fsdp_codec != "none":  # weights would cross the axis of the experts without it
+    # Otherwise weights would be sent uncompressed over the expert axis.
+    if options.fsdp_codec != "none":
         rules = rules.replace(embed="fsdp").for_activations(embed=None)
     if options.zero:  # ZeRO shards what FSDP would
         rules = rules.replace(embed=None)
@@ -341,11 +349,11 @@ def peak_flops(layout: DeviceLayout) -> float | None:
 
 
 def flops_per_token(shape: TransformerConfig, seq_len: int, adapters: bool) -> float:
-    """Operations that training needs for a token, without recomputation and masked scores.
+    """Returns the training FLOPs per token, excluding remat and masked attention scores.
 
-    A weight that a token meets takes 2 operations forward and 4 backward; with adapters 2 backward,
-    because it has no gradient. A pair of positions takes 12 for each element of the heads,
-    and the delta rule 18 for each element of its states.
+    Each active weight costs 2 FLOPs forward and 4 backward, or 2 backward with adapters, because a
+    frozen weight needs no gradient. Attention costs 12 per pair of positions and element of the
+    heads, and the delta rule 18 per element of its states.
 
     Reference: Chowdhery et al., "PaLM: Scaling Language Modeling with Pathways", 2022, appendix B
     (model FLOPs utilization).

@@ -42,7 +42,7 @@ class MeshConfig:
 
     @property
     def undecided(self) -> list[str]:
-        """The sizes that a file of options leaves out, because the planner would keep them."""
+        """The axes to omit from a saved config, because the planner would treat them as fixed."""
         return [axis for axis in AXES if self.auto and is_unset(getattr(self, axis))]
 
 
@@ -65,7 +65,7 @@ class PipelineConfig:
 class LayoutOptions(Options):
     """The devices, and further options of sharding and parallelism."""
 
-    # The command's options for the recomputation, and for samples, which 0 leaves out.
+    # The names of this command's options for remat and for sample generation (0 disables it).
     remat_option: ClassVar[str] = "model.remat"
     samples_option: ClassVar[str] = "sample_tokens"
     offers_adapters: ClassVar[bool] = False
@@ -138,7 +138,7 @@ T = TypeVar("T", bound=LayoutOptions)
 
 
 def without_codecs(options: T) -> T:
-    """The same options, with exact exchanges between the parts of the model."""
+    """Returns the options with FSDP and pipeline compression disabled."""
     pipeline = dataclasses.replace(options.pipeline, codec="none")
     return dataclasses.replace(options, fsdp_codec="none", pipeline=pipeline)
 

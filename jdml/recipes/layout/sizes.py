@@ -1,4 +1,7 @@
-"""The sizes of the mesh that the options ask for, or one line on why they do not fit."""
+"""Resolves the ``--mesh.*`` options to axis sizes, and validates them for a model and batch.
+
+``Workload.refusal`` runs the checks at the end of this file. Each yields one-line error messages.
+"""
 
 import dataclasses
 import math
@@ -25,7 +28,7 @@ MICRO_BATCHES_PER_STAGE = 4
 def sizes_of(
     options: LayoutOptions, num_devices: int, shape: TransformerConfig | None = None
 ) -> plan.Layout:
-    """The sizes without 0 and -1, and the fewest micro-batches that the options allow.
+    """Resolves the axis sizes 0 (default) and -1 (remaining), with the fewest micro-batches.
 
     Raises:
       ValueError: the sizes do not multiply to the number of devices.
@@ -67,7 +70,7 @@ def with_micro_batches(sizes: plan.Layout, options: LayoutOptions, batch: int) -
 
 
 def multiple_of(sizes: plan.Layout, options: LayoutOptions) -> int:
-    """The number of parts into which a step divides its batch."""
+    """Returns the number that must divide the global batch: shards times micro-batches."""
     return sizes.samples * sizes.micro_batches * options.accumulate
 
 
@@ -109,7 +112,7 @@ def _default_model(mesh: MeshConfig, num_devices: int, shape: TransformerConfig 
 
 @dataclasses.dataclass(frozen=True)
 class Workload:
-    """What is to be divided: the arguments of ``choose_layout``, and the number of slices."""
+    """The model and batch to shard: the arguments of ``choose_layout``, and the slice count."""
 
     options: LayoutOptions
     shape: TransformerConfig
@@ -168,17 +171,17 @@ def _weights(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     shape = work.shape
     if sizes.expert > 1 and shape.num_experts is None:
         yield f"--mesh.expert {sizes.expert} needs a mixture of experts, and this model has none."
-    divided = {
+    sharded_dims = {
         "model": tensor_parallel_sizes(shape),
         "fsdp": {} if work.options.zero else {"embed_dim": shape.embed_dim},
         "expert": {"num_experts": shape.num_experts or 0},
     }
-    for axis, names in divided.items():
+    for axis, names in sharded_dims.items():
         size = getattr(sizes, axis)
-        for name, own in names.items():
-            if own % size:
+        for name, dim in names.items():
+            if dim % size:
                 yield (
-                    f"--mesh.{axis} {size} does not divide the model's {name}, {own}; choose a "
+                    f"--mesh.{axis} {size} does not divide the model's {name}, {dim}; choose a "
                     "size that does."
                 )
 
@@ -211,7 +214,7 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
 
 
 def _has_stages(work: Workload, sizes: plan.Layout) -> bool:
-    """Whether each part has a layer, and unequal stages can store equal slices of the weights."""
+    """Checks that each chunk gets a layer, and that unequal stages can shard weights evenly."""
     shape, slices = work.shape, sizes.stage * (1 if work.options.zero else sizes.fsdp)
     if shape.num_layers < sizes.stage * sizes.chunks:
         return False

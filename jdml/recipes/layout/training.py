@@ -2,11 +2,11 @@
 
 Parameters and batches have the same form on every mesh: layers are stacked in the model's order,
 and tokens are in the order of the text. The loss itself arranges the layers for a pipeline, and the
-tokens for a divided sequence. So a checkpoint resumes on any mesh, and optimizers, adapters and the
+tokens for a sharded sequence. So a checkpoint resumes on any mesh, and optimizers, adapters and the
 export need not know about either. Only frozen parameters on unequal stages have another form.
 
 Stages are unequal if they have different numbers of layers, or of layers of one kind.
-A mesh axis divides an array only into equal parts. Such a model is therefore stored as for FSDP,
+A mesh axis shards an array only into equal parts. Such a model is therefore stored as for FSDP,
 with the stage axis on the dim ``embed``. The loss sends each trained layer to its stage in every
 step, and its gradient back. Frozen parameters are sent once, before the first step.
 """
@@ -35,7 +35,7 @@ from jdml.train.step.frozen import FrozenSelector, split_frozen
 
 
 class UnequalStages:
-    """Moves parameters between the model's form and that of ``Pipeline.arrange``.
+    """Converts parameters between the stored layout and the layout of ``Pipeline.arrange``.
 
     Args:
       pipe: The pipeline.
@@ -56,7 +56,7 @@ class UnequalStages:
         )
 
     def for_steps(self, params: PyTree) -> PyTree:
-        """The parameters with the frozen ones on their stages; the given ones are deleted."""
+        """Moves the frozen parameters to their stages, and deletes the original arrays."""
         return self._map(params, True, lambda leaf, x: _moved(leaf.arrange, x, leaf.on_stages))
 
     def for_pipeline(self, params: PyTree) -> PyTree:
@@ -102,7 +102,7 @@ def _constrained(x: jax.Array, where: NamedSharding) -> jax.Array:
 
 
 def _moved(f: Callable[[jax.Array], jax.Array], x: Any, where: NamedSharding) -> Any:
-    """``f(x)`` with a sharding. ``x`` is deleted, so that only one parameter exists twice."""
+    """Returns ``f(x)`` sharded as ``where``. Deletes ``x`` to avoid holding the model twice."""
     if isinstance(x, jax.ShapeDtypeStruct):
         return jax.eval_shape(f, x).update(sharding=where)
     moved = jax.block_until_ready(jax.jit(f, out_shardings=where)(x))
@@ -116,7 +116,7 @@ Batch = dict[str, jax.Array]
 
 @dataclasses.dataclass(frozen=True)
 class DecoderProgram:
-    """A decoder as the first two arguments of ``jdml.Trainer``.
+    """A decoder's parameters and loss function, as passed to ``jdml.Trainer``.
 
     Attributes:
       params: The model's parameters, or their shapes, on the mesh.
@@ -175,7 +175,7 @@ class Training:
 def program_of(
     model: Transformer, mesh: Mesh, sizes: plan.Layout, frozen: FrozenSelector | None = None
 ) -> DecoderProgram:
-    """The program of a model, or of its shapes with shardings.
+    """Builds the parameters and loss function of a sharded model, which may be abstract.
 
     No array is placed, unless a pipeline has unequal stages. Then the frozen parameters move from
     ``model`` to their stages, until ``model_of`` returns them.
@@ -218,7 +218,10 @@ def program_of(
 
 
 def in_zigzag_order(batch: Batch, parts: int) -> Batch:
-    """The batch for a sequence in so many parts; ``places`` follow the tokens that they name."""
+    """Reorders the tokens for zigzag context parallelism over ``parts`` sequence shards.
+
+    If the batch has ``places``, the positions with a loss, they are remapped to the new order.
+    """
     if parts == 1:
         return batch
     if "places" not in batch:

@@ -1,4 +1,4 @@
-"""Training methods by their options: ``--method``, ``--codec``, ``--optimizer`` and settings."""
+"""Builds distributed training methods from ``--method``, ``--codec`` and ``--optimizer``."""
 
 from jdml.recipes.methods.advice import method_advice as method_advice
 from jdml.recipes.methods.optimizer import build_optimizer as build_optimizer

@@ -13,7 +13,7 @@ OF_GRADIENTS = ("sync", "server", "adasum", "backup")
 
 
 def method_advice(options: MethodOptions, num_steps: int, num_workers: int) -> list[str]:
-    """Lines to print before training; none if the options are known to work.
+    """Returns warnings about the distributed training method, its codec and its optimizer.
 
     Raises:
       ValueError: the method cannot work with this number of workers.
@@ -73,6 +73,7 @@ def _of_workers(options: MethodOptions, num_workers: int) -> Iterator[str]:
 
 
 def _of_rounds(options: MethodOptions, num_steps: int, num_workers: int) -> Iterator[str]:
+    """Yields warnings about rounds (the steps between two exchanges) and the outer optimizer."""
     method, every = options.method, options.interval
     if options.freeze_step and options.freeze_step >= num_steps:
         yield (

@@ -1,4 +1,9 @@
-"""Builds the Optax transformation of a run: a method of ``jdml.aggregate``, codec and optimizer."""
+"""Builds the Optax transformation of a run: a method of ``jdml.aggregate``, codec and optimizer.
+
+``jdml train`` and ``jdml finetune`` call :func:`build_optimizer`. The method determines how
+data-parallel workers combine gradients or models, and the codec compresses what they send. The
+inner optimizer runs in every step, and the outer optimizer after each round of local steps.
+"""
 
 from typing import Any, NamedTuple
 
@@ -19,7 +24,7 @@ from jdml.train.step.diagnostics import GRAD_NORM, global_norm
 Workers = str | tuple[str, ...]
 
 SIGN_EPS = 1e-4
-"""Adam's epsilon with signs, which change all elements equally, also those of small variance."""
+"""Adam's epsilon under sign compression, which moves low-variance elements as far as any other."""
 
 
 def build_optimizer(
@@ -55,7 +60,7 @@ def build_optimizer(
         return optax.chain(_of_gradients(options, workers), clip, inner)
     if method in ADAMS:
         return optax.chain(clip, _compressed_adam(options, rate, num_steps, workers))
-    if method == "dgc":  # it has the momentum
+    if method == "dgc":  # DGC applies the momentum itself.
         sparsity, values = 1 - options.fraction, codec(options)
         exchange = aggregate.dgc(workers, sparsity, momentum, clip_norm=options.clip, values=values)
         return optax.chain(exchange, inner_optimizer(options, rate, 0.0))
@@ -70,7 +75,7 @@ def build_optimizer(
             inner, workers, options.rho, every, codec=content, topology=route
         )
         return optax.chain(clip, admm)
-    if method == "elastic":  # with SGD it has the momentum (EAMSGD)
+    if method == "elastic":  # With SGD, the method applies the momentum itself (EAMSGD).
         alpha = options.elasticity or 0.9 / num_workers
         momentum = momentum if options.optimizer == "sgd" else 0.0
         pull = aggregate.elastic_average(workers, every, alpha, content, route, momentum=momentum)
@@ -81,19 +86,23 @@ def build_optimizer(
 
 
 class GradientNormState(NamedTuple):
-    """The step reports the entries of a field named ``metrics``."""
+    """The latest gradient norm. The training step logs any state field named ``metrics``."""
 
     metrics: dict[str, jax.Array]
 
 
 def _logging_norm() -> optax.GradientTransformation:
-    """Replaces the step's own norm: it can stand after the exchange, and stored runs hold it."""
+    """Returns an identity transformation that records the global gradient norm.
+
+    It overrides the norm that the step computes, because it can be placed after the exchange and
+    because existing checkpoints contain its state.
+    """
 
     def state(norm: Any) -> GradientNormState:
         return GradientNormState({GRAD_NORM: jnp.asarray(norm, jnp.float32)})
 
     def update(updates: Any, _: Any, params: Any = None) -> tuple[Any, GradientNormState]:
-        # Its square can overflow, and a state that is not finite would end the run.
+        # The squared norm can overflow, and a non-finite state would stop the run.
         return updates, state(jnp.nan_to_num(global_norm(updates)))
 
     return optax.GradientTransformation(lambda _: state(0), update)
@@ -128,7 +137,7 @@ def outer_optimizer(options: MethodOptions) -> optax.GradientTransformation:
 def inner_optimizer(
     options: MethodOptions, rate: optax.Schedule, momentum: float
 ) -> optax.GradientTransformation:
-    """``--optimizer``; ``momentum`` is that of SGD."""
+    """Returns the optimizer that ``--optimizer`` selects. ``momentum`` applies only to SGD."""
     decay = options.weight_decay
     if options.optimizer == "sgd":
         return optax.chain(
@@ -196,7 +205,8 @@ def _of_models(options: MethodOptions, workers: Workers) -> optax.GradientTransf
         density, delay = options.density or 1 / 32, options.steps_of_delay
         return aggregate.sparse_loco(workers, every, density, outer=outer, delay=delay)
     content, route = compression(options), topology(options)
-    if options.method == "bmuf" and not options.outer_warmup:  # with one it is DiLoCo, below
+    # With a warm-up, BMUF is built as DiLoCo below.
+    if options.method == "bmuf" and not options.outer_warmup:
         return aggregate.bmuf(workers, every, momentum, rate, codec=content, topology=route)
     if options.method == "streaming-diloco":
         return aggregate.streaming_diloco(

@@ -1,4 +1,9 @@
-"""The options for the method, the codec and the optimizer, and the name that they give a run."""
+"""The options for the method, the codec and the optimizer, and the name that they give a run.
+
+The method determines how data-parallel workers combine gradients or models, and the codec
+compresses what they send. Field docstrings are the text of ``--help``; a prefix such as "admm:"
+lists the methods to which an option applies.
+"""
 
 import dataclasses
 from typing import Annotated, Any, ClassVar, Literal, TypeVar
@@ -182,7 +187,8 @@ class MethodOptions(Options):
 
 def usual_outer_step(options: MethodOptions, num_workers: int) -> dict[str, float]:
     """The commands' defaults for the options in :data:`OUTER` that the method takes."""
-    if options.method == "sparse":  # its mean over the senders is longer than the plain one
+    # This method averages over the senders only, which already gives a larger update than the mean.
+    if options.method == "sparse":
         return {}
     every = options.interval
     if options.optimizer == "sgd" or options.outer_momentum:

@@ -1,4 +1,7 @@
-"""The codecs, optimizers and settings that each method takes."""
+"""The codecs, optimizers and settings that each distributed training method supports.
+
+``MethodOptions`` validates ``--method`` and the related options against this table.
+"""
 
 from typing import Literal, NamedTuple, get_args
 
@@ -41,6 +44,7 @@ GraphName = Literal["ring", "exponential", "one_peer_exponential", "complete"]
 
 CODECS: tuple[str, ...] = get_args(CodecName)
 BLOCKED = ("int8", "int4", "int2", "fp8", "e3m0", "one_bit", "terngrad", "qsgd")
+"""Codecs with one scale per block of elements, which accept ``--block``."""
 SPARSE = ("top_k", "random_k")
 UNBIASED = ("terngrad", "qsgd")
 """Unbiased codecs, whose errors are too large for error feedback."""
@@ -48,7 +52,7 @@ FINE = ("int8", "fp8", "bf16", "none")
 """Codecs with 8 bits or more for each element."""
 DENSE = (*BLOCKED, "bf16", "none")
 WITH_PAYLOAD = (*DENSE, *SPARSE)
-"""All but power_sgd, which is an all-reduce of its own."""
+"""Codecs that encode standalone messages: all but power_sgd, which runs a custom all-reduce."""
 
 ADAMS = ("one-bit-adam", "zero-one-adam")
 """Methods that are complete variants of Adam."""

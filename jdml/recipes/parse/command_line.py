@@ -1,4 +1,8 @@
-"""Reads the options that a command line gives."""
+"""Parses command-line arguments into overrides for a dataclass of options.
+
+``known`` maps each option's path, such as ``("mesh", "fsdp")``, to its type hint. A group is a
+nested dataclass, and a switch is a boolean flag.
+"""
 
 import re
 from typing import Any
@@ -29,7 +33,7 @@ def take(words: list[str], *names: str) -> list[str]:
 
 
 def read(line: list[str], known: dict[Key, Any]) -> Overrides:
-    """The given options. Of an option that is repeated under one name, the last value counts."""
+    """Parses the arguments. If an option is repeated under the same name, the last value wins."""
     positional = [key for key, hint in known.items() if fields.is_positional(hint)]
     found: Overrides = {}
     loose: list[str] = []
@@ -52,7 +56,7 @@ def read(line: list[str], known: dict[Key, Any]) -> Overrides:
 
 
 def _split(words: list[str], known: dict[Key, Any]) -> list[tuple[str, list[str]]]:
-    """Each option with the words that follow it; words that follow none have the option ``""``."""
+    """Groups arguments as ``(option, following words)``, with ``""`` where no option precedes."""
     parts: list[tuple[str, list[str]]] = [("", [])]
     for number, word in enumerate(words):
         if word == "--":
@@ -71,7 +75,10 @@ def _split(words: list[str], known: dict[Key, Any]) -> list[tuple[str, list[str]
 def _option(
     name: str, words: list[str], has_truth: bool, known: dict[Key, Any]
 ) -> tuple[Key, Entry, list[str]]:
-    """An option's key, its entry, and the words that it leaves."""
+    """Parses one option, and returns its key, its entry and the unconsumed words.
+
+    ``has_truth`` indicates that a boolean flag is followed by an explicit value.
+    """
     key = option_names.key_of(name)
     switch = (*key[:-1], key[-1].removeprefix("no_"))
     if key not in known and fields.is_switch(known.get(switch)):

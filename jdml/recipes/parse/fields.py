@@ -1,4 +1,4 @@
-"""What the types of a dataclass of options say; shared by the checks, the parser and the help."""
+"""Inspects the type hints of option dataclasses, for validation, parsing and ``--help``."""
 
 import dataclasses
 import types
@@ -67,7 +67,7 @@ def annotations(hint: Any) -> Iterator[Any]:
 
 
 def rules(hint: Any) -> tuple[Any, ...]:
-    """The annotations that can refuse a value."""
+    """Returns the validators among a type's annotations, such as ``Within`` and ``Among``."""
     return tuple(one for one in annotations(hint) if hasattr(one, "refusal"))
 
 
@@ -115,7 +115,7 @@ def needs_tyro(hint: Any) -> bool:
 
 
 def typed(key: Key, hint: Any) -> str:
-    """An option in messages: ``--schedule.peak``, or ``FOLDER`` if it is positional."""
+    """Formats an option for messages: ``--schedule.peak``, or ``FOLDER`` if it is positional."""
     return spelled(*key).upper() if is_positional(hint) else f"--{spelled(*key)}"
 
 

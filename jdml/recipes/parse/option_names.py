@@ -1,4 +1,4 @@
-"""The names that people type for an option: other names that work, and hints for the rest."""
+"""Resolves aliases of command-line options, and suggests alternatives for unknown names."""
 
 import difflib
 from collections.abc import Collection
@@ -73,10 +73,11 @@ def key_of(name: str) -> Key:
 
 
 def resolved(key: Key, known: Collection[Key], dashes: str = "") -> Key:
-    """The option that a name stands for.
+    """Returns the canonical key of an option or alias.
 
     Raises:
-      ValueError: there is none; the message has the nearest, after ``dashes``.
+      ValueError: the option is unknown. The message suggests the closest one, with ``dashes`` as
+        its prefix.
     """
     for one in (key, *map(key_of, ALIASES.get(spelled(*key), ()))):
         if one in known:
@@ -90,7 +91,7 @@ def resolved(key: Key, known: Collection[Key], dashes: str = "") -> Key:
             advice = ", ".join(filter(None, (nearest[0], difference)))
             raise ValueError(f"{line}; the nearest is {advice}.")
     names += [alias for alias, options in ALIASES.items() if set(options) & set(names)]
-    # An option without its group, or indented wrongly, still has its own name.
+    # Match the last component first, in case the group was omitted or wrongly indented.
     nearest = [name for name in names if name.split(".")[-1] == spelled(key[-1]).lower()][:3]
     nearest = nearest or difflib.get_close_matches(given.lower(), names, n=1)
     guesses = " or ".join(dashes + name for name in nearest)

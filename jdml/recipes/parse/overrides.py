@@ -1,4 +1,4 @@
-"""The options that a user has given, on the command line or in files, and the dataclasses of them.
+"""Converts values from the command line and from config files into a dataclass of options.
 
 Both sources supply text as YAML nodes, whose meaning the type of the option decides. YAML's own
 rules would make ``1e-3`` a string, ``no`` a boolean and ``010`` the number 8.
@@ -20,7 +20,14 @@ _EXPECTED = {bool: "true or false", int: "a whole number", float: "a number", st
 
 
 class Entry(NamedTuple):
-    """An option's value, its name as typed, its ``FILE:LINE`` if any, and an overridden value."""
+    """One user-specified option.
+
+    Attributes:
+      value: The parsed value.
+      name: The name that the user wrote, which may be an alias.
+      place: ``FILE:LINE`` in a config file; empty for the command line.
+      replaces: The earlier value that this entry overrides, if any.
+    """
 
     value: Any
     name: str = ""
@@ -32,7 +39,7 @@ Overrides = dict[Key, Entry]
 
 
 def merged(earlier: Overrides, later: Overrides) -> Overrides:
-    """The later entries override; a group that is switched off loses its earlier entries."""
+    """Merges overrides; ``later`` wins. Setting a group to None drops its earlier entries."""
     found = {key: x for key, x in earlier.items() if not any(is_inside(key, k) for k in later)}
     for key, entry in later.items():
         found[key] = entry._replace(replaces=found[key].value) if key in found else entry
@@ -40,7 +47,7 @@ def merged(earlier: Overrides, later: Overrides) -> Overrides:
 
 
 def created(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Any:
-    """The dataclass with the given values; the others are those of ``default``, or its own."""
+    """Instantiates ``kind`` from ``given``, falling back to ``default`` or the field defaults."""
     values = {}
     defaults = fields.defaults_of(kind) if default is None else vars(default)
     for name, hint in fields.hints_of(kind).items():
@@ -62,10 +69,11 @@ def created(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Any:
 
 
 def value_of(node: Any, hint: Any) -> Any:
-    """The value of a node, as the first of the alternatives of ``hint`` that it can be."""
+    """Converts a YAML node to the first type in the union ``hint`` that accepts it."""
     if not node.tag.startswith(yaml_nodes.TAG) or "python/" in node.tag:
         raise ValueError(f"the tag {node.tag} is not supported; write the value itself.")
-    kinds = sorted(alternatives(hint), key=lambda kind: kind in (str, Path))  # text fits always
+    # Try str and Path last, because they accept any text.
+    kinds = sorted(alternatives(hint), key=lambda kind: kind in (str, Path))
     optional = type(None) in kinds
     word = node.value if isinstance(node, yaml.ScalarNode) and not node.style else None
     if word in NULL and optional:

@@ -1,8 +1,10 @@
-"""Which options the user has left unset.
+"""Distinguishes an option's default from the same value given explicitly by the user.
 
-The stage ``resolve`` knows one form of that: the names from :func:`unset_options`. In a class of
-options, the default of such a field is None, or an :func:`auto_default` where programs read a
-number or text. A :func:`fixed_default` has no rule, but shows that the option was left out.
+Defaults are instances of marker subclasses of int, float and str, so other code can read them as
+ordinary values. An option that is None or an :func:`auto_default` is *unset*: the command may
+choose it from the data, model and devices. :func:`unset_options` lists these options for the
+resolver. A :func:`fixed_default` is not chosen that way, but still shows that the user omitted the
+option.
 """
 
 import dataclasses
@@ -13,11 +15,11 @@ T = TypeVar("T", bound=int | float | str)
 
 
 class _LeftOut:
-    """The mark, which ``dataclasses.replace``, ``copy`` and ``pickle`` keep."""
+    """Marker of an omitted option. It survives ``dataclasses.replace``, ``copy`` and ``pickle``."""
 
 
 class _Open(_LeftOut):
-    """The mark of a value that a rule may replace."""
+    """Marker of a default that the command may replace."""
 
 
 class _OpenInt(int, _Open): ...
@@ -45,7 +47,7 @@ def auto_default(value: T) -> T:
 
 
 def fixed_default(value: T) -> T:
-    """The default of an option for which only an island takes another value, that of its job."""
+    """Marks a default that is replaced only when joining a multi-island job with another value."""
     kinds: dict[type, Any] = {int: _FixedInt, float: _FixedFloat, str: _FixedStr}
     return kinds[type(value)](value)
 
@@ -56,12 +58,12 @@ def is_left_out(value: object) -> bool:
 
 
 def is_unset(value: object) -> bool:
-    """Whether nobody has given this value of an option."""
+    """Checks whether a value is None or an :func:`auto_default`."""
     return value is None or isinstance(value, _Open)
 
 
 def as_given(value: Any) -> Any:
-    """The same value, as if it had been given; anything without the mark stays as it is."""
+    """Removes any default marker, so that the value counts as user-specified."""
     return type(value).__bases__[0](value) if isinstance(value, _LeftOut) else value
 
 
@@ -70,6 +72,6 @@ def unset_options(options: Any, prefix: str = "") -> Iterator[str]:
     for name, value in vars(options).items():
         if dataclasses.is_dataclass(value):
             yield from unset_options(value, f"{prefix}{name}.")
-        # A user may also ask for the choice in words: auto, or 0 for tensor parallelism.
+        # A user may also request the automatic choice: "auto", or 0 for tensor parallelism.
         elif is_unset(value) or value == "auto" or (prefix + name, value) == ("mesh.model", 0):
             yield prefix + name

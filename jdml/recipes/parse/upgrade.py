@@ -1,4 +1,4 @@
-"""Brings the records that earlier versions stored into today's form, when they are read."""
+"""Converts config files and metadata from earlier jdml versions to the current format on read."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ _PLANNED_SIZES = {("mesh", axis) for axis in ("fsdp", "stage", "seq", "expert")}
 
 
 def config_entries(entries: Overrides, file: Path) -> Overrides:
-    """The entries of a file. Version 0.1 wrote 1 for the sizes that it left to the planner."""
+    """Drops the axis sizes of 1 that version 0.1 wrote for axes left to ``--mesh.auto``."""
     auto = entries.get(("mesh", "auto"))
     if auto and auto.value and file.read_bytes().startswith(_HEADER_OF_0_1):
         return {key: x for key, x in entries.items() if key not in _PLANNED_SIZES or x.value != 1}
@@ -39,13 +39,20 @@ def metadata_of_0_1(record: Mapping[str, Any], defaults: Mapping[str, Any]) -> d
 
 
 def result_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """The record of a saved model. That of ``jdml islands export`` once had no step and no mark."""
+    """Upgrades the provenance record of a saved model.
+
+    Early versions of ``jdml islands export`` did not set ``is_export``. Their records are
+    recognized by the missing step.
+    """
     is_export = fields["is_export"] or fields["step"] is None
     return {"privacy": None, "seq_len": None, **fields, "is_export": is_export}
 
 
 def options_of_run(given: Any, recorded: Mapping[str, Any], max_length: int) -> Any:
-    """The given options, as they must be read for a run with these fields of ``RunMetadata``."""
+    """Adjusts the user's options so that a run of an earlier version can resume.
+
+    ``recorded`` and ``max_length`` are ``options`` and ``max_length`` of the run's ``RunMetadata``.
+    """
     # The config.yaml of version 0.1 has a holdout also where a validation split was used.
     if "holdout" not in recorded and given.holdout == _HOLDOUT_OF_0_1:
         given = dataclasses.replace(given, holdout=auto_default(_HOLDOUT_OF_0_1))

@@ -1,4 +1,8 @@
-"""The text of ``--help``: the main options, those that mention a word, or all in sections."""
+"""The text of ``--help``: the main options, those that mention a word, or all in sections.
+
+The text is generated from a dataclass of options. Field docstrings describe the options, and the
+docstrings of base classes and nested dataclasses become section headings.
+"""
 
 import ast
 import dataclasses
@@ -85,7 +89,7 @@ def _rows(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Iterat
         elif not fields.is_positional(hint):
             option += f" {choices}"
         if aliases := [f"--{x}" for x, own in option_names.ALIASES.items() if spelled(*key) in own]:
-            if prefix:  # an option of a group is better known by its first other name
+            if prefix:  # List a nested option under its first alias, which is better known.
                 own_name, _, kind_of_value = option.partition(" ")
                 option, aliases = f"{aliases[0]} {kind_of_value}", [*aliases[1:], own_name]
             about.append(f"Also {', '.join(aliases)}.")

@@ -1,4 +1,7 @@
-"""Reads a file of options as YAML nodes, which keep their text and line; also from Windows."""
+"""Parses a ``--config`` file into YAML nodes, which retain their raw text and line numbers.
+
+Files written on Windows are accepted: UTF-16, CRLF line endings, tabs, and backslashes in paths.
+"""
 
 import codecs
 import os
@@ -67,7 +70,7 @@ def read(path: Path) -> Any:
 
 
 def _with_spaces(found: re.Match[str]) -> str:
-    """Editors and web pages put tabs and no-break spaces where YAML only takes spaces."""
+    """Replaces unquoted tabs and no-break spaces, which editors insert but YAML rejects."""
     return found[1] or found[0].replace("\t", "    ").replace("\xa0", " ")
 
 
@@ -107,7 +110,10 @@ def text_of(node: Any, *, is_path: bool) -> str:
 
 
 def _unescaped(node: Any, is_path: bool) -> str:
-    """In a path, a backslash that YAML could not mean stays a backslash."""
+    """Decodes escapes in a double-quoted scalar.
+
+    A path retains its backslashes if they form invalid escapes or unprintable characters.
+    """
     if node.style != '"':
         return node.value
     source = node.start_mark.buffer[node.start_mark.pointer : node.end_mark.pointer]

@@ -1,4 +1,4 @@
-"""What a command checks and prints before it loads a model."""
+"""Validates a training job and prints its plan and warnings, before any weights are loaded."""
 
 import warnings
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ from jdml.train.saving.folder import LOCK
 
 
 def check_job(job: Job[Any]) -> None:
-    """Refuses what cannot work, and a checkpoint of other options or data; writes nothing."""
+    """Raises for unusable options, or a checkpoint with other options or data. Writes nothing."""
     saving, batches = job.saving(), job.batches()
     saved = Checkpointer(  # opening a folder compares the configurations
         job.folder / "checkpoints",
@@ -59,7 +59,7 @@ def check_job(job: Job[Any]) -> None:
 
 
 def announce(job: Job[Any]) -> None:
-    """Prints the mesh, the length with the passes over each source, and what was chosen."""
+    """Prints the mesh, the number of steps and epochs, the chosen defaults and any warnings."""
     layout = job.layout
     steps, rows = counted(job.num_steps, "step"), counted(layout.batch, "row")
     length = f"{steps} of {rows} of {layout.seq_len} tokens"
@@ -68,14 +68,14 @@ def announce(job: Job[Any]) -> None:
     lines = [str(layout), length, *job.notes]
     if job.options.method == "admm" and job.options.rho is None:
         lines.append("Without --rho, a new run chooses ADMM's penalty; the log has it as admm_rho.")
-    # The passes are an estimate, so nine tenths count as all.
+    # The epoch counts are estimates, so 0.9 counts as a full epoch.
     if job.owns_length and min(job.passes) < 0.9 and job.options.epochs is None:
         lines.append("This run alone does not read all of the data; for that, give --epochs 1.")
     job.console.print("\n".join([*lines, *_warnings(job)]))
 
 
 def _warnings(job: Job[Any]) -> Iterator[str]:
-    """Lines on what has no effect, or may not work."""
+    """Yields warnings about options that have no effect or may not work."""
     options, planned = job.options, _planned_steps(job)
     yield from options.warnings()
     if job.num_steps > planned:

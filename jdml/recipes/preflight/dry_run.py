@@ -17,10 +17,10 @@ from jdml.train.loss_scale import BRANCH as FINITE
 
 
 def dry_run(profile: MemoryProfile) -> list[str]:
-    """Texts on the memory of a device and the bytes of a step; allocates no weights.
+    """Returns reports on per-device memory and per-step traffic, without allocating weights.
 
     Raises:
-      ValueError: the compiler refuses the step, because it does not fit in a device's memory.
+      ValueError: the compiler rejects the step, because it does not fit in a device's memory.
     """
     if profile.compiled is None:
         raise ValueError(f"The compiler rejects the step as too large; {profile.layout.remedy}.")
@@ -53,14 +53,15 @@ def _memory(profile: MemoryProfile) -> str:
 
 
 def _traffic(program: Any, state: TrainState, layout: DeviceLayout) -> str:
-    """A line for each kind of step, counted as a run counts its ``bytes_sent``."""
+    """Reports the bytes sent in each kind of step, counted like the ``bytes_sent`` metric."""
     listed = [one for one in collectives(program, layout.mesh) if one.axes]
     logged = {path.rpartition("/branch.")[2] for path, _ in leaves_with_paths(state.opt_state)}
     names = logged & {name for one in listed for name, _ in one.branches}
     lines = []
     for kind, taken in kinds_of_steps(names).items():
         sent: Counter[str] = Counter()
-        usual = taken | {"experts_overflow": 0}  # the rows of experts fit in their first round
+        # Assume that the tokens routed to experts fit in the first exchange.
+        usual = taken | {"experts_overflow": 0}
         for axes, size in bytes_per_axis(listed, unknown_count=1, taken=usual).items():
             assert axes is not None
             where = "to other workers" if layout.workers in axes else f"over {' and '.join(axes)}"
@@ -71,7 +72,11 @@ def _traffic(program: Any, state: TrainState, layout: DeviceLayout) -> str:
 
 
 def kinds_of_steps(names: Collection[str]) -> dict[str, dict[str, int]]:
-    """The kinds of steps that a method takes, each with the index of every named branch."""
+    """Returns ``{description: {conditional's name: branch index}}`` for each kind of step.
+
+    Some training methods communicate only in certain steps, inside named conditionals. ``names``
+    lists the conditionals of the compiled step.
+    """
     # Every round of a changing graph sends as much as the first, and a skipped step sends less.
     fixed = {name: index for name, index in {ROUND: 0, FINITE: 1}.items() if name in names}
     exchanges = sorted(set(names) - fixed.keys())

@@ -1,4 +1,4 @@
-"""Checks a command's memory policy with the compiler, and takes a smaller one if it must."""
+"""Checks with the compiler that a job fits in memory, and adds micro-batches or remat if not."""
 
 import dataclasses
 import functools
@@ -20,20 +20,23 @@ from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.recipes.resolve.resolver import with_values
 
 TRUSTED_SHARE = 0.5
-"""The share of the usable memory up to which the formulas are trusted."""
+"""An estimate up to this fraction of the usable memory is trusted without compiling."""
 
 
 def fit_to_memory(
     job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
 ) -> tuple[Job[OptionsT], MemoryProfile | None]:
-    """The job as it fits, and its memory profile if that was needed, as it is in every dry run.
+    """Adjusts gradient accumulation and remat until the job fits in device memory.
 
-    The planner's formulas have chosen the accumulation and the recomputation. They know neither
-    every optimizer and method nor the compiler's choices, so a run that is not far below the limit
-    is compiled for shapes. The mesh stays, and so do the options that were given.
+    The initial settings come from an analytical estimate, which models neither every optimizer and
+    method nor the compiler's choices. A job that is not far below the limit is therefore compiled
+    with abstract inputs. The mesh and the user-specified options never change.
+
+    Returns:
+      The adjusted job, and its memory profile or None if none was needed. A dry run always has one.
 
     Raises:
-      ValueError: the run needs more memory than a device has, and this is no dry run.
+      ValueError: the job needs more memory than a device has, and this is not a dry run.
     """
     first, options, budget = job.layout, job.options, job.layout.memory_budget
     if first.platform == "cpu" and options.mesh.memory is None:  # its memory has no hard limit
@@ -48,9 +51,9 @@ def fit_to_memory(
 
     profile_with = functools.lru_cache(maxsize=1)(lambda policy: profile_of(job_with(policy)))
     model = ListedPolicies([first.memory_policy, *first.memory_policies], estimate)
-    # The estimate of the samples must leave no doubt either.
+    # Compiling is skipped only if sample generation is also far below the limit.
     trusts = not options.dry_run and first.estimate.samples <= TRUSTED_SHARE * budget.usable
-    # Accumulation changes a command's result, so a run that resumes must take the same sequence.
+    # Accumulation affects the result, so a resumed run must try the policies in the same order.
     rules = MemorySearchOptions(trusted_fraction=TRUSTED_SHARE if trusts else 0, try_in_order=True)
     found = search_memory([model], budget, lambda x: _measured(profile_with(x)), rules)
     if not found.is_measured:
@@ -77,7 +80,7 @@ def fit_to_memory(
 
 
 def _measured(profile: MemoryProfile) -> MeasuredMemory:
-    """The most that any process needs in a phase of training."""
+    """Returns the peak memory per device over all processes and training phases."""
     budget = profile.layout.memory_budget
     needed = max_over_processes(profile.step)
     if needed <= budget.usable:  # only then is the evaluation worth compiling

@@ -1,4 +1,8 @@
-"""The memory of a device in each phase of a run, from its compiled programs."""
+"""The memory of a device in each phase of a run, from its compiled programs.
+
+The programs are compiled with abstract inputs, so no weights are allocated. ``--dry-run`` prints
+the figures, and ``fit_to_memory`` uses them to choose gradient accumulation and remat.
+"""
 
 import dataclasses
 import functools
@@ -25,7 +29,7 @@ from jdml.trainer import Trainer
 
 
 class Prompts(NamedTuple):
-    """The shape of the prompts that are answered at once, and the length of an answer."""
+    """The batch size and padded length of the prompts, and the number of tokens to generate."""
 
     rows: int
     length: int
@@ -36,7 +40,11 @@ class Prompts(NamedTuple):
 def answer(
     graphdef: Any, params: PyTree, prompts: Any, lengths: Any, num_tokens: int, stop: Any = ()
 ) -> jax.Array:
-    """Greedy answers. Outside ``jit`` a CPU would unroll the layers, which pays for long texts."""
+    """Decodes greedily.
+
+    Without ``jit``, ``generate`` would unroll the layers on a CPU, which only pays off for long
+    texts.
+    """
     model = nnx.merge(graphdef, params)
     return generate(model, prompts, num_tokens, temperature=0, stop=stop, lengths=lengths)
 
@@ -56,12 +64,12 @@ def abstract_model(layout: DeviceLayout, make_model: Callable[[], Transformer]) 
 class MemoryProfile:
     """The bytes of one device in each phase. Programs are compiled when they are first needed.
 
-    A phase whose program the compiler refuses for its size needs infinitely many bytes.
+    A phase whose program the compiler rejects as too large is reported as ``inf``.
 
     Attributes:
       layout: The mesh and its rules.
       model: From :func:`abstract_model`.
-      program, trainer: Its parameters and loss, and the Trainer of these.
+      program, trainer: The model's parameters and loss, and a Trainer built from them.
       batch: One batch, or its shapes.
       prompts: The shape of the samples' prompts, if the run writes any.
     """
@@ -95,7 +103,7 @@ class MemoryProfile:
         frozen: FrozenSelector | None = None,
         **options: Any,
     ) -> "MemoryProfile":
-        """The same without a job; ``options`` are further keywords of the Trainer."""
+        """Builds a profile without a job. ``options`` are passed to the Trainer."""
         model = abstract_model(layout, make_model)
         program = layout.program(model, frozen)
         return cls(layout, model, program, layout.trainer(program, tx, batch, **options), batch)
@@ -107,12 +115,12 @@ class MemoryProfile:
 
     @functools.cached_property
     def compiled(self) -> jax.stages.Compiled | None:
-        """The compiled step."""
+        """The compiled training step; None if the compiler rejects it as too large."""
         return self._compiled(self.trainer.lower)
 
     @property
     def loading(self) -> float:
-        """The host converts each tensor. The state is made beside the model's parameters."""
+        """Bytes while loading: parameters plus training state. The host converts the tensors."""
         return count_device_bytes((self.program.params, self.state))
 
     @property
@@ -123,7 +131,7 @@ class MemoryProfile:
 
     @functools.cached_property
     def evaluation(self) -> float:
-        """The state stays, and workers with models of their own also hold the mean."""
+        """Bytes while evaluating: the state, temporaries, and the mean of per-worker models."""
         rows = self.layout.shapes_of(self.batch, self.layout.eval_batch)
         compiled = self._compiled(lambda: self.trainer.lower_evaluation(rows))
         pairs = zip(*map(jax.tree.leaves, (self.state.params, self.program.trained)), strict=True)
@@ -132,12 +140,15 @@ class MemoryProfile:
 
     @property
     def checkpoints(self) -> float:
-        """Saving copies to the host. Resuming and going back free the arrays that they replace."""
+        """Bytes while checkpointing: only the state and the frozen parameters.
+
+        Saving copies to the host. Resuming and rolling back free the arrays that they replace.
+        """
         return self.loading - count_device_bytes(self.program.trained)
 
     @functools.cached_property
     def samples(self) -> float:
-        """They are written before the state exists, and after it has been freed."""
+        """Bytes while generating sample text, when the training state is not allocated."""
         if self.prompts is None:
             return 0
         rows, length, num_tokens = self.prompts
@@ -152,7 +163,10 @@ class MemoryProfile:
 
     @property
     def export(self) -> float:
-        """One tensor at a time is gathered or decoded; the host merges the adapters into it."""
+        """Bytes while exporting: the model plus its largest tensor.
+
+        One tensor at a time is gathered or dequantized, and the host merges the adapters into it.
+        """
         config = self.model.config
         table = self.model.embed.embedding
         kernel = config.embed_dim * max(config.mlp_dim, config.num_heads * config.head_dim)
@@ -160,7 +174,7 @@ class MemoryProfile:
         return count_device_bytes(nnx.state(self.model)) + largest
 
     def of_training(self) -> dict[str, float]:
-        """The phases that a run cannot do without: all but the samples."""
+        """Returns the bytes of each required phase, which excludes sample generation."""
         names = ("loading", "step", "evaluation", "checkpoints", "export")
         return {name: getattr(self, name) for name in names}
 

@@ -32,9 +32,9 @@ def read_data(
     *,
     one_row_each: bool = False,
 ) -> tuple[Dataset, int, dict[str, Any]]:
-    """The data before any holdout, the model's number of token ids, and the tokenizer's files.
+    """Returns the data before any holdout, the vocabulary size, and the tokenizer's files.
 
-    ``one_row_each`` truncates a long document, which is otherwise split into several rows.
+    ``one_row_each`` truncates a long document, which is otherwise split into several sequences.
 
     Raises:
       ValueError: the data cannot be read, or an option does not apply to it.

@@ -1,4 +1,9 @@
-"""Resolves the options of a pre-training from its data, its model and its devices."""
+"""Chooses values for the unset options of ``jdml train`` from the data, model and devices.
+
+``CommandDefaults.resolve`` calls the methods below, and ``resolver.choose`` sets an option only if
+it is still unset. Each run has a subfolder of ``--out`` named after its training method and codec.
+The name ``exact`` means synchronous training without compression, the baseline of ``--compare``.
+"""
 
 import dataclasses
 import math
@@ -32,15 +37,15 @@ from jdml.recipes.resolve.run_metadata import (
 )
 
 _OF_CODECS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
-_HIGHEST_RATE = 0.5 / 64  # still narrower models do not learn sooner at a higher one
+_HIGHEST_RATE = 0.5 / 64  # Models narrower than 64 do not learn faster at a higher rate.
 _SMALL_BATCH = 2048  # tokens
-_COMPARED_BATCH = 8  # rows
+_COMPARED_BATCH = 8  # sequences
 _LONGEST_ROW = 2048
 _MOST_HELD_OUT = 2**24  # tokens; far more than evaluations read
 
 
 class PretrainDefaults(CommandDefaults[PretrainOptions]):
-    """The rules of ``jdml train``. The built-in data keeps the fixed values of its short run."""
+    """The default rules of ``jdml train``. The built-in demo dataset uses fixed values."""
 
     def __init__(
         self, given: PretrainOptions, devices: Sequence[Any], log: Callable[[str], object]
@@ -133,7 +138,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
             defaults.choose_batch(resolver, self.model_config, self.devices, rows, reason)
 
     def _choose_batch_of_comparison(self) -> None:
-        """That of two runs on the built-in data, as ``make train`` makes them."""
+        """Chooses the batch size for ``--compare`` on the built-in data, as in ``make train``."""
         options = self.resolver.options
         if baseline := read_metadata(options.out / "exact", options):
             self.resolver.choose("batch", baseline.options["batch"], "the same as in the exact run")
@@ -143,7 +148,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
             self.resolver.choose("batch", rows, "so that two runs on CPUs finish quickly")
 
     def _choose_batch_of_short_text(self, name: str) -> None:
-        """The largest batch that a stream of tokens fills, if it is too short for the usual one."""
+        """Reduces the batch size if the token stream is too short to fill a default batch."""
         options = self.resolver.options
         num_tokens = self._num_tokens
         multiple = batch_multiple(options, self.devices, shape=self.model_config)
@@ -151,7 +156,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         if rows >= defaults.round_up(options.usual_batch, multiple):
             return
         if rows < multiple:
-            # With shorter sequences a part may be held out, for which a tenth is left.
+            # Reserve a tenth of the tokens, because shorter sequences may enable a holdout.
             length = int(0.9 * (num_tokens - 1)) // multiple
             raise ValueError(
                 f"{name} has {num_tokens} tokens for training, but the smallest batch on "
@@ -234,7 +239,7 @@ def _with_options(
 
 
 def learning_rate_of(width: int, tokens: float = math.inf) -> float:
-    """The peak rate for steps of so many tokens.
+    """Returns the peak learning rate for a model width and a batch size in tokens.
 
     GPT-3's were close to 0.5 / width (Brown et al. 2020, table 2.1). Small batches need less.
     """
@@ -243,12 +248,15 @@ def learning_rate_of(width: int, tokens: float = math.inf) -> float:
 
 
 def tokens_per_step(num_params: int, num_tokens: float) -> float:
-    """The best batch for a budget, by Bi et al., "DeepSeek LLM", 2024, equation 1."""
+    """Returns the compute-optimal batch size (Bi et al., "DeepSeek LLM", 2024, equation 1)."""
     return float(0.292 * (6 * num_params * num_tokens) ** 0.3271)
 
 
 def _owner(out: Path) -> str | None:
-    """The run that has its results in ``out`` itself, unless it has left nothing there."""
+    """Returns the name of the run that saves its results directly in ``out``.
+
+    Returns None if there is no such run, or if it has left neither a checkpoint nor a model.
+    """
     if newest_record(out) or (out / "adapters").exists():
         raise ValueError(f"{out} holds another kind of run than jdml train; choose another --out.")
     name = first_method_in(out, PretrainOptions)
@@ -256,9 +264,10 @@ def _owner(out: Path) -> str | None:
 
 
 def _name_of_run(given: PretrainOptions, devices: Sequence[Any]) -> str:
-    """The name of the run's folder, which has the codec.
+    """Returns the name of the run's folder, which includes the codec.
 
-    An unset codec depends on the devices, so a run that has begun is looked for under both names.
+    The default codec depends on the devices, so an existing run is looked up under both possible
+    names.
     """
     name = run_name(given)
     if given.codec != "auto" or given.method != "sync" or given.compare:

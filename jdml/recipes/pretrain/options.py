@@ -1,4 +1,7 @@
-"""Options of pre-training. The values of the unset ones are for the built-in data."""
+"""The options of ``jdml train``. Field docstrings are the text of ``--help``.
+
+An ``auto_default`` value suits the built-in dataset, and ``defaults.py`` may replace it.
+"""
 
 import dataclasses
 from collections.abc import Iterator
@@ -67,7 +70,7 @@ class PretrainOptions(JobOptions):
     preset: Preset | None = None
     """A known shape, which gives the options --model.* their defaults."""
     published: NameOrPath | None = None
-    """The same from the config.json of a model's folder or hub name; its weights are not read."""
+    """Like --preset, from the config.json of a model's folder or hub name; no weights are read."""
     model: TransformerConfig = dataclasses.field(
         default_factory=lambda: _with_open_fields(TransformerConfig())
     )
@@ -154,6 +157,7 @@ def base_model(preset: str | None, published: str | None) -> TransformerConfig |
 
 
 def _with_open_fields(shape: TransformerConfig) -> TransformerConfig:
+    """Marks ``dtype`` and ``remat`` as unset, so that the command may choose them."""
     fields: dict[str, Any] = {
         "dtype": auto_default(shape.dtype),
         "remat": auto_default(shape.remat),

@@ -1,4 +1,4 @@
-"""``jdml train`` from top to bottom: a new model, its training, a sample, and a comparison."""
+"""The main flow of ``jdml train``: initialize, train, generate a sample, and report."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -67,7 +67,7 @@ def _train(job: Job[PretrainOptions], is_exported: bool, with_sample: bool) -> O
 
 
 def memory_profile(job: Job[PretrainOptions]) -> MemoryProfile:
-    """The memory of each phase, from shapes."""
+    """Returns the memory profile of the job, computed from shapes without allocating weights."""
     num_tokens = job.options.sample_tokens
     prompts = Prompts(1, len(_prompt(job)[1]), num_tokens) if num_tokens else None
     return MemoryProfile.of_job(job, lambda: _new_model(job), prompts)

@@ -1,5 +1,6 @@
-"""``--privacy.epsilon``: DP-SGD in both commands, with a document as the unit.
+"""``--privacy.epsilon``: document-level DP-SGD for ``jdml train`` and ``jdml finetune``.
 
-``options`` refuses what is not covered, ``extension`` makes a job private, ``documents`` draws the
-samples, ``budget`` counts the steps, and ``statement`` words the guarantee.
+``options`` rejects settings that the guarantee does not cover, ``extension`` makes a job private,
+``documents`` draws the Poisson samples, and ``statement`` describes the guarantee.
+``jdml.train.privacy.budget`` counts the steps.
 """

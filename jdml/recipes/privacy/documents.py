@@ -1,4 +1,8 @@
-"""The documents of a private run: one in a row, and each treated without regard to the others."""
+"""The dataset and batches for document-level differential privacy (DP-SGD).
+
+Each sequence holds exactly one document, and no document affects how another is held out or
+sampled.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -21,7 +25,7 @@ class PrivateDataset(TokenizedDataset):
 
     @classmethod
     def of(cls, text: TokenizedDataset) -> "PrivateDataset":
-        """The same text; raises ``ValueError`` unless each document is one sample."""
+        """Wraps a dataset. Raises ``ValueError`` unless each document is exactly one example."""
         for part in text.trained:
             if part.is_continued is not None and part.is_continued.any():
                 raise ValueError(
@@ -42,7 +46,7 @@ class PrivateDataset(TokenizedDataset):
         return cls(*text)
 
     def with_holdout(self, options: HoldoutOptions) -> TokenizedDataset:
-        """Holds documents out by their checksums, so that one more moves no other."""
+        """Holds out documents by checksum, so adding a document never changes another's split."""
         trained, held_out = list(self.trained), list(self.held_out)
         for place in self.unsplit:
             part = trained[place]
@@ -66,12 +70,12 @@ class PrivateDataset(TokenizedDataset):
 
 
 class PrivateBatches:
-    """Endless Poisson samples of the training documents, in rows like those of ``PackedBatches``.
+    """Endless Poisson samples of the training documents, in the format of ``PackedBatches``.
 
     Args:
-      text: The documents, whose sources count as one.
-      sampler: Draws their numbers.
-      sharding: That of a batch.
+      text: The documents. All sources are concatenated.
+      sampler: Draws document indices.
+      sharding: The sharding of a batch.
     """
 
     def __init__(self, text: TokenizedDataset, sampler: PoissonSampler, sharding: Any) -> None:
@@ -93,10 +97,10 @@ class PrivateBatches:
         )
 
     def state(self) -> dict[str, Any]:
-        """The number of samples so far, and what they were drawn from."""
+        """Returns the sampler's state and the fingerprints of the data, for a checkpoint."""
         return self._sampler.state() | {"documents": self._fingerprints}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Goes on counting; raises ``ValueError`` for the state of other documents."""
+        """Restores the step count. Raises ``ValueError`` if the state is for other documents."""
         hint = "Resume with the same text and --batch, or start a new run in another folder."
         self._sampler.step = check_state(state, self.state(), hint)

@@ -1,7 +1,8 @@
-"""Chooses the unset options of a private run, and gives its job the noise, samples and budget.
+"""Adds DP-SGD to a training command: default options, noise, Poisson sampling and a budget.
 
-Of the data, only the number of documents may decide anything that changes a result or leaves the
-machine.
+Any choice that changes the result or leaves the machine may depend on the data only through the
+number of documents. The ledger in the run's folder records the DP parameters and the steps taken,
+including steps that were lost in a crash.
 """
 
 import dataclasses
@@ -42,7 +43,7 @@ FEWEST_STEPS = 30
 _LARGEST_BATCH = 4096
 _MICRO_BATCHES = 4  # in an expected batch, at least; those with only padding are skipped
 _TOKENS_ON_CPU = 1024  # in a micro-batch; more are no faster, and the last one has more padding
-_GRADIENT_BYTES = 2**30  # for the gradients of a device's rows
+_GRADIENT_BYTES = 2**30  # for the per-example gradients on one device
 _SHARE_OF_ADAPTERS = 0.02  # of a model's parameters, roughly
 
 
@@ -101,7 +102,8 @@ class PrivacyExtension(Extension):
         steps_per_epoch: Callable[[], float],
         fewest: float,
     ) -> int:
-        # A kill loses two intervals if a checkpoint is being written, and an entry of the ledger.
+        # A killed run can lose two save intervals (if a checkpoint was being written) plus the
+        # steps of one ledger entry.
         every = min(max(1, num_steps // 25), defaults.RAREST_SAVE)
         resolver.choose(
             "save_every", every, "so that a killed run wastes little of the privacy budget"
@@ -126,7 +128,7 @@ class PrivacyExtension(Extension):
         _check_budget(job, budget)
         if is_unset(self._given.accumulate):
             job = _with_small_micro_batches(job)
-        # Whole batches of padding suit every number of micro-batches.
+        # Padding to a multiple of the batch size works with any number of micro-batches.
         sampler = PoissonSampler(
             np.arange(number),
             terms.batch,
@@ -181,7 +183,7 @@ class PrivacyExtension(Extension):
 
 
 def is_changed_by_padding(model_config: TransformerConfig) -> bool:
-    """Whether a row's length changes its gradient, so that the longest document may not set it."""
+    """Checks whether padding affects gradients; if so, the data must not determine ``seq_len``."""
     scaling = model_config.rope_scaling
     return model_config.num_experts is not None or (
         scaling is not None and scaling.kind == "longrope"
@@ -195,7 +197,10 @@ def _choose_for_documents(
     devices: Sequence[Any],
     is_island: bool,
 ) -> None:
-    """δ, the batch and the steps. The noise of a mean falls with its batch, so that is large."""
+    """Chooses δ, the batch size and the steps for ``number`` documents.
+
+    The batch is large, because the noise in the mean gradient decreases with the batch size.
+    """
     delta = float(f"1e-{max(5, math.ceil(math.log10(10 * number)))}")
     resolver.choose("privacy.delta", delta, "at most a tenth of 1 / documents")
     rows = min(4 * math.sqrt(number), number / 4, _LARGEST_BATCH)
@@ -218,7 +223,11 @@ def _choose_for_documents(
 
 
 def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPConfig:
-    """The terms of the run's first step; for a new run, with the least noise that suffices."""
+    """Returns the DP parameters: from the ledger, or for a new run with the least valid noise.
+
+    Raises:
+      ValueError: a resumed run changes a parameter, other than by increasing ε.
+    """
     given = job.options.privacy
     batch = job.layout.batch
     steps = job.num_steps
@@ -229,15 +238,16 @@ def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPC
     assert delta
     assert clip_norm
     if (old := ledger.config) is None:
-        # Samples that exceed the batch's shape then take a millionth of δ, also after ε is raised.
-        # Local steps compute their padding, so they get no such reserve.
+        # Poisson samples larger than the padded batch are truncated. This probability limits the
+        # cost to a millionth of δ, even if ε is raised later. Local steps cannot skip their
+        # padding, so they get no margin for a larger ε.
         highest = MOST_EPSILON if job.options.interval == 1 else epsilon
         cut = 1e-6 * delta * math.exp(-highest) / steps
         rate = batch / num_documents
         noise = run_on_rank0(lambda: noise_for(epsilon, delta, rate, steps, cut_probability=cut))
         return DPConfig(epsilon, delta, clip_norm, batch, num_documents, noise, cut)
     for name, then, now in [
-        # Only a smaller ε counts as another one.
+        # Increasing ε is allowed.
         ("--privacy.epsilon", old.epsilon, min(epsilon, old.epsilon)),
         ("--privacy.delta", old.delta, delta),
         ("--privacy.clip-norm", old.clip_norm, clip_norm),
@@ -261,7 +271,7 @@ def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
             "cannot know what it has spent; restore that folder."
         )
     remaining = job.num_steps - record.get("step", 0)
-    # Only a lengthened run is refused; one that has lost steps to kills ends early (``_lines``).
+    # Only an extended run is rejected. A run that lost steps to kills ends early (see ``_lines``).
     if record and job.num_steps > record["config"]["steps"] and remaining > budget.steps_left:
         raise ValueError(
             f"{job.num_steps} steps would exceed the privacy budget, "
@@ -271,17 +281,17 @@ def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
 
 
 def needed_for(terms: DPConfig, steps: int) -> str:
-    """The option that allows so many steps, for a message."""
+    """Returns the ``--privacy.epsilon`` that ``steps`` steps require, for an error message."""
     epsilon = terms.epsilon_after(steps)
     limit = f", but at most {MOST_EPSILON} is allowed; give fewer --steps and the ε that they need"
     beyond = limit * (epsilon > MOST_EPSILON)
-    if math.isinf(epsilon):  # at such an ε, the cut samples alone exceed δ
+    if math.isinf(epsilon):  # at such an ε, the truncated samples alone exceed δ
         epsilon = dataclasses.replace(terms, cut_probability=0).epsilon_after(steps)
     return f"--privacy.epsilon {np.ceil(100 * epsilon) / 100:g}{beyond}"
 
 
 def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
-    """More micro-batches: few rows of padding are computed, and the rows' gradients fit."""
+    """Adds micro-batches, so that little padding is computed and per-example gradients fit."""
     layout = job.layout
     rows = layout.batch // layout.sizes.samples
     share = _SHARE_OF_ADAPTERS if layout.work.adapters else 1
@@ -289,7 +299,7 @@ def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
     fewest = max(job.options.accumulate, _MICRO_BATCHES, rows * row_bytes / _GRADIENT_BYTES)
     if layout.platform == "cpu":
         fewest = max(fewest, rows * layout.seq_len / _TOKENS_ON_CPU)
-    # The next number that divides a device's rows.
+    # Round up to a divisor of the per-device batch size.
     accumulate = next((n for n in range(math.ceil(fewest), rows) if rows % n == 0), rows)
     others = [x for x in layout.memory_policies if x.accumulate >= accumulate]
     job = dataclasses.replace(job, layout=dataclasses.replace(layout, memory_policies=others))
@@ -299,6 +309,7 @@ def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
 def _lines(
     job: Job[OptionsT], budget: PrivacyBudget, layout: DeviceLayout, is_island: bool
 ) -> list[str]:
+    """Returns the startup messages on the privacy budget and its caveats."""
     terms = budget.config
     remaining = job.num_steps - newest_record(job.folder).get("step", 0)
     lines = [

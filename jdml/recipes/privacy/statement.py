@@ -1,8 +1,14 @@
-"""The words in which a report and an export state the guarantee and its limits.
+"""Describes a model's differential privacy guarantee, for reports and for ``PRIVACY.md``.
 
-A run's guarantee is ``Budget.guarantee``. A job's is ``{"islands": {name: guarantee}, "others":
-[name]}``, with the islands that have none; without ``"others"`` these are not known. One that a run
-has lost is ``{"jdml.guarantee.1": reason}``.
+A guarantee is a dict in one of three forms:
+
+- For a single run, the result of ``PrivacyBudget.guarantee``.
+
+- For independent machines (islands) that train one model, ``{"islands": {name: guarantee},
+  "others": [name]}``. ``"others"`` lists the islands without a guarantee, and is absent if they are
+  unknown.
+
+- For a run whose guarantee was voided, ``{"jdml.guarantee.1": reason}``.
 """
 
 import textwrap
@@ -32,14 +38,17 @@ LIMITS = (
 
 
 def of_island(name: str | None, guarantee: Mapping[str, Any]) -> Mapping[str, Any]:
-    """A run's guarantee. An island's model also has changes of others, which it does not know."""
+    """Restricts a run's guarantee to the island ``name``, if the run is an island.
+
+    An island's model also contains updates from other islands, whose guarantees it does not know.
+    """
     if name is None or "islands" in guarantee:
         return guarantee
     return {**guarantee, "islands": {name: guarantee}}
 
 
 def promise(guarantee: Mapping[str, Any]) -> list[str]:
-    """The sentences that say what holds."""
+    """Returns the sentences that state the guarantee."""
 
     def of(subject: str, x: Mapping[str, float]) -> str:
         line = (
@@ -66,14 +75,14 @@ def promise(guarantee: Mapping[str, Any]) -> list[str]:
 
 
 def loss_of(guarantee: Mapping[str, Any] | None) -> tuple[str, ...]:
-    """The sentence that says that a run has lost its guarantee, if it has."""
+    """Returns a one-sentence notice if the guarantee was voided, or else an empty tuple."""
     if guarantee is None or LOST not in guarantee:
         return ()
     return (f"No privacy is promised for this model: {guarantee[LOST]}.",)
 
 
 def card(guarantee: Mapping[str, Any] | None) -> dict[str, str]:
-    """The file that accompanies a private model; nothing for another."""
+    """Returns ``{"PRIVACY.md": text}`` for a private model, or else an empty dict."""
     if guarantee is None:
         return {}
     paragraphs = (
@@ -91,8 +100,8 @@ def remove_card(folder: Path) -> None:
 def guarantee_of_job(job: Job, round: int) -> dict[str, Any] | None:
     """The guarantee of the model after a round; None if no island is known to be private.
 
-    The round's record names the last start of every island that has ever sent a change. So a lost
-    or damaged object, or a stale listing, can only take a guarantee away.
+    The round's record names the latest launch (``life``) of every island that has ever sent an
+    update. So a lost or damaged object, or a stale listing, can only take a guarantee away.
     """
     islands, others = {}, ["islands of jdml 0.1"] * (job.spec["format"] == FORMATS[0])
     for name, last in sorted(job.committed(round).settled.items()):

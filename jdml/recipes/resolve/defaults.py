@@ -1,4 +1,9 @@
-"""The rules for unset options that both commands share; ``jobs.py`` has their order."""
+"""Rules that choose values for unset options, shared by ``jdml train`` and ``jdml finetune``.
+
+``jobs.py`` calls the rules in order. ``resolver.choose`` sets an option only if it is still unset,
+so the first choice wins. ``begun`` is the metadata of a run that is being resumed, ``one_pass`` the
+number of steps per epoch, and ``rows`` a number of packed sequences.
+"""
 
 import dataclasses
 import functools
@@ -36,21 +41,21 @@ WIDTH = 576
 """The learning rate of adapters on SmolLM2-135M, and that model's width."""
 
 REPEATING = 1.5
-"""From so many passes on a run can overfit; before, a rising loss is noise."""
+"""Epochs after which a run can overfit. Before that, a rising loss is noise."""
 MEMORISING = 20
-"""After so many passes a model has mostly learned its data by heart."""
+"""Epochs after which a model has mostly memorized its data."""
 
 FEWEST_TO_HOLD_OUT = 100
-"""Below this number of documents, a holdout is too small to measure and too dear to spare."""
+"""With fewer documents, a holdout would be too noisy and cost too much training data."""
 MOST_HELD_OUT = 500
-"""The loss of this many documents is known to about a hundredth."""
+"""This many documents determine the validation loss to about a hundredth."""
 
 _LONGEST_WARMUP = 2000
 RAREST_SAVE = 500
 
 
 def finetuning_rate(width: int, *, adapters: bool, private: bool = False) -> float:
-    """The peak rate: lower for wider models, and for all weights a tenth of that for adapters.
+    """Returns the peak learning rate: lower for wider models, and 10× lower without adapters.
 
     The factor and the exponent are close to Tinker's rule for Llama models (Schulman et al., "LoRA
     Without Regret", 2025). They give 2.3e-4 and 2.3e-5 for Llama 3 8B. A private run of all
@@ -66,12 +71,12 @@ def round_up(number: float, multiple: int) -> int:
 
 
 def resolver_for(given: OptionsT, begun: RunMetadata | None) -> ConfigResolver[OptionsT]:
-    """A resolver that has filled in the values of a run that has begun."""
+    """Returns a resolver, prefilled with the recorded options if the run is being resumed."""
     if begun is None:
         return ConfigResolver(given)
     resolver = ConfigResolver(upgrade.options_of_run(given, begun.options, begun.max_length))
-    # None stands for the fixed outer step. It also replaces the values of another method, so that
-    # the checkpoint's comparison can name the method as the difference.
+    # None selects the fixed outer optimizer defaults. It also replaces values recorded for another
+    # method, so that the checkpoint check reports the method itself as the mismatch.
     taken = METHODS[given.method].settings
     outer = {name: begun.options.get(name) if name in taken else None for name in OUTER}
     resolver.keep({**begun.options, **outer}, "as when the run began")
@@ -79,7 +84,7 @@ def resolver_for(given: OptionsT, begun: RunMetadata | None) -> ConfigResolver[O
 
 
 def choose_mesh(resolver: ConfigResolver[OptionsT], devices: Sequence[Any]) -> None:
-    """No tensor parallelism on accelerators, where it only pays if nothing else fits."""
+    """Defaults to no tensor parallelism on accelerators, where it only helps if nothing fits."""
     if devices[0].platform != "cpu" and not resolver.options.mesh.auto:
         resolver.choose("mesh.model", 1, "no tensor parallelism" * (len(devices) > 1))
 
@@ -105,7 +110,7 @@ def choose_holdout(
     resolver.choose("holdout_from", "random")
     if len(text.unsplit) < len(text.trained):
         return  # a given fraction would replace the validation splits of the other sources
-    # If a private run's fraction followed the count, one document more would move others.
+    # A private run needs a fixed fraction, or adding a document would change the split of others.
     if resolver.options.holdout_from == "end" or hides_data:
         resolver.choose("holdout", HOLDOUT)
     elif num_documents < FEWEST_TO_HOLD_OUT and not needs_one:
@@ -122,7 +127,7 @@ def choose_batch(
     rows: float,
     reason: str,
 ) -> None:
-    """About so many rows, as a power of two times what the mesh needs, so that they divide."""
+    """Chooses a batch size near ``rows``: a power of two times the mesh's smallest batch."""
     multiple = batch_multiple(resolver.options, devices, shape=model_config)
     times = 2 ** max(0, round(math.log2(rows / multiple)))
     if rows < 0.75 * multiple:  # more than rounding has raised the batch
@@ -133,7 +138,7 @@ def choose_batch(
 def choose_usual_batch(
     resolver: ConfigResolver[OptionsT], model_config: TransformerConfig, devices: Sequence[Any]
 ) -> None:
-    """The command's fixed batch, rounded up to what the mesh divides."""
+    """Chooses the command's default batch size, rounded up so that the mesh can shard it."""
     multiple = batch_multiple(resolver.options, devices, shape=model_config)
     resolver.choose("batch", round_up(resolver.options.usual_batch, multiple))
 
@@ -141,14 +146,16 @@ def choose_usual_batch(
 def choose_steps(
     resolver: ConfigResolver[OptionsT], one_pass: float, fewest: float, data: Dataset
 ) -> None:
-    """Steps that read all the data, and at least ``fewest``, in whole rounds."""
+    """Chooses steps for one epoch, at least ``fewest``, rounded up to a multiple of ``--every``."""
     options = resolver.options
     all_read = one_pass
     if isinstance(data, TokenizedDataset):
         assert options.batch is not None
-        rows = 1.02 * one_pass * options.batch  # those of a pass are estimated to a hundredth
-        # Packing fills a group of rows and shuffles it, so only a whole group ends the pass. A
-        # tight group ends with the pass, and another seed may need a row more.
+        # Add a margin, because the sequences per epoch are only estimated to about 1%.
+        rows = 1.02 * one_pass * options.batch
+        # Packing fills a group of sequences and shuffles it, so an epoch is complete only after a
+        # full group. With tight packing the group ends with the epoch, but another seed may need
+        # one more sequence.
         rows = rows + 1 if data.is_tight else round_up(rows, max(options.batch, BINS))
         all_read = rows / options.batch
     reason = "one pass over the data" if one_pass >= fewest else "one pass would be too few steps"
@@ -163,9 +170,10 @@ def choose_memory_policy(
     devices: Sequence[Any],
     seq_len: int,
 ) -> DeviceLayout:
-    """The layout with the fastest memory policy that fits by the formulas, or else the smallest.
+    """Chooses gradient accumulation and remat, and returns the resulting layout.
 
-    Micro-batches add no operations, so they come before the recomputation of whole layers.
+    The choice is the fastest setting that is estimated to fit, or else the one with the least
+    memory. Micro-batches add no FLOPs, so they are tried before rematerializing entire layers.
     """
     options, batch = resolver.options, resolver.options.batch
     assert batch is not None
@@ -217,14 +225,14 @@ def choose_selection(
     num_steps: int,
     one_pass: float,
 ) -> None:
-    """Whether the run saves its best model, and whether it stops once its loss has risen."""
+    """Chooses ``--best`` and ``--early-stopping``, and an evaluation interval that suits them."""
     is_possible &= given.eval_every != 0
     if is_possible and (given.early_stopping or (begun.best if begun else given.data)):
         resolver.choose("best", True, "the model with the lowest validation loss is saved")
     resolver.choose("best", False)
     patience = begun.early_stopping if begun else 0
     if resolver.options.best and num_steps > REPEATING * one_pass:
-        # To see the loss turn: two evaluations in a pass, but from ten to twenty in the run.
+        # To detect overfitting, evaluate twice per epoch, but 10 to 20 times in total.
         every = max(min(one_pass / 2, num_steps / 10), num_steps / 20)
         resolver.choose("eval_every", round_up(every, resolver.options.interval))
         if begun is None:
@@ -244,7 +252,10 @@ def choose_schedule(
     eval_every: int,
     save_every: int,
 ) -> None:
-    """The warm-up, and the intervals of evaluations and checkpoints, which are at least these."""
+    """Chooses the warm-up and the evaluation and checkpoint intervals.
+
+    ``eval_every`` and ``save_every`` are the minimum intervals.
+    """
     options = resolver.options
     usual = options.schedule.warmup_steps
     warmup = min(max(usual, num_steps // 20), _LONGEST_WARMUP, num_steps // 2)
@@ -259,7 +270,7 @@ def choose_schedule(
 
 
 def choose_outer_step(resolver: ConfigResolver[OptionsT], num_workers: int) -> None:
-    """The outer rate and momentum of a method with local steps."""
+    """Chooses the outer learning rate and momentum of a method with local steps."""
     workers = f"{num_workers} worker{'s' * (num_workers > 1)}"
     for name, value in usual_outer_step(resolver.options, num_workers).items():
         resolver.choose(

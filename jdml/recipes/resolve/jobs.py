@@ -1,4 +1,8 @@
-"""The order in which both commands resolve their options."""
+"""Resolves the options of ``jdml train`` or ``jdml finetune`` into a ``Job``.
+
+Unset options depend on the model, the data, the devices and each other. ``CommandDefaults.resolve``
+fixes the order in which they are chosen.
+"""
 
 import abc
 import dataclasses
@@ -29,11 +33,11 @@ from jdml.recipes.resolve.run_metadata import (
 class CommandDefaults(abc.ABC, Generic[OptionsT]):
     """Resolves the options of one run; each command has a subclass with its own rules.
 
-    The first value for an option stays. So the user comes first, then a run that has begun, then
-    the extensions, and last the rules.
+    The first value for an option wins. The precedence is therefore: the user, the run that is being
+    resumed, the extensions (islands and privacy), and the default rules.
 
     Attributes:
-      begun: What the run in the folder has recorded; None for a new run.
+      begun: The metadata of the run that is being resumed; None for a new run.
       model_config, data, files: As in :class:`Job`; the rules set and refine them.
       max_length: As in :class:`RunMetadata`.
       extensions: The optional features that are in use.
@@ -63,7 +67,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         self.devices = self.choose_devices()
 
     def resolve(self, scratch: Path | None = None) -> list[Job[OptionsT]]:
-        """The job, and after it any baseline; text is tokenized into ``scratch``, if given."""
+        """Returns the job followed by any baseline. Tokenizes into ``scratch``, if given."""
         resolver = self.resolver
         devices = self.devices
         extensions = self.extensions
@@ -72,7 +76,8 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
             extension.choose_first(resolver, self.model_config)
         defaults.choose_mesh(resolver, devices)
         self.choose_for_model()
-        batch_multiple(resolver.options, devices, shape=self.model_config)  # refuses a mesh early
+        # Reject an invalid mesh before reading the data.
+        batch_multiple(resolver.options, devices, shape=self.model_config)
 
         self.read_data(scratch)
         for extension in extensions:
@@ -135,7 +140,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         return [job, *baselines]
 
     def _packed_data(self) -> Dataset:
-        """Earlier runs and the built-in data keep their rows; a private run packs none."""
+        """Enables tight packing, except for older runs, the built-in data and private runs."""
         packs_tightly = self.begun is None or self.begun.behavior.tight_packing
         may_change = self.has_own_data() and packs_tightly and not self.hides_data
         if may_change and isinstance(self.data, TokenizedDataset):
@@ -154,7 +159,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         )
 
     def _extensions(self) -> list[Extension]:
-        """The one place where islands and privacy join a run."""
+        """Creates the island and privacy extensions that the options enable."""
         given = self.given
         islands = None
         privacy = None
@@ -165,7 +170,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         return [x for x in (islands, privacy) if x is not None]
 
     def choose_devices(self) -> Sequence[Any]:
-        """Those of the devices that the run uses."""
+        """Returns the subset of the devices that the run uses."""
         return self.devices
 
     @abc.abstractmethod
@@ -182,7 +187,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
 
     @abc.abstractmethod
     def choose_for_model(self) -> None:
-        """Chooses what needs no data: codec, dtype and learning rate."""
+        """Chooses the options that do not depend on the data: codec, dtype and learning rate."""
 
     @abc.abstractmethod
     def read_data(self, scratch: Path | None) -> None:
@@ -198,7 +203,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
 
     @abc.abstractmethod
     def choose_steps(self, layout: DeviceLayout, one_pass: float) -> float:
-        """Chooses the length, given the steps of one pass; returns the fewest steps that suit."""
+        """Chooses ``--steps``, given the steps per epoch. Returns the minimum useful step count."""
 
     @abc.abstractmethod
     def choose_schedule(self, layout: DeviceLayout, num_steps: int) -> None:
@@ -206,4 +211,4 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
 
     @abc.abstractmethod
     def complete(self, job: Job[OptionsT]) -> list[Job[OptionsT]]:
-        """The job with its ``identity``, and after it any baseline."""
+        """Returns the job with its ``identity`` set, followed by any ``--compare`` baseline."""

@@ -1,4 +1,8 @@
-"""Fills in the options that are unset, and remembers why it chose each value."""
+"""Fills in the options that are unset, and remembers why it chose each value.
+
+``jdml train`` and ``jdml finetune`` choose many defaults from the data, model and devices, and
+print these choices with their reasons at startup.
+"""
 
 import dataclasses
 import operator
@@ -9,12 +13,13 @@ from jdml.recipes.job.options import OptionsT
 from jdml.recipes.parse.fields import spelled
 from jdml.recipes.parse.unset import unset_options
 
-_DETAILS = ("holdout_from", "eval_batches", "dtype", "model.dtype", "mesh.model")  # kept in silence
+# ``ConfigResolver.keep`` restores these options without reporting them.
+_DETAILS = ("holdout_from", "eval_batches", "dtype", "model.dtype", "mesh.model")
 _USUAL_NAMES = {"schedule.peak": "learning-rate"}
 
 
 class ConfigResolver(Generic[OptionsT]):
-    """The options of a run while they are resolved. The first value for an option stays.
+    """The options of a run while they are resolved. The first value for an option wins.
 
     Options are named by their paths, such as ``"schedule.peak"``.
 
@@ -33,7 +38,8 @@ class ConfigResolver(Generic[OptionsT]):
     @property
     def options(self) -> OptionsT:
         """The options with all choices so far."""
-        if self._pending:  # creating options checks them, which takes requests for a bucket
+        # Choices are applied lazily, because validating the options may send requests to a bucket.
+        if self._pending:
             self._options, self._pending = with_values(self._options, self._pending), {}
         return self._options
 
@@ -55,13 +61,13 @@ class ConfigResolver(Generic[OptionsT]):
             self._unset.add(name)
 
     def keep(self, values: Mapping[str, Any], reason: str) -> None:
-        """Fills in the unset options among those of a run that has begun."""
+        """Fills in unset options from the recorded values of an existing run."""
         for name, value in values.items():
             is_shown = name not in _DETAILS and (name, value) != ("codec", "auto")
             self.choose(name, value, reason * is_shown)
 
     def lines(self) -> list[str]:
-        """The choices as options of the command, with their reasons."""
+        """Returns messages that list the choices as command-line options, with their reasons."""
         by_reason: dict[str, list[str]] = {}
         for name, reason in self.reasons.items():
             value = operator.attrgetter(name)(self.options)
@@ -82,14 +88,15 @@ def as_option(name: str, value: Any) -> str:
 
 
 def with_values(options: Any, values: Mapping[str, Any]) -> Any:
-    """The options with other values, which are named by their paths."""
+    """Returns a copy of ``options`` with ``values``, which are keyed by dotted paths."""
     changes = {name: value for name, value in values.items() if "." not in name}
     groups: dict[str, dict[str, Any]] = {}
     for name, value in values.items():
         group, _, inner = name.partition(".")
         if inner:
             groups.setdefault(group, {})[inner] = value
-    for group, inner_values in groups.items():  # at once, because a group checks its combination
+    # Replace a group's fields together, because the group validates their combination.
+    for group, inner_values in groups.items():
         before = changes.get(group, getattr(options, group))
         changes[group] = dataclasses.replace(before, **inner_values)
     return dataclasses.replace(options, **changes)

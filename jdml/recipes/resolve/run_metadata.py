@@ -1,4 +1,8 @@
-"""The options that a run records in its folder, and the checks that protect that folder."""
+"""The options that a run records in its folder, and the checks that protect that folder.
+
+Many defaults of ``jdml train`` and ``jdml finetune`` depend on the data, the devices or the
+release. Checkpoints store the resolved values, so that a resumed run uses the same ones.
+"""
 
 import contextlib
 import dataclasses
@@ -25,7 +29,7 @@ KEPT = (
     *("schedule.peak", "schedule.warmup_steps", "codec", "dtype", "model.dtype"),
     *OUTER,
 )
-"""The options that change a result, and whose defaults follow the data or the devices."""
+"""Options restored on resume: they affect the result, and have data- or device-based defaults."""
 
 METADATA_KEY = "begun"
 """The key of :class:`RunMetadata` in the configuration of a checkpoint."""
@@ -35,10 +39,10 @@ _HEADER = b"# All options of a run"
 
 @dataclasses.dataclass(frozen=True)
 class RunMetadata:
-    """What a run remembers in its checkpoints, so that the same command continues it.
+    """The settings saved in each checkpoint, so that the same command resumes the run.
 
     Attributes:
-      options: The values of those of :data:`KEPT` that the run uses.
+      options: The values of the :data:`KEPT` options that the run uses.
       chosen: The options that the command chose.
       max_length: The length for which the text was tokenized; 0 for a run of version 0.1.
       chat_version: The version of the rules by which conversations were tokenized.
@@ -83,12 +87,12 @@ class RunMetadata:
 
 
 def newest_record(folder: Path) -> dict[str, Any]:
-    """The record of a run's newest checkpoint that has one; empty if there is none."""
+    """Returns the metadata of the newest checkpoint that has any, or an empty dict."""
     return reading.newest_record(Checkpointer(folder / "checkpoints", read_only=True).folder)
 
 
 def read_metadata(folder: Path, options: JobOptions) -> RunMetadata | None:
-    """What the run in a folder has recorded; None if there is no checkpoint."""
+    """Returns the metadata of the run in ``folder``, or None if there is no checkpoint."""
     if not (record := newest_record(folder)):
         return None
     fields = (record["config"] or {}).get(METADATA_KEY)
@@ -99,7 +103,7 @@ def read_metadata(folder: Path, options: JobOptions) -> RunMetadata | None:
 
 
 def text_rules_of(begun: RunMetadata | None) -> TextRules:
-    """A run keeps its rules for conversations, and those by which it has read its files."""
+    """Returns the chat and file parsing versions of a resumed run, or the latest for a new one."""
     if begun is None:
         return TextRules()
     if begun.behavior.skips_csv_spaces:
@@ -108,7 +112,7 @@ def text_rules_of(begun: RunMetadata | None) -> TextRules:
 
 
 def check_folder(options: JobOptions, folder: Path, results: Path) -> None:
-    """Refuses a folder that does not match ``--resume``, or that has the model of another run."""
+    """Raises if the folder conflicts with ``--resume``, or holds another run's model."""
     saved = Checkpointer(folder / "checkpoints", read_only=True)
     check_resume(saved, options.resume)
     if saved.latest_step() is not None:
@@ -144,16 +148,17 @@ def config_in(folder: Path) -> Path:
 
 
 def saved_options(folder: Path, kind: type) -> dict[str, Any]:
-    """The options outside groups that a run has written into a folder; empty if none has."""
+    """Returns the top-level options in a run's saved config file; empty if there is no file."""
     file = config_in(folder)
     entries = read_config(kind, file) if file.exists() else {}
     return {key[0]: entry.value for key, entry in entries.items() if len(key) == 1}
 
 
 def first_method_in(out: Path, kind: type) -> str | None:
-    """The run of ``jdml train`` whose options, model and report lie in ``out`` itself.
+    """Returns the name of the first ``jdml train`` run that was started in ``out``, or None.
 
-    It is the first that was begun there. Each later run keeps these in its own folder.
+    That run saves its options, model and report directly in ``out``. Later runs use their
+    subfolders.
     """
     if not (options := saved_options(out, kind)):
         return None
@@ -167,7 +172,10 @@ def keep_options(options: JobOptions, folder: Path) -> None:
 
 
 def _without_value(options: JobOptions) -> list[str]:
-    """Options that another one replaces; and an unset holdout, which uses validation splits."""
+    """Returns the options not to record: superseded ones, and ``holdout`` if it is unset.
+
+    An unset holdout must stay unset, because it selects the dataset's validation splits.
+    """
     return [*options.replaced(), *["holdout"] * is_unset(options.holdout)]
 
 
@@ -175,7 +183,8 @@ def _without_value(options: JobOptions) -> list[str]:
 def clean_cache_on_error(out: Path) -> Iterator[None]:
     """After a ``ValueError``, removes text that was just tokenized into the folder of a run.
 
-    Other data is only recognized by its tokens. A new folder keeps them for the next try.
+    A mismatch with an existing run's data is detected only after tokenizing. A folder without a run
+    retains the tokens for the next attempt.
     """
     prepared, has_run = out / "prepared", config_in(out).exists()
     before = set(prepared.iterdir()) if prepared.exists() else None

@@ -1,4 +1,4 @@
-"""The closing lines of a run: how it went, and which step it has saved, and why."""
+"""The closing summary of a training command: losses, gradient norms and the saved step."""
 
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,7 +10,7 @@ Row = Mapping[str, Any]
 
 
 def closing_lines(job: Job[Any], rows: Sequence[Row], saved: Row) -> Iterator[str]:
-    """Lines on a finished run with this log, whose saved model has the row ``saved``."""
+    """Yields summary lines from the log records ``rows`` and the saved step's record ``saved``."""
     last, step = rows[-1], saved["step"]
     for name, loss in saved.items():
         if name.startswith("val_loss/"):

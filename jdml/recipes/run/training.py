@@ -23,7 +23,7 @@ from jdml.trainer.trainer import describe_new_exchange
 
 
 def evaluate(job: Job[Any], trainer: Trainer) -> dict[str, float]:
-    """``val_loss``, or without validation data ``train_loss``; always on the same batches."""
+    """Returns ``val_loss``, or ``train_loss`` without validation data, on fixed batches."""
     data = job.data
     rows = job.layout.eval_batch
     sharding = job.layout.data_sharding
@@ -45,12 +45,12 @@ def _prefix(job: Job[Any]) -> str:
 def has_risen(rows: Sequence[Mapping[str, Any]], patience: int) -> bool:
     """Whether the last ``patience`` validation losses of a log are all clearly above its lowest."""
     losses = [x["val_loss"] for x in rows if x.get("val_loss") is not None] if patience else []
-    # Clearly is by 1 %, and by at least 0.01, because a loss near 0 varies by more than 1 %.
+    # The margin is 1%, but at least 0.01, because a loss near 0 varies by more than 1%.
     return bool(losses) and min(losses[-patience:]) > min(losses) + 0.01 * max(min(losses), 1)
 
 
 def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
-    """Trains or resumes. The trained arrays of the first model are deleted.
+    """Trains or resumes a job. The initial model's trainable arrays are donated.
 
     Returns:
       The result, and the evaluation of its parameters with the ``bytes_sent`` of the whole run.
@@ -82,7 +82,7 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
             stop_when=functools.partial(has_risen, patience=patience) if patience else None,
             on_start=describe_folder,
             donate=True,
-            plot=False,  # the report has the picture
+            plot=False,  # the report has the plot
             **job.saving() | _monitoring(job),
         )
     except NotFiniteError as error:
@@ -112,6 +112,7 @@ def _advice_after_nan(job: Job[Any]) -> str:
 
 
 def _monitoring(job: Job[Any]) -> RunKeywords:
+    """Returns the ``fit`` keywords for logging, trackers and profiling."""
     layout = job.layout
     peak = peak_flops(job.layout)
     work = flops_per_token(job.model_config, layout.seq_len, bool(layout.work.adapters))
