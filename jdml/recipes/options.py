@@ -1,4 +1,4 @@
-"""~, below the command line.|; the command line overrides it.
+"""The base class and types of options; the types define valid values, checked before any work.
 
 A command's options are a frozen dataclass derived from :class:`Options`::
 
@@ -10,7 +10,7 @@ A command's options are a frozen dataclass derived from :class:`Options`::
     if __name__ == "__main__":
         run(main, Config)
 
-``--config run.yaml`` reads them from a file (``config_file.py``), below the command line.
+``--config run.yaml`` reads them from a file (``config_file.py``); the command line overrides it.
 Invalid options, and other errors that a user can correct, print one line on standard error.
 """
 
