@@ -92,11 +92,9 @@ class BatchPlacer:
         may_wait: bool = True,
     ) -> None:
         check_choice(caller, "host_batch", host_batch, get_args(HostBatch))
-        self.caller, self.mesh, self.axes = (
-            caller,
-            with_auto_axes(mesh),
-            axes_to_entry(entry_to_axes(axes)),
-        )
+        self.caller = caller
+        self.mesh = with_auto_axes(mesh)
+        self.axes = axes_to_entry(entry_to_axes(axes))
         self.host_batch, self.get_sample_dims = host_batch, get_sample_dims
         self.is_active = spans_all_processes(self.mesh)
         self.may_wait = may_wait

@@ -151,10 +151,8 @@ def _split_into_slices(devices: list[Any], num_slices: int) -> list[list[Any]]:
             f"make_mesh: {len(devices)} devices cannot be divided into {num_slices} equal slices"
         )
     per_slice = len(devices) // num_slices
-    slices, processes = (
-        _group_devices(devices, "slice_index"),
-        _group_devices(devices, "process_index"),
-    )
+    slices = _group_devices(devices, "slice_index")
+    processes = _group_devices(devices, "process_index")
     if len(slices) > 1:
         groups, exact = slices, devices[0].platform == "tpu"
     else:

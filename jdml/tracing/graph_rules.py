@@ -314,10 +314,8 @@ def _reshape_rule(op: RuleContext) -> None:
         sizes = [op.graph.sizes[dim] for dim in dims]
         return {math.prod(sizes[:i]): dim for i, dim in enumerate(dims) if sizes[i] > 1}
 
-    before, after = (
-        index_by_prefix_size(operand, op.params.get("dimensions")),
-        index_by_prefix_size(result),
-    )
+    before = index_by_prefix_size(operand, op.params.get("dimensions"))
+    after = index_by_prefix_size(result)
     for start in before.keys() & after.keys():
         old, new = before.pop(start), after.pop(start)
         op.graph.join_reshaped(op.make_all_gather(operand, old), op.make_all_gather(result, new))

@@ -186,10 +186,8 @@ def _estimate_body_residuals(
         data = find_body_arguments(equation, inner, from_data)
         length, varying = 1, []
         if get_op_kind(equation) is OpKind.SCAN:
-            length, varying = (
-                equation.params["length"],
-                inner.invars[get_scan_counts(equation)[0] :],
-            )
+            length = equation.params["length"]
+            varying = inner.invars[get_scan_counts(equation)[0] :]
         by_equation = estimate_residuals(inner, [*data, *inner.constvars], in_scan or length > 1)
         # Loop-invariant values are saved only once.
         constants = find_dependents(inner.eqns, inner.invars) - find_dependents(inner.eqns, varying)

@@ -184,10 +184,8 @@ def _parameter_signature(value: Any, with_gradient: bool) -> Hashable:
 
 
 def _jaxpr_signature(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
-    inner, describe = (
-        open_jaxpr(jaxpr),
-        functools.partial(equation_signature, with_gradient=with_gradient),
-    )
+    inner = open_jaxpr(jaxpr)
+    describe = functools.partial(equation_signature, with_gradient=with_gradient)
     return (
         tuple(map(digest_constant, getattr(jaxpr, "consts", ()))),
         tuple(map(get_shape_and_dtype, inner.invars)),

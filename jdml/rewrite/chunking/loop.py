@@ -68,11 +68,9 @@ class ChunkLoop:
     def __init__(
         self, chunked: ChunkedRegion, slices_per_chunk: int, data: Collection[Var]
     ) -> None:
-        self._outputs, self._slices_per_chunk, self._data = (
-            chunked.region.outputs,
-            slices_per_chunk,
-            data,
-        )
+        self._outputs = chunked.region.outputs
+        self._slices_per_chunk = slices_per_chunk
+        self._data = data
         producers = {x: equation for equation in chunked.region.equations for x in equation.outvars}
         self._min_max_equations = {
             position: producers[x]
@@ -81,10 +79,8 @@ class ChunkLoop:
         }
         compared = [equation.invars[0] for equation in self._min_max_equations.values()]
         self._evaluator = SliceEvaluator(chunked, [*self._outputs, *compared])
-        self.inputs, self.num_chunks = (
-            self._evaluator.inputs,
-            math.ceil(chunked.num_slices / slices_per_chunk),
-        )
+        self.inputs = self._evaluator.inputs
+        self.num_chunks = math.ceil(chunked.num_slices / slices_per_chunk)
 
     def __call__(self, *arrays: Any) -> Arrays:
         evaluator = self._evaluator

@@ -62,10 +62,8 @@ def hoist_slice(
     outputs = [x.outvars[0] for x in slices if x.params == params]
     if program.find_reordered_effect(outputs) is not None:
         return False
-    evaluator, strides = (
-        SliceEvaluator(chunked, [operand]),
-        params["strides"] or [1] * get_aval(operand).ndim,
-    )
+    evaluator = SliceEvaluator(chunked, [operand])
+    strides = params["strides"] or [1] * get_aval(operand).ndim
     bounds = list(zip(params["start_indices"], params["limit_indices"], strides, strict=True))
 
     def compute_kept_rows(*arrays: Any) -> Arrays:

@@ -157,11 +157,9 @@ def _chunk_region(
         return ChunkingSite(
             name, 1, f"the {name_of(effect)} at {describe_location(effect)} would run too late"
         )
-    data, index_evaluator, obstacles = (
-        program.find_data_dependents(),
-        IndexEvaluator(program.equations, program.constants),
-        [],
-    )
+    data = program.find_data_dependents()
+    index_evaluator = IndexEvaluator(program.equations, program.constants)
+    obstacles = []
     for dim in region.rank_dims(data, target_chunks):
         num_slices, slices_per_chunk = choose_slice_count(
             region.get_split_length(dim, target_chunks), target_chunks

@@ -134,10 +134,8 @@ def _compute_grouped_dot(
     groups = _compute_group_ids(
         sizes, indices.sizes, {name: lengths[name] for name in (*batch, *rows)}
     )
-    x, groups = (
-        _merge_dims(x, x_names, batch, rows, inputs),
-        _merge_dims(groups, (*batch, *rows), batch, rows),
-    )
+    x = _merge_dims(x, x_names, batch, rows, inputs)
+    groups = _merge_dims(groups, (*batch, *rows), batch, rows)
     with jax.default_matmul_precision(_get_precision_name(precision)):
         result = jax.vmap(matmul)(x, other, groups)
     result = result.astype(preferred_element_type).reshape([lengths[name] for name in order])

@@ -227,10 +227,8 @@ class GlobalBatchSplit:
             ), batch
 
         def loss(params: PyTree, shared: PyTree, batch: PyTree, key: Any, index: Any) -> Any:
-            micro_batch, num_inputs = (
-                BatchChunk(index.reshape(()), self._micro_batches),
-                len(self._batched_inputs),
-            )
+            micro_batch = BatchChunk(index.reshape(()), self._micro_batches)
+            num_inputs = len(self._batched_inputs)
             pairs = zip(batch, batched, strict=True)
             batch = [
                 y.reshape(form.chunk_shape(get_shape(x), micro_batch.count))

@@ -272,10 +272,8 @@ class LayerPipeline(StagedLoss):
         loss = with_model_state(self.loss_fn, model_state is not None)
         key = jax.eval_shape(jax.random.key, 0)
         call = PipelineLossCall(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
-        batch_size, num_shards = (
-            call.num_samples,
-            math.prod(self.mesh.shape.get(x, 1) for x in _BATCH_AXES),
-        )
+        batch_size = call.num_samples
+        num_shards = math.prod(self.mesh.shape.get(x, 1) for x in _BATCH_AXES)
         stages, count = self.division.num_stages, self.micro_batches
         # If the batch cannot be sharded evenly, the devices of a stage duplicate their work. Use
         # the smallest possible micro-batches in that case.

@@ -280,10 +280,8 @@ class SegmentedModel:
         columns: dict[Hashable, dict[int, Any]] = {}
         variants = []
         for members in identical_layers:
-            variant, weight_counter = (
-                LayerVariant({i: self.layers[i] for i in members}, {}),
-                itertools.count(),
-            )
+            variant = LayerVariant({i: self.layers[i] for i in members}, {})
+            weight_counter = itertools.count()
             for xs in zip(*(layer.inputs for layer in variant.layers.values()), strict=True):
                 if not self._is_constant(xs):
                     column_key = (

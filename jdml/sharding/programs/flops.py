@@ -83,10 +83,8 @@ def _convolution_flops(frame: CallFrame, instr: Instruction) -> int:
         label = str(dim)
         size, stride = int(option("size", "1")), int(option("stride", "1"))
         low_padding = int(option("pad", "0_0").split("_")[0])
-        input_dilation, kernel_dilation = (
-            int(option("lhs_dilate", "1")),
-            int(option("rhs_dilate", "1")),
-        )
+        input_dilation = int(option("lhs_dilate", "1"))
+        kernel_dilation = int(option("rhs_dilate", "1"))
         length = (image[labels[1].index(label)] - 1) * input_dilation + 1
         starts = np.arange(output[labels[3].index(label)]) * stride - low_padding
         taps = 0

@@ -49,15 +49,11 @@ def reduce_gradient(
       deferred_axes: The axes to reduce over last, in a separate sum that a later pass can defer.
       layout, codec, mesh: As for :func:`gather_weight`.
     """
-    dim, other_axes = (
-        find_sharded_dim(layout, codec.axis),
-        tuple(x for x in axes if x != codec.axis),
-    )
+    dim = find_sharded_dim(layout, codec.axis)
+    other_axes = tuple(x for x in axes if x != codec.axis)
     assert dim is not None
-    in_layout, out_layout = (
-        (axes, *without_axes(layout, axes)),
-        (other_axes, *without_axes(layout, other_axes)),
-    )
+    in_layout = (axes, *without_axes(layout, axes))
+    out_layout = (other_axes, *without_axes(layout, other_axes))
     scatter = map_over_shards(
         lambda local: codec.sum_scattered(local[0], dim)[None], mesh, [in_layout], out_layout
     )

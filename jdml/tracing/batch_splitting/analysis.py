@@ -67,12 +67,10 @@ class SplitAnalysis:
         index_evaluator: IndexEvaluator,
         split_bodies: Callable[["SplitAnalysis", JaxprEqn, ChunkForms], EquationSplit],
     ) -> None:
-        self.equations, self.num_chunks, self.index_evaluator, self.split_bodies = (
-            equations,
-            num_chunks,
-            index_evaluator,
-            split_bodies,
-        )
+        self.equations = equations
+        self.num_chunks = num_chunks
+        self.index_evaluator = index_evaluator
+        self.split_bodies = split_bodies
         self.splits: dict[JaxprEqn, EquationSplit] = {}
         self.split_dims = {x: form for x, form in input_forms.items() if isinstance(form, SplitDim)}
         self.failure_paths: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}

@@ -76,10 +76,8 @@ def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
 
 def _split_call(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
     """Splits a call. A checkpoint is rebuilt around the new body, and other calls are inlined."""
-    params, body = (
-        params_of(equation),
-        BodySlots(get_bodies(equation)[0].jaxpr, *_get_slots(equation)),
-    )
+    params = params_of(equation)
+    body = BodySlots(get_bodies(equation)[0].jaxpr, *_get_slots(equation))
     # Inlining would lose the custom rule, which a later vmap over the workers needs.
     if name_of(equation) == "custom_vmap_call":
         raise CannotSplitError

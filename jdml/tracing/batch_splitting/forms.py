@@ -80,10 +80,8 @@ class BatchChunk(NamedTuple):
     ) -> jax.Array:
         """Returns the index of each chunk element along the split dim of the full array."""
         shape = split_dim.chunk_shape(full_shape, self.count)
-        local, number = (
-            jax.lax.iota(jnp.uint32, shape[split_dim.dim]),
-            self.number.astype(jnp.uint32),
-        )
+        local = jax.lax.iota(jnp.uint32, shape[split_dim.dim])
+        number = self.number.astype(jnp.uint32)
         example = local // split_dim.stride * self.count + number
         index = example * split_dim.stride + local % split_dim.stride
         return jax.lax.broadcast_in_dim(index.astype(dtype), shape, (split_dim.dim,))

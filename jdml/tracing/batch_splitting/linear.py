@@ -56,10 +56,8 @@ def find_linear_operands(equation: JaxprEqn, sum_positions: Sequence[int]) -> Se
     )
     if not sum_positions or not set(sum_positions) <= set(linear):
         return ()
-    in_dtype, out_dtype = (
-        get_dtype(equation.invars[sum_positions[0]]),
-        get_dtype(equation.outvars[0]),
-    )
+    in_dtype = get_dtype(equation.invars[sum_positions[0]])
+    out_dtype = get_dtype(equation.outvars[0])
     rounds = not jnp.issubdtype(out_dtype, jnp.inexact) and (name == "div" or in_dtype != out_dtype)
     # A sum of booleans saturates, and a sum of narrow integers wraps around.
     is_narrow = not jnp.issubdtype(in_dtype, jnp.inexact) and in_dtype.itemsize < 4

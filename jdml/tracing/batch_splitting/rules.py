@@ -128,10 +128,8 @@ def _find_reshape_splits(
         later = orders[side][orders[side].index(dim) + 1 :]
         return math.prod((old, new)[side][i] for i in later)
 
-    flat_stride, other_side = (
-        split_dim.stride * get_element_stride(position, split_dim.dim),
-        1 - position,
-    )
+    flat_stride = split_dim.stride * get_element_stride(position, split_dim.dim)
+    other_side = 1 - position
     for dim, size in enumerate((old, new)[other_side] if math.prod(old) else ()):
         stride, remainder = divmod(flat_stride, get_element_stride(other_side, dim))
         if not remainder and size % (stride * num_chunks) == 0:

@@ -227,11 +227,9 @@ class PrivateProgram(StepProgram):
                 f"step: present is {sample.present.dtype}{list(sample.present.shape)}, and the "
                 f"rows' shapes begin with {sorted(sizes)}; expected one bool for each row."
             )
-        workers, num_micro_batches, batch_axes = (
-            config.num_workers,
-            config.accumulate,
-            config.batch_axes,
-        )
+        workers = config.num_workers
+        num_micro_batches = config.accumulate
+        batch_axes = config.batch_axes
         shards_per_worker = count_shards(batch_axes, config.mesh)
         check_batch(sample, config.mesh, config.workers, num_micro_batches, batch_axes)
         # Sort each device's real examples first, so that padding fills entire micro-batches.

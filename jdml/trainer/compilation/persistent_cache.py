@@ -14,10 +14,8 @@ from jdml._internals.processes import connection, repair_cache_in
 from jdml.runtime import compilation_cache
 from jdml.train.running.programs import COMPILE_SECONDS
 
-_CACHE_DIR, _MIN_COMPILE_SECONDS = (
-    "jax_compilation_cache_dir",
-    "jax_persistent_cache_min_compile_time_secs",
-)
+_CACHE_DIR = "jax_compilation_cache_dir"
+_MIN_COMPILE_SECONDS = "jax_persistent_cache_min_compile_time_secs"
 _WITHOUT_ADDRESSES = "jax_remove_custom_partitioning_ptr_from_cache_key"
 
 

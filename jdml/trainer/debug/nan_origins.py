@@ -148,29 +148,23 @@ def _scan(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[Ta
         results = run(params["jaxpr"], [*operands[:num_consts], *carry, *slices])
         return results[:num_carry], results[num_carry:]
 
-    carry, stacked = (
-        operands[num_consts : num_consts + num_carry],
-        operands[num_consts + num_carry :],
-    )
+    carry = operands[num_consts : num_consts + num_carry]
+    stacked = operands[num_consts + num_carry :]
     carry, stacked = jax.lax.scan(body, carry, stacked, params["length"], params["reverse"])
     return [*carry, *stacked]
 
 
 def _while(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:
     params = equation.params
-    body_start, carry_start = (
-        params["cond_nconsts"],
-        params["cond_nconsts"] + params["body_nconsts"],
-    )
+    body_start = params["cond_nconsts"]
+    carry_start = params["cond_nconsts"] + params["body_nconsts"]
 
     def condition(carry: list[TaggedArray]) -> jax.Array:
         return jnp.asarray(run(params["cond_jaxpr"], [*operands[:body_start], *carry])[0].value)
 
     def body(carry: list[TaggedArray]) -> list[TaggedArray]:
-        new, mask = (
-            run(params["body_jaxpr"], [*operands[body_start:carry_start], *carry]),
-            condition(carry),
-        )
+        new = run(params["body_jaxpr"], [*operands[body_start:carry_start], *carry])
+        mask = condition(carry)
         # Under a vmap, each index of the leading dims has a condition of its own.
         return jax.tree.map(
             lambda x, old: jnp.where(jax.lax.expand_dims(mask, range(mask.ndim, old.ndim)), x, old),

@@ -161,10 +161,8 @@ class ReferenceStep:
     ) -> dict[str, jax.Array]:
         if (optimizer := self.optimizer) is None:
             return {}
-        params, gradients = (
-            self._optimizer_view(outcome.weights),
-            self._optimizer_view(start.gradients),
-        )
+        params = self._optimizer_view(outcome.weights)
+        gradients = self._optimizer_view(start.gradients)
         keywords = optimizer.keywords(_single_device_wire(start.update_key), outcome.loss)
         updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
         new = jax.tree.leaves(optax.apply_updates(params, updates))

@@ -55,10 +55,8 @@ def compute_run_length(
 
 def _num_batches(batches: Any, log: Callable[[str], None]) -> int:
     """Returns the largest ``len(batches)`` among all processes."""
-    lengths, name = (
-        all_gather(get_epoch_length(batches), "the length of its data"),
-        type(batches).__name__,
-    )
+    lengths = all_gather(get_epoch_length(batches), "the length of its data")
+    name = type(batches).__name__
     if None in lengths or sys.maxsize in lengths:  # Grain reports maxsize for endless data.
         raise ValueError(
             f"fit: epochs= needs the number of batches, but the {name} has no finite len(). Give "

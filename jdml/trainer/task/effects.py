@@ -117,10 +117,8 @@ def find_effects(
     num_others = len(trace.jaxpr.in_avals) - len(is_trained) - len(average_flags)
     is_trained = [*is_trained, *[False] * num_others, *average_flags]
     # The jaxpr returns the parameters and the state in the order in which it takes them.
-    origins, from_weights = (
-        find_forwarded_arguments(trace.jaxpr),
-        find_dependent_results(trace.jaxpr, is_trained),
-    )
+    origins = find_forwarded_arguments(trace.jaxpr)
+    from_weights = find_dependent_results(trace.jaxpr, is_trained)
     state_leaves = list(enumerate(leaves_with_paths(state), len(paths)))
     changed = [(i, path, x) for i, (path, x) in state_leaves if origins[i] != i]
     metrics = leaves_with_paths(split_count(trace.results[3])[0])

@@ -62,12 +62,10 @@ class ModelLoss:
         average: MovingAverage | None,
         is_private: bool,
     ) -> None:
-        self.call, self.structure, self.written, self.average = (
-            call,
-            call.structure,
-            written,
-            average,
-        )
+        self.call = call
+        self.structure = call.structure
+        self.written = written
+        self.average = average
         self._trace, self._shapes = trace, state
         self._is_dict = average is not None or call.takes_step
         self.stores_state = bool(jax.tree.leaves(state)) and not is_private

@@ -74,10 +74,8 @@ def trace_and_split_gradients(
     # Count the jaxpr's outputs that belong to the first result, the gradients.
     marker = object()
     gradient_leaves = jax.tree.leaves(traced.rebuild([marker] * len(traced.jaxpr.out_avals))[0])
-    num_weights, num_gradients = (
-        len(jax.tree.leaves(weights)),
-        sum(x is marker for x in gradient_leaves),
-    )
+    num_weights = len(jax.tree.leaves(weights))
+    num_gradients = sum(x is marker for x in gradient_leaves)
     return traced, find_cheapest_split(
         BatchFlow(traced.jaxpr, num_weights, sample_dims, count, num_gradients)
     )

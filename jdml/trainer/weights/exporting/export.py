@@ -129,10 +129,8 @@ def _export_like(
     source, match = raising_in_all(open_and_match, "opening weights")
     run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
-    arrays, merges = (
-        _get_arrays_by_name(leaves, weights),
-        bool(form.adapters) and not source.adapters,
-    )
+    arrays = _get_arrays_by_name(leaves, weights)
+    merges = bool(form.adapters) and not source.adapters
     if merges:
         arrays = _merge_adapters(form, weights, arrays)
     export = SourceFormatExport(source, match, leaves, arrays, options)

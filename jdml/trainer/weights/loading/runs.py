@@ -93,10 +93,8 @@ class CheckpointSource(WeightSource):
         run_record = record if "step" in leaves else newest_record(run / "checkpoints")
         self._saved, self._frozen, self._names = saved, frozen.find(run, run_record), names
         self._leaf_types = leaves | (self._frozen.record["leaves"] if self._frozen else {})
-        self._per_worker, self._decay = (
-            _find_per_worker_paths(saved),
-            (run_record | record).get("ema"),
-        )
+        self._per_worker = _find_per_worker_paths(saved)
+        self._decay = (run_record | record).get("ema")
 
         self.overflowed = set()
         self.adapters = record.get("adapters", {})
@@ -143,10 +141,8 @@ class CheckpointSource(WeightSource):
             digest = inputs["frozen"][path]
             self.tensors[self._get_name(path, "params")] = TensorInfo(tuple(shape), None, digest)
         for name, path in values.items():
-            shape, dtype = (
-                self._leaf_types[path]["shape"],
-                jnp.dtype(self._leaf_types[path]["dtype"]),
-            )
+            shape = self._leaf_types[path]["shape"]
+            dtype = jnp.dtype(self._leaf_types[path]["dtype"])
             self.tensors[name] = TensorInfo(tuple(shape[path in self._per_worker :]), dtype)
 
     def _get_weight_paths(self) -> list[str]:
@@ -234,10 +230,8 @@ def _update_average(
     average: jax.Array, x: jax.Array, decay: float, steps: jax.Array | None
 ) -> jax.Array:
     """Adds the saved step's weights to the saved average, which lags one step behind."""
-    single_leaf, no_leaves = (
-        FrozenSplit(jax.tree.structure(x), (False,)),
-        FrozenSplit(jax.tree.structure(()), ()),
-    )
+    single_leaf = FrozenSplit(jax.tree.structure(x), (False,))
+    no_leaves = FrozenSplit(jax.tree.structure(()), ())
     state = {"model": (), "average": average, "statistics": (), "steps": steps}
     return MovingAverage(decay, single_leaf, no_leaves, warms_up=steps is not None).current_average(
         x, state

@@ -71,10 +71,8 @@ def pair_tensors(
     ``given`` maps source names to model names. These pairs are kept even if their shapes differ.
     """
     source_modules, model_modules = group_into_modules(source), group_into_modules(model)
-    source_analyzer, model_analyzer = (
-        NameAnalyzer(source_modules, model_modules),
-        NameAnalyzer(model_modules, source_modules),
-    )
+    source_analyzer = NameAnalyzer(source_modules, model_modules)
+    model_analyzer = NameAnalyzer(model_modules, source_modules)
     pairs = {old: TensorPair(old, new) for old, new in given.items()}
     taken = set(given.values())
 

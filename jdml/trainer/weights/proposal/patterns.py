@@ -77,10 +77,8 @@ def _make_module_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
         if is_layer and old.path not in parents:
             texts, end = (old.path + old.separator, new.path + new.separator), ""
         else:
-            texts, end = (
-                (_strip_collection(pair.source_name), _strip_collection(pair.model_name)),
-                "$",
-            )
+            texts = (_strip_collection(pair.source_name), _strip_collection(pair.model_name))
+            end = "$"
         group = groups.setdefault((get_template(texts[0]), get_template(texts[1]), end), {})
         group.setdefault(texts, []).append(pair)
     targets = {old: new for group in groups.values() for old, new in group}
