@@ -3,8 +3,8 @@
     S_t = α_t S_{t-1} + β_t k_t (v_t − α_t S_{t-1}ᵀ k_t)ᵀ        o_t = S_tᵀ q_t
 
 Positions are processed in chunks. Let ``S`` be the state before a chunk, ``D[i, j]`` the product of
-the ``α`` after position ``j`` up to ``i``, and ``e[i]`` that of all up to ``i``. The corrections
-``U`` that the chunk writes solve a triangular system, and all else is products:
+the ``α`` after position ``j`` up to ``i``, and ``e[i]`` the product of all ``α`` up to ``i``. The
+corrections ``U`` that the chunk writes solve a triangular system, and everything else is matmuls:
 
     (I + strictly_lower(β K Kᵀ ∘ D)) U = β (V − e K S)
     O = e Q S + (Q Kᵀ ∘ D) U
@@ -44,11 +44,11 @@ def gated_delta_rule(
     """The outputs, float32 in the shape of ``value``, and the state after the last position.
 
     Args:
-      query, key: [batch, seq, heads, key_dim]; keys have a length of at most 1.
+      query, key: [batch, seq, heads, key_dim]; keys have a norm of at most 1.
       value: [batch, seq, heads, value_dim].
       log_decay: ``log α``, [batch, seq, heads], at most 0.
       strength: ``β``, [batch, seq, heads], from 0 to 1.
-      segment_ids: int32 [batch, seq]; the state is reset wherever the number changes.
+      segment_ids: int32 [batch, seq]; the state is reset wherever the id changes.
       state: float32 [batch, heads, key_dim, value_dim], before the first position; None for zeros.
     """
     batch, seq, heads, value_dim = value.shape
@@ -86,7 +86,9 @@ def short_convolution(
     segment_ids: jax.Array | None = None,
     earlier: jax.Array | None = None,
 ) -> tuple[jax.Array, jax.Array]:
-    """``y_t = Σ_i weights[-1 - i] · x_{t-i}`` in float32, and ``earlier`` for the next call.
+    """Computes the causal convolution ``y_t = Σ_i weights[-1 - i] · x_{t-i}`` in float32.
+
+    Returns ``y`` and the last inputs, to be passed as ``earlier`` to the next call.
 
     Args:
       x: [batch, seq, *channels].
@@ -118,7 +120,7 @@ def _goes_on(segment_ids: jax.Array, distance: int) -> jax.Array:
 def _in_chunks(x: jax.Array, size: int) -> jax.Array:
     """[batch, seq, heads, ...] → float32 [chunks, batch, heads, size, ...].
 
-    The zeros that fill the last chunk neither decay the state nor write to it.
+    The zeros that pad the last chunk neither decay the state nor write to it.
     """
     x = jnp.pad(x.astype(jnp.float32), [(0, 0), (0, -x.shape[1] % size)] + [(0, 0)] * (x.ndim - 2))
     return jnp.moveaxis(x.reshape(len(x), -1, size, *x.shape[2:]), (1, 2), (0, 3))
@@ -148,7 +150,7 @@ def _inverse(lower: jax.Array) -> jax.Array:
     """``(I + lower)⁻¹`` of strictly lower triangles, from diagonal blocks that double in size.
 
     ``[[A, 0], [C, B]]⁻¹`` is ``[[A⁻¹, 0], [−B⁻¹ C A⁻¹, B⁻¹]]``. The series in powers of ``lower``
-    needs as many products, but its terms grow large and cancel if a key repeats.
+    needs as many matmuls, but its terms grow large and cancel if a key repeats.
     """
     size = lower.shape[-1]
     places = jnp.arange(size)
@@ -168,5 +170,5 @@ def _inverse(lower: jax.Array) -> jax.Array:
 
 @_inverse.defjvp
 def _inverse_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    inverse = checkpoint_name(_inverse(*primals), KEPT)  # small, but many products
+    inverse = checkpoint_name(_inverse(*primals), KEPT)  # small, but costly to recompute
     return inverse, -inverse @ tangents[0] @ inverse

@@ -1,4 +1,7 @@
-"""Cross-entropy with a head that is sharded by FSDP; gathers a piece of the vocabulary at a time.
+"""Cross-entropy for an FSDP-sharded output head, gathering one vocabulary slice at a time.
+
+``jdml.models.loss`` uses this module for large vocabularies. Here a *piece* is a slice of the
+vocabulary (columns of the kernel), and a *chunk* is a slice of the token positions.
 
 A head with a vocabulary of 128,000 is as large as two or three decoder layers. If its ``embed`` dim
 is sharded over axes of the batch, the loss is computed in a loop over pieces of the vocabulary,
@@ -10,8 +13,8 @@ a layer is sent.
     log Z = log Σ_pieces exp(log Z_piece)      loss = log Z − logit[target]
 
 There is one matmul with the head in the forward pass and three in the backward pass, one of which
-computes the logits again. A GPU with room for its whole head and all of its logits therefore does
-without pieces (``has_room``).
+computes the logits again. A GPU with enough memory for the gathered head and all of its logits
+therefore skips this loop (``has_room``).
 
 Bytes that a device sends, for a vocabulary of V, width E and w bytes per element of the compute
 dtype, with FSDP over n devices and the vocabulary sharded over m devices: along the axes of FSDP
@@ -50,14 +53,14 @@ KERNEL = ParamDimNames(("embed", "vocab"))
 
 @dataclass(frozen=True)
 class HeadSharding:
-    """The sharding of a head, and its division into pieces.
+    """The sharding of a head, and its partitioning into pieces and chunks.
 
     Attributes:
       mesh: The mesh.
-      rows: Axes that divide the positions.
-      embed: Those of ``rows`` that also divide the rows of the stored kernel.
-      vocab: Axes that divide the columns of the kernel.
-      num_own: Number of columns of a device.
+      rows: Axes that shard the positions.
+      embed: The axes in ``rows`` that also shard the ``embed`` dim of the stored kernel.
+      vocab: Axes that shard the columns of the kernel.
+      num_own: Number of columns on each device.
       num_pieces: Number of pieces of these columns.
       num_chunks: Number of chunks of each device's positions.
       codec: Compresses the pieces and their gradients; None sends them as they are.
@@ -73,7 +76,7 @@ class HeadSharding:
     codec: FsdpCodec | None = None
 
     def fits_whole(self, kernel: jax.Array, hidden: jax.Array) -> bool:
-        """Whether the devices are GPUs that ``has_room`` accepts; a codec always gets pieces."""
+        """Checks whether to gather the head at once: on GPUs with enough memory and no codec."""
         device = first_device()
         if device.platform != "gpu" or self.codec is not None:
             return False
@@ -87,7 +90,7 @@ class HeadSharding:
         return -(-self.num_own // self.num_pieces)
 
     def cut(self, kernel: jax.Array) -> jax.Array:
-        """[rows, own columns] → [pieces, rows, columns]."""
+        """Splits the local kernel into pieces: [rows, columns] → [pieces, rows, size]."""
         fill = self.num_pieces * self.size - self.num_own
         kernel = jnp.pad(kernel, ((0, 0), (0, fill))) if fill else kernel
         return jnp.moveaxis(kernel.reshape(len(kernel), -1, self.size), 1, 0)
@@ -104,20 +107,20 @@ class HeadSharding:
         self, hidden: jax.Array, piece: jax.Array, number: jax.Array
     ) -> tuple[jax.Array, jax.Array]:
         """The f32 logits of piece ``number``, and the indices of its columns on this device."""
-        found = jnp.matmul(hidden, piece, preferred_element_type=jnp.float32)
+        logits = jnp.matmul(hidden, piece, preferred_element_type=jnp.float32)
         column = number * self.size + jnp.arange(self.size)
         if self.num_pieces * self.size > self.num_own:
-            found = jnp.where(column < self.num_own, found, -jnp.inf)
-        return found, column
+            logits = jnp.where(column < self.num_own, logits, -jnp.inf)
+        return logits, column
 
     def gather(self, piece: jax.Array) -> jax.Array:
-        """The piece with all of its rows."""
+        """All-gathers a piece along its ``embed`` dim."""
         if self.codec is not None:
             return self.codec.gather(piece, 0)
         return jax.lax.all_gather(piece, self.embed, tiled=True)
 
     def chunks(self, x: jax.Array) -> jax.Array:
-        """Cuts a device's [batch, seq, ...] into [chunks, positions, ...], padded with zeros."""
+        """Splits a device's [batch, seq, ...] into [chunks, positions, ...], padded with zeros."""
         flat = x.reshape(-1, *x.shape[2:])
         if fill := -len(flat) % self.num_chunks:
             flat = jnp.concatenate([flat, jnp.zeros((fill, *flat.shape[1:]), flat.dtype)])
@@ -135,7 +138,7 @@ def has_room(memory: float, tokens: int, embed: int, columns: int) -> bool:
 def head_sharding(
     kernel: jax.Array, hidden: jax.Array, num_pieces: int, num_chunks: int
 ) -> HeadSharding | None:
-    """The division of a head according to the current rules.
+    """Returns the sharding of a head according to the current rules.
 
     Returns None if the head is not sharded, or in a way that this module does not support.
 
@@ -185,11 +188,11 @@ def sharded_head_losses(
     )
 
     def keep(kernel: jax.Array, hidden: jax.Array, targets: jax.Array) -> Any:
-        found, log_sum = forward(kernel, hidden, targets)
-        return found, (kernel, hidden, targets, log_sum)
+        values, log_sum = forward(kernel, hidden, targets)
+        return values, (kernel, hidden, targets, log_sum)
 
     losses = jax.custom_vjp(lambda *arrays: forward(*arrays)[0])
-    losses.defvjp(keep, lambda kept, slopes: (*backward(*kept, slopes), None))
+    losses.defvjp(keep, lambda saved, d_losses: (*backward(*saved, d_losses), None))
     return losses(kernel, hidden, targets)
 
 
@@ -201,33 +204,33 @@ def _forward(
     chunks = head.chunks(hidden), head.chunks(targets - head.first())
 
     def piece(carry: Any, x: Any) -> tuple[Any, None]:
-        whole, number = head.gather(x[0]), x[1]
+        gathered, number = head.gather(x[0]), x[1]
 
         def chunk(_: None, y: Any) -> tuple[None, Any]:
             hidden, target = y
-            logits, column = head.logits(hidden, whole, number)
-            of_target = jnp.where(column == target[:, None], logits, 0.0).sum(axis=-1)
-            return None, (jax.nn.logsumexp(logits, axis=-1), of_target)
+            logits, column = head.logits(hidden, gathered, number)
+            target_logit = jnp.where(column == target[:, None], logits, 0.0).sum(axis=-1)
+            return None, (jax.nn.logsumexp(logits, axis=-1), target_logit)
 
-        _, (log_sum, of_target) = jax.lax.scan(chunk, None, chunks)
-        return (jnp.logaddexp(carry[0], log_sum), carry[1] + of_target), None
+        _, (log_sum, target_logit) = jax.lax.scan(chunk, None, chunks)
+        return (jnp.logaddexp(carry[0], log_sum), carry[1] + target_logit), None
 
     zeros = jnp.zeros(chunks[1].shape, jnp.float32)
-    log_sum, of_target = unify_varying_axes(
+    log_sum, target_logit = unify_varying_axes(
         jnp.full_like(zeros, -jnp.inf), zeros, pieces, hidden, targets
     )[:2]
-    (log_sum, of_target), _ = jax.lax.scan(
-        piece, (log_sum, of_target), (pieces, jnp.arange(len(pieces)))
+    (log_sum, target_logit), _ = jax.lax.scan(
+        piece, (log_sum, target_logit), (pieces, jnp.arange(len(pieces)))
     )
     if head.vocab:
         largest = jax.lax.pmax(log_sum, head.vocab)
-        sums = jnp.stack([jnp.exp(log_sum - largest), of_target])
-        others, of_target = jax.lax.psum(sums, head.vocab)
-        log_sum = largest + jnp.log(others)
-    log_sum, of_target = (_unchunk(x, targets.shape) for x in (log_sum, of_target))
+        sums = jnp.stack([jnp.exp(log_sum - largest), target_logit])
+        sum_exp, target_logit = jax.lax.psum(sums, head.vocab)
+        log_sum = largest + jnp.log(sum_exp)
+    log_sum, target_logit = (_unchunk(x, targets.shape) for x in (log_sum, target_logit))
     vocab_size = head.num_own * count_shards(head.vocab, head.mesh)
     inside = (targets >= 0) & (targets < vocab_size)
-    return jnp.where(inside, log_sum - of_target, jnp.nan), log_sum
+    return jnp.where(inside, log_sum - target_logit, jnp.nan), log_sum
 
 
 def _backward(
@@ -241,40 +244,40 @@ def _backward(
     """The backward pass: gradients of kernel (f32) and hidden, from those of the losses."""
     pieces = head.cut(kernel.astype(hidden.dtype))
     chunks = tuple(head.chunks(x) for x in (hidden, targets - head.first(), log_sum, slopes))
-    others = tuple(axis for axis in head.rows if axis not in head.embed)
+    replica_axes = tuple(axis for axis in head.rows if axis not in head.embed)
 
-    def piece(of_hidden: jax.Array, x: Any) -> tuple[jax.Array, jax.Array]:
-        whole, number = head.gather(x[0]), x[1]
+    def piece(d_hidden: jax.Array, x: Any) -> tuple[jax.Array, jax.Array]:
+        gathered, number = head.gather(x[0]), x[1]
 
         def chunk(carry: Any, y: Any) -> tuple[Any, None]:
-            of_whole, of_hidden = carry
-            place, (hidden, target, log_sum, slope) = y
-            logits, column = head.logits(hidden, whole, number)
+            d_gathered, d_hidden = carry
+            index, (hidden, target, log_sum, d_loss) = y
+            logits, column = head.logits(hidden, gathered, number)
             is_target = (column == target[:, None]).astype(jnp.float32)
-            of_logits = (jnp.exp(logits - log_sum[:, None]) - is_target) * slope[:, None]
-            of_logits = of_logits.astype(hidden.dtype)
+            d_logits = (jnp.exp(logits - log_sum[:, None]) - is_target) * d_loss[:, None]
+            d_logits = d_logits.astype(hidden.dtype)
             product = functools.partial(jnp.matmul, preferred_element_type=jnp.float32)
-            of_whole = of_whole + product(hidden.T, of_logits)
-            return (of_whole, of_hidden.at[place].add(product(of_logits, whole.T))), None
+            d_gathered = d_gathered + product(hidden.T, d_logits)
+            return (d_gathered, d_hidden.at[index].add(product(d_logits, gathered.T))), None
 
-        of_whole, of_hidden, *_ = unify_varying_axes(
-            jnp.zeros(whole.shape, jnp.float32), of_hidden, whole, *chunks
+        d_gathered, d_hidden, *_ = unify_varying_axes(
+            jnp.zeros(gathered.shape, jnp.float32), d_hidden, gathered, *chunks
         )
-        turns = (jnp.arange(head.num_chunks), chunks)
-        (of_whole, of_hidden), _ = jax.lax.scan(chunk, (of_whole, of_hidden), turns)
+        xs = (jnp.arange(head.num_chunks), chunks)
+        (d_gathered, d_hidden), _ = jax.lax.scan(chunk, (d_gathered, d_hidden), xs)
         if head.codec is None:
-            of_piece = torus_reduce_scatter(of_whole, head.embed, head.mesh)
-        else:  # in blocks along embed, see ``Transformer.with_head``
-            of_piece = head.codec.sum_scattered(of_whole.T, 1).T
-        return of_hidden, jax.lax.psum(of_piece, others) if others else of_piece
+            d_piece = torus_reduce_scatter(d_gathered, head.embed, head.mesh)
+        else:  # the codec's blocks must run along embed; see ``Transformer.with_head``
+            d_piece = head.codec.sum_scattered(d_gathered.T, 1).T
+        return d_hidden, jax.lax.psum(d_piece, replica_axes) if replica_axes else d_piece
 
     def summed(x: jax.Array) -> jax.Array:
         return (jax.lax.psum(x, head.vocab) if head.vocab else x).astype(hidden.dtype)
 
-    of_hidden, *_ = unify_varying_axes(jnp.zeros(chunks[0].shape, jnp.float32), pieces, *chunks)
-    of_hidden, of_pieces = jax.lax.scan(piece, of_hidden, (pieces, jnp.arange(len(pieces))))
-    of_hidden = jax.lax.map(summed, of_hidden)
-    return head.join(of_pieces).astype(kernel.dtype), _unchunk(of_hidden, hidden.shape)
+    d_hidden, *_ = unify_varying_axes(jnp.zeros(chunks[0].shape, jnp.float32), pieces, *chunks)
+    d_hidden, d_pieces = jax.lax.scan(piece, d_hidden, (pieces, jnp.arange(len(pieces))))
+    d_hidden = jax.lax.map(summed, d_hidden)
+    return head.join(d_pieces).astype(kernel.dtype), _unchunk(d_hidden, hidden.shape)
 
 
 def _unchunk(chunks: jax.Array, shape: tuple[int, ...]) -> jax.Array:

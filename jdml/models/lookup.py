@@ -2,13 +2,14 @@
 
 The ``embed`` dim of the table is sharded over axes of the batch. Each device looks up its columns
 for the tokens of all devices on these axes. An all-to-all then gives each device the whole rows for
-its own tokens. In the backward pass the gradients take the same way back. Each device sums the
-gradient of its own columns in f32, so that no gradient of the whole table is sent along these axes.
+its own tokens. In the backward pass the gradients are sent back by the reverse all-to-all. Each
+device sums the gradient of its own columns in f32, so that no gradient of the whole table is sent
+along these axes.
 
 With n devices, width E and w bytes per element, a device sends ``(n − 1)/n · w E`` bytes per token
 in each pass, and its token ids to all others. Gathering the table would take ``(n − 1)/n · w V E``
-bytes in each pass, for a vocabulary of V. If ``vocab`` is also sharded, the sum of
-``[batch, seq, embed]`` over its axis does not change.
+bytes in each pass, for a vocabulary of V. If ``vocab`` is also sharded, both approaches need the
+same sum of ``[batch, seq, embed]`` over its axis.
 """
 
 import jax
@@ -49,9 +50,10 @@ def divided_axes(table: jax.Array, tokens: jax.Array) -> tuple[str, ...]:
 def fsdp_axes(
     mesh: Mesh, vocab_size: int, embed_dim: int, positions: tuple[int, ...]
 ) -> tuple[str, ...]:
-    """The axes of the [batch, seq] ``positions`` that shard the ``embed`` dim of a stored table.
+    """Returns the mesh axes that shard both the tokens and a stored table's ``embed`` dim.
 
-    Returns () for other layouts, or if an axis is manual or does not divide its dim.
+    ``positions`` is the shape (batch, seq) of the tokens. Returns () for other layouts, or if an
+    axis is manual or does not divide its dim.
     """
     embed, vocab = get_param_axes("embed"), get_param_axes("vocab")
     batch, seq = map(get_activation_axes, POSITIONS)
@@ -81,11 +83,11 @@ def exchanged_rows(
     num_words, codec = len(table), current_fsdp_codec()
 
     def on_device(table: jax.Array, tokens: jax.Array) -> jax.Array:
-        wanted = jax.lax.all_gather(tokens, axes, tiled=True)
-        place = wanted - (jax.lax.axis_index(vocab) * len(table) if vocab else 0)
-        mine = (place >= 0) & (place < len(table))
-        rows = jnp.take(table, jnp.where(mine, place, 0), axis=0, mode="clip")
-        rows = jnp.where(mine[..., None], rows, 0.0).astype(dtype)
+        all_tokens = jax.lax.all_gather(tokens, axes, tiled=True)
+        index = all_tokens - (jax.lax.axis_index(vocab) * len(table) if vocab else 0)
+        is_local = (index >= 0) & (index < len(table))
+        rows = jnp.take(table, jnp.where(is_local, index, 0), axis=0, mode="clip")
+        rows = jnp.where(is_local[..., None], rows, 0.0).astype(dtype)
         rows = jax.lax.psum(rows, vocab) if vocab else rows
         if codec is not None and axes == (codec.axis,):
             rows = codec.all_to_all(rows, 0, 2)

@@ -6,14 +6,14 @@ chunks of ``chunk_size`` positions, and the gradient of each chunk directly afte
 of n has the positions ``j, j + n, j + 2n, …``, so that no data move between devices if the sequence
 is sharded.
 
-If the head is sharded by FSDP, only a piece of it is gathered at a time (``jdml.models.head``).
+If the head is sharded by FSDP, only a slice of it is gathered at a time (``jdml.models.head``).
 
 Each chunk reads the head in three matmuls, and reads and writes its float32 gradient. An H100
-multiplies 295 times in the time in which it moves a byte, so that chunks of fewer than about 1,000
-tokens are bound by memory. On GPUs a chunk is therefore as large as ``LOGIT_BYTES`` allows.
+performs 295 operations in the time it takes to move a byte, so that chunks of fewer than about
+1,000 tokens are memory-bound. On GPUs a chunk is therefore as large as ``LOGIT_BYTES`` allows.
 
-A CPU device that holds whole positions and the whole head puts the positions with a weight first,
-and skips the chunks without any. On a GPU such a branch would make the host wait.
+On a CPU with unsharded activations and head, the positions with a positive weight are sorted first,
+and fully masked chunks are skipped. On a GPU such a branch would make the host wait.
 """
 
 import functools
@@ -51,11 +51,11 @@ def next_token_loss(
 ) -> jax.Array:
     """Mean of ``-log p(target | inputs so far)``, weighted by the mask.
 
-    Another model than ``Transformer`` needs its methods ``hidden``, ``head_kernel`` and ``logits``.
-    If it has ``stored_head()``, which returns ``(kernel, limit)`` or None, the loss gathers a
-    sharded head in pieces of about ``limit`` elements. ``kernel`` is [embed, vocab] with the dtype
-    and sharding of the parameter, and logits must be the plain matmul with it. If it has
-    ``with_head``, a whole head is gathered through the codec of FSDP.
+    A model other than ``Transformer`` must provide the methods ``hidden``, ``head_kernel`` and
+    ``logits``. If it has ``stored_head()``, which returns ``(kernel, limit)`` or None, the loss
+    gathers a sharded head in slices of about ``limit`` elements. ``kernel`` is [embed, vocab] with
+    the dtype and sharding of the parameter, and logits must be the plain matmul with it. If it has
+    ``with_head``, a head that is gathered at once goes through the FSDP codec.
 
     Args:
       model: a ``Transformer``, or a model like it.
@@ -67,7 +67,7 @@ def next_token_loss(
         vocabulary of up to 4,096, and otherwise chunks have 128 positions, or on GPUs up to 805 MB
         of logits.
       segment_ids: int32 [batch, seq], for several documents in one sequence: tokens only attend to
-        tokens with the same number (``Transformer``). Positions with number 0 are padding and are
+        tokens with the same id (``Transformer``). Positions with id 0 are padding and are
         ignored. If the last target of a document is the first token of the next one, ``mask`` must
         exclude it.
 
@@ -123,11 +123,11 @@ def loss_of_hidden(
         if is_cut(seq, vocab) if chunk_size is None else chunk_size < seq:
             pieces = -(-stored.size // limit)
             chunks = _num_chunks(chunk_size, positions, vocab, pieces)
-            division = head_sharding(stored, hidden, pieces, chunks)
-            if division is not None and chunk_size is None and division.fits_whole(stored, hidden):
+            sharding = head_sharding(stored, hidden, pieces, chunks)
+            if sharding is not None and chunk_size is None and sharding.fits_whole(stored, hidden):
                 chunk_size = seq
-            elif division is not None:
-                losses = sharded_head_losses(stored, hidden, targets, division)
+            elif sharding is not None:
+                losses = sharded_head_losses(stored, hidden, targets, sharding)
                 return jnp.sum(jnp.where(weights > 0, losses * weights, 0.0)) / count
 
     def total(kernel: jax.Array, hidden: jax.Array, targets: jax.Array, weights: jax.Array) -> Any:
@@ -158,7 +158,10 @@ def loss_of_hidden(
 
 
 def _weighted_first(arrays: tuple[jax.Array, ...], num_chunks: int) -> tuple[jax.Array, ...]:
-    """[batch, seq, ...] → [num_chunks, 1, positions, ...], ordered by the last of the arrays."""
+    """Splits arrays [batch, seq, ...] into [num_chunks, 1, positions, ...], masked positions last.
+
+    The last of ``arrays`` holds the weights of the positions.
+    """
     flat = [x.reshape(-1, *x.shape[2:]) for x in arrays]
     order = jnp.argsort(flat[-1] <= 0, stable=True)
     pad = (0, -len(order) % num_chunks)
@@ -168,7 +171,10 @@ def _weighted_first(arrays: tuple[jax.Array, ...], num_chunks: int) -> tuple[jax
 
 @jax.custom_batching.custom_vmap
 def _in_any_example(flags: jax.Array) -> jax.Array:
-    """Under ``vmap`` all examples share the flags; else a branch would copy the head for each."""
+    """Returns ``flags``, or under ``vmap`` their logical OR over the mapped examples.
+
+    A ``cond`` on batched flags would copy the head for each example.
+    """
     return flags
 
 
@@ -176,7 +182,14 @@ _in_any_example.def_vmap(lambda size, is_batched, flags: (_in_any_example(flags.
 
 
 def _num_chunks(size: int | None, positions: tuple[int, ...], vocab: int, pieces: int = 1) -> int:
-    """For [batch, seq] ``positions`` and a head in ``pieces``, under the current rules if any."""
+    """Returns the number of chunks, taking the current sharding rules into account, if any.
+
+    Args:
+      size: positions per chunk, or None for the default.
+      positions: the shape (batch, seq).
+      vocab: size of the vocabulary.
+      pieces: number of vocabulary slices in which the head is gathered.
+    """
     batch, seq = positions
     if size is not None:
         return -(-seq // size)
@@ -240,7 +253,7 @@ def _chunks(x: jax.Array, num_chunks: int) -> jax.Array:
 
 
 def is_cut(seq: int, vocab: int) -> bool:
-    """Whether the logits can be larger than the activations of a layer."""
+    """Checks whether to chunk by default, because logits can exceed a layer's activations."""
     return vocab > SMALL_VOCABULARY and seq > CHUNK_SIZE
 
 
@@ -252,47 +265,48 @@ def num_chunks(seq: int, vocab: int, on_gpu: int | None = None, seq_parts: int =
       vocab: size of the vocabulary.
       on_gpu: number of logits that a GPU would compute at once without chunks; None on other
         devices.
-      seq_parts: number of devices that divide the sequence.
+      seq_parts: number of devices that shard the sequence.
     """
     if not is_cut(seq, vocab):
         return 1
     if on_gpu is None:
         return -(-seq // CHUNK_SIZE)
-    own = -(-seq // seq_parts)
-    least = min(-(-4 * on_gpu // LOGIT_BYTES), own)
+    local_seq = -(-seq // seq_parts)
+    least = min(-(-4 * on_gpu // LOGIT_BYTES), local_seq)
     if seq % CHUNK_SIZE:
         return least
-    # Padding would move positions between the devices of a divided sequence.
-    return next(number for number in range(least, own + 1) if own % number == 0)
+    # Use a divisor, because padding a sharded sequence would move positions between devices.
+    return next(number for number in range(least, local_seq + 1) if local_seq % number == 0)
 
 
 def sum_of_parts(
     f: Callable[..., jax.Array], shared: jax.Array, parts: Any, needed: jax.Array | None = None
 ) -> jax.Array:
-    """``Σ_i f(shared, *parts_i)``, one part after the other.
+    """Computes ``Σ_i f(shared, *parts_i)`` in a loop over chunks, without saving activations.
 
-    The backward pass of a plain loop needs what ``f`` computed for all parts, or computes it again.
-    Here the forward pass computes the gradient of a part together with its value. Arrays that are
-    not differentiated cost nothing, and neither does a sum that is not differentiated.
+    The backward pass of a plain loop must store or recompute the activations of ``f`` for all
+    chunks. Here the forward pass computes the gradient of a chunk together with its value. Arrays
+    that are not differentiated cost nothing, and neither does a sum that is not differentiated.
 
     Args:
-      f: returns a float32 scalar. It may use other arrays, and these can be differentiated too.
-      shared: the gradients of all parts are added in float32, or in its dtype if that is wider.
-      parts: a tuple of arrays ``[number of parts, ...]``.
-      needed: bool [number of parts]; the other parts are skipped. None for all.
+      f: returns a float32 scalar. It may close over other arrays, and these can be differentiated
+        too.
+      shared: an array passed to every call. Its gradient is accumulated in float32, or in its dtype
+        if that is wider.
+      parts: a tuple of arrays ``[chunks, ...]``.
+      needed: bool [chunks]; chunks marked False are skipped. None computes all.
 
     Returns:
       float32 scalar.
     """
-    # Tracing f finds the other arrays that it uses. A function with its own derivative must receive
-    # them as arguments.
+    # Trace f to find the arrays that it closes over; a custom_jvp must receive them as arguments.
     traced = jax.make_jaxpr(f)(shared, *(x[0] for x in parts))
     arrays = unify_varying_axes(shared, *traced.consts, *parts)
-    num_whole = len(arrays) - len(parts)
+    num_shared = len(arrays) - len(parts)
 
     def value(arrays: Any) -> jax.Array:
-        shared, *others = arrays[:num_whole]
-        return jax.core.eval_jaxpr(traced.jaxpr, others, shared, *arrays[num_whole:])[0]
+        shared, *others = arrays[:num_shared]
+        return jax.core.eval_jaxpr(traced.jaxpr, others, shared, *arrays[num_shared:])[0]
 
     def zero(arrays: Any) -> jax.Array:
         return unify_varying_axes(jnp.zeros(()), arrays[0])[0]
@@ -300,46 +314,51 @@ def sum_of_parts(
     @jax.custom_jvp
     def total(arrays: Any, needed: jax.Array | None) -> jax.Array:
         def add(so_far: jax.Array, part: Any) -> tuple[jax.Array, list[jax.Array]]:
-            return so_far + value([*arrays[:num_whole], *part]), []
+            return so_far + value([*arrays[:num_shared], *part]), []
 
-        return _scan_needed(add, [], zero(arrays), arrays[num_whole:], needed)[0]
+        return _scan_needed(add, [], zero(arrays), arrays[num_shared:], needed)[0]
 
     def with_change(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-        (arrays, needed), changes = primals, tangents[0]
-        moving = [i for i, change in enumerate(changes) if not isinstance(change, SymbolicZero)]
-        num_moving_whole = sum(i < num_whole for i in moving)
+        (arrays, needed), in_tangents = primals, tangents[0]
+        active = [
+            i for i, tangent in enumerate(in_tangents) if not isinstance(tangent, SymbolicZero)
+        ]
+        num_active_shared = sum(i < num_shared for i in active)
 
         def add(carry: Any, part: Any) -> tuple[Any, Any]:
-            now = [*arrays[:num_whole], *part]
+            args = [*arrays[:num_shared], *part]
 
-            def of_moving(moved: list[jax.Array]) -> jax.Array:
-                replaced = dict(zip(moving, moved, strict=True))
-                return value([replaced.get(i, x) for i, x in enumerate(now)])
+            def of_moving(active_args: list[jax.Array]) -> jax.Array:
+                replaced = dict(zip(active, active_args, strict=True))
+                return value([replaced.get(i, x) for i, x in enumerate(args)])
 
-            # Second derivatives compute a part again.
-            both = jax.checkpoint(jax.value_and_grad(of_moving), prevent_cse=False)
-            found, slopes = both([now[i] for i in moving])
-            terms = found, slopes[:num_moving_whole]
+            # The checkpoint makes second derivatives recompute each chunk.
+            value_and_grad = jax.checkpoint(jax.value_and_grad(of_moving), prevent_cse=False)
+            result, grads = value_and_grad([args[i] for i in active])
+            terms = result, grads[:num_active_shared]
             carry = jax.tree.map(lambda total, term: total + _wide(term), carry, terms)
-            return carry, slopes[num_moving_whole:]
+            return carry, grads[num_active_shared:]
 
-        # Without a checkpoint, JAX would compute constants of the loop before it and store them.
-        # They are as large as the results of a part.
-        moving_parts = [i - num_whole for i in moving[num_moving_whole:]]
-        loop = jax.checkpoint(functools.partial(_scan_needed, add, moving_parts))
-        zeros = [_wide(jnp.zeros_like(arrays[i])) for i in moving[:num_moving_whole]]
-        (found, slopes), of_parts = loop((zero(arrays), zeros), arrays[num_whole:], needed)
-        change = jnp.zeros(())
-        for i, slope in zip(moving, [*slopes, *of_parts], strict=True):
-            change += jnp.sum((slope * changes[i].astype(slope.dtype)).astype(change.dtype))
-        return found, change
+        # Without a checkpoint, JAX would hoist loop invariants out of the loop and store them. They
+        # are as large as the results of a chunk.
+        active_parts = [i - num_shared for i in active[num_active_shared:]]
+        loop = jax.checkpoint(functools.partial(_scan_needed, add, active_parts))
+        zeros = [_wide(jnp.zeros_like(arrays[i])) for i in active[:num_active_shared]]
+        (result, grads), part_grads = loop((zero(arrays), zeros), arrays[num_shared:], needed)
+        tangent = jnp.zeros(())
+        for i, grad in zip(active, [*grads, *part_grads], strict=True):
+            tangent += jnp.sum((grad * in_tangents[i].astype(grad.dtype)).astype(tangent.dtype))
+        return result, tangent
 
     total.defjvp(with_change, symbolic_zeros=True)
     return total(arrays, needed)
 
 
 def _scan_needed(add: Any, like: list[int], carry: Any, parts: Any, needed: Any) -> Any:
-    """A scan whose skipped iterations return zeros like the arrays of a part with these indices."""
+    """Scans ``add`` over the chunks in ``parts``, skipping chunks where ``needed`` is False.
+
+    A skipped iteration outputs zeros like the chunk's arrays at the indices ``like``.
+    """
     if needed is None:
         return jax.lax.scan(add, carry, parts)
 

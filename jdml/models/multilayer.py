@@ -72,10 +72,10 @@ class MLP(nnx.Module):
         self.head = Dense((sizes[-1],), outputs, (names[-1], None), rngs.params(), bias=True)
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """float32 [batch, num_outputs] of floats [batch, inputs].
+        """Maps floats [batch, inputs] to float32 [batch, num_outputs].
 
         Raises:
-          ValueError: another shape, or not floating.
+          ValueError: ``x`` has the wrong shape, or is not a float array.
         """
         check_floats("x", x, "batch", self.config.inputs)
         x = constrain(x.astype(jnp.float32), "batch", None)

@@ -1,7 +1,8 @@
-"""Matmuls of tokens and kernels, with gradients that suit the devices.
+"""Matmuls of activations and kernels, with device-specific backward passes.
 
-The gradient of a kernel is a sum over all tokens. From JAX 0.12 on, XLA's CPU library computes it
-up to 1.6 times as fast in parts of 512 tokens as it does at once. Earlier versions gain nothing.
+``product`` is the matmul of dense layers. The gradient of its kernel is a sum over all tokens. From
+JAX 0.12 on, XLA's CPU library computes this sum up to 1.6 times as fast in chunks of 512 tokens as
+all at once. Earlier versions gain nothing. ``head_product`` is the matmul of the output head.
 """
 
 import functools
@@ -15,13 +16,13 @@ from jdml.sharding.constrain import current_context, current_param_rules, manual
 from jdml.sharding.platforms import platform
 
 PART = 512
-"""Number of tokens in a part."""
+"""Number of tokens in a chunk."""
 _FEWEST_PARTS = 3  # two are no faster than one
-_LARGEST_KERNEL = 2**20  # elements; each part has a gradient of its own in memory
+_LARGEST_KERNEL = 2**20  # elements; each chunk holds a separate kernel gradient in memory
 
 
 def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
-    """``x @ kernel``."""
+    """Computes ``x @ kernel``, with a chunked kernel gradient where that is faster."""
     is_long = x.ndim == 2 and len(x) % PART == 0 and len(x) >= _FEWEST_PARTS * PART
     is_small = kernel.dtype == jnp.float32 and kernel.size <= _LARGEST_KERNEL
     if is_long and is_small and jax.__version_info__ >= (0, 12) and is_on_one_cpu():
@@ -30,7 +31,7 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 
 def is_on_one_cpu() -> bool:
-    """Whether the arrays here are whole, so that dividing the tokens moves no data."""
+    """Checks whether the arrays are unsharded and on a CPU, so that chunking moves no data."""
     if current_param_rules() is None or platform() != "cpu":
         return False
     mesh = current_context("product").mesh
@@ -45,22 +46,22 @@ def in_parts(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 @functools.partial(in_parts.defjvp, symbolic_zeros=True)
 def _in_parts_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    (x, kernel), (of_x, of_kernel) = primals, tangents
-    changes = [] if isinstance(of_x, SymbolicZero) else [of_x @ kernel]
-    if not isinstance(of_kernel, SymbolicZero):  # a frozen kernel has no change
-        # The transpose of this is one matmul for each part, and then their sum.
-        parts = x.reshape(-1, PART, len(kernel))
-        copies = jnp.broadcast_to(of_kernel, (len(parts), *kernel.shape))
-        changes.append((parts @ copies).reshape(len(x), -1))
-    return x @ kernel, functools.reduce(jnp.add, changes)
+    (x, kernel), (x_dot, kernel_dot) = primals, tangents
+    out_tangents = [] if isinstance(x_dot, SymbolicZero) else [x_dot @ kernel]
+    if not isinstance(kernel_dot, SymbolicZero):  # a frozen kernel has no tangent
+        # JAX transposes this into one matmul per chunk, followed by a sum.
+        chunks = x.reshape(-1, PART, len(kernel))
+        copies = jnp.broadcast_to(kernel_dot, (len(chunks), *kernel.shape))
+        out_tangents.append((chunks @ copies).reshape(len(x), -1))
+    return x @ kernel, functools.reduce(jnp.add, out_tangents)
 
 
 def head_product(hidden: jax.Array, kernel: jax.Array) -> jax.Array:
     """``hidden @ kernel`` in float32; call it inside ``use_rules`` or ``no_mesh``.
 
     On GPUs the gradient of the result is rounded to the operands' dtype, as that of every other
-    matmul is. In float32 the backward matmuls would widen the head, and run at half the rate.
-    TPUs round the operands of float32 matmuls themselves, and CPUs widen all of them.
+    matmul is. In float32 the backward matmuls would upcast the head, and run at half the rate.
+    TPUs round the operands of float32 matmuls themselves, and CPUs upcast all of them.
     """
     return (_narrow_backward if platform() == "gpu" else _wide_product)(hidden, kernel)
 
@@ -74,5 +75,5 @@ _narrow_backward = jax.custom_jvp(_wide_product)
 
 @_narrow_backward.defjvp
 def _narrow_change(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    change = jax.jvp(jnp.matmul, primals, tangents)[1]
-    return _narrow_backward(*primals), change.astype(jnp.float32)
+    tangent = jax.jvp(jnp.matmul, primals, tangents)[1]
+    return _narrow_backward(*primals), tangent.astype(jnp.float32)

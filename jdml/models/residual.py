@@ -9,17 +9,17 @@
 
 Every convolution is followed by a norm. *Group norm* (the default) normalizes each image separately
 and has no state, so that it works with every distributed method. *Batch norm* uses the statistics
-of the batch: of each worker's own batch if workers are mapped, and of the whole batch if it is
+of the batch: of each worker's local batch if workers are mapped, and of the global batch if it is
 sharded (XLA then sums over the axis). After training it needs statistics of the training data:
 ``observe`` returns them, and they are passed to the model as an argument. They are computed with
 the trained weights and not as a running mean (Wu and Johnson, "Rethinking 'Batch' in BatchNorm",
 2021), so that training steps have no such state. Both norms have a scale and a shift per channel,
 so the published numbers of parameters, which do not include statistics, apply to both.
 
-If a block is sharded over a ``model`` axis, its first convolution is divided by outputs and the
-second by inputs. This takes one sum over the axis per block. The third convolution of a bottleneck
-block, which has a quarter of the work, is not divided, because it would need a sum of four times
-the size.
+If a block is sharded over a ``model`` axis, its first convolution is sharded by output channels and
+the second by input channels. This takes one sum over the axis per block. The third convolution of a
+bottleneck block, which has a quarter of the work, is replicated, because it would need a sum of
+four times the size.
 
 References: He et al., "Deep Residual Learning for Image Recognition", 2016, with the stride in the
 3 × 3 convolution; Ioffe and Szegedy, "Batch Normalization", 2015; Wu and He, "Group Normalization",
@@ -139,7 +139,7 @@ def resnet(depth: int = 50, **changes: Any) -> ResNetConfig:
     =====  ==========  ==========  ===========
 
     Args:
-      depth: one of the table's.
+      depth: a depth from the table above.
       **changes: fields of ``ResNetConfig`` to change.
 
     Raises:
@@ -255,7 +255,7 @@ class ResidualBlock(nnx.Module):
 
     def __init__(self, config: ResNetConfig, inputs: int, width: int, stride: int, rngs: nnx.Rngs):
         shapes = _SHAPES[config.block](inputs, width)
-        # (inputs, outputs) of each: the first divides its outputs, the second its inputs.
+        # Logical names of (inputs, outputs): the first layer shards outputs, the second inputs.
         names: tuple[tuple[str | None, str], ...]
         names = (("embed", "mlp"), ("mlp", "embed"), (None, "embed"))
         strided = len(shapes) - 2  # the first 3 × 3

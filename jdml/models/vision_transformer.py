@@ -42,7 +42,7 @@ class VisionTransformerConfig:
       mlp_dim: width of the MLP's hidden layer.
       num_classes: number of logits.
       dtype: dtype of activations and matmuls, as in ``TransformerConfig``.
-      remat: recomputation, as in ``TransformerConfig``.
+      remat: the rematerialization policy, as in ``TransformerConfig``.
       unroll: whether to unroll the loop over layers.
     """
 
@@ -123,7 +123,7 @@ def vit(variant: str = "b16", **changes: Any) -> VisionTransformerConfig:
     Reference: Dosovitskiy et al., 2021; s16: Touvron et al., "DeiT", 2021.
 
     Args:
-      variant: one of the table's: a size and the patch size.
+      variant: a name from the table above: a size and the patch size.
       **changes: fields of ``VisionTransformerConfig`` to change.
 
     Raises:

@@ -1,13 +1,14 @@
-"""Attention that stores no scores: for any model, and over sequences that a mesh axis shards.
+"""Memory-efficient attention for any model, and context-parallel attention.
 
-``dot_product_attention`` and ``flax_attention`` replace JAX's and Flax's functions. Sharded
-sequences have three algorithms: ring attention, all-to-all attention (Ulysses), and gathered keys.
+``dot_product_attention`` and ``flax_attention`` replace JAX's and Flax's functions and never store
+the full score matrix. For sequences that are sharded over a mesh axis there are three algorithms:
+ring attention, all-to-all attention (Ulysses), and gathered keys.
 """
 
 # Reading order: blocks (scores in tiles), mask, order (the positions on each device), ring,
-# gathered, ulysses, divided (the public functions). The kernels are in splash for TPUs, and in
-# cudnn and fused for GPUs. The replacements are in drop_in, over whole, implementations, strips and
-# visible.
+# gathered, ulysses, context_parallel (the public functions). The kernels are in splash for TPUs,
+# and in cudnn and fused for GPUs. The replacements for JAX and Flax are in drop_in, which builds on
+# the modules whole, implementations, strips and visible.
 
 from jdml._deprecation.names import serve_deprecated
 from jdml.models.attention.context_parallel import attention_on_shards, divided_attention

@@ -1,11 +1,11 @@
 """Blockwise softmax attention, which never stores the scores of a whole sequence.
 
-Each algorithm here defines a list of *pairs*, each of a tile of queries and a tile of keys. One
-loop processes all pairs. For each query it stores the largest score so far, the sum of
+Each algorithm in this package defines a list of *pairs*, each of a tile of queries and a tile of
+keys. One loop processes all pairs. For each query it stores the largest score so far, the sum of
 ``exp(score − peak)``, and the same sum weighted by the values. If a larger score occurs, the
 earlier sums are rescaled. The backward pass processes the same list and computes the scores again.
-Tiles that a causal mask excludes are not in the list and cost nothing. The list is a formula, not
-an array.
+Tiles that a causal mask excludes are not in the list and cost nothing. The list is given as a
+function from an index to a pair, so it need not be stored.
 
 Arrays are [batch, kv_heads, ...]: the ``group`` query heads that share a key head have their own
 dim, so that keys need not be repeated.
@@ -39,7 +39,7 @@ class BlockPairs(NamedTuple):
     """A list of pairs, each of a tile of queries and a tile of keys.
 
     ``count``: number of pairs, an int, or an int32 scalar that may differ between devices.
-    ``pair``: function from the number of a pair, int32 0 … count − 1, to the pair.
+    ``pair``: function from the index of a pair, int32 0 … count − 1, to the pair.
     """
 
     count: Any
@@ -70,11 +70,11 @@ class Scores:
     scale: float | None = None
 
     def factor(self, q: jax.Array) -> float:
-        """The factor of the scores of these queries."""
+        """Returns the softmax scale, by which ``q kᵀ`` is multiplied."""
         return q.shape[-1] ** -0.5 if self.scale is None else self.scale
 
     def of(self, q: jax.Array, k: jax.Array) -> jax.Array:
-        """float32 [batch, kv_heads, group, block, block], without the mask."""
+        """Computes the unmasked scores, float32 [batch, kv_heads, group, block, block]."""
         scores = _product("bkgtd,bksd->bkgts", q, k) * self.factor(q)
         return scores if self.softcap is None else self.softcap * jnp.tanh(scores / self.softcap)
 
@@ -90,9 +90,13 @@ class Scores:
 
 
 class SoftmaxSums(NamedTuple):
-    """Running sums over the keys processed so far, float32; the output is ``mixed / total``.
+    """The float32 state of the online softmax; the attention output is ``mixed / total``.
 
-    ``mixed`` [batch, kv_heads, group, seq, head_dim]; ``total`` and ``peak`` without the last dim.
+    Attributes:
+      mixed: ``Σ exp(score − peak) · value`` over the keys processed so far,
+        [batch, kv_heads, group, seq, head_dim].
+      total: ``Σ exp(score − peak)``, [batch, kv_heads, group, seq].
+      peak: the running maximum of the scores, shaped like ``total``.
     """
 
     mixed: jax.Array
@@ -185,7 +189,7 @@ def causal_pairs(length: int, block: int) -> BlockPairs:
 
     These pairs form a triangle of n rows. Row r has r + 1 pairs and row n − 1 − r has n − r, which
     is n + 1 together. Joining such rows gives n / 2 rows of equal length, so that a pair can be
-    computed from its number without a table.
+    computed from its index without a table.
 
     Args:
       length: number of positions.
@@ -222,11 +226,11 @@ def attend_pairs(
         at, keys_at = pair = pairs.pair(number)
         q = block_at(query, at, block)
         k, v = (block_at(x, keys_at, block, _SEQ - 1) for x in (key, value))
-        seen = scores.masked(scores.of(q, k), pair)
+        masked_scores = scores.masked(scores.of(q, k), pair)
         before = SoftmaxSums(*(block_at(x, at, block) for x in summed))
-        peak = jnp.maximum(before.peak, seen.max(axis=-1))
+        peak = jnp.maximum(before.peak, masked_scores.max(axis=-1))
         shrink = jnp.exp(before.peak - peak)
-        weights = jnp.exp(seen - peak[..., None])
+        weights = jnp.exp(masked_scores - peak[..., None])
         mixed = _product("bkgts,bksd->bkgtd", weights.astype(v.dtype), v)
         after = SoftmaxSums(
             before.mixed * shrink[..., None] + mixed,
@@ -239,7 +243,7 @@ def attend_pairs(
 
 
 def merge_at(summed: SoftmaxSums, output: jax.Array, log_sum: jax.Array, start: Any) -> SoftmaxSums:
-    """Adds the finished attention over further keys, for the queries from ``start`` on.
+    """Merges the attention output over additional keys into the sums, from query ``start`` on.
 
     ``output`` and ``log_sum`` are grouped like the sums; 0 and −inf for a query that saw no key.
     """
@@ -252,7 +256,7 @@ def merge_at(summed: SoftmaxSums, output: jax.Array, log_sum: jax.Array, start: 
 
 
 def slope(output: jax.Array, gradient: jax.Array) -> jax.Array:
-    """``sum(output · gradient)`` over the last dim, float32."""
+    """Returns ``sum(output · gradient)`` over the last dim in float32 (D in FlashAttention)."""
     return jnp.sum(output.astype(jnp.float32) * gradient.astype(jnp.float32), axis=-1)
 
 
@@ -271,14 +275,14 @@ def gradients_of_pairs(
         at, keys_at = pair = pairs.pair(number)
         q, g, log_sum, slope = (block_at(x, at, block) for x in saved)
         k, v = (block_at(x, keys_at, block, _SEQ - 1) for x in (key, value))
-        found = scores.of(q, k)
-        weights = jnp.exp(scores.masked(found, pair) - log_sum[..., None])
-        of_scores = weights * (_product("bkgtd,bksd->bkgts", g, v) - slope[..., None])
-        of_scores = of_scores * scores.slope(found)
-        of_scores = (of_scores * scores.factor(q)).astype(q.dtype)
+        raw_scores = scores.of(q, k)
+        weights = jnp.exp(scores.masked(raw_scores, pair) - log_sum[..., None])
+        d_scores = weights * (_product("bkgtd,bksd->bkgts", g, v) - slope[..., None])
+        d_scores = d_scores * scores.slope(raw_scores)
+        d_scores = (d_scores * scores.factor(q)).astype(q.dtype)
         new = Gradients(
-            _product("bkgts,bksd->bkgtd", of_scores, k),
-            _product("bkgts,bkgtd->bksd", of_scores, q),
+            _product("bkgts,bksd->bkgtd", d_scores, k),
+            _product("bkgts,bkgtd->bksd", d_scores, q),
             _product("bkgts,bkgtd->bksd", weights.astype(g.dtype), g),
         )
         return Gradients(
@@ -293,9 +297,9 @@ def gradients_of_pairs(
 def walk(count: Any, add: Callable[[jax.Array, _T], _T], start: _T) -> _T:
     """``jax.lax.fori_loop(0, count, add, start)``, but never converted to a scan.
 
-    If a scan over known numbers is differentiated or checkpointed inside the scan over layers, JAX
-    moves the part that only depends on these numbers out of the layers. This part would store the
-    masks of all pairs, [count, batch, kv_heads, group, block, block].
+    If a scan over constant indices is differentiated or checkpointed inside the scan over layers,
+    JAX hoists the computation that depends only on these indices out of the layer loop. That would
+    store the masks of all pairs, [count, batch, kv_heads, group, block, block].
     """
 
     def turn(carry: tuple[jax.Array, _T]) -> tuple[jax.Array, _T]:

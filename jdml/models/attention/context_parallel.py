@@ -1,9 +1,9 @@
-"""The public functions for attention over sharded sequences.
+"""Context-parallel attention, over sequences that are sharded across K devices.
 
 ``attention_on_shards`` is for use in your own ``shard_map``, and ``divided_attention`` uses the
 current sharding rules. Both have a custom backward pass. Each device stores its queries, keys,
-values, output and one number per query, and computes the scores again. ``plain_attention`` computes
-all scores at once; it is their reference.
+values, output and the log-sum-exp of each query, and recomputes the scores. ``plain_attention``
+computes all scores at once; it is their reference.
 """
 
 import functools
@@ -117,11 +117,11 @@ def divided_attention(
 ) -> jax.Array:
     """``softmax(q kᵀ / sqrt(head_dim)) v`` over a sequence that the current rules shard.
 
-    The sequence is sharded over the mesh axis of the logical name ``seq``, without axes that divide
-    ``heads``. Batch and heads are sharded according to the rules. If the rules divide ``heads`` but
+    The sequence is sharded over the mesh axis of the logical name ``seq``, without axes that shard
+    ``heads``. Batch and heads are sharded according to the rules. If the rules shard ``heads`` but
     not ``kv_heads``, each device selects the key heads that its queries use, and the gradients of
-    keys and values are summed over this axis. Inside ``no_mesh``, or if no axis divides ``seq``,
-    this is blockwise attention of whole sequences.
+    keys and values are summed over this axis. Inside ``no_mesh``, or if no axis shards ``seq``,
+    this is blockwise attention over unsharded sequences.
 
     On NVIDIA GPUs ``"ring"`` uses cuDNN's kernel where it can (``cudnn.supports``), which stores no
     scores, for any ``block``.
@@ -131,10 +131,10 @@ def divided_attention(
     and values:
 
     - ``"ring"``: (K − 1) (B + B + G). Communication overlaps with the matmuls. O(seq / K) memory.
-    - ``"gather"``: the same number of bytes, in pieces; the next piece is gathered during the
+    - ``"gather"``: the same number of bytes, in slices; the next slice is gathered during the
       matmuls. O(seq / K) memory if a device's chunk has 4K tiles or more.
     - ``"ulysses"``: (K − 1) / K (4 Q + 3 B' + S), for all-to-alls of queries, keys, values, outputs
-      and their gradients. Keys and values are sent in pieces, and again in the backward pass. B' is
+      and their gradients. Keys and values are sent in slices, and again in the backward pass. B' is
       B with key heads repeated to a multiple of K, and S is a float32 for each query and head.
       O(seq / K) memory.
 
@@ -147,7 +147,7 @@ def divided_attention(
         of causal attention between devices for ``"ring"`` and ``"gather"``.
       block: scores are computed for at most ``block`` × ``block`` positions at a time.
       segment_ids: int32 [batch, seq], in the order of the queries: a query only attends to keys
-        with the same number. This gathers 4 bytes per position.
+        with the same id. This gathers 4 bytes per position.
       window: a query attends to itself and the ``window - 1`` positions before it; needs
         ``causal``.
       softcap: scores become ``softcap · tanh(score / softcap)``.
@@ -189,6 +189,8 @@ def _attend(
     spec: P,
     key_spec: P,
 ) -> jax.Array:
+    """Runs both passes of ``form`` as a ``custom_vjp``; in ``shard_map`` if ``here`` is given."""
+
     def run(f: Any, in_specs: Any, out_specs: Any) -> Any:
         return f if here is None else here.run(f, in_specs, out_specs)
 
@@ -201,23 +203,23 @@ def _attend(
             return form.forward(query, selection.take(key), selection.take(value), limits)
 
         specs = (spec, key_spec, key_spec, limits_specs)
-        kept = run(on_device, specs, kept_specs)(query, key, value, limits)
-        output, log_sum = checkpoint_name((kept.output, kept.log_sum), KEPT)
-        return output, (kept._replace(output=output, log_sum=log_sum), limits)
+        residuals = run(on_device, specs, kept_specs)(query, key, value, limits)
+        output, log_sum = checkpoint_name((residuals.output, residuals.log_sum), KEPT)
+        return output, (residuals._replace(output=output, log_sum=log_sum), limits)
 
     def backward(saved: tuple[Residuals, Limits], gradient: jax.Array) -> Any:
-        def on_device(kept: Residuals, gradient: jax.Array, limits: Limits) -> Any:
+        def on_device(residuals: Residuals, gradient: jax.Array, limits: Limits) -> Any:
             if form.axis_size > 1 or not isinstance(form, FusedRing):
                 # Otherwise XLA reuses the keys that it received in the forward pass, which would
                 # occupy memory in between.
-                kept, gradient = jax.lax.optimization_barrier((kept, gradient))
-            of_query, *of_pair = form.backward(kept, gradient, limits)
-            return of_query, *(selection.put(x) for x in of_pair)
+                residuals, gradient = jax.lax.optimization_barrier((residuals, gradient))
+            d_query, *d_kv = form.backward(residuals, gradient, limits)
+            return d_query, *(selection.put(x) for x in d_kv)
 
-        kept, limits = saved
+        residuals, limits = saved
         specs = (kept_specs, spec, limits_specs)
         backward = run(on_device, specs, (spec, key_spec, key_spec))
-        return *backward(kept, gradient, limits), None
+        return *backward(residuals, gradient, limits), None
 
     attend = jax.custom_vjp(lambda *arrays: forward(*arrays)[0])
     attend.defvjp(forward, backward)
@@ -227,6 +229,7 @@ def _attend(
 def _form(
     name: str, axis: Any, size: int, causal: bool, order: Order, block: int, softcap: float | None
 ) -> ShardedAttention:
+    """Validates the options and creates the algorithm called ``name``."""
     check_choice("", "form", name, FORMS)
     check_choice("", "order", order, ORDERS)
     return FORMS[name](
@@ -237,7 +240,7 @@ def _form(
 def _fused(
     form: ShardedAttention, limits: Limits, window: Any, query: jax.Array, length: int
 ) -> tuple[ShardedAttention, Limits]:
-    """Replaces a ring with ``length`` positions on each device by that with cuDNN, if possible."""
+    """Switches ring attention to cuDNN if possible; each device has ``length`` positions."""
     if not isinstance(form, Ring):
         return form, limits
     if form.axis_size == 1 and isinstance(window, int) and limits.segments is None:
@@ -249,6 +252,7 @@ def _fused(
 
 
 def _limits(segment_ids: Any, window: Any, causal: bool, shape: tuple[int, ...]) -> Limits:
+    """Validates the segment ids and the sliding window, and bundles them."""
     if segment_ids is not None:
         check_segments(segment_ids, shape)
     if window is not None and not causal:

@@ -2,7 +2,7 @@
 
 ``jax.nn.dot_product_attention`` rounds the log-sum-exp of the scores to 16 bits, which is too
 coarse for merging tiles, and hides it from ``jax.checkpoint``. This module therefore calls the
-function behind it. Call both passes where every mesh axis is manual, because JAX's partitioning of
+underlying function. Call both passes where every mesh axis is manual, because JAX's partitioning of
 the kernel fails if only some are. Under ``vmap`` they process one element at a time, because JAX's
 batching rule fails on masks; a training step maps over workers, of which a device has only one.
 """
@@ -30,14 +30,14 @@ def _generation(device: Any) -> int:
     """The major compute capability of an NVIDIA GPU; 0 for other devices."""
     if device.platform != "gpu":
         return 0
-    if not hasattr(device, "compute_capability"):  # of an abstract mesh of described GPUs
+    if not hasattr(device, "compute_capability"):  # a device of an abstract mesh has only a kind
         return get_gpu_generation(device.device_kind)
     major = str(device.compute_capability).partition(".")[0]  # AMD's: "gfx942"
     return int(major) if major.isdigit() else 0
 
 
 def runs_in_region() -> bool:
-    """Whether the surrounding ``shard_map`` is manual over all axes of a mesh of such GPUs."""
+    """Whether the surrounding ``shard_map`` is manual over all axes, on supported GPUs."""
     mesh, local = jax.sharding.get_abstract_mesh(), jax.local_devices()[0]
     if not mesh.are_all_axes_manual or platform(mesh) != "gpu":
         return False
@@ -47,9 +47,10 @@ def runs_in_region() -> bool:
 def supports(
     dtype: Any, head_dim: int, softcap: float | None, masked: bool = False, device: Any = None
 ) -> bool:
-    """Whether the kernel has both passes of this attention, if it runs on the device.
+    """Checks whether cuDNN implements the forward and backward pass for these settings.
 
-    ``masked``: whether it gets an array as its mask. ``device``: by default the current one.
+    Assumes that ``runs_on`` accepts the device, which defaults to the current one. ``masked`` is
+    True if the kernel is given an explicit mask array.
     """
     if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16) or head_dim % 8 or softcap is not None:
         return False
@@ -64,16 +65,16 @@ def supports(
 
 @dataclass(frozen=True)
 class Kernel:
-    """The kernel with its built-in masks, whose masked scores it does not compute.
+    """The cuDNN kernel with its built-in causal and window masks, which skip masked scores.
 
     Both passes take ``arrays``: queries [batch, heads, seq, head_dim], and keys and values [batch,
     kv_heads, seq, head_dim]; and ``mask``: None, or bool [batch or 1, heads or 1, seq, seq],
-    which is True for visible keys. JAX refuses the backward pass for an odd ``seq``.
+    which is True for visible keys. JAX rejects the backward pass for an odd ``seq``.
 
     Attributes:
       causal: whether a query attends only to its own and earlier positions.
       window: a query attends to itself and the ``window - 1`` positions before it. It needs
-        ``causal``, and some versions of cuDNN refuse it together with a ``mask``.
+        ``causal``, and some versions of cuDNN reject it together with a ``mask``.
       scale: the factor of the scores; None means ``1 / sqrt(head_dim)``.
     """
 
@@ -104,8 +105,9 @@ class Kernel:
     ) -> Arrays:
         """The gradients of ``arrays``, for the ``gradient`` of the output.
 
-        If the keys are only a part of those that the queries attend to, ``output`` and ``log_sum``
-        are those of all keys. The result is then this part's share of the gradients.
+        If the keys are only a subset of the keys that the queries attend to, ``output`` and
+        ``log_sum`` must be computed over all keys. The result is then the subset's contribution to
+        the gradients.
         """
 
         @sequential_vmap

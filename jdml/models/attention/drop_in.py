@@ -1,7 +1,8 @@
-"""Replacements for JAX's and Flax's attention functions that store no scores.
+"""Memory-efficient replacements for JAX's and Flax's attention functions.
 
-They bring their arguments into the form of ``whole.py``, which has the kernels. What no kernel
-takes goes to ``strips.py``.
+Both functions validate their arguments, convert the arrays to a grouped-query layout, and call the
+fused kernels in ``whole.py``. Options that no kernel supports, such as a bias or dropout, fall back
+to the loop over query blocks in ``strips.py``. Neither path stores the full score matrix.
 """
 
 import math
@@ -40,12 +41,13 @@ def dot_product_attention(
     """``jax.nn.dot_product_attention`` with memory that is linear in the length of the sequence.
 
     It runs splash attention on TPUs, cuDNN's kernel on NVIDIA GPUs (for 16-bit floats), and a loop
-    over tiles elsewhere. Each device computes its own samples and heads, without sharding rules.
+    over tiles elsewhere. Each device computes its local examples and heads, without sharding rules.
     It has first derivatives in reverse mode. For Flax's layers see :func:`flax_attention`.
 
-    A kernel has to know which mesh axes split the samples and the heads, and jdml's steps find that
-    out. If nothing names these axes, as under plain ``jax.jit``, the loop over tiles runs instead
-    on several TPUs, and also on GPUs inside a ``shard_map`` over only some of the mesh's axes.
+    A kernel has to know which mesh axes shard the examples and the heads, and jdml's training steps
+    infer them. If these axes are unknown, as under plain ``jax.jit``, the loop over tiles runs
+    instead on several TPUs, and also on GPUs inside a ``shard_map`` over only some of the mesh's
+    axes.
 
     >>> import jax.numpy as jnp
     >>> from jdml.models.attention import dot_product_attention
@@ -56,8 +58,8 @@ def dot_product_attention(
     Args:
       query: [*batch, queries, heads, head_dim].
       key, value: [*batch, keys, kv_heads, head_dim]; ``kv_heads`` divides ``heads``.
-      bias: is added to the scores; it broadcasts to [*batch, heads, queries, keys]. No kernel takes
-        it, so the scores are then computed for 256 queries at a time.
+      bias: is added to the scores; it broadcasts to [*batch, heads, queries, keys]. No kernel
+        supports it, so the scores are then computed for 256 queries at a time.
       mask: bool, shaped like ``bias``, True where a query sees a key. Prefer the arguments below,
         which need no such array and let the kernels skip scores.
       scale: the factor of the scores; by default ``1 / sqrt(head_dim)``.
@@ -65,10 +67,10 @@ def dot_product_attention(
       query_seq_lengths: int [*batch]; the output of the queries beyond it is 0.
       key_value_seq_lengths: int [*batch]; the keys beyond it are padding.
       local_window_size: a query sees this number of positions ``(before, after)`` its own.
-      implementation: must be None, because the devices decide.
+      implementation: must be None, because the kernel is selected from the device type.
       return_residual: also return the log-sum-exp of the scores, [*batch, queries, heads], without
         a gradient. The scores are then computed as with a bias.
-      segment_ids: int [*batch, queries]; a query sees only the keys with the same number.
+      segment_ids: int [*batch, queries]; a query sees only the keys with the same id.
 
     Returns:
       The output, shaped like ``query``. As in JAX, a query that sees no key gets the mean of all
@@ -134,10 +136,10 @@ def flax_attention(
     Args:
       query, key, value, bias, is_causal, key_value_seq_lengths, local_window_size, segment_ids: as
         in :func:`dot_product_attention`.
-      mask: as there, but of any dtype; 0 hides a key.
+      mask: as in :func:`dot_product_attention`, but of any dtype; 0 masks a key.
       broadcast_dropout, dropout_rng, dropout_rate, deterministic: dropout of the weights, with the
         same random numbers as Flax. The scores are then computed as with a bias, and without
-        ``broadcast_dropout`` the random mask takes a byte for each of them.
+        ``broadcast_dropout`` the random mask takes a byte per score.
       dtype, promote_dtype: the dtype of the computation, and the function that converts to it.
       precision: of the matmuls. For float32 the scores are then computed as with a bias.
       force_fp32_for_softmax: the softmax is in float32 in either case.
@@ -177,6 +179,7 @@ def flax_attention(
 
 
 def _band(caller: str, is_causal: bool, window: Window | None) -> Band:
+    """Converts ``is_causal`` and ``local_window_size`` to a range of visible positions."""
     if window is None:
         return Band(None, 0 if is_causal else None)
     sizes = tuple(window) if isinstance(window, tuple | list) else (window, window)
@@ -211,14 +214,14 @@ class _Call:
         self.scores_shape = (*self.batch, self.heads, self.num_queries, self.num_keys)
 
     def is_within(self, name: str, lengths: jax.Array, size: int) -> jax.Array:
-        """bool [*batch, size], True for the positions before each sample's length."""
+        """bool [*batch, size], True for the positions before each example's length."""
         return jnp.arange(size) < self._integers(name, lengths, self.batch)[..., None]
 
     def masks(self, mask: Any, key_lengths: Any, segment_ids: Any) -> Masks:
-        """The masks of these arguments, each of which may be None."""
+        """Converts the mask arguments, each of which may be None, to ``Masks``."""
         pairs, keys, segments = self._like_scores("mask", mask), None, None
         if pairs is not None and pairs.shape[-4:] == (1, 1, 1, self.num_keys):
-            pairs, keys = None, pairs  # padding, which every kernel takes
+            pairs, keys = None, pairs  # a key padding mask, which every kernel supports
         if key_lengths is not None:
             is_real = self.is_within("key_value_seq_lengths", key_lengths, self.num_keys)
             keys = is_real[..., None, None, None, :] & (True if keys is None else keys)
@@ -243,7 +246,11 @@ class _Call:
         precision: Any = None,
         needs_log_sum: bool = False,
     ) -> tuple[jax.Array, Any]:
-        """The output, and the log-sum-exp if it is needed, both with positions before heads."""
+        """Computes attention with a fused kernel if possible, and otherwise in query blocks.
+
+        ``keep`` is the dropout mask. Returns the output and the log-sum-exp (None unless
+        ``needs_log_sum``), both with positions before heads.
+        """
         query, key, value = self.arrays
         if scale is None:
             scale = query.shape[-1] ** -0.5

@@ -1,4 +1,10 @@
-"""Base class of the three algorithms for attention over sharded sequences."""
+"""Base class of the three algorithms for attention over sharded sequences.
+
+Ring attention, Ulysses and attention with gathered keys each implement a forward and a backward
+pass on one device's shard of the sequence. ``context_parallel.py`` combines the two passes into a
+``custom_vjp``. K is the number of shards. The *labels* of a token are its position in the text and
+its segment id, from which masks are computed.
+"""
 
 import abc
 from dataclasses import dataclass
@@ -65,7 +71,7 @@ class ShardedAttention(abc.ABC):
         Args:
           query: [batch, heads, seq / K, head_dim], for the positions of this device.
           key, value: [batch, kv_heads, seq / K, head_dim]; ``kv_heads`` divides ``heads``.
-          limits: segments and window, for all positions.
+          limits: segment ids and sliding window, for all positions.
         """
 
     @abc.abstractmethod
@@ -73,13 +79,13 @@ class ShardedAttention(abc.ABC):
         """The backward pass: gradients of this device's query, key and value."""
 
     def for_backward(self, kept: Residuals, gradient: jax.Array) -> Any:
-        """What the backward pass needs of each query, for the ``gradient`` of the output."""
+        """Collects the per-query inputs of the backward pass, given the output's ``gradient``."""
         arrays = (kept.query, kept.output, kept.log_sum, gradient)
         query, output, log_sum, gradient = (grouped(x, kept.key.shape[1]) for x in arrays)
         return Saved(query, gradient, log_sum, slope(output, gradient))
 
     def kept_specs(self, spec: Any) -> Residuals:
-        """Specs for ``Residuals``, given that of the query (dims batch, heads, seq, head_dim)."""
+        """Returns the residuals' specs, given the spec of queries [batch, heads, seq, head_dim]."""
         of_log_sum: Any = P(*spec[:3])
         return Residuals(spec, spec, spec, spec, of_log_sum)
 

@@ -1,15 +1,16 @@
-"""Ring attention with cuDNN's kernel for each tile; on one device, attention of whole sequences.
+"""Ring attention that runs cuDNN's kernel on each tile; also used for unsharded sequences.
 
 The kernel returns the output and the log-sum-exp of a tile, which are merged into the running sums
 of ``blocks.py``. Its backward pass gets the merged results. It stores no scores, so a tile is a
 whole chunk of a device.
 
-Segments, and windows on a ring, are passed as an array with an element for each score. Tiles are
-then limited to ``MAX_MASKED`` positions, so that memory stays linear in the length of the sequence.
+Segment ids, and sliding windows on more than one device, need an explicit mask array with one
+element per score. Tiles are then limited to ``MAX_MASKED`` positions, so that memory stays linear
+in the length of the sequence.
 
-A GPU's host would have to wait for the device to decide whether to skip a round. In contiguous
-order a device therefore computes the masked rounds too, and discards them. This takes no longer,
-because the last device has no round to skip.
+A GPU's host would have to wait for the device to decide whether to skip a round (one step of the
+ring). In contiguous order a device therefore computes the masked rounds too, and discards them.
+This takes no longer, because the last device has no round to skip.
 """
 
 from collections.abc import Iterator
@@ -39,7 +40,7 @@ from jdml.models.attention.mask import Limits, Mask
 from jdml.models.attention.ring import Ring
 
 MAX_MASKED = 4096
-"""Largest number of positions in a tile with a mask, which takes 34 MB for each sample."""
+"""Largest number of positions in a tile with a mask, which takes 34 MB per example."""
 _SEQ = 2  # dim of [batch, heads, seq, ...]
 
 
@@ -70,7 +71,7 @@ class FusedRing(Ring):
     """Ring attention with cuDNN; see the module docstring. It sends the same bytes as ``Ring``.
 
     Attributes:
-      window: the kernel's own window, for one device and no ``Limits``.
+      window: the kernel's built-in sliding window; only used on one device without segment ids.
     """
 
     window: int | None = None
@@ -97,14 +98,14 @@ class FusedRing(Ring):
         """See ``ShardedAttention``; ``fits`` is the only condition."""
 
     def fits(self, length: int, limits: Limits) -> bool:
-        """Whether there are tiles that the kernel supports, for ``length`` positions a device."""
+        """Checks whether ``length`` positions per device split into tiles that cuDNN supports."""
         chunk = length // self.num_chunks
         return masked_block(chunk) > 0 if needs_mask(limits) else chunk % 2 == 0
 
     def attend_round(
         self, number: Any, summed: SoftmaxSums, queries: jax.Array, held: jax.Array, limits: Limits
     ) -> SoftmaxSums:
-        """See ``Ring``."""
+        """Merges the keys and values ``held`` in round ``number`` into the sums; see ``Ring``."""
         for calls in self._calls(number, held.shape[-2], limits):
 
             def add(index: jax.Array, summed: SoftmaxSums, calls: _Calls = calls) -> SoftmaxSums:
@@ -127,7 +128,7 @@ class FusedRing(Ring):
     def gradients_of_round(
         self, number: Any, sums: Gradients, saved: Any, held: jax.Array, limits: Limits
     ) -> Gradients:
-        """See ``Ring``."""
+        """Adds the gradients of round ``number`` to ``sums``; see ``Ring``."""
         query, *of_queries = saved
         for calls in self._calls(number, held.shape[-2], limits):
 
@@ -151,7 +152,7 @@ class FusedRing(Ring):
         return calls if self.axis_size == 1 and calls.size == length else None
 
     def _calls(self, number: Any, length: int, limits: Limits) -> Iterator[_Calls]:
-        """The calls for the keys of a round."""
+        """Yields the kernel calls for the keys of round ``number``; round 0 has the local keys."""
         is_own = isinstance(number, int) and number == 0
         size = length if is_own or not self.causal else length // self.num_chunks
         if needs_mask(limits):
@@ -174,7 +175,7 @@ class FusedRing(Ring):
 
 
 def needs_mask(limits: Limits) -> bool:
-    """Whether the kernel gets an array as its mask."""
+    """Checks whether the kernel needs an explicit mask array for these segments and window."""
     return limits.segments is not None or limits.window is not None
 
 

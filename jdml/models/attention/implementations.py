@@ -1,4 +1,7 @@
-"""Both passes of attention of whole sequences on one device: by cuDNN, by splash, or in tiles.
+"""Forward and backward passes of attention on one device: cuDNN, splash, or a loop over tiles.
+
+``whole.py`` selects an implementation when the program is lowered. A ``Band`` is a static causal or
+sliding-window mask, and ``Masks`` holds the masks that are arrays.
 
 Queries are [batch, kv_heads, group, queries, head_dim], and keys and values [batch, kv_heads, 1,
 keys, head_dim]. A forward pass returns the output and the float32 log-sum-exp of the scores. For a
@@ -78,7 +81,7 @@ class Implementation(abc.ABC):
 def kernel_for(
     device: Any, dtype: Any, head_dim: int, softcap: float | None = None, is_masked: bool = False
 ) -> Literal["splash", "cudnn"] | None:
-    """The kernel that a device has for such heads; ``is_masked`` as in ``cudnn.supports``."""
+    """Returns the name of the device's fused kernel, or None; see also ``cudnn.supports``."""
     if device.platform == "tpu":
         return None if jnp.dtype(dtype) == jnp.float16 else "splash"
     fits = cudnn.runs_on(device) and cudnn.supports(dtype, head_dim, softcap, is_masked, device)
@@ -88,11 +91,11 @@ def kernel_for(
 def with_kernel(
     device: Any, band: Band, scale: float, arrays: Arrays, masks: Masks
 ) -> Implementation | None:
-    """The kernel of the device for this attention, if it has one; shapes suffice."""
+    """Returns an implementation with a fused kernel, or None; ``arrays`` may be abstract."""
     query, key, _ = arrays
     is_square = query.shape[-2] == key.shape[-2]
-    # cuDNN's own mask is the causal one, with or without a window. All others need an array, and so
-    # does the padding of an odd number of keys, for which JAX refuses the backward pass.
+    # cuDNN's built-in mask is causal, with or without a window. All other masks need an array. So
+    # does an odd number of keys, which must be padded because JAX rejects its backward pass.
     is_built_in = (band == Band() and key.shape[-2] % 2 == 0) or (band.after == 0 and is_square)
     is_masked = not is_built_in or any(x is not None for x in masks)
     kernel = kernel_for(device, query.dtype, query.shape[-1], is_masked=is_masked)
@@ -104,7 +107,7 @@ def with_kernel(
 
 
 def in_blocks(device: Any, band: Band, scale: float, arrays: Arrays) -> Implementation:
-    """The implementation for any device, with the tile size that pads the least."""
+    """Returns the portable loop over tiles, with the tile size that needs the least padding."""
     length = min(x.shape[-2] for x in arrays)
     count = math.ceil(length / (_CPU_BLOCK if device.platform == "cpu" else _BLOCK))
     return Blocks(band, scale, math.ceil(length / count))
@@ -132,7 +135,7 @@ def _by_group(arrays: Any, kv_heads: int) -> Any:
 
 
 class Cudnn(Implementation):
-    """cuDNN's kernel with its own masks."""
+    """cuDNN's kernel with its built-in causal and sliding-window masks."""
 
     def _kernel(self) -> cudnn.Kernel:
         window = None if self.band.before is None else self.band.before + 1
@@ -205,7 +208,7 @@ class MaskedCudnn(Implementation):
         return _by_head(rows.of(query, 3), columns.of(key, 3), columns.of(value, 3)), mask
 
     def _single_call(self, arrays: Arrays) -> _Call | None:
-        """The call for all positions, unless they can be cut into equal tiles and need to be."""
+        """Returns one call for all positions, or None if tiling is both needed and possible."""
         rows, columns = (x.shape[3] for x in arrays[:2])
         if rows == columns and 0 < masked_block(rows) < rows:
             return None
@@ -214,6 +217,7 @@ class MaskedCudnn(Implementation):
         return _Call(kernel, Span(0, rows), Span(0, columns))
 
     def _over_blocks(self, length: int, add: Callable[[_Call, Any], Any], sums: Any) -> Any:
+        """Folds ``add(call, sums)`` over the pairs of tiles that the band touches."""
         size = masked_block(length)
         starts = _touched_blocks(self.band, length, length, size)
         is_causal = (starts[:, 0] == starts[:, 1]) & (self.band.after == 0)
@@ -229,7 +233,7 @@ class MaskedCudnn(Implementation):
 
 
 class Splash(Implementation):
-    """JAX's kernel for TPUs. Padding and segments become its segment numbers."""
+    """JAX's kernel for TPUs. Padding and segments become its segment ids."""
 
     def _forward(self, arrays: Arrays, masks: Masks) -> tuple[jax.Array, jax.Array]:
         results = splash.forward(*self._arguments(arrays, masks))
@@ -244,19 +248,19 @@ class Splash(Implementation):
         arrays = (query * self.scale, key, value)
         if masks.segments is None and masks.keys is None:
             return self.band, arrays, None
-        of_queries, of_keys = (jnp.zeros(x.shape[::2], jnp.int32) for x in (query, key))
+        query_ids, key_ids = (jnp.zeros(x.shape[::2], jnp.int32) for x in (query, key))
         if masks.segments is not None:
-            of_queries = of_keys = of_queries + masks.segments[:, 0, 0, :, 0]
+            query_ids = key_ids = query_ids + masks.segments[:, 0, 0, :, 0]
         if masks.keys is not None:
-            padding = 1 if masks.segments is None else _unused_number(of_queries)
-            of_keys = jnp.where(masks.keys[:, 0, 0, 0], of_keys, padding)
-        return self.band, arrays, (of_queries, of_keys)
+            padding = 1 if masks.segments is None else _unused_number(query_ids)
+            key_ids = jnp.where(masks.keys[:, 0, 0, 0], key_ids, padding)
+        return self.band, arrays, (query_ids, key_ids)
 
 
 def _unused_number(segments: jax.Array) -> jax.Array:
-    """int32 [batch, 1]: a number that no position of the sample has."""
+    """Returns a segment id that does not occur in each example, int32 [batch, 1]."""
     ordered = jnp.sort(segments)
-    # The steps wrap around as int32 does. If all are 0, the first number has a gap after it too.
+    # The differences wrap around in int32. If all ids are equal, the first id plus 1 is unused.
     steps = jnp.roll(ordered, -1, axis=-1) - ordered
     has_gap = (steps != 0) & (steps != 1)
     return jnp.take_along_axis(ordered, has_gap.argmax(axis=-1, keepdims=True), axis=-1) + 1
@@ -285,8 +289,8 @@ class Blocks(Implementation):
         (query, key, _), (output, log_sum, gradient) = arrays, saved
         of_queries = blocks.Saved(query, gradient, log_sum, blocks.slope(output, gradient))
         zeros = blocks.Gradients.zeros(query, key[:, :, 0])
-        found = blocks.gradients_of_pairs(zeros, of_queries, *self._work(arrays, masks))
-        return found.query, found.key[:, :, None], found.value[:, :, None]
+        grads = blocks.gradients_of_pairs(zeros, of_queries, *self._work(arrays, masks))
+        return grads.query, grads.key[:, :, None], grads.value[:, :, None]
 
     def _work(self, arrays: Arrays, masks: Masks) -> tuple[Any, blocks.BlockPairs, blocks.Scores]:
         (query, key, value), size = arrays, self.multiple

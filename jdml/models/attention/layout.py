@@ -1,9 +1,10 @@
 """The sharding of queries, keys and values, and the ``shard_map`` in which attention runs.
 
-With ``jdml.sharding.region.logical_shard_map`` JAX derives the gradients, and checks over which axes values
-vary. Here a ``custom_vjp`` wraps two regions, one for the forward and one for the backward pass.
-The checks do not work for a ring inside a loop under ``vmap`` (workers mapped with
-``spmd_axis_name``), because in jax 0.10 to 0.12 the type of a permutation loses the mapped axis.
+Attention does not use ``jdml.sharding.region.logical_shard_map``, where JAX derives the gradients
+and checks over which axes values vary. Instead a ``custom_vjp`` wraps two unchecked ``shard_map``
+calls, one for each pass. The checks do not work for a ring inside a loop under ``vmap`` (workers
+mapped with ``spmd_axis_name``), because in jax 0.10 to 0.12 the type of a ``ppermute`` loses the
+mapped axis.
 """
 
 import math
@@ -23,7 +24,7 @@ from jdml.sharding.divisibility import count_shards, entry_to_axes, fit_spec
 from jdml.sharding.rules import OnIndivisible, Rules
 
 SEQ = AxesExcept("seq", "heads")
-"""The axes of ``seq`` without those of ``heads``, which may also divide positions between layers
+"""The axes of ``seq`` without those of ``heads``, which may also shard positions between layers
 (``presets.sequence_parallel``)."""
 
 
@@ -56,7 +57,7 @@ class Region(NamedTuple):
         return remove_spec_axes(spec, self.mapped)
 
     def num_parts(self, entry: Any) -> int:
-        """Number of parts into which an entry of a spec divides its dim."""
+        """Number of shards into which an entry of a spec splits its dim."""
         return count_shards(entry, self.mesh)
 
     def run(self, f: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
@@ -78,9 +79,9 @@ class Region(NamedTuple):
 class Selection:
     """Selects the key heads that the query heads of a device use.
 
-    This is needed if an axis of ``parts`` devices divides the query heads but not the key heads.
-    Each key head is then repeated ``copies`` times, so that every device gets the same number
-    ``share``.
+    This is needed if the mesh axes ``axes`` shard the query heads but not the key heads.
+    Each key head is then repeated ``copies`` times, so that every device gets exactly ``share`` key
+    heads.
     """
 
     kv_heads: int

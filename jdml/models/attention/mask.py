@@ -1,7 +1,7 @@
 """Attention masks: causal, sliding window, and segments (documents in one sequence).
 
 A mask is computed for one tile of queries and one tile of keys at a time, from the position and
-segment number of each token. Every device has these for the whole sequence, 4 bytes each, so masks
+segment id of each token. Every device has these for the whole sequence, 4 bytes each, so masks
 need no further communication.
 """
 
@@ -15,10 +15,10 @@ import jax.numpy as jnp
 
 
 class Limits(NamedTuple):
-    """Masks besides the causal one; None for no such mask.
+    """The segment mask and the sliding window, which are both optional.
 
     ``segments``: int32 [batch, seq], for all positions in the order in which the devices hold them;
-    a query only attends to keys with the same number. ``window``: int32 scalar; a query attends to
+    a query only attends to keys with the same id. ``window``: int32 scalar; a query attends to
     itself and the ``window - 1`` positions before it.
     """
 
@@ -27,10 +27,12 @@ class Limits(NamedTuple):
 
 
 class Labels(NamedTuple):
-    """Positions, int32 [1, num], and segments, int32 [batch, num] or None, of some tokens.
+    """The per-token data from which masks are computed.
 
-    Without positions the tokens are consecutive: a mask is then computed without an array that
-    would have to be kept in memory.
+    Attributes:
+      place: int32 [1, tokens], positions in the text. None means that the tokens are consecutive,
+        so that no array of positions has to stay in memory.
+      segment: int32 [batch, tokens], segment ids, or None.
     """
 
     place: jax.Array | None
@@ -63,9 +65,9 @@ class Mask:
         """
         q, k = self.queries.part(queries, size), self.keys.part(keys, size)
         in_order = jnp.arange(size)[None]
-        of_query = queries + in_order if q.place is None else q.place
-        of_key = keys + in_order if k.place is None else k.place
-        distance = of_query[:, :, None] - of_key[:, None, :]
+        query_pos = queries + in_order if q.place is None else q.place
+        key_pos = keys + in_order if k.place is None else k.place
+        distance = query_pos[:, :, None] - key_pos[:, None, :]
         tests = [distance >= 0] if self.causal else []
         if self.window is not None:
             tests.append(distance < self.window)
@@ -75,7 +77,7 @@ class Mask:
 
 
 def check_segments(segment_ids: Any, shape: tuple[int, ...]) -> None:
-    """Raises ``ValueError`` unless they are integers of this shape, [batch, seq]."""
+    """Raises ``ValueError`` unless the segment ids are integers of this shape, [batch, seq]."""
     if segment_ids.shape != shape or not jnp.issubdtype(segment_ids.dtype, jnp.integer):
         raise ValueError(
             f"segment_ids: expected integers {list(shape)}, one for each position, got "

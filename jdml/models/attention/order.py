@@ -1,9 +1,9 @@
 """The assignment of positions to devices: contiguous, or in zig-zag order.
 
-In causal attention, position p attends to p + 1 keys. With contiguous parts, the last device
-therefore has 2K − 1 times the work of the first one. In *zig-zag* order the sequence is cut into 2K
-chunks, and device i holds chunks i and 2K − 1 − i, an early and a late one, so that all devices
-have equal work. For K = 4:
+In causal attention, position p attends to p + 1 keys. With contiguous shards on K devices, the last
+device therefore has 2K − 1 times the work of the first one. In *zig-zag* order the sequence is
+split into 2K chunks, and device i holds chunks i and 2K − 1 − i, an early and a late one, so that
+all devices have equal work. For K = 4:
 
     device        0    1    2    3
     chunks       0 7  1 6  2 5  3 4
@@ -34,7 +34,7 @@ def zigzag(x: Any, axis_size: int, dim: int = 1) -> Any:
 
     Args:
       x: NumPy or JAX array, such as tokens [batch, seq], targets or a mask.
-      axis_size: K, the size of the mesh axis that divides the sequence.
+      axis_size: K, the size of the mesh axis that shards the sequence.
       dim: the dim of the positions.
 
     Raises:
@@ -54,7 +54,7 @@ def positions(length: int, axis_size: int, order: Order) -> jax.Array:
     """The original position of each element in this order, int32 [length].
 
     It is computed from an iota, so that with a sharded result each device only computes its own
-    part.
+    shard.
     """
     place = jnp.arange(length, dtype=jnp.int32)
     check_divides(length, axis_size, order)
@@ -82,7 +82,7 @@ def places_in_segments(segment_ids: jax.Array, axis_size: int) -> jax.Array:
 
 
 def chunk_places(axis_size: int, order: Order) -> np.ndarray:
-    """The index of each chunk of the text in the concatenation of all devices' parts.
+    """The index of each chunk of the text in the concatenation of all devices' shards.
 
     Returns int32 [num_chunks], for K chunks in contiguous order and 2K in zig-zag order.
     """
@@ -106,6 +106,7 @@ def check_divides(length: int, axis_size: int, order: Order) -> None:
 
 
 def _sources(length: int, axis_size: int) -> np.ndarray:
+    """Returns the indices that gather a sequence into zig-zag order."""
     check_divides(length, axis_size, "zigzag")
     places = np.arange(length)
     if axis_size == 1:

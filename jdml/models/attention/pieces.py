@@ -1,9 +1,16 @@
-"""Attention in which each device keeps its queries and receives all keys and values in pieces.
+"""The loop shared by Ulysses and gathered attention, which fetch keys and values incrementally.
 
-A *piece* consists of a small part of every device's keys and values. The next piece is sent while
-the current one is processed. In the backward pass the gradients of a piece are returned as soon as
-they are computed. A device therefore stores at most two pieces of keys and one of gradients. With
-2K pieces this is as much as its own keys, so that all memory is O(seq / K).
+The sequence is sharded over K devices, and is subdivided in three ways:
+
+- A *chunk* is a range of consecutive positions. A device's shard is one chunk, or an early and a
+  late chunk in zig-zag order (``order.py``).
+- A *tile* is the range of a chunk whose scores are computed at once.
+- A *piece* is the unit of communication: a few tiles of every device's keys and values.
+
+The next piece is sent while the current one is processed. In the backward pass the gradients of a
+piece are returned as soon as they are computed. A device therefore stores at most two pieces of
+keys and one of gradients. With 2K pieces this is as much as its own keys, so that all memory is
+O(seq / K).
 
 With a causal mask, late keys of a chunk need less work than early ones: tile b of n tiles is
 visible to n − b tiles of its own chunk. A piece therefore combines early and late tiles, b and
@@ -39,11 +46,14 @@ NO_PAIRS = BlockPairs(0, lambda i: BlockPair(0 * i, 0 * i))
 
 
 class ChunkPairs(NamedTuple):
-    """The pairs of a device's chunks of queries and all chunks of keys under a causal mask.
+    """The (query chunk, key chunk) pairs that a device must compute.
 
-    Chunks of queries are numbered on the device, and chunks of keys in the order of the devices.
-    ``own``: the first chunk of each part whose chunks attend to themselves. ``earlier``: the pairs
-    of a chunk and an earlier one; without a causal mask, all pairs.
+    Query chunks are indexed locally, and key chunks across all devices in device order.
+
+    Attributes:
+      own: the diagonal, where chunks attend to themselves under the causal mask. There is one entry
+        per shard, which holds the indices of the shard's first chunk.
+      earlier: the pairs whose key chunk precedes the query chunk; without a causal mask, all pairs.
     """
 
     own: BlockPairs
@@ -51,7 +61,7 @@ class ChunkPairs(NamedTuple):
 
 
 class KeyPieces(NamedTuple):
-    """The division of a device's positions into chunks, tiles and pieces.
+    """The partitioning of a device's positions into chunks, tiles and pieces.
 
     Attributes:
       chunks: number of chunks on a device, 2 in zig-zag order, else 1.
@@ -92,27 +102,27 @@ class KeyPieces(NamedTuple):
         chunk or its own position. ``attend_pairs`` requires this.
         """
         per_chunk = self.blocks // self.pieces
-        of_own = self._own_pairs(number)
-        square, num_own = self.blocks * per_chunk, meeting.own.count * of_own.count
+        diagonal = self._own_pairs(number)
+        square, num_own = self.blocks * per_chunk, meeting.own.count * diagonal.count
 
         def pair(index: Any) -> BlockPair:
             is_own, rest = index < num_own, index - num_own
-            within = of_own.pair(index % of_own.count)
+            within = diagonal.pair(index % diagonal.count)
             at = rest % square
             earlier = BlockPair(at // per_chunk * self.size, at % per_chunk * self.size)
-            own_chunks = meeting.own.pair(index // of_own.count)
+            own_chunks = meeting.own.pair(index // diagonal.count)
             chunks = zip(own_chunks, meeting.earlier.pair(rest // square), strict=True)
-            of_query, of_key = (jnp.where(is_own, a, b) for a, b in chunks)
+            query_chunk, key_chunk = (jnp.where(is_own, a, b) for a, b in chunks)
             queries, keys = (jnp.where(is_own, a, b) for a, b in zip(within, earlier, strict=True))
             return BlockPair(
-                of_query * (self.blocks * self.size) + queries,
-                of_key * (per_chunk * self.size) + keys,
+                query_chunk * (self.blocks * self.size) + queries,
+                key_chunk * (per_chunk * self.size) + keys,
             )
 
         return BlockPairs(num_own + meeting.earlier.count * square, pair)
 
     def _own_pairs(self, number: Any) -> BlockPairs:
-        """The pairs of a part's queries and the keys of the same part in this piece."""
+        """Lists the tile pairs of piece ``number`` whose queries and keys are in the same chunk."""
         if self.chunks == self.pieces == 1:
             return causal_pairs(self.blocks * self.size, self.size)
         to_late = (self.chunks - 1) * self.blocks  # tiles from first to last chunk
@@ -143,8 +153,9 @@ class InPieces(ShardedAttention):
     def fetch(self, pair: jax.Array) -> jax.Array:
         """Receives a piece of keys and values from all devices.
 
-        Its argument is this device's part, [2, batch, kv_heads, piece, head_dim]. The result has
-        the parts of all devices, in order, for the heads of this device's queries."""
+        Its argument is this device's contribution, [2, batch, kv_heads, piece, head_dim]. The
+        result has the contributions of all devices, in order, for the heads of this device's
+        queries."""
 
     @abc.abstractmethod
     def return_gradients(self, pair: jax.Array, like: jax.Array) -> jax.Array:
@@ -155,10 +166,10 @@ class InPieces(ShardedAttention):
 
     @abc.abstractmethod
     def meeting(self) -> ChunkPairs:
-        """The pairs of chunks for this algorithm."""
+        """Lists the key chunks to which each query chunk on this device attends."""
 
     def cut(self, length: int) -> KeyPieces:
-        """Divides a device's ``length`` positions into up to 2K pieces of whole tiles."""
+        """Splits a device's ``length`` positions into up to 2K pieces of whole tiles."""
         chunks, size = self.num_chunks, self.block_of(length)
         blocks = length // chunks // size
         most = 2 * self.axis_size if self.axis_size > 1 else 1
@@ -167,7 +178,10 @@ class InPieces(ShardedAttention):
 
     @abc.abstractmethod
     def labels_of_queries(self, length: int, limits: Limits) -> Labels:
-        """Labels of the queries that this device processes; a device holds ``length`` positions."""
+        """Returns the positions and segment ids of the queries that this device processes.
+
+        ``length`` is the number of positions in a shard.
+        """
 
     def attend(
         self, queries: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
@@ -189,16 +203,16 @@ class InPieces(ShardedAttention):
         self, saved: Saved, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Gradients:
         """Gradients of queries (float32), and of the device's keys and values, in their dtype."""
-        cut = self.cut(key.shape[_SEQ])
+        pieces = self.cut(key.shape[_SEQ])
 
         def meet(number: Any, sums: Gradients, held: jax.Array, *work: Any) -> Gradients:
             zeros = Gradients.zeros(saved.query, held[0])._replace(query=sums.query)
-            of_query, *of_held = gradients_of_pairs(zeros, saved, held, *work)
-            of_key, of_value = self.return_gradients(jnp.stack(of_held), key)
+            d_query, *d_kv = gradients_of_pairs(zeros, saved, held, *work)
+            d_key, d_value = self.return_gradients(jnp.stack(d_kv), key)
             return Gradients(
-                of_query,
-                cut.put(sums.key, of_key, number),
-                cut.put(sums.value, of_value, number),
+                d_query,
+                pieces.put(sums.key, d_key, number),
+                pieces.put(sums.value, d_value, number),
             )
 
         zeros = Gradients(
@@ -209,22 +223,22 @@ class InPieces(ShardedAttention):
     def _over_pieces(
         self, meet: Callable[..., Any], sums: Any, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Any:
-        """``sums = meet(number, sums, piece, pairs, scores)``, while the next piece is fetched."""
+        """Folds ``meet(number, sums, piece, pairs, scores)`` over the pieces, with prefetching."""
         length = key.shape[_SEQ]
-        cut, meeting = self.cut(length), self.meeting()
-        queries, everyone = self.labels_of_queries(length, limits), self.labels(length, limits)
+        split, chunk_pairs = self.cut(length), self.meeting()
+        queries, all_labels = self.labels_of_queries(length, limits), self.labels(length, limits)
 
         def fetch(number: Any) -> jax.Array:
-            return self.fetch(jnp.stack([cut.take(key, number), cut.take(value, number)]))
+            return self.fetch(jnp.stack([split.take(key, number), split.take(value, number)]))
 
         def of_piece(x: jax.Array, number: Any) -> jax.Array:
-            # [rows, K, seq / K, 1]: the labels of each device are cut like its keys.
+            # [batch or 1, K, seq / K, 1]: each device's labels are sliced like its keys.
             parts = x.reshape(len(x), self.axis_size, length, 1)
-            return cut.take(parts, number).reshape(len(x), -1)
+            return split.take(parts, number).reshape(len(x), -1)
 
         def add(number: Any, sums: Any, held: jax.Array) -> Any:
-            pairs = cut.pairs(number, meeting)
-            keys = jax.tree.map(lambda x: of_piece(x, number), everyone)
+            pairs = split.pairs(number, chunk_pairs)
+            keys = jax.tree.map(lambda x: of_piece(x, number), all_labels)
             scores = self.scores(length, queries, keys, limits, self.causal)
             return meet(number, sums, held, pairs, scores)
 
@@ -232,4 +246,6 @@ class InPieces(ShardedAttention):
             arriving = fetch(number + 1)
             return add(number, *carry), arriving
 
-        return add(cut.pieces - 1, *jax.lax.fori_loop(0, cut.pieces - 1, turn, (sums, fetch(0))))
+        return add(
+            split.pieces - 1, *jax.lax.fori_loop(0, split.pieces - 1, turn, (sums, fetch(0)))
+        )

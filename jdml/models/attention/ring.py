@@ -1,10 +1,10 @@
 """Ring attention: keys and values are passed around a ring of devices.
 
-In round r device i has the keys of device i − r, and adds them to the running sums of its queries
-while the next keys are being sent. In the backward pass the keys go around the ring again, followed
-by their gradients one round later. Every device adds its part to the gradients, and they are
-complete when they return to the device of the keys. No device stores arrays of the full sequence
-length: memory is O(seq / K).
+The sequence is sharded over K devices. In round r device i has the keys of device i − r, and adds
+them to the running sums of its queries while the next keys are being sent. In the backward pass the
+keys go around the ring again, followed by their gradients one round later. Every device adds its
+contribution to the gradients, and they are complete when they return to the device that owns the
+keys. No device stores arrays of the full sequence length: memory is O(seq / K).
 
 With a causal mask and zig-zag order (``order.py``), every device computes half of the matmuls in
 each round. Each device has an early and a late chunk of c positions, both for queries and for keys:
@@ -79,38 +79,38 @@ class Ring(ShardedAttention):
         last, saved = self.axis_size - 1, self.for_backward(kept, gradient)
         zeros = Gradients.zeros(grouped(query, key.shape[1]), key)
 
-        def add(number: Any, of_query: jax.Array, held: jax.Array) -> Any:
+        def add(number: Any, d_query: jax.Array, held: jax.Array) -> Any:
             """Adds a round to the query's gradient, and returns the gradient of ``held``."""
-            start = zeros._replace(query=of_query)
-            of_query, *of_held = self.gradients_of_round(number, start, saved, held, limits)
-            return of_query, jnp.stack(of_held)
+            start = zeros._replace(query=d_query)
+            d_query, *d_held = self.gradients_of_round(number, start, saved, held, limits)
+            return d_query, jnp.stack(d_held)
 
         def round_of(number: Any, carry: Any) -> Any:
-            of_query, held, travelling = carry
-            arriving, so_far = self._send(held), self._send(travelling)
-            of_query, of_held = add(number, of_query, held)
-            return of_query, arriving, so_far + of_held
+            d_query, held, in_flight = carry
+            arriving, so_far = self._send(held), self._send(in_flight)
+            d_query, d_held = add(number, d_query, held)
+            return d_query, arriving, so_far + d_held
 
-        own, of_query, home = jnp.stack([key, value]), zeros.query, None
+        local_kv, d_query, d_remote = jnp.stack([key, value]), zeros.query, None
         if last:
             # The gradient of a key starts at the first device that receives the key, and needs K −
             # 1 hops to return.
-            first = self._send(own)
+            first = self._send(local_kv)
             held = self._send(first) if last > 1 else first
-            of_query, travelling = add(1, of_query, first)
+            d_query, in_flight = add(1, d_query, first)
             if last > 1:
-                of_query, held, travelling = jax.lax.fori_loop(
-                    2, last, round_of, (of_query, held, travelling)
+                d_query, held, in_flight = jax.lax.fori_loop(
+                    2, last, round_of, (d_query, held, in_flight)
                 )
-                so_far = self._send(travelling)
-                of_query, of_held = add(last, of_query, held)
-                travelling = so_far + of_held
-            home = self._send(travelling)
+                so_far = self._send(in_flight)
+                d_query, d_held = add(last, d_query, held)
+                in_flight = so_far + d_held
+            d_remote = self._send(in_flight)
         # The device's own keys are processed last, while their gradients are being returned.
-        of_query, of_own = add(0, of_query, own)
-        of_own = of_own if home is None else home + of_own
-        of_key, of_value = of_own.astype(key.dtype)
-        return ungrouped(of_query).astype(query.dtype), of_key, of_value
+        d_query, d_local = add(0, d_query, local_kv)
+        d_local = d_local if d_remote is None else d_remote + d_local
+        d_key, d_value = d_local.astype(key.dtype)
+        return ungrouped(d_query).astype(query.dtype), d_key, d_value
 
     def attend_round(
         self, number: Any, summed: SoftmaxSums, queries: jax.Array, held: jax.Array, limits: Limits
@@ -135,7 +135,7 @@ class Ring(ShardedAttention):
         return gradients_of_pairs(sums, saved, held, *work)
 
     def labels_of_round(self, number: Any, length: int, limits: Limits) -> tuple[Labels, Labels]:
-        """The labels of the device's queries, and of the keys of a round."""
+        """Returns the positions and segment ids of the local queries and of a round's keys."""
         device = jax.lax.axis_index(self.axis) if self.axis_size > 1 else 0
         source = (device - number) % self.axis_size
         return self.labels_of(device, length, limits), self.labels_of(source, length, limits)
@@ -147,7 +147,8 @@ class Ring(ShardedAttention):
         if isinstance(number, int) and number == 0:
             # A device's own positions are always in the order of the text, also in zig-zag order.
             return causal_pairs(length, size)
-        is_earlier = number <= jax.lax.axis_index(self.axis)  # the keys' device
+        # True if the keys come from an earlier device.
+        is_earlier = number <= jax.lax.axis_index(self.axis)
         if self.order == "contiguous":
             count, pair = all_pairs(length, length, size)
             return BlockPairs(jnp.where(is_earlier, count, 0), pair)
@@ -165,6 +166,7 @@ class Ring(ShardedAttention):
         return BlockPairs(2 * square.count, pair_of_halves)
 
     def _work_of_round(self, number: Any, length: int, limits: Limits) -> tuple[BlockPairs, Scores]:
+        """Returns the tile pairs of a round, and the ``Scores`` that computes and masks them."""
         queries, keys = self.labels_of_round(number, length, limits)
         # Keys of other devices need no causal mask, because masked tiles are not in the pairs.
         is_own = isinstance(number, int) and number == 0

@@ -1,12 +1,12 @@
 """JAX's splash attention kernel for TPUs, with the current sharding rules.
 
 It does not store scores and skips masked tiles. Like the blockwise algorithms, it stores the
-output and one number per query for the backward pass.
+output and the log-sum-exp of each query for the backward pass.
 
-With an ``attention_block`` of 1,024 or 2,048, no window and at most four tiles a sequence, one
+With an ``attention_block`` of 1,024 or 2,048, no window and at most four tiles per sequence, one
 kernel computes all gradients, in five matmuls instead of seven. Such tiles may need more on-chip
 memory than the compiler grants (``--xla_tpu_scoped_vmem_limit_kib`` in ``LIBTPU_INIT_ARGS``). They
-have been interpreted and lowered, but not compiled, and the planner does not count them.
+have been interpreted and lowered, but not compiled, and the planner does not account for them.
 
 Reference: Dao et al., "FlashAttention", 2022; ``jax.experimental.pallas.ops.tpu.splash_attention``.
 """
@@ -41,7 +41,7 @@ def splash_attention(
     interpret: bool = False,
     block: int = _TILE,
 ) -> jax.Array:
-    """``softmax(q kᵀ / sqrt(head_dim)) v`` of whole sequences; only stores the scores of a tile.
+    """Computes ``softmax(q kᵀ / sqrt(head_dim)) v`` over unsharded sequences, tile by tile.
 
     Batch and heads are sharded according to the current rules. The only communication is for the
     gradients of key heads that several devices use.
@@ -85,7 +85,7 @@ def forward(band: Band, arrays: Arrays, segments: Any) -> tuple[jax.Array, jax.A
     Args:
       band: the positions that a query sees.
       arrays: as in ``splash_attention``, but queries and keys may differ in number.
-      segments: None, or the numbers of the queries and those of the keys, int32 [batch, seq].
+      segments: None, or the segment ids of the queries and of the keys, int32 [batch, seq].
     """
     kernel = _kernel(band, *arrays[:2], save_residuals=True)
     ids = None if segments is None else splash_module().SegmentIds(*segments)
@@ -101,7 +101,7 @@ def backward(band: Band, arrays: Arrays, segments: Any, *saved: jax.Array) -> Ar
 
 
 def _kernel(band: Band, query: jax.Array, key: jax.Array, block: int = _TILE, **more: Any) -> Any:
-    """The kernel for one sample of these queries and keys."""
+    """The kernel for one example of these queries and keys."""
     masks, shape = splash_module().mask_lib, (query.shape[2], key.shape[2])
     if band == Band():
         mask = masks.FullMask(shape)

@@ -1,7 +1,11 @@
-"""Attention with what no kernel takes: a bias, dropout, a precision, or values of another width.
+"""Fallback attention for options that no fused kernel supports.
 
-A loop computes the scores of one strip of queries at a time, and the backward pass computes them
-again. JAX differentiates it and XLA partitions it. The arrays are those of ``whole.py``.
+These options are a bias, dropout, an explicit precision, and values of a different width than the
+keys. A loop computes the scores of one block of queries (a *strip*) at a time, and the backward
+pass recomputes them. The loop is plain JAX, so it needs no custom gradient or partitioning rule.
+
+Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values are
+[*batch, kv_heads, 1, keys, head_dim].
 """
 
 import math
@@ -32,12 +36,11 @@ def attend_in_strips(
 ) -> tuple[jax.Array, jax.Array]:
     """``(softmax(scale · q kᵀ + bias) · keep) v``, and the log-sum-exp of each query's scores.
 
-    ``bias`` and the boolean ``keep`` broadcast to the scores, and ``precision`` is that of both
-    matmuls.
+    ``bias`` and the boolean dropout mask ``keep`` broadcast to the scores, and ``precision``
+    applies to both matmuls.
     """
-    query, key, value = checkpoint_name(
-        arrays, QUERY_BLOCKS_SCOPE
-    )  # shows the step where the positions lie
+    # The name lets automatic sharding identify the sequence dim of these arrays.
+    query, key, value = checkpoint_name(arrays, QUERY_BLOCKS_SCOPE)
     key, value = key[..., 0, :, :], value[..., 0, :, :]
     num_queries, num_keys = query.shape[-2], key.shape[-2]
     count = math.ceil(num_queries / STRIP)
@@ -46,13 +49,13 @@ def attend_in_strips(
         lambda x: padded_mask(x, count * size, num_keys), (masks, bias, keep)
     )
 
-    def of_strip(start: Any, query: jax.Array, own_bias: Any) -> tuple[jax.Array, jax.Array]:
+    def of_strip(start: Any, query: jax.Array, block_bias: Any) -> tuple[jax.Array, jax.Array]:
         rows = Span(start, size)
         scores = scale * jnp.einsum(
             "...gtd,...sd->...gts", query, key, precision=precision, preferred_element_type=wide
         )
         if bias is not None:
-            scores += (bias if own_bias is None else own_bias).astype(wide)
+            scores += (bias if block_bias is None else block_bias).astype(wide)
         if (mask := visible(band, masks, rows, Span(0, num_keys))) is not None:
             scores = jnp.where(mask, scores, jnp.finfo(jnp.float32).min)
         weights = jax.nn.softmax(scores).astype(value.dtype)
@@ -71,9 +74,9 @@ def attend_in_strips(
     if count == 1:
         output, log_sum = jax.checkpoint(of_strip)(0, query, None)
     else:
-        # The gradient of a bias that was sliced inside the loop would be written whole each time.
+        # Split the bias here: slicing it in the loop would write its full gradient every iteration.
         biases = None if bias is None or bias.shape[-2] == 1 else cut(bias)
         strips = (jnp.arange(count) * size, cut(padded(query, count * size)), biases)
-        again = jax.checkpoint(lambda strip: of_strip(*strip), prevent_cse=False)
-        output, log_sum = map(joined, jax.lax.map(again, strips))
+        body = jax.checkpoint(lambda strip: of_strip(*strip), prevent_cse=False)
+        output, log_sum = map(joined, jax.lax.map(body, strips))
     return checkpoint_name(output, QUERY_BLOCKS_SCOPE), log_sum[..., 0]

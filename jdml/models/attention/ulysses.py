@@ -1,12 +1,13 @@
 """All-to-all attention (Ulysses): changes from sharded positions to sharded heads and back.
 
-Before attention, an all-to-all gives each device all positions for 1/K of the heads; another one
-after attention restores the original sharding. In between, each device computes ordinary attention
-for its heads. The size of the axis must therefore divide the number of query heads.
+The sequence is sharded over K devices. Before attention, an all-to-all gives each device all
+positions for 1/K of the heads; another one after attention restores the original sharding. In
+between, each device computes ordinary attention for its heads. The size of the axis must therefore
+divide the number of query heads.
 
-Queries are exchanged as a whole, keys and values in pieces (``pieces.py``). If the size of the axis
-does not divide the number of key heads, the key heads of a piece are repeated up to the least
-common multiple of both. Each device then receives exactly the key heads that its queries use.
+Queries are exchanged at once, and keys and values one slice at a time (``pieces.py``). If the size
+of the axis does not divide the number of key heads, the key heads of a slice are repeated up to the
+least common multiple of both. Each device then receives exactly the key heads that its queries use.
 
 Reference: Jacobs et al., "DeepSpeed Ulysses", 2023.
 """
@@ -52,14 +53,14 @@ class Ulysses(InPieces):
     def backward(self, kept: Residuals, gradient: jax.Array, limits: Limits) -> Arrays:
         """See ``ShardedAttention``."""
         query, key, value, output, log_sum = kept
-        of_heads = self._to_heads(gradient)
+        d_output = self._to_heads(gradient)
         slopes = self._to_heads(slope(output, gradient)[..., None])[..., 0]
-        groups = (grouped(x, self._kv_heads(key)) for x in (query, of_heads, log_sum, slopes))
-        of_query, of_key, of_value = self.gradients(Saved(*groups), key, value, limits)
-        return self._to_positions(ungrouped(of_query).astype(query.dtype)), of_key, of_value
+        groups = (grouped(x, self._kv_heads(key)) for x in (query, d_output, log_sum, slopes))
+        d_query, d_key, d_value = self.gradients(Saved(*groups), key, value, limits)
+        return self._to_positions(ungrouped(d_query).astype(query.dtype)), d_key, d_value
 
     def kept_specs(self, spec: Any) -> Residuals:
-        """See ``ShardedAttention``."""
+        """Returns the residuals' specs; queries and log-sum-exp stay sharded by head."""
         batch, heads, seq, _ = spec
         heads = axes_to_entry((*entry_to_axes(heads), *entry_to_axes(seq)))
         by_heads: Any = P(batch, heads, None, None)
@@ -67,12 +68,12 @@ class Ulysses(InPieces):
         return Residuals(by_heads, spec, spec, spec, of_log_sum)
 
     def fetch(self, pair: jax.Array) -> jax.Array:
-        """See ``InPieces``."""
+        """Reshards a slice of the stacked keys and values by head, repeating heads if needed."""
         times = self._repeats(pair.shape[2])
         return self._to_heads(pair if times == 1 else pair.repeat(times, axis=2))
 
     def return_gradients(self, pair: jax.Array, like: jax.Array) -> jax.Array:
-        """See ``InPieces``."""
+        """Reshards a slice's gradients by position, and sums over repeated key heads."""
         back, times = self._to_positions(pair.astype(like.dtype)), self._repeats(like.shape[1])
         if times == 1:
             return back
@@ -80,11 +81,11 @@ class Ulysses(InPieces):
         return jnp.sum(copies, axis=3, dtype=jnp.float32).astype(back.dtype)
 
     def labels_of_queries(self, length: int, limits: Limits) -> Labels:
-        """See ``InPieces``."""
+        """Returns the positions and segment ids of all queries, since each device has them all."""
         return self.labels(length, limits)
 
     def meeting(self) -> ChunkPairs:
-        """See ``InPieces``."""
+        """Lists the key chunks to which each query chunk of the full sequence attends."""
         places = chunk_places(self.axis_size, self.order)
         n = len(places)
         if not self.causal:
@@ -97,8 +98,8 @@ class Ulysses(InPieces):
             return BlockPair(jnp.asarray(places)[query + 1], jnp.asarray(places)[key])
 
         chunks = n // self.axis_size
-        own = BlockPairs(self.axis_size, lambda i: BlockPair(i * chunks, i * chunks))
-        return ChunkPairs(own, BlockPairs(below.count, earlier))
+        diagonal = BlockPairs(self.axis_size, lambda i: BlockPair(i * chunks, i * chunks))
+        return ChunkPairs(diagonal, BlockPairs(below.count, earlier))
 
     def check(self, heads: int, length: int) -> None:
         """See ``ShardedAttention``."""
@@ -114,7 +115,7 @@ class Ulysses(InPieces):
             )
 
     def _repeats(self, kv_heads: int) -> int:
-        """How often each key head must be repeated, so that all devices get those they need."""
+        """Returns the number of copies of each key head needed to shard key heads evenly."""
         return math.lcm(kv_heads, self.axis_size) // kv_heads
 
     def _kv_heads(self, key: jax.Array) -> int:

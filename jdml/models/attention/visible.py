@@ -1,6 +1,8 @@
-"""Which keys a query sees, in attention of whole sequences (``whole.py``).
+"""Attention masks for unsharded sequences, evaluated one tile at a time.
 
-Every array here broadcasts to the scores, [*batch, kv_heads, group, queries, keys].
+A ``Band`` describes causal and sliding-window masks statically, and ``Masks`` holds the masks that
+are arrays. ``visible`` combines both for a range of queries and a range of keys. Every mask array
+broadcasts to the scores, [*batch, kv_heads, group, queries, keys].
 """
 
 import functools
@@ -28,7 +30,7 @@ class Masks(NamedTuple):
       pairs: bool, True where a query sees a key.
       keys: bool [*batch, 1, 1, 1, keys], False for padding.
       segments: int32 [*batch, 1, 1, queries, 1]. A query sees the keys whose position has the same
-        number, so there are as many keys as queries.
+        segment id, so there are as many keys as queries.
     """
 
     pairs: jax.Array | None = None
@@ -37,13 +39,13 @@ class Masks(NamedTuple):
 
 
 class Span(NamedTuple):
-    """``size`` positions from ``start`` on, which may be traced."""
+    """A range of ``size`` positions; ``start`` may be traced."""
 
     start: Any
     size: int
 
     def of(self, x: jax.Array, dim: int) -> jax.Array:
-        """These positions of ``x``; all of it if it is broadcast along ``dim``."""
+        """Slices this range from ``x`` along ``dim``, unless ``x`` is broadcast along it."""
         if x.shape[dim] in (1, self.size):
             return x
         return jax.lax.dynamic_slice_in_dim(x, self.start, self.size, dim % x.ndim)
@@ -64,14 +66,14 @@ def visible(band: Band, masks: Masks, queries: Span, keys: Span) -> jax.Array | 
 
 
 def padded(x: jax.Array, size: int, dim: int = -2) -> jax.Array:
-    """``x`` with zeros up to this size along ``dim``."""
+    """Pads ``x`` with zeros to ``size`` along ``dim``."""
     widths = [(0, 0)] * x.ndim
     widths[dim] = (0, size - x.shape[dim])
     return x if x.shape[dim] == size else jnp.pad(x, widths)
 
 
 def padded_mask(x: jax.Array, num_queries: int, num_keys: int) -> jax.Array:
-    """A mask or a bias with zeros up to these sizes, along the dims that are not broadcast."""
+    """Pads a mask or bias with zeros to these sizes, along the dims that are not broadcast."""
     for dim, size in ((-2, num_queries), (-1, num_keys)):
         x = x if x.shape[dim] == 1 else padded(x, size, dim)
     return x

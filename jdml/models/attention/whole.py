@@ -1,8 +1,11 @@
-"""Attention of whole sequences that stores no scores and needs no sharding rules.
+"""Fused attention on full sequences, which stores no scores and needs no sharding rules.
 
-Each pass is one call of ``jdml.sharding.kernel``, which splits samples and heads over the devices.
-Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values [*batch, kv_heads, 1,
-keys, head_dim].
+``drop_in.py`` and the attention fusion pass (``jdml.rewrite.attention``) call ``attend``. Its
+forward and backward pass are each one ``jdml.sharding.kernel.call_kernel``, which shards examples
+and heads over the devices. A query is called *blind* if all of its keys are masked.
+
+Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values are
+[*batch, kv_heads, 1, keys, head_dim].
 """
 
 import dataclasses
@@ -22,7 +25,10 @@ from jdml.sharding.kernel_exchange import flatten_batch_dims
 from jdml.sharding.region import unify_varying_axes
 
 MIN_LENGTH = 8
-"""With fewer queries or keys, as in generation, the scores are no larger than their factors."""
+"""Minimum number of queries and keys for which fusion is worthwhile.
+
+With fewer, as in generation, the score matrix is no larger than the inputs.
+"""
 
 
 def attend(
@@ -32,10 +38,15 @@ def attend(
     queries: jax.Array | None = None,
     blind_weight: float = 1.0,
 ) -> jax.Array:
-    """``softmax(scale · q kᵀ) v`` over the visible keys.
+    """Computes ``softmax(scale · q kᵀ) v`` over the unmasked keys.
 
-    A query that sees no key gets ``blind_weight`` times the mean of all values; JAX's and Flax's
-    attention have 1. It also sees none where ``queries``, bool [..., queries, 1], is False.
+    Args:
+      kernel: the static options: causal or window mask, scale and precision.
+      arrays: queries, keys and values.
+      masks: the masks that are arrays.
+      queries: bool [..., queries, 1]; False masks all keys of a query.
+      blind_weight: a fully masked query gets this factor times the mean of all values. The default
+        matches JAX's and Flax's attention.
     """
     query, key, value = unify_varying_axes(*arrays, *jax.tree.leaves(masks))[:3]
     output, is_blind = _attend(kernel, (query, key, value), masks)
@@ -49,21 +60,24 @@ def attend(
 
 
 def with_auto_axes(function: Callable[..., jax.Array], like: Any) -> Callable[..., jax.Array]:
-    """``function``, also on a mesh with Explicit axes, where its result gets the type ``like``."""
+    """Wraps ``function`` to run with Auto axes if the mesh of the type ``like`` has Explicit ones.
+
+    The wrapper's result then has the sharding of ``like``.
+    """
     if not like.sharding.mesh.explicit_axes:
         return function
     return jax.sharding.auto_axes(function, out_sharding=like.sharding)
 
 
 def may_be_blind(band: Band, masks: Masks, num_queries: int, num_keys: int) -> bool:
-    """Whether a query may see no key. Segments and bands always include its own position."""
+    """Checks whether a query may be fully masked; segments and bands keep the diagonal."""
     is_past_keys = band.before is not None and num_queries > num_keys + band.before
     return is_past_keys or masks.pairs is not None or masks.keys is not None
 
 
 @dataclasses.dataclass(frozen=True)
 class Pass:
-    """A ``jdml.sharding.kernel.Kernel``: the backward pass if it gets ``saved``, else forward.
+    """Attention as a ``jdml.sharding.kernel.Kernel``: backward if given ``saved``, else forward.
 
     A ``precision``, as in ``jax.default_matmul_precision``, rules out cuDNN and splash.
     """
@@ -73,13 +87,13 @@ class Pass:
     precision: str | None
 
     def results(self, arrays: Arrays, masks: Masks, saved: Saved | None) -> list[Any]:
-        """See ``Kernel``."""
+        """Returns the shapes of the output and log-sum-exp, or of the three gradients."""
         if saved is not None:
             return list(arrays)
         return [arrays[0], jax.ShapeDtypeStruct(arrays[0].shape[:-1], jnp.float32)]
 
     def is_custom_call(self, device: Any, arrays: Arrays, masks: Masks, _: Any) -> bool:
-        """See ``Kernel``."""
+        """Checks whether cuDNN or splash will run, which XLA cannot partition."""
         return not self.precision and bool(
             with_kernel(device, self.band, self.scale, arrays, masks)
         )
@@ -87,7 +101,7 @@ class Pass:
     def run(
         self, device: Any, on_shards: bool, arrays: Arrays, masks: Masks, saved: Saved | None
     ) -> list[jax.Array]:
-        """See ``Kernel``."""
+        """Runs the pass, with the device's fused kernel if possible and otherwise in tiles."""
         shapes = [x.shape for x in self.results(arrays, masks, saved)]
         merge = functools.partial(flatten_batch_dims, arrays[0].shape[:-4])
         arrays, masks, saved = jax.tree.map(merge, (arrays, masks, saved))

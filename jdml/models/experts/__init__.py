@@ -2,8 +2,9 @@
 
 Reading order: ``routing`` (the selection of experts, and the load-balancing losses), ``kernels``
 (with the reference), ``capacity`` and ``dropless`` (efficient algorithms, on one device or with
-experts sharded over a mesh axis), ``rows``, ``products`` and ``batched`` (their parts). The layer
-of the decoder is ``jdml.models.transformer.experts``, and ``matmul`` serves unchanged models.
+experts sharded over a mesh axis), ``rows``, ``products`` and ``batched`` (their building blocks).
+The layer of the decoder is ``jdml.models.transformer.experts``, and ``matmul`` provides grouped
+matmuls for user models (``jdml.rewrite.ragged``).
 """
 
 from jdml.models.experts.capacity import capacity_of as capacity_of

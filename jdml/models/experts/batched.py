@@ -1,14 +1,18 @@
 """Grouped matmuls for GPUs: batched matmuls of a fixed number of blocks of rows.
 
+A mixture of E experts multiplies each token (a row) with the kernels of the experts it chose. A
+*choice* is one (token, expert) pair, and a *place* is a slot for one row in a padded buffer.
+
 On a GPU the host waits for the device in every iteration of a loop whose length depends on the
 data, and XLA's ``ragged_dot`` multiplies every row with every kernel. Here all shapes are static
-and there is no loop. Each block has b places, and rows of one expert:
+and there is no loop. Each block has b slots, and holds rows of a single expert:
 
 - Each expert has a first block. One batched matmul multiplies these with the kernels as stored.
-- The remaining rows fill further blocks, at most ``⌊(M − 1) / b⌋`` for M choices however they are
-  routed. A second batched matmul multiplies them with copies of their experts' kernels.
+- The remaining rows fill overflow blocks (``further``), at most ``⌊(M − 1) / b⌋`` for M choices
+  however they are routed. A second batched matmul multiplies them with copies of their experts'
+  kernels.
 
-Empty places are multiplied too, so that the work is that of up to ``M + E · b`` rows. Smaller
+Empty slots are multiplied too, so that the work is that of up to ``M + E · b`` rows. Smaller
 blocks waste less work, but need more copies; ``blocks_of`` weighs one against the other.
 """
 
@@ -24,16 +28,24 @@ from jdml.models.experts.rows import RowMapping, collect, places_of, spread
 from jdml.sharding.region import unify_varying_axes
 
 COPY_ROWS = 800
-"""The cost of a further block's copy of a kernel, in rows. An element is moved as 4 bytes in two of
-the three matmuls of a step and as 8 in the third, and by its data sheet an H100 multiplies 150
-rows with an element in the time in which it moves a byte."""
+"""The cost of copying a kernel for an overflow block, as an equivalent number of matmul rows.
+
+The copy moves 4 bytes per kernel element in two of the three matmuls of a step, and 8 in the third.
+By its data sheet, an H100 multiplies an element with 150 rows in the time it takes to move a byte.
+"""
 
 FEW_ROWS = 128
 """Number of rows up to which a matmul takes no longer than reading its kernel."""
 
 
 class Blocks(NamedTuple):
-    """``size``: b; ``num_first``: E, or 0 if every block has a copy; ``num_further``."""
+    """The static layout of the padded buffer.
+
+    Attributes:
+      size: b, the number of slots per block.
+      num_first: number of first blocks: E, or 0 if every block uses a copied kernel.
+      num_further: number of overflow blocks.
+    """
 
     size: int
     num_first: int
@@ -44,19 +56,20 @@ class Blocks(NamedTuple):
         return self.size * (self.num_first + self.num_further)
 
     def split(self, rows: jax.Array) -> list[jax.Array]:
-        """The first blocks and the further ones, [blocks, b, width], of rows in their places."""
+        """Splits the buffer into first blocks and overflow blocks, each [blocks, b, width]."""
         return jnp.split(rows.reshape(-1, self.size, rows.shape[-1]), [self.num_first])
 
 
 def blocks_of(num_rows: int, num_choices: int, num_experts: int) -> Blocks:
     """The cheapest blocks for rows that each choose ``num_choices`` different experts.
 
-    With more than ``FEW_ROWS`` rows, they have about twice as many places as choices, or fewer.
+    With more than ``FEW_ROWS`` rows, the blocks have at most about twice as many slots as choices.
     """
     total = num_rows * num_choices
     whole = Blocks(num_rows, num_experts, 0)  # no expert can have more rows
     if num_rows <= FEW_ROWS:
-        # As in decoding: a copy moves a kernel three times, which pays if most are not chosen.
+        # Few rows, as in decoding. Copying triples the memory traffic of a kernel, so it pays off
+        # only if most experts are not chosen.
         return Blocks(1, 0, total) if 3 * total < num_experts else whole
     sizes = [8 * -(-total // (8 * parts * num_experts)) for parts in (1, 2, 4, 8)]
     options = [Blocks(size, num_experts, (total - 1) // size) for size in sizes]
@@ -68,7 +81,7 @@ def blocks_of(num_rows: int, num_choices: int, num_experts: int) -> Blocks:
 def in_blocks(x: jax.Array, experts: jax.Array, kernels: Kernels, blocks: Blocks) -> jax.Array:
     """Applies experts [rows, k] to rows [rows, embed]; returns [rows, k, embed].
 
-    The result is zero where the number of the expert is E or more.
+    The result is zero where the expert index is E or more.
     """
     places, owners = arranged(experts, kernels.up.shape[0], blocks)
     first, further = blocks.split(spread(x, places))
@@ -83,7 +96,11 @@ def in_blocks(x: jax.Array, experts: jax.Array, kernels: Kernels, blocks: Blocks
 def arranged(
     experts: jax.Array, num_experts: int, blocks: Blocks, is_sorted: bool = False
 ) -> tuple[RowMapping, jax.Array]:
-    """The places of the choices, and the expert of each further block, int32, ascending."""
+    """Assigns a slot to each choice in ``experts`` [rows, k].
+
+    Returns:
+      The mapping of choices to slots, and the expert of each overflow block (int32, ascending).
+    """
     flat = jnp.minimum(experts.ravel(), num_experts)
     counts = group_sizes(flat, num_experts)
     in_first = blocks.size if blocks.num_first else 0
@@ -105,7 +122,10 @@ def arranged(
 
 
 def mlp_of_blocks(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -> jax.Array:
-    """[blocks, b, embed] → the same; without ``owners``, block e belongs to expert e."""
+    """Applies the MLP of expert ``owners[i]`` to block i of ``rows`` [blocks, b, embed].
+
+    If ``owners`` is None, block i belongs to expert i.
+    """
 
     def times(x: jax.Array, kernel: jax.Array) -> jax.Array:
         return (
@@ -127,9 +147,9 @@ def _with_copies(rows: jax.Array, kernels: jax.Array, owners: jax.Array) -> jax.
 
 def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array, None]:
     rows, kernels, owners = kept
-    of_rows = jnp.einsum("bro,bio->bri", gradient, copies(kernels, owners, gradient))
-    of_kernels = sums_by_owner(rows, gradient, owners, len(kernels))
-    return of_rows, of_kernels.astype(kernels.dtype), None
+    d_rows = jnp.einsum("bro,bio->bri", gradient, copies(kernels, owners, gradient))
+    d_kernels = sums_by_owner(rows, gradient, owners, len(kernels))
+    return d_rows, d_kernels.astype(kernels.dtype), None
 
 
 _with_copies.defvjp(lambda *arrays: (_with_copies(*arrays), arrays), _backward)
@@ -141,7 +161,7 @@ def sums_of_blocks(x: jax.Array, y: jax.Array) -> jax.Array:
 
 
 def sums_by_owner(x: jax.Array, y: jax.Array, owners: jax.Array, num_experts: int) -> jax.Array:
-    """:func:`sums_of_blocks`, added up over the further blocks of each expert."""
+    """:func:`sums_of_blocks`, added up over the overflow blocks of each expert."""
     return jax.ops.segment_sum(sums_of_blocks(x, y), owners, num_experts, indices_are_sorted=True)
 
 

@@ -1,10 +1,11 @@
 """Mixture of experts with a capacity limit per sequence.
 
-Every expert accepts at most ``C = ⌈capacity_factor · k · seq / E⌉`` tokens of a sequence. These
-places are filled in order: first the first choices of all tokens, then all second choices, each
-from the start of the sequence. If an expert is full, the choice is dropped: it adds nothing, and
-the token only passes through the residual connection. All shapes are static, so that the matmuls
-are ordinary batched ones.
+Each token chooses k of E experts. Every expert accepts at most
+``C = ⌈capacity_factor · k · seq / E⌉`` tokens of a sequence. These slots (``places`` in the code)
+are filled in order: first the first choices of all tokens, then all second choices, each from the
+start of the sequence. If an expert is full, the choice is dropped: it adds nothing, and the token
+only passes through the residual connection. All shapes are static, so that the matmuls are ordinary
+batched ones.
 
 Because the limit applies to each sequence, dropped choices do not depend on other sequences of the
 batch or on the sharding. They do depend on later tokens of the sequence, whose first choices have
@@ -14,7 +15,7 @@ In a sequence of packed documents, each document has the capacity of its own len
 none (``kept_in_documents``). Each capacity is rounded up, so that the only static bound on their
 sum is ``seq``. The choices that are kept are therefore computed by ``evaluate_dropless``.
 
-If the experts are sharded over n devices, each device sends the places of all other experts, filled
+If the experts are sharded over n devices, each device sends the slots of all other experts, filled
 or empty, and receives the results. This takes two all-to-alls in the forward pass and two in the
 backward pass, each of ``E · batch · C · embed`` values per device (``batch``: its sequences), of
 which it sends (n − 1) / n.
@@ -38,18 +39,17 @@ from jdml.sharding.region import get_activation_axes
 
 def capacity_of(capacity_factor: float, num_choices: int, seq: int, num_experts: int) -> int:
     """An expert's capacity for a sequence: ``⌈capacity_factor · k · seq / E⌉``, at most ``seq``."""
-    # Rounding avoids an extra place if floats give slightly more than a whole number: 1.1 * 100 /
-    # 5.
+    # Round first, so that floating-point error (as in 1.1 * 100 / 5) does not add a slot.
     return min(seq, math.ceil(round(capacity_factor * num_choices * seq / num_experts, 6)))
 
 
 def places(experts: jax.Array, num_experts: int, capacity: int) -> jax.Array:
-    """The place of each choice at its expert, int32 [batch, seq, k]; −1 for dropped choices.
+    """The slot of each choice in its expert's buffer, int32 [batch, seq, k]; −1 if dropped.
 
     Args:
       experts: int32 [batch, seq, k]; the k experts of a token are different.
       num_experts: E.
-      capacity: number of places of an expert for a sequence.
+      capacity: number of slots of an expert for a sequence.
     """
     batch, seq, choices = experts.shape
     in_turn = experts.swapaxes(1, 2).reshape(batch, choices * seq)
@@ -62,7 +62,7 @@ def places(experts: jax.Array, num_experts: int, capacity: int) -> jax.Array:
 def kept_in_documents(
     experts: jax.Array, segment_ids: jax.Array, num_experts: int, capacity_factor: float
 ) -> jax.Array:
-    """The choices that would have a place if their document were alone, bool [batch, seq, k].
+    """The choices that would have a slot if their document were alone, bool [batch, seq, k].
 
     Args:
       experts: int32 [batch, seq, k], in the order of the text; the k experts of a token are
@@ -87,7 +87,7 @@ def kept_in_documents(
     of_higher_choices = jnp.cumsum(in_document, axis=2) - in_document
     place = jnp.sum(chosen * (of_higher_choices + so_far - before - 1), axis=-1)
 
-    # A table, because float32 would round some capacities differently.
+    # Look the capacities up, because computing them in float32 would round some differently.
     of_length = [capacity_of(capacity_factor, choices, n, num_experts) for n in range(seq + 1)]
     capacity = jnp.where(
         segment_ids != 0, jnp.asarray(np.array(of_length, np.int32))[end - begin], 0
@@ -98,7 +98,7 @@ def kept_in_documents(
 def evaluate_with_capacity(
     x: jax.Array, routing: Routing, kernels: Kernels, place: jax.Array, capacity: int
 ) -> jax.Array:
-    """Computes the mixture for all choices that have a place.
+    """Computes the mixture for all choices that have a slot.
 
     The result equals that of ``evaluate_densely`` up to rounding, at a much lower cost. Call it
     inside ``use_rules`` or ``no_mesh``. Experts are sharded over the mesh axis of the logical name
@@ -113,7 +113,7 @@ def evaluate_with_capacity(
 
     Raises:
       ValueError: the number of experts or the batch size is not a multiple of the size of the
-        experts' axis, or this axis divides the sequence, which is not supported because places are
+        experts' axis, or this axis shards the sequence, which is not supported because slots are
         counted within whole sequences.
     """
     layout = expert_axes(kernels.up.shape[0])
@@ -123,28 +123,28 @@ def evaluate_with_capacity(
             "capacity_factor=None (dropless), or do not shard seq"
         )
 
-    def on_device(own: Kernels, x: jax.Array, *choices: jax.Array) -> jax.Array:
+    def on_device(local: Kernels, x: jax.Array, *choices: jax.Array) -> jax.Array:
         (batch, seq, embed), (experts, weights, place) = x.shape, choices
         num_places = layout.num_experts * batch * capacity
-        sample = jnp.arange(batch, dtype=jnp.int32)[:, None, None]
-        target = (experts * batch + sample) * capacity + place
+        example = jnp.arange(batch, dtype=jnp.int32)[:, None, None]
+        target = (experts * batch + example) * capacity + place
         target = jnp.where(place < 0, num_places, target).reshape(batch * seq, -1)
-        moved = places_of(target, num_places)
-        buffers = spread(x.reshape(-1, embed), moved).reshape(layout.num_experts, -1, embed)
+        mapping = places_of(target, num_places)
+        buffers = spread(x.reshape(-1, embed), mapping).reshape(layout.num_experts, -1, embed)
         if layout.axes:
-            # [E, batch · C, embed] → [E / n, n · batch · C, embed]: all tokens of own experts
+            # [E, batch · C, embed] → [E / n, n · batch · C, embed]: all tokens of local experts
             buffers = jax.lax.all_to_all(buffers, layout.axes, 0, 1, tiled=True)
             buffers = checkpoint_name(buffers, "experts.exchanged")
 
         def into(kernel: jax.Array) -> jax.Array:
             return checkpoint_name(jnp.einsum("erd,edf->erf", buffers, kernel), "experts.product")
 
-        up, gate = into(own.up), None if own.gate is None else into(own.gate)
-        done = jnp.einsum("erf,efd->erd", own.activation(gate, up), own.down)
+        up, gate = into(local.up), None if local.gate is None else into(local.gate)
+        done = jnp.einsum("erf,efd->erd", local.activation(gate, up), local.down)
         if layout.axes:
             done = jax.lax.all_to_all(done, layout.axes, 1, 0, tiled=True)
         done = checkpoint_name(done, "experts.exchanged")
-        found = collect(done.reshape(num_places, embed), moved)
-        return weighted(found, weights.reshape(target.shape))
+        outputs = collect(done.reshape(num_places, embed), mapping)
+        return weighted(outputs, weights.reshape(target.shape))
 
     return layout.run(on_device, kernels, x, routing.experts, routing.weights, place)

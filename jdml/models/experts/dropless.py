@@ -1,22 +1,23 @@
 """Dropless mixture of experts: every token is processed by all of its experts.
 
-On one device the choices are sorted by expert, and each group of rows is multiplied by its expert's
-kernels (``products``). This takes k matmuls per token, plus a small amount of padding; on GPUs the
-padding can double the work (``batched``).
+Each token chooses k of E experts, and each such *choice* is one row to process. On one device the
+choices are sorted by expert, and each group of rows is multiplied by its expert's kernels
+(``products``). This takes k matmuls per token, plus a small amount of padding; on GPUs the padding
+can double the work (``batched``).
 
 If the experts are sharded over n devices, each token is sent to the devices that hold its experts.
 The number of rows depends on the data, but shapes must be static. A round of communication
-therefore has P places for each pair of devices, twice the average number k · tokens / n
+therefore has P slots for each pair of devices, twice the average number k · tokens / n
 (``slack``). If any pair has more rows, further rounds follow until all rows are sent. The result is
 always exact; an unbalanced router only costs time. Rounds after the first are in a branch, and the
 backward pass computes them again, so that memory is needed for one round only.
 
-On CPU a round is an all-to-all of all ``n · P`` places. On TPU it is a ragged all-to-all, which
-only sends filled places. Each pass has two of them, of ``n · P · embed`` values per device, and a
-small one for the numbers of rows. GPUs multiply empty places too, and have rounds of their own with
-fewer of them (``placed``).
+On CPU a round is an all-to-all of all ``n · P`` slots. On TPU it is a ragged all-to-all, which
+only sends filled slots. Each pass has two of them, of ``n · P · embed`` values per device, and a
+small one for the numbers of rows. GPUs multiply empty slots too, and therefore use a different
+scheme with fewer slots (``placed``).
 
-References: Gale et al., "MegaBlocks", 2022 (dropless, grouped products).
+References: Gale et al., "MegaBlocks", 2022 (dropless, grouped matmuls).
 """
 
 import dataclasses
@@ -67,8 +68,8 @@ def evaluate_dropless(
       x: [batch, seq, embed].
       routing: the routing of these tokens; the k experts of a token are different.
       kernels: the kernels of all experts, in the dtype of ``x``.
-      slack: number of places for each pair of devices in a round, divided by the average number of
-        rows. On GPUs the first round has about ``0.75 · slack`` places for each row.
+      slack: number of slots for each pair of devices in a round, divided by the average number of
+        rows. On GPUs the first round has about ``0.75 · slack`` slots for each row.
       kept: bool [batch, seq, k or 1], the choices to compute; None for all. The others, such as
         those of padding, add nothing and are neither sent nor multiplied.
 
@@ -81,12 +82,14 @@ def evaluate_dropless(
     num_experts, on = kernels.up.shape[0], platform()
     layout = expert_axes(num_experts)
 
-    def on_device(own: Kernels, x: jax.Array, experts: jax.Array, weights: jax.Array) -> jax.Array:
+    def on_device(
+        local: Kernels, x: jax.Array, experts: jax.Array, weights: jax.Array
+    ) -> jax.Array:
         tokens = x.reshape(-1, x.shape[-1])
         choices = experts.reshape(-1, experts.shape[-1])
         weights = weights.reshape(choices.shape)
         if not layout.axes:
-            return weighted(_mlp(tokens, choices, own, on), weights)
+            return weighted(_mlp(tokens, choices, local, on), weights)
         shape = len(choices), choices.shape[1], num_experts, layout.num_parts, slack
         rounds: Rounds
         if on == "gpu":
@@ -94,8 +97,8 @@ def evaluate_dropless(
         else:
             rounds = _PairRounds(layout, *rows_of_round(*shape), on)
         plan: Any = rounds.plan(choices)
-        # With operands of the same type, sums over other axes run once and not in every round.
-        operands = _alike((tokens, weights, own))
+        # Casting the operands here makes sums over other axes run once instead of in every round.
+        operands = _alike((tokens, weights, local))
         first = rounds.run(0, plan, *operands)
         return first if rounds.number == 1 else first + _later_rounds(rounds, plan, *operands)
 
@@ -106,7 +109,7 @@ def evaluate_dropless(
 def rows_of_round(
     num_tokens: int, num_choices: int, num_experts: int, num_parts: int, slack: float = SLACK
 ) -> tuple[int, int]:
-    """``(P, rounds)``: places for each pair of devices, and the largest possible number of rounds.
+    """``(P, rounds)``: slots for each pair of devices, and the largest possible number of rounds.
 
     Args:
       num_tokens: number of tokens of a device.
@@ -124,7 +127,7 @@ def rows_of_round(
 def _mlp(x: jax.Array, experts: jax.Array, kernels: Kernels, on: str) -> jax.Array:
     """Applies experts [rows, copies] to rows [rows, embed]; returns [rows, copies, embed].
 
-    The result is zero where the number of the expert is E or more.
+    The result is zero where the expert index is E or more.
     """
     num_experts = kernels.up.shape[0]
     if on == "gpu":
@@ -144,9 +147,11 @@ def _mlp(x: jax.Array, experts: jax.Array, kernels: Kernels, on: str) -> jax.Arr
 class _Destinations(NamedTuple):
     """The destinations of a device's choices, all int32.
 
-    ``part`` [tokens, k]: the device that has the expert, or ``parts`` for a choice that is not
-    kept; ``number`` [tokens, k]: the index among all choices for this device, sorted by expert;
-    ``begins``, ``ends`` [parts, own]: the range of these indices for each expert.
+    Attributes:
+      part: [tokens, k], the device that holds the expert; the number of devices if the choice is
+        dropped.
+      number: [tokens, k], the index among all choices sent to that device, sorted by expert.
+      begins, ends: [devices, experts per device], the range of these indices for each expert.
     """
 
     part: jax.Array
@@ -157,9 +162,9 @@ class _Destinations(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class _PairRounds:
-    """Sends rows to their experts in rounds, with ``size`` places for each pair of devices.
+    """Sends rows to their experts in rounds, with ``size`` slots for each pair of devices.
 
-    ``number`` rounds are enough for any routing.
+    ``number`` rounds are enough for any routing. ``on`` is the platform.
     """
 
     layout: ExpertAxes
@@ -168,7 +173,7 @@ class _PairRounds:
     on: str
 
     def plan(self, choices: jax.Array) -> _Destinations:
-        """What all rounds need to know of a device's choices, int32 [tokens, k]."""
+        """Computes the destinations of ``choices``, int32 [tokens, k], once for all rounds."""
         flat, layout = choices.ravel(), self.layout
         counts = group_sizes(flat, layout.num_experts).reshape(layout.num_parts, -1)
         rank = sorted_ranks(flat)
@@ -192,7 +197,10 @@ class _PairRounds:
         weights: jax.Array,
         kernels: Kernels,
     ) -> jax.Array:
-        """One round's share, float32 [tokens, embed]; the first ``turn`` is the int 0."""
+        """Runs round ``turn`` and returns its contribution to the output, float32 [tokens, embed].
+
+        For the first round, ``turn`` is the Python int 0.
+        """
         size, (axes, parts) = self.size, (self.layout.axes, self.layout.num_parts)
         first = turn * size  # the number of the round's first choice
         place = destinations.number - first
@@ -219,6 +227,7 @@ Rounds = _PairRounds | PlacedRounds
 
 
 def _alike(trees: PyTree) -> PyTree:
+    """Casts all leaves so that they vary over the same mesh axes."""
     leaves, treedef = jax.tree.flatten(trees)
     return jax.tree.unflatten(treedef, unify_varying_axes(*leaves))
 
@@ -255,9 +264,9 @@ _later_rounds.defvjp(
 def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> PyTree:
     """Adds ``of_round(turn)`` in float32, for all rounds from 1 on that any device needs.
 
-    The terms and the result have the types of ``like``. Only devices that exchange rows with each
-    other would have to agree on the number of rounds. With a common number, all devices of the mesh
-    take the same branch.
+    The summands and the result have the types of ``like``. Only devices that exchange rows with
+    each other would have to agree on the number of rounds. With a common number, all devices of the
+    mesh take the same branch.
     """
     needed = rounds.needed(plan)
     needed = jax.lax.pmax(needed, tuple(sorted(varying_axes(needed))))
@@ -280,7 +289,8 @@ def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> Py
 
     if not isinstance(rounds, PlacedRounds):
         return in_turn()
-    # The host waits at each conditional, so a batch that needs no further round meets only one.
+    # On GPUs every conditional synchronizes with the host. With this outer one, a batch that needs
+    # no further round synchronizes only once.
     with jax.named_scope("branch.experts_overflow"):
         return jax.lax.cond(needed > 1, in_turn, zeros)
 
@@ -289,17 +299,17 @@ def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> Py
 def exchange(
     axes: tuple[str, ...], on: str, rows: jax.Array, sent: jax.Array, received: jax.Array
 ) -> jax.Array:
-    """Sends part k of every device's rows to device k; for use inside ``shard_map``.
+    """Sends chunk k of every device's rows to device k; for use inside ``shard_map``.
 
     Args:
       axes: mesh axes with ``parts`` devices.
-      on: the platform. On ``"cpu"`` whole parts are sent, on others only the valid rows.
-      rows: [parts · size, width]. The first ``sent[k]`` rows of part k are valid, the others zero.
+      on: the platform. On ``"cpu"`` whole chunks are sent, on others only the valid rows.
+      rows: [parts · size, width]. The first ``sent[k]`` rows of chunk k are valid, the others zero.
       sent: int32 [parts], the number of valid rows for each device.
       received: int32 [parts], the number of valid rows from each device.
 
     Returns:
-      [parts · size, width], the received parts in the order of the devices, padded with zeros.
+      [parts · size, width], the received chunks in the order of the devices, padded with zeros.
     """
 
     def run(rows: jax.Array, sent: jax.Array, received: jax.Array) -> jax.Array:

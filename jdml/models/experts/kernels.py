@@ -40,9 +40,10 @@ DOWN_NAMES = ("experts", "mlp", AxesExcept("embed", "experts"))
 def evaluate_densely(
     x: jax.Array, routing: Routing, kernels: Kernels, kept: jax.Array | None = None
 ) -> jax.Array:
-    """``y = Σ_e weight_e(x) · expert_e(x)``, with E / k times as many products as necessary.
+    """``y = Σ_e weight_e(x) · expert_e(x)``, with E / k times as many matmuls as necessary.
 
-    The other two algorithms must give the same result.
+    It applies all E experts, although each token selects only k. ``evaluate_dropless`` and
+    ``evaluate_with_capacity`` must give the same result.
 
     Args:
       x: [..., embed].

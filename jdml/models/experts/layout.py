@@ -1,4 +1,8 @@
-"""The sharding of a mixture of experts according to the current rules."""
+"""The sharding of a mixture of experts according to the current rules.
+
+``expert_axes`` finds the mesh axes of expert and tensor parallelism. ``ExpertAxes.run`` is the
+``shard_map`` in which the dropless and the capacity-limited algorithms run.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -13,14 +17,17 @@ from jdml.sharding.region import count_activation_shards, get_activation_axes
 
 TOKENS: tuple[Any, ...] = ("batch", AxesExcept("seq", "mlp"), None)
 """Logical names of the dims of tokens inside the layer. Positions are not sharded over axes that
-divide the hidden units."""
+shard the hidden units."""
 
 
 class ExpertAxes(NamedTuple):
-    """The mesh axes inside the layer.
+    """The mesh axes over which a mixture-of-experts layer is sharded.
 
-    ``num_experts``: E; ``axes``: the axes that divide the experts; ``num_parts``: their size;
-    ``hidden_axes``: the axes that divide the hidden units of each expert.
+    Attributes:
+      num_experts: the total number of experts.
+      axes: the axes that shard the experts.
+      num_parts: the number of devices along ``axes``.
+      hidden_axes: the axes that shard the hidden units of each expert.
     """
 
     num_experts: int
@@ -41,9 +48,9 @@ class ExpertAxes(NamedTuple):
 
         def on_device(x: jax.Array, *arrays: jax.Array) -> jax.Array:
             *others, up, down = arrays
-            own = type(kernels)(others.pop() if has_gate else None, up, down)
+            local_kernels = type(kernels)(others.pop() if has_gate else None, up, down)
             x = jax.lax.pcast(x, summed, to="varying") if summed else x
-            y = mixture(own, x, *others).astype(x.dtype).reshape(x.shape)
+            y = mixture(local_kernels, x, *others).astype(x.dtype).reshape(x.shape)
             return jax.lax.psum(y, summed) if summed else y
 
         names = [UP_NAMES] * (1 + has_gate) + [DOWN_NAMES]

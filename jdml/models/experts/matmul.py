@@ -1,8 +1,13 @@
-"""One grouped matmul, and the sum that is its kernels' gradient, for rows in any order.
+"""A single grouped matmul and its weight gradient, for rows in any order.
 
-The decoder arranges its rows once for all three matmuls of its experts. These functions arrange
-them for a single one, in the blocks of ``batched`` on GPUs and in those of ``products`` elsewhere.
-A row whose group is E or more belongs to none. Neither function is differentiated.
+Each row belongs to one of E groups (experts), and each group has a kernel. A group index of E or
+more means no group. ``jdml.rewrite.ragged`` uses these functions to implement the grouped matmuls
+of user models, and never differentiates through them.
+
+The decoder sorts its rows once for all three matmuls of its experts. These functions instead sort
+and pad the rows on each call: into the fixed blocks of ``batched.py`` on GPUs, and with
+``products.py`` elsewhere. On GPUs each group has a ``first`` block, and its remaining rows overflow
+into ``further`` blocks, whose groups are listed in ``owners``.
 """
 
 from typing import Any
@@ -23,7 +28,7 @@ def times_kernels(
       x: [rows, inputs].
       kernels: [E, inputs, outputs], in the dtype of ``x``.
       groups: int32 [rows].
-      dtype: That of the result.
+      dtype: The dtype of the result.
       on: The platform.
       is_sorted: Whether the groups ascend.
     """

@@ -1,16 +1,18 @@
-"""Rounds of sharded experts on GPUs: the exchange writes each row straight into its block.
+"""Dropless expert parallelism on GPUs: the all-to-all writes rows directly into matmul blocks.
 
-Matmuls on GPUs have static shapes, and empty places cost as much as rows (``batched``). A round
-therefore has few more places than a balanced router needs. For a mean of m rows an expert, and the
-default ``slack``, a device has:
+``dropless.py`` sends tokens (rows) to their experts in rounds of fixed size, until all are
+processed. This module implements a round on GPUs. There, matmuls run on blocks of static shape, and
+an empty slot (``place``) costs as much as a filled one (``batched.py``). A round therefore has only
+slightly more slots than a balanced router needs. For a mean of m rows per expert and the default
+``slack``, a device has:
 
-- in the first round, a block of 1.25 m places for each expert, and half as many further blocks of
-  0.5 m places, which go to the experts that have more rows;
-- in each later round, as many further blocks as it has experts.
+- in the first round, a block of 1.25 m slots for each expert, and half as many overflow blocks
+  (``further``) of 0.5 m slots, which go to the experts that have more rows;
+- in each later round, as many overflow blocks as it has experts.
 
-Every device learns how many rows each device has for each expert, and computes the same places from
-this. A device sorts its rows by expert once. A ragged all-to-all moves a slice for each expert, so
-that the receiving device neither sorts nor copies them.
+The devices all-gather their row counts per expert, so they all compute the same slot assignment.
+Each device sorts its rows by expert once. A ragged all-to-all then moves one slice per expert, so
+that the receiver neither sorts nor copies the rows.
 """
 
 import dataclasses
@@ -32,11 +34,14 @@ from jdml.sharding.sequential_vmap import sequential_under_vmap
 
 
 class BlockSizes(NamedTuple):
-    """The blocks of a device.
+    """The static sizes and counts of one device's blocks.
 
-    ``first``: places in an expert's first block; ``further``: places in a further block;
-    ``num_early``: number of further blocks in the first round; ``num_own``: number of experts;
-    ``num_rounds``: the number of rounds that is enough for any routing.
+    Attributes:
+      first: slots in an expert's first block.
+      further: slots in an overflow block.
+      num_early: number of overflow blocks in the first round.
+      num_own: number of local experts.
+      num_rounds: number of rounds that is enough for any routing.
     """
 
     first: int
@@ -47,35 +52,40 @@ class BlockSizes(NamedTuple):
 
     @property
     def num_places(self) -> int:
-        """Places of the first round."""
+        """The number of slots in the first round."""
         return self.num_own * self.first + self.num_early * self.further
 
 
 def sizes_of(
     num_tokens: int, num_choices: int, num_experts: int, num_parts: int, slack: float
 ) -> BlockSizes:
-    """The blocks for the arguments of ``rows_of_round``."""
+    """Computes the block sizes; the arguments are as in ``dropless.rows_of_round``."""
     own, most = num_experts // num_parts, num_parts * num_tokens
-    # Few rows vary much, and cost no more than reading the kernel.
+    # Small counts fluctuate a lot, and up to FEW_ROWS rows cost no more than reading the kernel.
     mean = max(num_tokens * num_choices / own, FEW_ROWS)
     first, further = (8 * math.ceil(slack * share * mean / 8) for share in (5 / 8, 1 / 4))
     if first >= most:
         return BlockSizes(most, further, 0, own, 1)
-    # An expert with c rows needs at most (c - 1) // further, since its first block is no smaller.
+    # An expert with c rows needs at most (c - 1) // further overflow blocks, as first >= further.
     num_needed = (min(num_choices, own) * most - 1) // further
     num_early = min(own // 2, num_needed)
     return BlockSizes(first, further, num_early, own, 1 + -(-(num_needed - num_early) // own))
 
 
 class Dispatch(NamedTuple):
-    """``places``: own choices, sorted by expert; ``counts``: int32 [senders, receivers, own]."""
+    """The routing data shared by all rounds.
+
+    Attributes:
+      places: the mapping that sorts the local (token, expert) pairs by expert.
+      counts: number of rows, int32 [senders, receivers, experts per device].
+    """
 
     places: RowMapping
     counts: jax.Array
 
 
 class _Slices(NamedTuple):
-    """For each sender, receiver and expert of the receiver, int32 [senders, receivers, own].
+    """Offsets and sizes of a ragged all-to-all, int32 [senders, receivers, experts per device].
 
     ``size`` rows go from ``source`` in the sorted rows to ``target`` in the blocks.
     """
@@ -87,7 +97,7 @@ class _Slices(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class PlacedRounds:
-    """The rounds of a layer; its methods are those of ``dropless._PairRounds``."""
+    """The rounds of one layer on GPUs, with the same interface as ``dropless._PairRounds``."""
 
     layout: ExpertAxes
     sizes: BlockSizes
@@ -97,6 +107,7 @@ class PlacedRounds:
         return self.sizes.num_rounds
 
     def plan(self, choices: jax.Array) -> Dispatch:
+        """Sorts the expert indices ``choices`` [tokens, k], and all-gathers their counts."""
         flat, parts = choices.ravel(), self.layout.num_parts
         counts, rank = group_sizes(flat, self.layout.num_experts), sorted_ranks(flat)
         # Choices that are not kept come last, and belong to no slice.
@@ -104,6 +115,7 @@ class PlacedRounds:
         return Dispatch(places, jax.lax.all_gather(counts.reshape(parts, -1), self.layout.axes))
 
     def needed(self, plan: Dispatch) -> jax.Array:
+        """Returns the number of rounds that the busiest device needs."""
         late = jnp.max(jnp.sum(self._num_further(plan), axis=1)) - self.sizes.num_early
         return 1 + -(-jnp.maximum(late, 0) // self.sizes.num_own)
 
@@ -115,6 +127,7 @@ class PlacedRounds:
         weights: jax.Array,
         kernels: Kernels,
     ) -> jax.Array:
+        """Runs round ``turn`` and returns its contribution to the output, [tokens, embed]."""
         sizes, own = self.sizes, plan.counts.shape[-1]
         # The slices, the shape and the experts of each kind of block.
         kinds: list[tuple[_Slices, tuple[int, int], jax.Array | None]] = []
@@ -136,14 +149,18 @@ class PlacedRounds:
         return weighted(collect(rows, plan.places), weights)
 
     def _num_further(self, plan: Dispatch) -> jax.Array:
-        """The number of further blocks that each expert needs, [receivers, own]."""
+        """Counts the overflow blocks that each expert needs, [receivers, experts per device]."""
         beyond = jnp.maximum(jnp.sum(plan.counts, axis=0) - self.sizes.first, 0)
         return -(-beyond // self.sizes.further)
 
     def _further(
         self, plan: Dispatch, skipped: jax.Array | int, number: int
     ) -> tuple[_Slices, tuple[int, int], jax.Array]:
-        """``number`` further blocks of each device, after the first ``skipped``."""
+        """Plans the next ``number`` overflow blocks of each device, after the first ``skipped``.
+
+        Returns:
+          The slices to send, the shape (blocks, slots), and the local expert of each block.
+        """
         size, needed = self.sizes.further, self._num_further(plan)
         ends = jnp.cumsum(needed, axis=1) - skipped
         begins = ends - needed
@@ -171,7 +188,7 @@ def _slices(plan: Dispatch, low: Any, high: Any, starts: jax.Array) -> _Slices:
 
 
 class _Route(NamedTuple):
-    """The mesh axes, the number of sorted rows, and [blocks, places] of each kind of block."""
+    """The mesh axes, the number of sorted rows, and [blocks, slots] of each kind of block."""
 
     axes: tuple[str, ...]
     num_rows: int
@@ -180,7 +197,7 @@ class _Route(NamedTuple):
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
 def _to_blocks(route: _Route, rows: jax.Array, slices: Any) -> tuple[jax.Array, ...]:
-    """[rows, embed] → [blocks, places, embed] of each kind, with zeros in empty places."""
+    """Sends sorted rows to their experts; returns zero-padded [blocks, slots, embed] per kind."""
 
     def run(rows: jax.Array, slices: Any) -> tuple[jax.Array, ...]:
         blocks = []
@@ -217,7 +234,7 @@ _from_blocks.defvjp(
 
 
 def _move(rows: jax.Array, into: jax.Array, slices: _Slices, axes: tuple[str, ...]) -> jax.Array:
-    """``into``, with the slices of all devices' ``rows`` that go to this device."""
+    """Runs the ragged all-to-all, and returns ``into`` with the received slices written to it."""
     me = jax.lax.axis_index(axes)
     offsets = slices.source[me], slices.size[me], slices.target[me], slices.size[:, me]
     arrays = unify_varying_axes(rows, into, *(x.ravel() for x in offsets))

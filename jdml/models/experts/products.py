@@ -1,6 +1,8 @@
 """Grouped matmuls: multiplies each group of consecutive rows with its own kernel.
 
-The sizes of the groups depend on the data. GPUs use ``batched``; the other implementations are:
+In a mixture of E experts, a group holds the tokens routed to one expert. A *place* is a row of the
+sorted and padded buffer. The sizes of the groups depend on the data. GPUs use ``batched``; the
+other implementations are:
 
 - ``jax.lax.ragged_dot``, which is a single instruction on TPU. On other platforms XLA multiplies
   every row with every kernel and masks the results, which is E times the work.
@@ -59,7 +61,7 @@ def grouped(
 
 
 def group_sizes(groups: jax.Array, num_groups: int) -> jax.Array:
-    """How often each group occurs in int32 [n], without the scatter of ``jnp.bincount``."""
+    """Counts each group's entries in int32 [n], without the scatter of ``jnp.bincount``."""
     return jnp.sum(groups[:, None] == jnp.arange(num_groups), axis=0, dtype=jnp.int32)
 
 
@@ -80,7 +82,7 @@ def stable_order(keys: jax.Array, is_sorted: bool = False) -> jax.Array:
 
 
 def dtype_of_sums(x: jax.Array) -> Any:
-    """float32, unless the array has more bits."""
+    """Returns the accumulation dtype: float64 for float64 arrays, otherwise float32."""
     return jnp.float64 if x.dtype == jnp.float64 else jnp.float32
 
 
@@ -113,9 +115,9 @@ def _product(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) 
 
 def _backward(block: int, kept: Any, gradient: jax.Array) -> tuple[jax.Array, Any, None]:
     rows, kernels, sizes = kept
-    of_rows = _for_block(_times, block)(gradient, kernels.swapaxes(1, 2), sizes)
-    of_kernels = kernel_gradients(rows, gradient, sizes, block)
-    return of_rows, of_kernels.astype(kernels.dtype), None
+    d_rows = _for_block(_times, block)(gradient, kernels.swapaxes(1, 2), sizes)
+    d_kernels = kernel_gradients(rows, gradient, sizes, block)
+    return d_rows, d_kernels.astype(kernels.dtype), None
 
 
 _product.defvjp(lambda block, *arrays: (_product(block, *arrays), arrays), _backward)
@@ -127,6 +129,7 @@ def _for_block(function: Callable[..., jax.Array], block: int) -> Callable[..., 
 
 
 def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) -> jax.Array:
+    """Computes ``rows @ kernel`` for each group."""
     if block == 1:
         wide = jax.lax.ragged_dot(rows, kernels, sizes, preferred_element_type=jnp.float32)
         return wide.astype(rows.dtype)
@@ -146,6 +149,7 @@ def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) ->
 
 
 def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Array) -> jax.Array:
+    """Computes ``rows.T @ gradient`` for each group."""
     if block == 1:
         over_rows = jax.lax.RaggedDotDimensionNumbers(
             dot_dimension_numbers=(((0,), (0,)), ((), ())),

@@ -1,4 +1,6 @@
-"""Moves rows to other places, with an efficient gradient.
+"""Dispatches tokens into a buffer and back, using gathers in both passes.
+
+Each row (token) has one *copy* per selected expert. A *place* is a slot of the buffer.
 
 A mixture of experts sorts tokens by expert, and later restores their order. JAX's gradient of a
 gather is a scatter-add. Here each place has at most one row and the inverse mapping is known, so

@@ -1,8 +1,8 @@
-"""Data matrices divided into blocks for several workers, by sample, by feature, or both.
+"""Data matrices partitioned into blocks for several workers, by sample, by feature, or both.
 
-Block ``(s, f)`` of a grid ``S × F`` has part s of the samples and part f of the columns. All blocks
-have the same shape and are stored in one pytree with two additional dims, ``[S, F, ...]``. On a
-mesh each device has one block, and each product takes one all-reduce:
+Block ``(s, f)`` of a grid ``S × F`` has shard s of the samples and shard f of the columns. All
+blocks have the same shape and are stored in one pytree with two additional dims, ``[S, F, ...]``.
+On a mesh each device has one block, and each product takes one all-reduce:
 
 - ``matvec`` sums partial margins ``X_sf w_f`` over the axis of the features;
 - ``rmatvec`` sums partial gradients ``X_sfᵀ v_s`` over the axis of the samples.
@@ -32,7 +32,7 @@ class Divided:
       shape: ``(n, d)`` of the whole matrix, including padding.
       grid: ``(S, F)``.
       mesh: The mesh; None for simulated workers on one device.
-      axes: Mesh axes of the samples and of the features; None if they are not divided.
+      axes: Mesh axes of the samples and of the features; None if they are not partitioned.
     """
 
     blocks: Any
@@ -62,7 +62,7 @@ class Divided:
         return dataclasses.replace(self, blocks=self.blocks.square())
 
     def gram(self, weights: jax.Array) -> jax.Array:
-        """As for Dense, if data are divided by sample; takes an all-reduce of d² numbers."""
+        """As for Dense, if data are partitioned by sample; takes an all-reduce of d² numbers."""
         if self.grid[1] > 1:
             raise ValueError(
                 f"gram: the features are divided into {self.grid[1]} parts, so no worker has the "
@@ -75,7 +75,7 @@ class Divided:
     ) -> Any:
         """Calls ``f(block, *parts, *shared)`` for every block on its device, without communication.
 
-        The data must be divided only by sample or only by feature.
+        The data must be partitioned only by sample or only by feature.
 
         Args:
           f: A function of one worker's block and its part of ``parts``.
@@ -104,7 +104,7 @@ class Divided:
         return on_mesh((blocks, *parts), tuple(shared))
 
     def parts(self, v: jax.Array) -> jax.Array:
-        """Divides a vector of all samples, or of all columns if these are divided: ``[K, ...]``."""
+        """Splits a vector over the partitioned dim (samples or columns) into ``[K, ...]``."""
         return v.reshape(max(self.grid), -1, *v.shape[1:])
 
     def in_order(self, w: jax.Array) -> np.ndarray:
@@ -114,32 +114,32 @@ class Divided:
         return found[np.argsort(columns[columns >= 0])]
 
     def _sum(self, f: Callable[..., jax.Array], over: int, *args: jax.Array) -> jax.Array:
-        """Sums ``f(block, part)`` over one dim of the grid; ``args`` are divided along this dim.
+        """Sums ``f(block, part)`` over one dim of the grid; ``args`` are split along this dim.
 
         The other dim of the grid is merged with the first dim of the results. It does not exist for
-        a Gram matrix of data divided by sample.
+        a Gram matrix of data partitioned by sample.
         """
-        cut = [v.reshape(self.grid[over], -1, *v.shape[1:]) for v in args]
+        shards = [v.reshape(self.grid[over], -1, *v.shape[1:]) for v in args]
         if self.mesh is None:
             blocks = jax.tree.map(lambda x: jnp.moveaxis(x, over, 1), self.blocks)
             if max(self.grid) == 1:
-                return f(_first(_first(blocks)), *(c[0] for c in cut))
-            found = jax.vmap(lambda row: jax.vmap(f)(row, *cut))(blocks)
-            return _joined(jnp.sum(found, axis=1))
+                return f(_first(_first(blocks)), *(c[0] for c in shards))
+            partials = jax.vmap(lambda row: jax.vmap(f)(row, *shards))(blocks)
+            return _joined(jnp.sum(partials, axis=1))
 
-        def local(blocks: Any, *cut: jax.Array) -> jax.Array:
-            part = f(_first(_first(blocks)), *(c[0] for c in cut))
+        def local(blocks: Any, *shards: jax.Array) -> jax.Array:
+            part = f(_first(_first(blocks)), *(c[0] for c in shards))
             axis = self.axes[over]
             return (part if axis is None else jax.lax.psum(part, axis))[None]
 
         on_mesh = jax.shard_map(
             local,
             mesh=self.mesh,
-            in_specs=(P(*self.axes), *(P(self.axes[over]) for _ in cut)),
+            in_specs=(P(*self.axes), *(P(self.axes[over]) for _ in shards)),
             out_specs=P(self.axes[1 - over]),
             check_vma=False,
         )
-        return _joined(on_mesh(self.blocks, *cut))
+        return _joined(on_mesh(self.blocks, *shards))
 
 
 def _first(tree: Any) -> Any:

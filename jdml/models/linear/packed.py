@@ -2,8 +2,9 @@
 
 On CPU XLA runs a scatter on one core, element by element, and a reduction of gathered elements
 takes about 5 ns per element. In this format, rows with similar numbers of non-zeros form a group
-``[width, rows]``, padded with zeros to a common width. The products of eight lines of a group are
-added to all rows at once. This takes 1 ns per element in f64 on two cores, as in SciPy.
+``[width, rows]``, padded with zeros to a common width. *Line* j of a group holds the j-th non-zero
+of each of its rows. A matrix-vector product accumulates eight lines at a time, for all rows at
+once. This takes 1 ns per element in f64 on two cores, as in SciPy.
 
 The non-zeros are also stored row after row, for access to single samples. Since the matrix is
 packed by rows and by columns, each non-zero is stored four times.
@@ -132,7 +133,7 @@ class Packed:
         return self._along(number, 8, add, w)
 
     def at_once(self) -> "AtOnce":
-        """These rows for GPUs, where a loop over a row's non-zeros would make the host wait."""
+        """Returns a loop-free view for GPUs, where a data-dependent loop would stall the host."""
         return AtOnce(self)
 
     def touch(self, number: jax.Array) -> jax.Array:
@@ -206,7 +207,7 @@ def gather(w: jax.Array, places: jax.Array) -> jax.Array:
 
 
 def pack_alike(matrices: Sequence[scipy.sparse.csr_array]) -> Packed:
-    """Packs several matrices with common group sizes; leaves ``[number, ...]``."""
+    """Packs several matrices with common group sizes; the leaves are stacked along a new dim."""
     counts = np.stack([np.diff(matrix.indptr) for matrix in matrices]).astype(np.int64)
     widths, most = group_width(counts), max(1, int(np.max(counts)))
     sizes = {int(width): int((widths == width).sum(axis=1).max()) for width in np.unique(widths)}
@@ -242,7 +243,7 @@ def grouped(rows: Packed) -> Packed:
 
 
 def _with_groups(rows: Packed, widths: np.ndarray, sizes: dict[int, int]) -> Packed:
-    """Puts each row into the group of its width; empty rows fill it up to ``sizes[width]``."""
+    """Puts each row into the group of its width; empty rows pad it to ``sizes[width]``."""
     host = jax.tree.map(np.asarray, rows)
     places, offset = np.empty(len(widths), np.int32), 0
     groups: list[Any] = []

@@ -143,7 +143,8 @@ class LinearProblem:
             return scale_rows(weight / self.num_samples, moved)
 
         of_samples = margins, self.y, self.sample_weight
-        if hasattr(self.rows, "there_and_back"):  # a stream needs only one pass for it
+        # streamed data needs only one pass for both products
+        if hasattr(self.rows, "there_and_back"):
             w, total = self.rows.there_and_back(change.w, bend, *of_samples)
             return Weights(w, total if self.intercept else None)
         return self.pull(bend(self.rows.matvec(change.w), *of_samples))

@@ -76,7 +76,7 @@ class Dense:
         return _matmul(self.x, self.x.T)
 
     def in_turn(self) -> "Dense":
-        """A version for loops over samples, without arrays that ``dot`` and ``add`` do not need."""
+        """Returns a view for loops over samples, with only the arrays of ``dot`` and ``add``."""
         return self
 
     def at_once(self) -> "Dense":
@@ -182,8 +182,8 @@ class Sparse:
             part = self.take(jnp.minimum(samples, n - 1))
             x = jnp.zeros((size, d), self.dtype)
             x = x.at[jnp.arange(size)[:, None], part.columns].add(part.values)
-            heavy = jnp.where(samples < n, gather(weights, jnp.minimum(samples, n - 1)), 0)
-            return total + _matmul(x.T, x * heavy[:, None]), None
+            row_weights = jnp.where(samples < n, gather(weights, jnp.minimum(samples, n - 1)), 0)
+            return total + _matmul(x.T, x * row_weights[:, None]), None
 
         return jax.lax.scan(more, jnp.zeros((d, d), self.dtype), numbers)[0]
 

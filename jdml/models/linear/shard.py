@@ -82,13 +82,13 @@ def divide(
     parts: Sequence[npt.ArrayLike] | None = None,
     feature_parts: Sequence[npt.ArrayLike] | None = None,
 ) -> LinearProblem:
-    """Divides a problem into one block per worker, for the solvers of ``jdml.aggregate.linear``.
+    """Splits a problem into one block per worker, for the solvers of ``jdml.aggregate.linear``.
 
     Args:
       problem: A problem with dense or sparse data on one device.
-      samples: A mesh axis over which the samples are divided; or a number of simulated workers, on
-        one device and without a mesh. With 1 the samples are not divided.
-      features: The same for the columns.
+      samples: A mesh axis over which the samples are sharded; or a number of simulated workers, on
+        one device and without a mesh. With 1 the samples are not sharded.
+      features: Like ``samples``, but for the columns.
       mesh: The mesh that has these axes.
       parts: The sample indices of each worker, from a function of ``jdml.partition``; by default
         consecutive samples. Smaller parts are padded with rows of zeros with weight 0.
@@ -128,7 +128,7 @@ def divide(
 def _in_blocks(
     rows: Dense | Sparse, places: np.ndarray, columns: np.ndarray, mesh: Mesh | None, axes: Any
 ) -> Divided:
-    """Divides a data matrix into the blocks of :func:`_layout`; ``axes`` as in ``Divided``."""
+    """Splits a data matrix into the blocks of :func:`_layout`; ``axes`` as in ``Divided``."""
     grid = len(places), len(columns)
     if isinstance(rows, Dense):
         x = _rearranged(rows, places, columns).reshape(*places.shape, *columns.shape)
@@ -157,6 +157,7 @@ def _rearranged(rows: Dense, places: np.ndarray, columns: np.ndarray) -> np.ndar
 def _with_rows(
     problem: LinearProblem, rows: Any, places: np.ndarray, mesh: Mesh | None, samples: str | None
 ) -> LinearProblem:
+    """Replaces the data matrix, and reorders labels and weights by the row indices ``places``."""
     order = places.ravel()
     weight = np.asarray(problem.sample_weight)
     # Normalize the weights so that their mean over all rows, including padding, is 1.

@@ -29,7 +29,7 @@ from jdml.models.transformer.stacks import Stack
 from jdml.sharding import AxesExcept, constrain
 from jdml.sharding.platforms import row_major_on_gpus
 
-# Inside a layer, positions are not sharded over the axes that divide its heads. Between layers
+# Inside a layer, positions are not sharded over the axes that shard its heads. Between layers
 # (``sequence_parallel``) they may be.
 _POSITIONS = AxesExcept("seq", "heads")
 
@@ -42,9 +42,11 @@ class LayerCache(NamedTuple):
 
 
 class Slot(NamedTuple):
-    """The place of a layer in a ``LayerCache`` whose arrays have a first dim for all layers.
+    """A layer's entry in a ``LayerCache`` whose arrays are stacked over layers.
 
-    ``layer``: int32 scalar. ``is_empty``: whether the cache is known to have no earlier positions.
+    Attributes:
+      layer: int32 scalar, the index into the leading dim.
+      is_empty: whether the cache is known to have no earlier positions, as in prefill.
     """
 
     layer: jax.Array | int
@@ -57,7 +59,9 @@ class Attention(nnx.Module):
     Args:
       config: shapes and dtypes.
       rngs: stream ``params``.
-      stack: the layers to which it belongs, if they share keys and values or have them equal.
+      stack: the group of identically shaped layers to which this layer belongs. It specifies
+        whether the layer reuses the keys and values of an earlier layer (its *lender*), provides
+        them to later layers, or uses one projection for both. None for ordinary attention.
     """
 
     def __init__(self, config: TransformerConfig, rngs: nnx.Rngs, stack: Stack | None = None):
@@ -87,7 +91,7 @@ class Attention(nnx.Module):
         self.key_norm = nnx.data(make_head_norm(config, kv_heads, "kv_heads") if has_keys else None)
 
     def init_state(self, layers: int, batch: int, capacity: int) -> LayerCache | None:
-        """The empty state for decoding of this many such layers; None if they borrow it."""
+        """Creates an empty KV cache for ``layers`` layers; None if they use their lender's."""
         c = self.config
         if self.key is None:
             return None
@@ -113,14 +117,14 @@ class Attention(nnx.Module):
           x: [batch, seq, embed].
           table: rotary angles of the ``seq`` positions; None for no rotary positions.
           cache: keys and values of earlier positions, for causal attention; None attends within
-            ``x``. A layer that shares keys and values gets those of its lender, which returns them
-            also if it gets no cache.
+            ``x``. A layer with a lender receives the lender's keys and values here. A lender
+            returns its keys and values even if ``cache`` is None.
           start: int32 scalar, position of ``x[:, 0]`` in the cache.
           window: int32 scalar, the window of this layer, if layers differ.
           first: int32 [batch], the first position of the cache that is not masked; None for all.
-          segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same number. It is
+          segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same id. It is
             not supported with a cache.
-          slot: the place of this layer, if ``cache`` is that of all layers.
+          slot: the index of this layer, if ``cache`` is stacked over layers.
         """
         x = constrain(x, "batch", _POSITIONS, "embed")
         query, gate = self.query(x), None
@@ -140,11 +144,11 @@ class Attention(nnx.Module):
         if cache is None or is_training:
             mixed = attend_as(self.config, query, *new, limit, segment_ids)
             cache = new if self.lends else cache
-        # A first prompt only attends to itself, so the algorithms of training apply.
+        # In prefill the prompt only attends to itself, so the training algorithms apply.
         elif slot is not None and slot.is_empty:
-            # It would get cuDNN's layout, and be transposed afterwards.
+            # Otherwise the cache would get cuDNN's memory layout and be transposed afterwards.
             cache = jax.tree.map(row_major_on_gpus, cache)
-            # Decoding has the order of the text, and need not use the devices of the training.
+            # Decoding never uses zig-zag order, and may run on other devices than training.
             config = dataclasses.replace(self.config, attention="auto", seq_order="contiguous")
             padding = None if first is None else segments_of_padding(first, 0, x.shape[1])
             mixed = attend_as(config, query, *new, limit, padding)
@@ -164,6 +168,7 @@ class Attention(nnx.Module):
         first: jax.Array | None,
         segment_ids: jax.Array | None,
     ) -> jax.Array:
+        """Applies the norm, scaling and rotary embedding to the projected queries."""
         query, scaling = _heads(projected, "heads"), self.config.rope_scaling
         if self.query_norm is not None:
             query = self.query_norm(query)
@@ -199,7 +204,7 @@ def _of_layer(
 def _written(
     cache: LayerCache, key: jax.Array, value: jax.Array, start: jax.Array | int, slot: Slot | None
 ) -> LayerCache:
-    """The cache with these keys and values from position ``start`` on."""
+    """Writes keys and values to the cache at position ``start``, and returns the new cache."""
     layer = () if slot is None else (slot.layer,)
     names = (None,) * len(layer) + ("batch", "kv_heads", None, "head_dim")
 
@@ -220,6 +225,7 @@ def _attend_grouped(
     softcap: float | None,
     first: jax.Array | None,
 ) -> jax.Array:
+    """Attends to the KV cache in decoding, with queries grouped by key head."""
     batch, heads, seq, head_dim = query.shape
     kv_heads, length = cache.keys.shape[1:3]
     grouped = query.reshape(batch, kv_heads, heads // kv_heads, seq, head_dim)

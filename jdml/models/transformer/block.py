@@ -1,8 +1,9 @@
-"""A layer of the decoder: a mixer of positions and an MLP, each with norms and a residual sum.
+"""A decoder layer: a sequence mixer and an MLP, each with norms and a residual connection.
 
-A mixer is an ``nnx.Module`` that is made from ``(config, rngs, stack)`` and called like
-``Attention``. Its ``init_state`` gives its state for decoding, which a call gets as ``cache`` and
-returns; the arrays of this state have a first dim for the layers of the stack.
+The *mixer* is attention or Gated DeltaNet: an ``nnx.Module`` that is constructed from ``(config,
+rngs, stack)`` and called like ``Attention``. A *stack* is a group of identically shaped layers. The
+mixer's ``init_state`` creates its decoding state, with a leading dim for the layers of the stack.
+Each call receives this state as ``cache`` and returns it updated.
 """
 
 from collections.abc import Callable
@@ -64,7 +65,7 @@ class Block(nnx.Module):
 
     @property
     def mixer(self) -> Any:
-        """The part that mixes positions."""
+        """The attention or Gated DeltaNet module."""
         return getattr(self, self.mixer_name)
 
     def __call__(
@@ -94,11 +95,22 @@ class Block(nnx.Module):
         slot: Slot | None = None,
         embedding: jax.Array | None = None,
     ) -> tuple[jax.Array, LayerCache | None, Balance | None]:
-        """Returns the results of a call, and the ``Balance`` of a mixture of experts or None.
+        """Applies the layer.
 
-        ``window``: the window of this layer, if layers differ; ``first``: see ``Cache``;
-        ``segment_ids``: see ``Transformer``; ``slot``: see ``Attention``; ``embedding``: the
-        token vectors of this layer, from ``LayerEmbeddings``.
+        Args:
+          x: [batch, seq, embed].
+          table: rotary angles, or None.
+          key: typed key for dropout; None disables it.
+          cache: the mixer's decoding state, or keys and values shared by an earlier layer.
+          start: position of ``x[:, 0]``.
+          window: this layer's sliding window, if layers differ.
+          first: int32 [batch], the first position after each prompt's left padding.
+          segment_ids: int32 [batch, seq], ids of packed documents; see ``Transformer``.
+          slot: this layer's index in a cache that is stacked over layers.
+          embedding: this layer's token embeddings, from ``LayerEmbeddings``.
+
+        Returns:
+          The output, the updated cache, and the load-balancing losses (None without experts).
         """
         keys = (None, None) if key is None else jax.random.split(key)
         mixer, mlp, embedded = self.mixer, self.mlp, self.embedded
@@ -132,6 +144,6 @@ class Block(nnx.Module):
 
 
 def _normed(norm: Callable[[jax.Array], jax.Array] | None, x: jax.Array) -> jax.Array:
-    # XLA would store the stream transposed, like the gathered kernels that write to it, and copy it
-    # between matmuls and norms.
+    # Without the layout constraint, XLA would store the residual stream transposed, like the
+    # gathered kernels that write to it, and copy it between matmuls and norms.
     return x if norm is None else norm(row_major_on_gpus(x))

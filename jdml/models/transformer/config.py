@@ -29,7 +29,7 @@ Mlp = Literal["swiglu", "geglu", "gelu"]
 AttentionBias = Literal["none", "qkv", "all"]
 Attention = Literal["auto", "full", "xla", "cudnn", "ring", "ulysses", "gather"]
 DIVIDED = ("ring", "ulysses", "gather")
-AT_ONCE = ("full", "xla")  # those that store all scores
+AT_ONCE = ("full", "xla")  # the algorithms that store all scores
 SeqOrder = Literal["contiguous", "zigzag"]
 
 _COUNTS = (
@@ -118,20 +118,20 @@ class TransformerConfig:
       matmul: ``"fp8"`` uses 8-bit floats for the matmuls of attention and MLP with parameters
         (``fp8.py``), if the devices support them. ``"fp8_emulated"`` rounds in the same way on any
         device. Scores, routed experts and the head use ``dtype``.
-      remat: recomputation, what the backward pass computes again. ``"none"``: nothing.
+      remat: rematerialization, or what the backward pass recomputes. ``"none"``: nothing.
         ``"dots"``: everything except matmuls with parameters. ``"full"``: every layer from its
-        input. ``"offload_dots"`` and ``"offload_full"`` store the rest in the host's memory
+        input. ``"offload_dots"`` and ``"offload_full"`` keep the saved activations in host memory
         (``remat.py``). On CPU ``"dots"`` is the fastest for scanned layers, because it moves a
         third of the memory, and ``"none"`` for unrolled ones.
       unroll: whether to unroll the loop over layers; compilation time then grows with depth.
         Parameters are stacked in both cases, so checkpoints are compatible.
       flatten_tokens: whether to project ``[batch * seq, in]`` instead of ``[batch, seq, in]``. On
         CPU this halves the time of a layer, because gradients of kernels then need no transposed
-        copies. Set it to False if a mesh axis divides ``seq``, because the merged dim would be
+        copies. Set it to False if a mesh axis shards ``seq``, because the merged dim would be
         gathered.
       init_std: initial standard deviation of kernels and embedding tables (for exceptions see
         ``Transformer``); None derives it from the shape of each.
-      parts, multipliers, global_heads, shared_keys, delta: what only some families have
+      parts, multipliers, global_heads, shared_keys, delta: options of particular model families
         (``variants.py``). With the last three, layers differ in their parameters (``stacks``).
     """
 
@@ -386,7 +386,7 @@ def _repeated(pattern: tuple[bool, ...], length: int) -> tuple[bool, ...]:
 
 
 def config_of(values: Mapping[str, Any], kind: Any = TransformerConfig) -> TransformerConfig:
-    """The configuration from JSON, which has lists for tuples and objects for groups of fields."""
+    """Builds a configuration from JSON, converting lists to tuples and dicts to dataclasses."""
     hints = get_type_hints(kind)
 
     def converted(name: str, value: Any) -> Any:

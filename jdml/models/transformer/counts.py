@@ -1,10 +1,17 @@
-"""The number of a decoder's parameters, from its configuration alone."""
+"""Counts a decoder's parameters from its ``TransformerConfig``, without creating the model.
+
+Each private function counts one submodule of a layer. A ``Stack`` is a group of identically shaped
+layers; if it has a ``lender``, it reuses earlier keys and values and has no projections for them.
+"""
 
 from jdml.models.transformer.stacks import Config, Stack
 
 
 def of_model(c: Config, experts: int | None) -> int:
-    """All parameters, if each mixture has this many routed experts."""
+    """Counts the model's parameters, including ``experts`` routed experts per layer.
+
+    Pass the number of experts for the total count, or the experts per token for the active count.
+    """
     tables = (1 if c.tie_embeddings else 2) * c.vocab_size
     tables += c.max_seq_len if c.positions == "learned" else 0
     total = of_blocks(c, experts) + tables * c.embed_dim + _norm(c)
@@ -14,13 +21,13 @@ def of_model(c: Config, experts: int | None) -> int:
 
 
 def of_blocks(c: Config, experts: int | None) -> int:
-    """The parameters of all layers together."""
+    """Counts the parameters of all layers, without embeddings, final norm and head."""
     return sum(len(stack.layers) * _block(stack, experts) for stack in c.stacks)
 
 
 def _block(stack: Stack, experts: int | None) -> int:
     c, parts = stack.config, stack.config.parts
-    # The MLP beside experts brings its own norms.
+    # With a dense MLP beside the experts, ``_mlp`` counts the input norms instead.
     norms = 2 * (parts.pre_norms + c.post_norms) - (parts.pre_norms and bool(parts.dense_mlp_dim))
     mixer = _attention(stack) if stack.mixer == "attention" else _delta(c)
     total = mixer + _mlp(c, experts) + norms * _norm(c) + parts.output_scale

@@ -68,12 +68,16 @@ class Cache(NamedTuple):
 class Origin:
     """The source of a pretrained decoder.
 
-    ``family``: its ``model_type``; ``path``: the folder or file; ``tokens``: ids of special tokens,
-    by name, such as ``eos_token_id``; ``hub``: name and revision on the hub; ``dtype``: that of the
-    weights in its files; ``part``: its module in ``transformers`` if it is a part of a larger
-    model, such as ``"language_model"``; ``replaced``: paths of the parameters that
-    ``load_adapters`` replaced; ``fused_experts``: whether its files have one tensor for all experts
-    of a layer, although the family has another form.
+    Attributes:
+      family: the Hugging Face ``model_type``.
+      path: the folder or file that was loaded.
+      tokens: ids of special tokens by name, such as ``eos_token_id``.
+      hub: name and revision on the hub.
+      dtype: dtype of the weights in the files.
+      part: the decoder's module in a larger ``transformers`` model, such as ``"language_model"``.
+      replaced: paths of the parameters that ``load_adapters`` replaced.
+      fused_experts: whether the files have one tensor for all experts of a layer, although the
+        family normally uses another format.
     """
 
     family: str
@@ -153,7 +157,7 @@ class Transformer(nnx.Module):
           tokens: int32 [batch, seq].
           key: typed key for dropout; None switches it off.
           segment_ids: int32 [batch, seq], for several documents in one sequence. The tokens of a
-            document are consecutive and have the same number; they only attend to each other, and
+            document are consecutive and have the same id; they only attend to each other, and
             their positions start at 0. The logits equal those of separate documents. 0 is padding.
 
         Returns:
@@ -216,7 +220,7 @@ class Transformer(nnx.Module):
 
         Args:
           tokens: int32 [batch, seq], the tokens after those in the cache.
-          cache: from ``prefill``, ``init_cache`` or an earlier call, with room for ``seq`` more
+          cache: from ``prefill``, ``init_cache`` or an earlier call, with capacity for ``seq`` more
             positions.
 
         Returns:
@@ -240,7 +244,7 @@ class Transformer(nnx.Module):
             )
             for stack in c.stacks
         }
-        # The only stack has the name "", and its state is not put into a dict.
+        # A decoder with a single stack names it "" and stores its state without the dict.
         return Cache(states.get("", states), jnp.zeros((), jnp.int32))
 
     def logits(self, hidden: jax.Array, kernel: jax.Array) -> jax.Array:
@@ -248,7 +252,7 @@ class Transformer(nnx.Module):
 
         Args:
           hidden: [batch, seq, embed], from ``hidden``.
-          kernel: [embed, vocab], from ``head_kernel``. It is an argument so that a loop over parts
+          kernel: [embed, vocab], from ``head_kernel``. It is an argument so that a loop over chunks
             of the sequence computes it only once.
         """
         flat = hidden.reshape(-1, hidden.shape[-1]) if self.config.flatten_tokens else hidden
@@ -266,12 +270,15 @@ class Transformer(nnx.Module):
         return self._for_products(self._head_weights())
 
     def with_head(self, function: Callable[..., Any], *inputs: Any) -> Any:
-        """``function(head_kernel(), *inputs)``, by :func:`jdml.sharding.call_gathered`."""
+        """Calls ``function(head_kernel(), *inputs)``, gathering the head through any FSDP codec.
+
+        See :func:`jdml.sharding.call_gathered`.
+        """
         if current_fsdp_codec() is None:
             return function(self.head_kernel(), *inputs)
 
-        # A codec's blocks follow the last dim. Across tokens, the gradients of frequent ones would
-        # round those of rare ones to zero.
+        # A codec quantizes blocks along the last dim, so put embed last. In blocks along the
+        # vocabulary, the gradients of frequent tokens would round those of rare tokens to zero.
         def of_table(table: jax.Array, *inputs: Any) -> Any:
             return function(self._for_products(table.T), *inputs)
 
@@ -281,8 +288,9 @@ class Transformer(nnx.Module):
         return self.embed.weights().T if self.head is None else self.head.weights()
 
     def _for_products(self, kernel: jax.Array) -> jax.Array:
+        """Casts the head's kernel to the compute dtype and gathers its FSDP shards."""
         kernel = kernel.astype(self.config.compute_dtype)
-        if platform() == "gpu":  # else it is gathered first, in float32
+        if platform() == "gpu":  # otherwise XLA gathers the kernel in float32, before the cast
             kernel = constrain(kernel, get_param_axes("embed"), "vocab")
         # Use the sharding of activations: in a loop over chunks, a kernel sharded by FSDP would be
         # gathered in every iteration.
@@ -314,7 +322,7 @@ class Transformer(nnx.Module):
         first: jax.Array | None = None,
         segment_ids: jax.Array | None = None,
     ) -> jax.Array:
-        """The input of the first layer: [batch, seq, embed] in the compute dtype.
+        """Embeds tokens as the first layer's input, [batch, seq, embed] in the compute dtype.
 
         Args:
           tokens: int32 [batch, seq].
@@ -325,7 +333,7 @@ class Transformer(nnx.Module):
         """
         c = self.config
         # This constraint makes XLA sum over the axis of the vocabulary first. If the same axis
-        # divides the positions, XLA's partitioner would otherwise gather the whole table.
+        # shards the positions, XLA's partitioner would otherwise gather the whole table.
         x = constrain(
             self.embed(tokens, c.compute_dtype), "batch", AxesExcept("seq", "vocab"), "embed"
         )
@@ -346,8 +354,9 @@ class Transformer(nnx.Module):
         return constrain(dropout(x, c.dropout, key), "batch", "seq", "embed")
 
     def leave(self, x: jax.Array) -> jax.Array:
-        """The hidden states before the head, from the output of the last layer."""
-        factor = self.config.multipliers.logits  # of the head's input, which is smaller
+        """Applies the final norm and the logit multiplier to the output of the last layer."""
+        # Scale the head's input, which is smaller than the logits.
+        factor = self.config.multipliers.logits
         if factor == 1:
             return self.norm(x)
         return (self.norm(x.astype(jnp.float32)) * factor).astype(x.dtype)
@@ -399,7 +408,8 @@ class Transformer(nnx.Module):
         lengths = None
         if cache is not None:
             states = cache.layers if len(c.stacks) > 1 else {"": cache.layers}
-            # A text is as long as the cache allows, because stored keys cannot be rotated again.
+            # LongRoPE depends on the length of the text. Assume that the text fills the cache,
+            # because cached keys cannot be rotated again.
             lengths = self._capacity(cache) - (0 if first is None else first)
         places = places_in_texts(c, seq, start, segment_ids, lengths)
         inputs = Inputs(places, start, first, segment_ids, keys, embeddings, is_empty)
@@ -420,7 +430,12 @@ class Transformer(nnx.Module):
 
 
 def matrices(model: Transformer) -> list[tuple[Any, nnx.Module, str, int]]:
-    """Each large parameter: its layer with its path, its attribute, and its last dim of inputs."""
+    """Lists the dense kernels, embedding tables and expert kernels of a model.
+
+    Returns:
+      Tuples of the module's path, the module, the parameter's attribute name, and the negative
+      index of the parameter's last input dim.
+    """
     found: list[tuple[Any, nnx.Module, str, int]] = []
     for path, layer in nnx.iter_graph(model):
         if isinstance(layer, Dense):

@@ -1,6 +1,6 @@
-"""Gated DeltaNet: a mixer of positions whose state has the same size at every length.
+"""Gated DeltaNet: a linear-attention layer whose state size is independent of the length.
 
-    q, k, v = silu(convolution(x @ kernel))        q and k are then scaled to length 1
+    q, k, v = silu(convolution(x @ kernel))        q and k are then L2-normalized
     β = sigmoid(x @ strength)
     log α = −exp(decay_log_scale) · softplus(x @ decay + decay_bias)
     y = (norm(gated_delta_rule(q / sqrt(key_dim), k, v, α, β)) · silu(x @ output_gate)) @ out
@@ -40,7 +40,7 @@ class DeltaState(NamedTuple):
     """The state of a layer for decoding.
 
     Attributes:
-      matrix: that of the rule, float32 [batch, value_heads, key_dim, value_dim].
+      matrix: the recurrent state, float32 [batch, value_heads, key_dim, value_dim].
       earlier: the last inputs of the convolutions of queries, keys and values, each
         [batch, convolution - 1, heads, dim].
     """
@@ -93,7 +93,7 @@ class GatedDeltaNet(nnx.Module):
         self.out = projection(config, values, embed, names, rngs, residual=True)
 
     def init_state(self, layers: int, batch: int, capacity: int) -> DeltaState:
-        """The empty state for decoding of this many such layers, for any ``capacity``."""
+        """Creates the zero decoding state for ``layers`` layers; ``capacity`` is ignored."""
         s = self.sizes
         matrix = jnp.zeros((layers, batch, s.value_heads, s.key_dim, s.value_dim), jnp.float32)
         shapes = [(layers, batch, s.convolution - 1, *own) for own in (s.keys, s.keys, s.values)]
@@ -110,10 +110,12 @@ class GatedDeltaNet(nnx.Module):
         segment_ids: jax.Array | None = None,
         slot: Slot | None = None,
     ) -> tuple[jax.Array, DeltaState | None]:
-        """The layer's output and its state; as for ``Attention``, without angles and windows.
+        """Returns the output and the updated state.
+
+        The arguments are as in ``Attention``; ``table`` and ``window`` are ignored.
 
         Raises:
-          ValueError: the rules divide the sequence.
+          ValueError: the rules shard the sequence.
         """
         if (parts := attention_axis_size()) > 1:
             raise ValueError(
@@ -121,7 +123,7 @@ class GatedDeltaNet(nnx.Module):
                 "(config.delta) need unsharded sequences; map 'seq' to None, and shard 'heads'"
             )
         x = constrain(x, "batch", None, "embed")
-        if first is not None:  # zeros leave an empty state as it is
+        if first is not None:  # zero the left padding, so that it leaves the empty state unchanged
             x = jnp.where(segments_of_padding(first, start, x.shape[1])[..., None], x, 0)
         state = cache or DeltaState(None, (None,) * 3)
         if slot is not None:
@@ -165,12 +167,12 @@ class GatedDeltaNet(nnx.Module):
 
 
 def _unit(x: jax.Array) -> jax.Array:
-    """Vectors along the last dim with length 1; zeros stay zeros."""
+    """L2-normalizes along the last dim; zero vectors stay zero."""
     size = x.shape[-1]
     return normalised(x, 1e-6 / size) / math.sqrt(size)
 
 
 def _repeated(x: jax.Array, times: int) -> jax.Array:
-    """Each head of [batch, seq, heads, dim] so many times; ``repeat`` has a slower gradient."""
+    """Repeats each head of [batch, seq, heads, dim]; ``jnp.repeat`` has a slower gradient."""
     copies = jnp.stack([x] * times, axis=3)
     return constrain(copies.reshape(*x.shape[:2], -1, x.shape[3]), *_HEADS)

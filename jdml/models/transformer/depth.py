@@ -1,7 +1,12 @@
-"""Runs the layers of a decoder from the first to the last.
+"""Creates the layers of a decoder, and runs them with scans.
 
-A decoder with one stack is one scan. Otherwise a scan over the repetitions of each period holds a
-scan for each of its runs (``stacks.py``), so that compilation time does not grow with depth.
+A *stack* is a group of identically shaped layers whose parameters are stacked (``stacks.py``). A
+decoder with one stack is a single scan. Otherwise the layers form *periods*: repeating patterns of
+*runs*, which are consecutive layers of one stack. An outer scan over the repetitions of a period
+contains one scan per run, so that compilation time does not grow with depth.
+
+With KV sharing, the last layer of one stack (the *lender*) provides its keys and values to the
+layers of a later stack.
 """
 
 from collections.abc import Callable
@@ -23,17 +28,17 @@ from jdml.sharding import scan_layers
 from jdml.sharding.platforms import platform
 
 States = dict[str, PyTree]
-"""By the name of a stack, the state of its mixers for decoding, with a leading dim of layers."""
+"""The decoding state, such as the KV cache, by stack name; arrays have a leading layer dim."""
 
 
 class Inputs(NamedTuple):
-    """What the layers get besides the residual stream.
+    """The inputs of the layers other than the residual stream.
 
     Attributes:
       places: the positions of the tokens.
       start, first, segment_ids: as for ``Attention``.
       keys: typed keys for dropout, [num_layers].
-      embeddings: each layer's own token vectors, [num_layers, batch, seq, layer_embed_dim].
+      embeddings: per-layer token embeddings, [num_layers, batch, seq, layer_embed_dim].
       is_empty: whether the states are known to have no earlier positions.
     """
 
@@ -75,7 +80,7 @@ def run_layers(
       config: the model's configuration.
       x: [batch, seq, embed].
       inputs: see ``Inputs``.
-      states: empty in training.
+      states: the decoding states; empty in training.
     """
     # The scans read ``lent`` when they are traced, which is after the period of their lender.
     lent: States = {}  # by the name of a lender, its keys and values
@@ -85,9 +90,11 @@ def run_layers(
     }
     balances = []
     for period in periods_of(config.stacks):
-        own = {run.stack.name: states[run.stack.name] for run in period.runs} if states else {}
-        (x, own), results = _run_period(period, scans, (x, own), config.unroll)
-        states = states | own
+        period_states = (
+            {run.stack.name: states[run.stack.name] for run in period.runs} if states else {}
+        )
+        (x, period_states), results = _run_period(period, scans, (x, period_states), config.unroll)
+        states = states | period_states
         for run, (balance, keys_and_values) in zip(period.runs, results, strict=True):
             balances.append(balance)
             if run.stack.lends:
@@ -105,14 +112,15 @@ class _Scan(NamedTuple):
 
 
 def _scan_of(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: States) -> _Scan:
-    c, own = stack.config, jnp.array(stack.layers)
+    """Builds the scan body of a stack, with its stacked parameters and per-layer inputs."""
+    c, layer_ids = stack.config, jnp.array(stack.layers)
     table = table_of(c, inputs.places)
     tables, forms = forms_of_layers(c, inputs.places)
     if c.unroll:  # XLA would compute the sines and cosines again for each head of each layer
         table, tables = jax.lax.optimization_barrier((table, tables))
     graphdef, state = nnx.split(block)
-    # Each layer converts its own kernels. If all were converted here, XLA would stack their
-    # gradients by asynchronous copies on GPUs, and run reduce-scatters beside those, not matmuls.
+    # Each layer casts its own kernels. If all were cast here, XLA would stack their gradients with
+    # asynchronous copies on GPUs, and overlap reduce-scatters with these copies instead of matmuls.
     stacked = nnx.to_pure_dict(state)
     # The CPU compiler of JAX 0.10 slices bfloat16 in float32, and converts all layers beforehand.
     # Slicing integers avoids that in decoding; a backward pass would store each slice instead.
@@ -139,15 +147,15 @@ def _scan_of(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: St
             states = states | {stack.name: cache}
         return (x, states), (balance, cache if stack.lends and not decodes else None)
 
-    of_layers = (inputs.keys, inputs.embeddings, forms)
+    per_layer = (inputs.keys, inputs.embeddings, forms)
     if stack.name:
-        of_layers = jax.tree.map(lambda x: x[own], of_layers)
-    numbers = jnp.arange(len(own)) if decodes else None
-    return _Scan(remat(layer, c), stacked, (of_layers, numbers))
+        per_layer = jax.tree.map(lambda x: x[layer_ids], per_layer)
+    numbers = jnp.arange(len(layer_ids)) if decodes else None
+    return _Scan(remat(layer, c), stacked, (per_layer, numbers))
 
 
 def _sliced_as_bits(sliced: jax.Array, stacked: jax.Array, number: jax.Array) -> jax.Array:
-    """``sliced``, which is ``stacked[number]``; bfloat16 is read again, as integers."""
+    """Returns ``sliced``, which is ``stacked[number]``, re-slicing bfloat16 arrays as uint16."""
     if sliced.dtype != jnp.bfloat16:
         return sliced
     # The barrier ties the cast to the layer; otherwise it would be a copy before the loop.
@@ -158,6 +166,7 @@ def _sliced_as_bits(sliced: jax.Array, stacked: jax.Array, number: jax.Array) ->
 
 @jax.custom_jvp
 def _with_derivative_of(original: jax.Array, equal: jax.Array) -> jax.Array:
+    """Returns the value of ``equal`` with the tangent of ``original``."""
     return equal
 
 
@@ -176,17 +185,17 @@ def _run_period(
             return params, xs
         return jax.tree.map(lambda x: x[run.start : run.start + size], (params, xs))
 
-    def once(carry: Any, of_runs: list[PyTree]) -> tuple[Any, list[PyTree]]:
+    def once(carry: Any, run_inputs: list[PyTree]) -> tuple[Any, list[PyTree]]:
         results = []
-        for run, (params, xs) in zip(period.runs, of_runs, strict=True):
+        for run, (params, xs) in zip(period.runs, run_inputs, strict=True):
             layer, times = scans[run.stack.name].layer, run.length if unroll else 1
             carry, result = scan_layers(layer, carry, params, xs, unroll=times)
             results.append(result)
         return carry, results
 
-    of_runs = [layers_of(run) for run in period.runs]
+    run_inputs = [layers_of(run) for run in period.runs]
     if period.repeats == 1:
-        return once(carry, of_runs)
-    repeated = jax.tree.map(lambda x: x.reshape(period.repeats, -1, *x.shape[1:]), of_runs)
+        return once(carry, run_inputs)
+    repeated = jax.tree.map(lambda x: x.reshape(period.repeats, -1, *x.shape[1:]), run_inputs)
     carry, results = jax.lax.scan(once, carry, repeated, unroll=unroll)
     return carry, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), results)

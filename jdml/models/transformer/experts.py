@@ -4,7 +4,7 @@
     k experts of each token, their weights    jdml.models.experts.routing
     y = Σ_k weight_k · expert_k(x) + shared(x)
 
-The experts can be sharded over a mesh axis (the logical name ``experts``), which must also divide
+The experts can be sharded over a mesh axis (the logical name ``experts``), which must also shard
 the tokens. Tokens are then sent to the devices of their experts and back, and experts do not move.
 The hidden units of each expert can also be sharded, over the axis of ``mlp``.
 
@@ -102,8 +102,9 @@ class Experts(nnx.Module):
         logits = jnp.matmul(x.astype(jnp.float32), router, precision=jax.lax.Precision.HIGHEST)
         return route(logits, self.config.experts_per_token, self.config.router)
 
-    # Sorting the tokens by expert changes no token's result. And as in Switch Transformer, each
-    # worker and micro-batch is meant to balance the routing of its own tokens.
+    # This scope is exempt from the check for operations that mix examples. Sorting the tokens by
+    # expert changes no token's result. And as in Switch Transformer, each worker and micro-batch is
+    # meant to balance the routing of its local tokens.
     @jax.named_scope(UNCHECKED_SCOPE)
     def _routed(
         self, x: jax.Array, routing: Routing, segment_ids: jax.Array | None, start: jax.Array | int
@@ -121,11 +122,11 @@ class Experts(nnx.Module):
             return y, balance_of(routing, None, counted)
 
         def reordered(order: Callable[..., jax.Array], array: jax.Array) -> jax.Array:
-            # In a partly manual region XLA's partitioner aborts on a gather from divided positions.
+            # In a partly manual region XLA's partitioner aborts on a gather from sharded positions.
             names, size = ("batch", None, None)[: array.ndim], zigzag_size(self.config, start)
             return constrain(order(constrain(array, *names), size), *names)
 
-        # Places are given out in the order of the text.
+        # Capacity slots are assigned in the order of the text, so undo any zig-zag order.
         experts = reordered(unzigzag, routing.experts)
         if segment_ids is None:
             capacity = capacity_of(factor, experts.shape[-1], x.shape[1], num_experts)
@@ -139,7 +140,7 @@ class Experts(nnx.Module):
 
 
 class ExpertsBesideMlp(Experts):
-    """Routed experts and a dense MLP, each between norms of its own (Gemma 4).
+    """Routed experts and a dense MLP, each with separate input and output norms (Gemma 4).
 
     Its input is the residual stream itself. The router has a third norm, and each expert's weight
     is multiplied by a trained factor. Arguments are those of ``Experts``.

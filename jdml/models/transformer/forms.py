@@ -1,15 +1,17 @@
-"""Selects the algorithm for attention. With ``attention="auto"`` it is the fastest one available:
+"""Selects and runs the decoder's attention algorithm.
 
-    TPU, whole sequences              JAX's splash attention
-    NVIDIA GPU, 16-bit floats         cuDNN, on a ring if a mesh axis divides the sequence
-    CPU, causal, 128 to 1,023         strips of queries (``scores.py``)
-    positions, whole sequences
-    otherwise                         blockwise (ring) from ``MIN_BLOCKS`` positions on; below, all
-                                      scores at once
+``attention="auto"`` selects the fastest one available:
 
-All algorithms give the same results up to rounding. The kernels are those of
-``jdml.models.attention.dot_product_attention``, which lacks soft caps, windows that differ between
-scanned layers, and a choice of the tile size.
+    TPU, unsharded sequences          JAX's splash attention
+    NVIDIA GPU, 16-bit floats         cuDNN, on a ring if a mesh axis shards the sequence
+    CPU, causal, 128 to 1,023         "strips": query blocks that skip later keys (``scores.py``)
+    positions, unsharded sequences
+    otherwise                         "blocks": blockwise (ring) from ``MIN_BLOCKS`` positions on;
+                                      "full": all scores at once, for shorter sequences
+
+All algorithms give the same results up to rounding. The same kernels are used by
+``jdml.models.attention.dot_product_attention``, but that function lacks soft caps, windows that
+differ between scanned layers, and a choice of the tile size.
 """
 
 from collections.abc import Callable
@@ -46,7 +48,7 @@ def choose(config: TransformerConfig, device: Any, seq: int, parts: int = 1) -> 
       config: the configuration of the model.
       device: one of the devices.
       seq: length of the sequence.
-      parts: number of parts into which the mesh divides it.
+      parts: number of shards of the sequence.
     """
     if parts > 1:
         return "blocks" if seq >= MIN_BLOCKS and seq % (parts * SMALLEST_BLOCK) == 0 else "full"
@@ -72,7 +74,7 @@ def attend_as(
       query: [batch, heads, seq, head_dim].
       key, value: [batch, kv_heads, seq, head_dim].
       window: window of this layer: an int, or an int32 scalar if layers differ.
-      segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same number.
+      segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same id.
     """
     form: Any = config.attention
     arrays, seq = (query, key, value), query.shape[2]
@@ -90,7 +92,7 @@ def attend_as(
         form = "blocks"
     if form in ("splash", "blocks"):
         arrays, segment_ids = _padded(arrays, segment_ids, causal)
-    # Strips group the queries by key heads, unless they could then not keep their sharding.
+    # "strips" groups queries by key head. Repeat the key heads if that would break head sharding.
     if form == "full" or (
         form == "strips" and config.num_kv_heads % count_activation_shards("heads")
     ):

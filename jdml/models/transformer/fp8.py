@@ -1,6 +1,6 @@
 """Matmuls in 8-bit floats: e4m3 for activations and kernels, e5m2 for gradients.
 
-    q(x) = round(x / s) with s = max|x| / max(format)         one scale a tensor
+    q(x) = round(x / s) with s = max|x| / max(format)         one scale per tensor
     y  = q₄(x) q₄(w) · s_x s_w
     dx = q₅(dy) q₄(w)ᵀ · s_dy s_w,  dw = q₄(x)ᵀ q₅(dy) · s_x s_dy
 
@@ -34,17 +34,17 @@ def fp8_matmul(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 
 def _forward(x: jax.Array, kernel: jax.Array) -> tuple[jax.Array, Any]:
-    (x8, of_x), (kernel8, of_kernel) = quantise(x, FORWARD), quantise(kernel, FORWARD)
-    y = _scaled(_product(x8, kernel8, (x.ndim - 1,), (0,)), of_x, of_kernel)
-    return y.astype(x.dtype), (x8, of_x, kernel8, of_kernel)
+    (x8, x_scale), (kernel8, w_scale) = quantise(x, FORWARD), quantise(kernel, FORWARD)
+    y = _scaled(_product(x8, kernel8, (x.ndim - 1,), (0,)), x_scale, w_scale)
+    return y.astype(x.dtype), (x8, x_scale, kernel8, w_scale)
 
 
 def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
-    x8, of_x, kernel8, of_kernel = kept
-    gradient8, of_gradient = quantise(gradient, GRADIENT)
-    dx = _scaled(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), of_gradient, of_kernel)
+    x8, x_scale, kernel8, w_scale = kept
+    gradient8, dy_scale = quantise(gradient, GRADIENT)
+    dx = _scaled(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), dy_scale, w_scale)
     lead = tuple(range(x8.ndim - 1))
-    dkernel = _scaled(_product(x8, gradient8, lead, lead), of_x, of_gradient)
+    dkernel = _scaled(_product(x8, gradient8, lead, lead), x_scale, dy_scale)
     return dx.astype(gradient.dtype), dkernel
 
 

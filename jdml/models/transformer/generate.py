@@ -88,9 +88,11 @@ def stream(
     capacity = prompt.shape[1] + num_tokens
     token, cache = _prefill(graphdef, params, prompt, first, capacity, keys[0], sampler)
     last, done = np.zeros(prompt.shape[0], np.int32), np.zeros(prompt.shape[0], bool)
-    for number, own in enumerate(keys):
+    for number, step_key in enumerate(keys):
         if number:
-            token, cache = _decode_step(graphdef, params, token, cache, own, sampler, unstacked)
+            token, cache = _decode_step(
+                graphdef, params, token, cache, step_key, sampler, unstacked
+            )
         last = np.where(done, last, np.asarray(token))
         yield last
         done |= np.isin(last, list(stop))
@@ -180,12 +182,13 @@ def _with_narrow_kernels(model: Transformer) -> Transformer:
     Otherwise each token would read and convert them again. Frozen kernels that are stored in fewer
     bits stay as they are, and so do those that are used in float32.
     """
-    if platform() == "cpu":  # it widens 16-bit operands for each product, so that nothing is gained
+    if platform() == "cpu":  # CPUs upcast 16-bit operands in each matmul, so nothing is gained
         return model
     model = nnx.merge(*nnx.split(model), copy=True)
     for _, layer, name, _ in matrices(model):
         kernel = getattr(layer, name)
-        is_merged = layer is model.head and type(layer) is not Dense  # with its adapter
+        # A head with an adapter is merged with the adapter in float32.
+        is_merged = layer is model.head and type(layer) is not Dense
         if is_merged or (isinstance(layer, Dense) and layer.matmul != "dtype"):
             continue
         if isinstance(kernel, nnx.Variable) and kernel.dtype == jnp.float32:

@@ -1,4 +1,4 @@
-"""Token vectors of each layer's own, and the branch of a layer that reads them (Gemma 4).
+"""Per-layer token embeddings, and the residual branch that consumes them (Gemma 4).
 
     e = (norm(x₀ @ projection / sqrt(embed)) + table[token] · sqrt(width)) / sqrt(2)
     x = x + norm((gelu(x @ into) * e[layer]) @ back)
@@ -18,7 +18,7 @@ from jdml.sharding import AxesExcept, constrain
 
 
 class LayerEmbeddings(nnx.Module):
-    """The vectors of all layers.
+    """Computes the per-layer embeddings ``e`` for all layers at once.
 
     Args:
       config: shapes and dtypes; ``parts.layer_embed_dim`` is not None.
@@ -53,5 +53,5 @@ class EmbeddingBranch(nnx.Module):
         self.norm = make_norm(config)
 
     def __call__(self, x: jax.Array, embedding: jax.Array) -> jax.Array:
-        """``x`` [batch, seq, embed] and the layer's vectors → what is added to ``x``."""
+        """Returns the residual update of ``x`` [batch, seq, embed], given the layer's embedding."""
         return self.norm(self.back(jax.nn.gelu(self.into(x), approximate=True) * embedding))

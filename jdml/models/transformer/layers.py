@@ -95,8 +95,8 @@ class Dense(nnx.Module):
     def __call__(self, x: jax.Array) -> jax.Array:
         """``x`` [..., *inputs] → [..., *outputs], in the dtype of ``x``."""
         kernel = self.kernel
-        # The backward pass converts a narrow kernel again. Otherwise it would keep the converted
-        # kernels of all layers.
+        # The checkpoint makes the backward pass upcast a low-precision kernel again, instead of
+        # saving the upcast kernels of all layers.
         if isinstance(kernel, Quantised):
             y = jax.checkpoint(lambda x: self._product(x, kernel.gathered()))(x)
         elif kernel.dtype.itemsize < x.dtype.itemsize:
@@ -136,7 +136,7 @@ def projection(
     bias: bool = False,
     residual: bool = False,
 ) -> Dense:
-    """A ``Dense`` of a layer; one that writes to the ``residual`` stream starts smaller."""
+    """Creates a layer's ``Dense``; ``residual`` scales its initial weights down with depth."""
     return Dense(
         inputs,
         outputs,
@@ -161,7 +161,8 @@ def normalised(x: jax.Array, epsilon: float, dims: int | tuple[int, ...] = -1) -
 def _for_each_token(scale: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     """Broadcasts ``scale``; on GPUs its gradient is first summed over groups of positions.
 
-    For one sum over all tokens, XLA would write the terms in float32 and read them again.
+    For one sum over all tokens, XLA would write the per-token gradients in float32 and read them
+    again.
     """
     group = 128
     on_gpu = current_param_rules() is not None and platform() == "gpu"
@@ -213,7 +214,7 @@ class NormAcrossHeads(nnx.Module):
 
 
 class Factors(nnx.Module):
-    """``scale``: factors that start at 1, and that optimizers treat like those of a norm."""
+    """A vector ``scale`` that starts at 1, and that optimizers treat like the scale of a norm."""
 
     def __init__(self, size: int):
         self.scale = param(jnp.ones((size,), jnp.float32), (None,))
@@ -319,19 +320,19 @@ class LearnedPositions(nnx.Module):
 
 
 class DropsInputs(nnx.Module):
-    """A module inside a layer with a dropout of its own, whose key the layer hands to it."""
+    """Base class of submodules that apply dropout themselves; ``with_keys`` sets their key."""
 
     rate: float = 0.0
     key: jax.Array | None = None
 
 
 def dropping(module: nnx.Module) -> list[DropsInputs]:
-    """The parts of a module that need a key for dropout."""
+    """Returns the submodules that need a dropout key."""
     return [x for _, x in nnx.iter_graph(module) if isinstance(x, DropsInputs) and x.rate]
 
 
 def with_keys(module: Module, key: jax.Array) -> Module:
-    """A copy of the module in which each of these parts has its own key."""
+    """Returns a copy of the module in which each submodule with dropout has a distinct key."""
     module = nnx.merge(*nnx.split(module))
     for number, part in enumerate(dropping(module)):
         part.key = nnx.data(jax.random.fold_in(key, number))

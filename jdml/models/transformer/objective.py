@@ -29,12 +29,12 @@ def training_loss(
     ``loss = next_token + balance_weight · load_balance + importance_weight · importance +
     z_weight · router_z``, with the weights of ``model.config``. The three load-balancing losses are
     means over layers. They include all tokens in ``inputs`` except padding (segment 0), so that the
-    loss of one worker balances the routing of its own samples. Without experts this is
+    loss of one worker balances the routing of its local examples. Without experts this is
     ``next_token_loss``.
 
     Return both results from a ``loss_fn``. The metrics carry the number of counted tokens
     (``jdml.train.with_count``), so that a step and an evaluation weigh every token equally, however
-    the batch is divided.
+    the batch is split.
 
     Switch Transformers, Mesh TensorFlow and Megatron-LM use the sum of the routers' losses over all
     layers. Their coefficient α corresponds to a weight of ``α · num_layers`` here: Switch's 0.01 is
@@ -93,7 +93,7 @@ def objective_of_hidden(
     if places is None:
         mask = without_padding(mask, segment_ids)
     else:
-        # In a partly manual region XLA's partitioner aborts on a gather from divided positions.
+        # In a partly manual region XLA's partitioner aborts on a gather from sharded positions.
         hidden = constrain(hidden, "batch", None, "embed")
         hidden = jnp.take_along_axis(hidden, places[..., None], axis=1)
         if segment_ids is not None:

@@ -1,7 +1,13 @@
-"""Divides the decoder into the three functions that ``jdml.partition.pipeline`` needs.
+"""Splits the decoder into the three functions that ``jdml.partition.pipeline`` needs.
 
-pipe = pipeline(*pipeline_parts(model), mesh, num_layers=model.config.num_layers, ...)
-params = pipe.arrange(nnx.to_pure_dict(nnx.state(model)))
+The functions are the embedding (``first``), one layer (``block``), and the head with the loss
+(``last``). Their argument ``others`` holds the parameters outside the layers::
+
+    pipe = pipeline(*pipeline_parts(model), mesh, num_layers=model.config.num_layers, ...)
+    params = pipe.arrange(nnx.to_pure_dict(nnx.state(model)))
+
+A *stack* is a group of identically shaped layers. It *lends* if later layers reuse the keys and
+values of its last layer. ``Balance`` holds the load-balancing losses of a mixture of experts.
 """
 
 import functools
@@ -54,14 +60,14 @@ class PipelineParts(NamedTuple):
 
 
 class _Stream(NamedTuple):
-    """What one layer hands to the next, and so what stages send.
+    """The activations passed from layer to layer, and therefore between pipeline stages.
 
     Arrays of tokens have three dims, so that a pipeline's codec applies to all of them.
 
     Attributes:
       hidden: [batch, seq, embed].
       balance: the sum of the ``Balance`` of earlier layers, each divided by the number of layers.
-      embeddings: all layers' own token vectors, [batch, seq, num_layers · layer_embed_dim].
+      embeddings: per-layer token embeddings, [batch, seq, num_layers · layer_embed_dim].
       lent: by the name of a stack, the keys and values that later layers share, each
         [batch, seq, kv_heads · head_dim].
     """
@@ -114,11 +120,11 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
 
     def first(others: PyTree, batch: PyTree, key: jax.Array | None) -> Any:
         tokens = batch["inputs"]
-        whole = merged(others)
-        whole._check(tokens, c.max_seq_len, "config.max_seq_len")
-        x = whole.enter(tokens, key, segment_ids=_segments_of(batch))
+        decoder = merged(others)
+        decoder._check(tokens, c.max_seq_len, "config.max_seq_len")
+        x = decoder.enter(tokens, key, segment_ids=_segments_of(batch))
         balance = None if c.num_experts is None else jnp.zeros(len(Balance._fields))
-        embeddings, embed = None, whole.layer_embed
+        embeddings, embed = None, decoder.layer_embed
         if embed is not None:
             embed = embed if key is None else with_keys(embed, jax.random.fold_in(key, 1))
             embeddings = jnp.moveaxis(embed(tokens, x), 0, 2).reshape(*tokens.shape, -1)
@@ -126,19 +132,19 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         return _Stream(x, balance, embeddings, lent or None).x
 
     def last(others: PyTree, x: Any, batch: PyTree, key: jax.Array | None) -> Any:
-        whole = merged(others)
+        decoder = merged(others)
         hidden, balance, *_ = _Stream.of(x)
         if unused := sorted(set(batch) - set(FIELDS)):
             warn_once_per_job(
                 f"pipeline_parts: the batch has entries {unused}, which have no effect. The "
                 f"decoder reads {', '.join(FIELDS)}; rename them, or leave them out."
             )
-        hidden, targets, weights = whole.leave(hidden), batch["targets"], batch.get("weights")
+        hidden, targets, weights = decoder.leave(hidden), batch["targets"], batch.get("weights")
         if c.vocab_size > SMALL_VOCABULARY and targets.shape[1] % CHUNK_SIZE:  # chunks are padded
             hidden, targets, weights = jax.tree.map(_undivided, (hidden, targets, weights))
         routers = None if balance is None else Balance(*balance)
         return objective_of_hidden(
-            whole, hidden, routers, targets, weights, _segments_of(batch), batch.get("places")
+            decoder, hidden, routers, targets, weights, _segments_of(batch), batch.get("places")
         )
 
     blocks = tuple(
@@ -150,8 +156,8 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         for stack in c.stacks
     )
     forms = set(zip(c.has_window, c.of_layers("rope_layers"), strict=True))
-    # A plain function does not get its layer's number, which windows, angles and token vectors need
-    # if they differ.
+    # A plain block function does not receive the layer index, which is needed if windows, rotary
+    # angles or token embeddings differ between layers.
     are_equal = len(blocks) == len(forms) == 1 and not c.parts.layer_embed_dim
     return PipelineParts(first, blocks[0][0] if are_equal else blocks, last)
 
@@ -188,37 +194,38 @@ def _layer(
         width = c.parts.layer_embed_dim
         embedding = jax.lax.dynamic_slice_in_dim(stream.embeddings, number * width, width, axis=2)
     borrowed = lent[stack.lender] if stack.lender else None
-    hidden, own, balance = remat(apply, c)(
+    hidden, shared_kv, balance = remat(apply, c)(
         _gathered(params, block), stream.hidden, embedding, borrowed
     )
     if balance is not None:
         stream = stream._replace(balance=stream.balance + jnp.stack(balance) / c.num_layers)
-    if stack.lends:  # each layer replaces those of the one before, so that the last one lends
-        stream = stream._replace(lent=lent | {stack.name: own})
+    if stack.lends:  # each layer overwrites the entry, so the stack's last layer provides it
+        stream = stream._replace(lent=lent | {stack.name: shared_kv})
     return stream._replace(hidden=hidden).x
 
 
 def _gathered(params: PyTree, module: nnx.Module) -> PyTree:
-    """With tensor parallelism, gathers the matrices that it does not divide, such as adapters.
+    """Under tensor parallelism, gathers the matrices that it does not shard, such as adapters.
 
-    XLA would compute the FSDP shards of their gradients along the idle axis, and then permute them.
-    In a pipeline a permutation waits for all stages, and therefore never ends.
+    Otherwise XLA would compute the FSDP shards of their gradients along the unused axis, and then
+    move them with a collective-permute. In a pipeline that waits for all stages and deadlocks.
     """
     if count_activation_shards("heads") == 1:
         return params
     variables = dict(nnx.to_flat_state(nnx.state(module)))
-    divided = {"heads", "mlp", "vocab"}
+    sharded = {"heads", "mlp", "vocab"}
     if count_activation_shards("kv_heads") > 1:  # fewer key heads than devices are replicated
-        divided.add("kv_heads")
+        sharded.add("kv_heads")
 
     def gathered(path: tuple[Any, ...], x: jax.Array) -> jax.Array:
         names = variables[tuple(entry.key for entry in path)].get_metadata()["out_sharding"]
-        return x if x.ndim < 2 or not divided.isdisjoint(names) else constrain(x, *names[-x.ndim :])
+        return x if x.ndim < 2 or not sharded.isdisjoint(names) else constrain(x, *names[-x.ndim :])
 
     return jax.tree.map_with_path(gathered, params)
 
 
 def _no_keys(c: TransformerConfig, x: jax.Array) -> LayerCache:
+    """Returns zeros as a placeholder for shared keys and values that are not yet computed."""
     zeros = _by_token(jnp.zeros((len(x), c.num_kv_heads, x.shape[1], c.head_dim), x.dtype))
     return LayerCache(zeros, zeros)
 
@@ -240,9 +247,9 @@ def _segments_of(batch: PyTree) -> jax.Array | None:
 
 
 def _undivided(x: jax.Array) -> jax.Array:
-    """[batch, seq] or [batch, seq, embed] with all positions on each device.
+    """Replicates the sequence dim of [batch, seq] or [batch, seq, embed].
 
-    XLA shifts divided positions by a permutation between devices. In a pipeline this waits for all
-    stages, and therefore never ends.
+    XLA shifts a sharded dim with a collective-permute. In a pipeline that waits for all stages and
+    deadlocks.
     """
     return constrain(x, *("batch", None, "embed")[: x.ndim])

@@ -1,4 +1,10 @@
-"""Positions of tokens, and the rotary angles and windows of the layers."""
+"""Positions of tokens, and the rotary angles and windows of the layers.
+
+A token's position (its *place*) can differ from its index in the array: decoding starts at an
+offset, packed documents each start at 0, and context parallelism may use zig-zag order. Scanned
+layers share one traced body, so settings that differ between layers are returned as arrays that the
+scan indexes (``LayerForm``).
+"""
 
 from typing import NamedTuple
 
@@ -14,21 +20,29 @@ from jdml.sharding import constrain
 
 
 class TokenPositions(NamedTuple):
-    """The result of ``places_of``, and whether the text of each token is long (LongRoPE)."""
+    """The inputs of the rotary embedding.
+
+    Attributes:
+      positions: the result of ``places_of``.
+      is_long: for LongRoPE, whether each token's text exceeds the original context length.
+    """
 
     positions: jax.Array
     is_long: jax.Array | bool = False
 
 
 class LayerForm(NamedTuple):
-    """Settings that differ between layers, int32 [num_layers]: kind of angles, and window."""
+    """Per-layer settings, int32 [num_layers]: index into the rotary tables, and window size."""
 
     angles: jax.Array
     window: jax.Array
 
 
 def zigzag_size(config: TransformerConfig, start: jax.Array | int) -> int:
-    """The number of devices for which tokens are in zig-zag order; 1 with a cache (``start``)."""
+    """Returns the number of devices of the zig-zag order, or 1 if tokens are in text order.
+
+    ``start`` is an array only in decoding, which always uses text order.
+    """
     in_order = config.seq_order == "contiguous" or not isinstance(start, int)
     return 1 if in_order else attention_axis_size()
 
@@ -36,7 +50,10 @@ def zigzag_size(config: TransformerConfig, start: jax.Array | int) -> int:
 def places_of(
     config: TransformerConfig, seq: int, start: jax.Array | int, segment_ids: jax.Array | None
 ) -> jax.Array:
-    """Positions from ``start`` on, int32 [seq]; with segments, within these, [batch, 1, seq]."""
+    """Returns the position of each token, int32 [seq], counted from ``start``.
+
+    With ``segment_ids``, positions restart in each segment and have shape [batch, 1, seq].
+    """
     size = zigzag_size(config, start)
     if segment_ids is None:
         return start + positions(seq, size, "zigzag")
@@ -50,10 +67,14 @@ def places_in_texts(
     segment_ids: jax.Array | None,
     lengths: jax.Array | int | None = None,
 ) -> TokenPositions:
-    """``places_of`` in texts of these lengths, int or int32 [batch]; None for the input's."""
-    found, scaling = places_of(config, seq, start, segment_ids), config.rope_scaling
+    """Returns the tokens' positions, and which tokens get LongRoPE's long-context factors.
+
+    ``lengths`` is the total length of each text, an int or int32 [batch]. If None, it is derived
+    from the input.
+    """
+    token_positions, scaling = places_of(config, seq, start, segment_ids), config.rope_scaling
     if scaling is None or scaling.kind != "longrope":
-        return TokenPositions(found)
+        return TokenPositions(token_positions)
     # LongRoPE takes other angles for all of a text that is longer than the original length.
     if lengths is not None and not isinstance(lengths, int):
         lengths = lengths[:, None, None]
@@ -61,19 +82,25 @@ def places_in_texts(
         size = zigzag_size(config, start)
         # Counted from the end of its document, a token's place is the number of tokens after it.
         after = places_in_segments(unzigzag(segment_ids, size)[:, ::-1], 1)[:, ::-1]
-        lengths = found + 1 + constrain(zigzag(after, size), "batch", None)[:, None]
+        lengths = token_positions + 1 + constrain(zigzag(after, size), "batch", None)[:, None]
     return TokenPositions(
-        found, (start + seq if lengths is None else lengths) > scaling.original_seq_len
+        token_positions, (start + seq if lengths is None else lengths) > scaling.original_seq_len
     )
 
 
 def segments_of_padding(first: jax.Array, start: jax.Array | int, seq: int) -> jax.Array:
-    """Segments of the positions from ``start`` on, int32 [batch, seq]: 0 before ``first``, or 1."""
+    """Returns segment ids that mark left padding: 0 before position ``first``, otherwise 1.
+
+    The result is int32 [batch, seq] and covers the positions from ``start`` on.
+    """
     return (start + jnp.arange(seq) >= first[:, None]).astype(jnp.int32)
 
 
 def table_of(config: TransformerConfig, places: TokenPositions) -> Rotary | None:
-    """The angles of all layers; if layers differ, of those without a window. None for no angles."""
+    """Returns the rotary table, or None if no layer uses rotary positions.
+
+    If layers differ, this is the table of the layers without a sliding window.
+    """
     if config.positions != "rotary" or not any(config.of_layers("rope_layers")):
         return None
     return _angles(config, places, all(config.has_window))
@@ -92,16 +119,16 @@ def forms_of_layers(
 
     Returns ``(None, None)`` if all layers are equal.
     """
-    windows, turns = config.has_window, config.of_layers("rope_layers")
-    if len(set(zip(windows, turns, strict=True))) == 1:
+    windows, uses_rope = config.has_window, config.of_layers("rope_layers")
+    if len(set(zip(windows, uses_rope, strict=True))) == 1:
         return None, None
     # Indices into the stacked angles below: without a window, with one, and no rotation.
-    kinds = [(int(has) if turn else 2) for has, turn in zip(windows, turns, strict=True)]
+    kinds = [(int(has) if rope else 2) for has, rope in zip(windows, uses_rope, strict=True)]
     no_window = jnp.iinfo(jnp.int32).max
     sizes = [config.window if has else no_window for has in windows]
     form = LayerForm(jnp.array(kinds, jnp.int32), jnp.array(sizes, jnp.int32))
-    if config.positions != "rotary" or not any(turns):
+    if config.positions != "rotary" or not any(uses_rope):
         return None, form
-    wide, local = _angles(config, places, False), _angles(config, places, True)
-    still = Rotary(jnp.ones_like(wide.cos), jnp.zeros_like(wide.sin))
-    return jax.tree.map(lambda *x: jnp.stack(jnp.broadcast_arrays(*x)), wide, local, still), form
+    full, local = _angles(config, places, False), _angles(config, places, True)
+    identity = Rotary(jnp.ones_like(full.cos), jnp.zeros_like(full.sin))
+    return jax.tree.map(lambda *x: jnp.stack(jnp.broadcast_arrays(*x)), full, local, identity), form

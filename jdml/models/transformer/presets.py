@@ -24,7 +24,7 @@ _LLAMA3 = {
     "8b": (32, 32, 4096, 14_336),
     "70b": (80, 64, 8192, 28_672),
 }
-# Layers, heads, width, hidden units of an expert, words, positions.
+# Layers, heads, width, hidden units of an expert, vocabulary size, context length.
 _MIXTRAL = {
     "8x7b": (32, 32, 4096, 14_336, 32_000, 32_768),
     "8x22b": (56, 48, 6144, 16_384, 32_000, 65_536),
@@ -37,7 +37,7 @@ _QWEN3_5 = {
 
 
 def gpt2(size: str = "small", **changes: Any) -> TransformerConfig:
-    """GPT-2: LayerNorm before each part, learned positions, GELU, biases, a tied head.
+    """GPT-2: LayerNorm before each sublayer, learned positions, GELU, biases, a tied head.
 
     ======  =============  ======  ==========  ============
     size    parameters     layers  heads × 64  hidden units
@@ -55,11 +55,11 @@ def gpt2(size: str = "small", **changes: Any) -> TransformerConfig:
     Reference: Radford et al., "Language Models are Unsupervised Multitask Learners", 2019.
 
     Args:
-      size: one of the table's.
+      size: a size from the table above.
       **changes: fields of ``TransformerConfig`` to change.
 
     Raises:
-      ValueError: a size that is not there, or fields that do not fit together.
+      ValueError: the size is unknown, or the fields are inconsistent.
     """
     layers, heads, embed = _sizes("gpt2", _GPT2, size)
     config = TransformerConfig(
@@ -98,11 +98,11 @@ def llama3(size: str = "8b", **changes: Any) -> TransformerConfig:
     Reference: Grattafiori et al., "The Llama 3 Herd of Models", 2024.
 
     Args:
-      size: one of the table's.
+      size: a size from the table above.
       **changes: fields of ``TransformerConfig`` to change.
 
     Raises:
-      ValueError: a size that is not there, or fields that do not fit together.
+      ValueError: the size is unknown, or the fields are inconsistent.
     """
     layers, heads, embed, hidden = _sizes("llama3", _LLAMA3, size)
     config = TransformerConfig(
@@ -122,10 +122,10 @@ def llama3(size: str = "8b", **changes: Any) -> TransformerConfig:
 
 
 def mixtral(size: str = "8x7b", **changes: Any) -> TransformerConfig:
-    """Mixtral: Llama's parts with eight experts, two for each token, none dropped; in bfloat16.
+    """Mixtral: Llama with eight experts and dropless top-2 routing; in bfloat16.
 
     =====  ===============  ==============  ======  ===========  ============
-    size   parameters       a token meets   layers  heads × 128  hidden units
+    size   parameters       active params   layers  heads × 128  hidden units
     =====  ===============  ==============  ======  ===========  ============
     8x7b    46,702,792,704  12,879,925,248      32           32        14,336
     8x22b  140,620,634,112  39,152,031,744      56           48        16,384
@@ -134,11 +134,11 @@ def mixtral(size: str = "8x7b", **changes: Any) -> TransformerConfig:
     Reference: Jiang et al., "Mixtral of Experts", 2024.
 
     Args:
-      size: one of the table's.
+      size: a size from the table above.
       **changes: fields of ``TransformerConfig`` to change.
 
     Raises:
-      ValueError: a size that is not there, or fields that do not fit together.
+      ValueError: the size is unknown, or the fields are inconsistent.
     """
     layers, heads, embed, hidden, vocab, seq = _sizes("mixtral", _MIXTRAL, size)
     config = llama3(
@@ -166,11 +166,11 @@ def qwen3_5(size: str = "9b", **changes: Any) -> TransformerConfig:
     ====  ==============  ======  ===========  ============
 
     Args:
-      size: one of the table's.
+      size: a size from the table above.
       **changes: fields of ``TransformerConfig`` to change.
 
     Raises:
-      ValueError: a size that is not there, or fields that do not fit together.
+      ValueError: the size is unknown, or the fields are inconsistent.
     """
     layers, heads, embed, hidden, value_heads = _sizes("qwen3_5", _QWEN3_5, size)
     config = TransformerConfig(

@@ -1,6 +1,6 @@
 """Frozen kernels in 8 or 4 bits, which are converted to floats only where they are used.
 
-A kernel is divided into blocks of 64 consecutive inputs of one output. Each block has a float32
+A kernel is split into blocks of 64 consecutive inputs of one output. Each block has a float32
 scale, its largest magnitude, and each element has the code of the nearest level::
 
     kernel ≈ scale · level[code]
@@ -55,7 +55,7 @@ class Quantised(nnx.Module):
       codes: int8, or uint8 with two consecutive NF4 codes each, the first in the low bits.
       scales: float32, one for each block.
       format: ``"int8"`` or ``"nf4"``.
-      dim: the dim that is divided into blocks, counted from the end (negative).
+      dim: the dim that is split into blocks, counted from the end (negative).
       size: the size of this dim in the kernel.
     """
 
@@ -135,7 +135,10 @@ def _decode(codes: jax.Array, scales: jax.Array, format: Format, dim: int, size:
 
 
 def _undivided(x: jax.Array, dim: int) -> jax.Array:
-    """XLA cuts a sharded dim by a permutation, which in a pipeline would wait for all stages."""
+    """Replicates ``dim`` so that it can be sliced inside a pipeline stage.
+
+    XLA slices a sharded dim with a collective-permute, which would wait for all stages.
+    """
     if not automatic_axes():
         return x
     entries = [None if n == dim else P.UNCONSTRAINED for n in range(-x.ndim, 0)]
@@ -158,6 +161,7 @@ def _levels(codes: jax.Array) -> jax.Array:
 
 @jax.custom_jvp
 def _constant(scales: jax.Array) -> jax.Array:
+    """Returns ``scales`` unchanged, and raises an error if they are differentiated."""
     return scales
 
 

@@ -1,8 +1,8 @@
-"""Recomputation and offloading: what the forward pass of a layer stores for the backward pass.
+"""Rematerialization and offloading: the activations that a layer saves for the backward pass.
 
     none          stores everything, on the device
-    dots          stores matmuls with parameters; computes the rest again
-    full          stores the layer's input; computes the rest again
+    dots          stores matmuls with parameters; recomputes the rest
+    full          stores the layer's input; recomputes the rest
     offload_dots  like ``dots``, but stores in the host's memory
     offload_full  like ``full``, but stores in the host's memory
 
@@ -28,14 +28,17 @@ BLOCK_INPUT = "block.input"
 """Name (``checkpoint_name``) of the input of a layer."""
 
 PRODUCT = "dense.product"
-"""Name of a matmul with a kernel that a codec gathered; it has a batch dim for the devices."""
+"""Name of the result of a matmul whose kernel was gathered through an FSDP codec.
+
+Such a matmul has a batch dim for the devices, so the ``dots`` policies would not save it.
+"""
 
 HOST = "pinned_host"
 _EXPERTS = ("experts.product", "experts.exchanged")
 
 
 def remat(body: Any, config: TransformerConfig) -> Any:
-    """Applies the recomputation or offloading of ``config.remat`` to ``body``.
+    """Applies the rematerialization or offloading of ``config.remat`` to ``body``.
 
     Raises:
       ValueError: ``config.remat`` offloads, but the devices have no access to pinned host memory.

@@ -29,7 +29,7 @@ class RopeScaling:
       kind: ``"linear"`` divides all angles. ``"llama3"`` divides the angles of pairs with fewer
         than ``low_freq_factor`` turns in ``original_seq_len`` positions, does not change those with
         more than ``high_freq_factor`` turns, and interpolates in between. ``"yarn"`` does the same
-        between ``beta_slow`` and ``beta_fast`` turns, linearly in the number of the pair.
+        between ``beta_slow`` and ``beta_fast`` turns, linearly in the index of the pair.
         ``"longrope"`` has a factor for each pair. ``"proportional"`` divides all angles, and only
         rotates the fastest pairs (Gemma 4).
       low_freq_factor, high_freq_factor: only for ``"llama3"``.
@@ -38,7 +38,7 @@ class RopeScaling:
       truncate: whether ``"yarn"`` interpolates between whole numbers of pairs.
       short_factors, long_factors: of ``"longrope"``, for texts up to ``original_seq_len`` and for
         longer ones.
-      share: the share of the pairs that ``"proportional"`` rotates.
+      share: the fraction of the pairs that ``"proportional"`` rotates.
       amplitude: the factor of cosines and sines. None is ``1 + 0.1 ln(factor)`` for ``"yarn"``,
         ``sqrt(1 + ln(factor) / ln(original_seq_len))`` for ``"longrope"``, and otherwise 1.
       query_growth: queries are multiplied by ``1 + query_growth · ln(1 + ⌊position /
@@ -127,7 +127,7 @@ class RopeScaling:
         return (1 - kept) * frequency / self.factor + kept * frequency
 
     def _yarn_ramp(self, pairs: int, base: float) -> jax.Array:
-        """For each pair, from 0 if its angle stays to 1 if it is divided by the whole factor."""
+        """Returns YaRN's weight for each pair, from 0 (unscaled) to 1 (divided by ``factor``)."""
         first, last = (
             pairs * math.log(self.original_seq_len / (2 * math.pi * turns), base)
             for turns in (self.beta_fast, self.beta_slow)
@@ -143,7 +143,7 @@ class RopeScaling:
 class Rotary(NamedTuple):
     """Cosine and sine of each position's angles, float32 [seq, head_dim / 2].
 
-    They are [batch, 1, seq, head_dim / 2] if positions differ between samples.
+    They are [batch, 1, seq, head_dim / 2] if positions differ between examples.
     """
 
     cos: jax.Array

@@ -1,8 +1,9 @@
-"""Softmax attention that computes all scores at once or in strips, or with JAX's own function.
+"""Unfused softmax attention: all scores at once, in causal query blocks, or by ``jax.nn``.
 
-The queries are cut into strips of consecutive positions. A strip is multiplied only with the keys
-up to its last position, so that n strips compute ``(n + 1) / 2n`` of all scores. This saves time,
-whereas the loop of ``jdml.models.attention.strips`` computes all scores twice to save memory.
+``attend_below_diagonal`` splits the queries into blocks of consecutive positions (*strips*). A
+strip is multiplied only with the keys up to its last position, so that n strips compute
+``(n + 1) / 2n`` of all scores. This saves time, whereas the loop of
+``jdml.models.attention.strips`` computes all scores twice to save memory.
 
 Passes over the scores cost a CPU as much as the matmuls. Scale and normalization are therefore
 applied to queries and results, which are smaller. The mask is added instead of selected, because
@@ -38,7 +39,7 @@ def attend(
       causal: whether tokens only attend to themselves and earlier tokens.
       window: a token attends to itself and the ``window - 1`` tokens before it; needs ``causal``.
       softcap: scores become ``softcap · tanh(score / softcap)``.
-      segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same number.
+      segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same id.
     """
     seq = query.shape[2]
     allowed = jnp.tril(jnp.ones((seq, seq), bool)) if causal else None
@@ -82,7 +83,7 @@ def attend_by_jax(
 
 
 def seen(places: jax.Array, length: int, window: jax.Array | int | None) -> jax.Array:
-    """The causal mask for tokens at ``places``, bool [places, length]."""
+    """The causal mask for queries at the positions ``places``, bool [places, length]."""
     distance = places[:, None] - jnp.arange(length)[None, :]
     return distance >= 0 if window is None else (distance >= 0) & (distance < window)
 
@@ -100,6 +101,7 @@ def weights_of(
     allowed: jax.Array | None,
     softcap: float | None,
 ) -> jax.Array:
+    """Computes the masked softmax weights; ``product`` is the einsum formula of ``q kᵀ``."""
     scores = jnp.einsum(product, query, key, preferred_element_type=jnp.float32)
     scores = capped(scores * query.shape[-1] ** -0.5, softcap)
     if allowed is not None:

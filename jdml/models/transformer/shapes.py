@@ -1,4 +1,8 @@
-"""Checks the shapes of a decoder's parameters: for padding, and for a dim of workers."""
+"""Checks that the layout used in training has not invalidated a decoder's parameter shapes.
+
+Sharding may pad dims, which can change what the model computes. Methods with per-worker parameters
+add a leading worker dim, which must be averaged away before the model is saved.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -22,15 +26,15 @@ def check_padding(model: Any, caller: str, allowed: tuple[str, ...] = ()) -> Non
     """
     unpadded = model.unpadded_shapes()
     for path, names, shape in named_parameters(model):
-        # Codes have at most the sizes of their kernel; adapters are padded like it.
+        # Quantized codes are no larger than their kernel, and adapters are padded like the kernel.
         wanted = unpadded.get(path.removesuffix("/codes"), ())
-        for name, size, own in zip(names[::-1], shape[::-1], wanted[::-1], strict=False):
-            if name not in ("mlp", None, *allowed) and size > own:
+        for name, size, original in zip(names[::-1], shape[::-1], wanted[::-1], strict=False):
+            if name not in ("mlp", None, *allowed) and size > original:
                 raise ValueError(
                     f"{caller}: on_indivisible='pad' pads the dim {name!r} of {path} from "
-                    f"{own} to {size}, which changes what the model computes; only 'mlp' "
+                    f"{original} to {size}, which changes what the model computes; only 'mlp' "
                     "can be padded. Use on_indivisible='replicate', or mesh axes whose sizes "
-                    f"divide {own}"
+                    f"divide {original}"
                 )
 
 

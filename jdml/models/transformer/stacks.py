@@ -1,8 +1,12 @@
-"""The kinds of a decoder's layers, and the periods in which they repeat.
+"""Groups a decoder's layers by shape, so that each group can be run with a scan.
 
-Layers with the same parts and shapes form a *stack*: their parameters are stacked along a leading
-dim, in the order of the model. Windows and rotary angles may differ within a stack. The parameters
-of a decoder with one stack are ``layers/…``, and otherwise ``layers/NAME/…``::
+Layers with the same submodules and shapes form a *stack*: their parameters are stacked along a
+leading dim, in the order of the model. Windows and rotary angles may differ within a stack. The
+parameters of a decoder with one stack are ``layers/…``, and otherwise ``layers/NAME/…``.
+
+Consecutive layers of one stack form a *run*, and a repeating pattern of runs is a *period*. For
+example, with sliding-window (w) and full (f) attention, in capitals where a layer reuses earlier
+keys and values::
 
     layers    w w w f   w w w f   W W W F
     stacks    w: 0 1 2 4 5 6     f: 3 7     W: 8 9 10     F: 11
@@ -22,15 +26,15 @@ Mixer = Literal["attention", "delta"]
 
 
 class Stack(NamedTuple):
-    """Layers with the same parts and shapes.
+    """Layers with the same submodules and shapes.
 
     Attributes:
       name: its entry below ``layers``; ``""`` if it is the only stack.
-      layers: the numbers of its layers in the model.
-      config: the model's configuration, as if all layers had the sizes of these.
-      mixer: what mixes the positions, and the name of this part of a layer.
-      keys_as_values: see ``GlobalHeads``.
-      lender: the stack whose last layer has the keys and values of these layers (``SharedKeys``).
+      layers: the indices of its layers in the model.
+      config: the model's configuration, as if all layers had the sizes of this stack.
+      mixer: the kind of sequence mixer, which is also its attribute name in ``Block``.
+      keys_as_values: whether one projection gives both keys and values (``GlobalHeads``).
+      lender: the stack whose last layer provides this stack's keys and values (``SharedKeys``).
       lends: whether it is the lender of another stack.
     """
 
@@ -57,7 +61,7 @@ class LayerRun(NamedTuple):
 
 
 class Period(NamedTuple):
-    """Runs of different stacks, which are repeated; ``start`` is that of the first repetition."""
+    """A repeated pattern of runs; each run's ``start`` refers to the first repetition."""
 
     repeats: int
     runs: tuple[LayerRun, ...]
@@ -115,7 +119,7 @@ def _stack(c: Config, name: str, layers: tuple[int, ...]) -> Stack:
 
 
 def periods_of(stacks: Sequence[Stack]) -> list[Period]:
-    """The layers from the first to the last, as few periods; each run is compiled once."""
+    """Partitions the layers, in order, into few periods; each of their runs is compiled once."""
     owners = sorted((layer, n) for n, stack in enumerate(stacks) for layer in stack.layers)
     left = [(n, len(list(run))) for n, run in itertools.groupby(n for _, n in owners)]
     periods, done = [], Counter[int]()

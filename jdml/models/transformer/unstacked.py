@@ -2,7 +2,7 @@
 
 A scan over stacked layers slices out each layer's kernels, and XLA's CPU compiler makes a copy of
 each slice. For a single token the copies take twice as long as the matmuls. So the decoding step
-gets each layer's parameters as arrays of their own, which share the memory of the stacked ones, and
+gets each layer's parameters as separate arrays, which share the memory of the stacked ones, and
 its loop over layers is unrolled. The step then takes about four times as long to compile.
 """
 
@@ -42,11 +42,11 @@ def unstack(model: Transformer) -> Unstacked | None:
 
 
 def reading(state: PyTree, unstacked: Unstacked | None) -> contextlib.AbstractContextManager[None]:
-    """A context in which the model with this state reads its layers from ``unstacked``."""
+    """Returns a context that unrolls the layer scan, reading ``state`` from its per-layer views."""
     if unstacked is None:
         return contextlib.nullcontext()
     pairs = zip(jax.tree.leaves(state), unstacked, strict=True)
-    # The scan gets the state's own arrays in another tree, so they are found by their identity.
+    # The scan receives the same arrays in a different pytree, so look them up by identity.
     views: dict[int, Any] = {id(x): own for x, own in pairs if own}
 
     def of_layers(x: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Groups of fields of ``TransformerConfig`` that only some families need."""
+"""Groups of fields of ``TransformerConfig`` that only some model families need."""
 
 from dataclasses import dataclass
 
@@ -6,7 +6,7 @@ from jdml._checks import check_int, check_number, refuse
 
 
 def check_count(name: str, value: object, least: int = 1) -> None:
-    """As ``check_int``, but refuses NumPy's integers: a configuration is stored as JSON."""
+    """Checks like ``check_int``, but rejects NumPy integers, which JSON cannot store."""
     check_int("", name, value, least)
     if not isinstance(value, int):
         refuse("", name, value, "a Python int")
@@ -14,17 +14,18 @@ def check_count(name: str, value: object, least: int = 1) -> None:
 
 @dataclass(frozen=True)
 class BlockParts:
-    """Parts that a layer has in addition to those of Llama, or lacks.
+    """Differences between a layer and the Llama architecture.
 
     Args:
       pre_norms: norms of the inputs of attention and MLP; OLMo only has ``post_norms``.
       norm_across_heads: ``query_key_norm`` is one norm of all heads together (OLMo).
       value_norm: a norm without a scale of every value head (Gemma 4).
-      rope_share: the share of a head's dims, from the first on, that rotary positions rotate (Phi).
+      rope_share: the fraction of a head's dims, from the first on, that rotary positions rotate
+        (Phi).
       dense_mlp_dim: width of an MLP beside the experts; each of the two has its own norms
         (Gemma 4). None for no such MLP.
-      layer_embed_dim: width of a token vector of each layer's own, which a third residual branch
-        reads (Gemma 4). None for no such vectors.
+      layer_embed_dim: width of the per-layer token embeddings, which a third residual branch
+        reads (Gemma 4). None for no such embeddings.
       output_scale: the output of each layer is multiplied by a stored number, which gets no
         gradient (Gemma 4).
       attention_gate: the projection of queries also gives a sigmoid gate for the output of each
@@ -52,9 +53,10 @@ class Multipliers:
     """Constant factors (Granite).
 
     Args:
-      embedding: of the token vectors.
-      residual: of the outputs of attention and MLP, before they are added to the residual stream.
-      logits: of the logits.
+      embedding: multiplies the token embeddings.
+      residual: multiplies the outputs of attention and MLP, before they are added to the residual
+        stream.
+      logits: multiplies the logits.
     """
 
     embedding: float = 1.0
@@ -89,7 +91,7 @@ class GlobalHeads:
 class SharedKeys:
     """The last layers use the keys and values of an earlier layer (Gemma 4).
 
-    Those with a window use the last earlier layer with one, and the others the last without.
+    Each reads from the last non-sharing layer of its kind: sliding-window or full attention.
 
     Args:
       num_layers: number of layers without keys and values of their own.
