@@ -1,6 +1,6 @@
 """Distributed machine learning in JAX.
 
-:class:`Trainer` runs a program for one device on all devices. The subpackages hold its parts. Four
+:class:`Trainer` runs a single-device program on all devices. The subpackages hold its parts. Four
 follow the modules of distributed machine learning: ``partition`` (partitioning of data and models),
 ``optimize`` (optimization on one worker), ``communicate`` (communication) and ``aggregate``
 (aggregation). ``sharding`` places arrays on devices and does not depend on these four. ``models``

@@ -1,6 +1,6 @@
-"""Checks of the numbers and choices that a caller passes.
+"""Validates numeric and choice arguments, and shortens lists for error messages.
 
-All raise a ``ValueError`` of one form: ``caller(name=value): expected ...; hint.`` An empty
+Checks raise a ``ValueError`` of one form: ``caller(name=value): expected ...; hint.`` An empty
 ``caller`` is left out, and ``hint`` says what the argument means, or gives a usual value.
 """
 
@@ -13,12 +13,12 @@ from typing import Any, NoReturn
 
 
 def is_int(value: Any) -> bool:
-    """Whether the value is an integer of Python or NumPy, and no bool."""
+    """Checks whether the value is a Python or NumPy integer, excluding bool."""
     return isinstance(value, numbers.Integral) and not isinstance(value, bool)
 
 
 def can_take(function: Any, count: int) -> bool:
-    """Whether it can be called with so many arguments, as far as its signature shows."""
+    """Checks whether a function accepts ``count`` positional arguments; True if unknown."""
     try:
         inspect.signature(function, follow_wrapped=False).bind(*[None] * count)
     except (TypeError, ValueError) as error:  # the latter if it has no signature

@@ -1,4 +1,4 @@
-"""Lets a package import the modules behind its names when these are first used (PEP 562)."""
+"""Lazy imports for packages: a submodule is imported on first use of its names (PEP 562)."""
 
 import importlib
 import importlib.util
@@ -8,7 +8,7 @@ from typing import Any
 
 
 def import_on_demand(package: str, names_by_module: Mapping[str, Sequence[str]]) -> None:
-    """Gives a package these names of its modules, and all its modules, as attributes.
+    """Exposes a package's submodules, and the names in ``names_by_module``, as lazy attributes.
 
     The package's ``__init__`` calls this after ``serve_deprecated``, and imports the same names
     under ``TYPE_CHECKING``.

@@ -1,5 +1,5 @@
-"""Keeps what ``jdml/_moved.py`` lists working, with a ``DeprecationWarning`` at the user's line.
+"""Keeps the old names in ``jdml/_moved.py`` working, with a ``DeprecationWarning``.
 
-``paths`` serves old modules, ``names`` old attributes of modules, and ``members`` those of classes.
-``caller`` finds the line that has asked for them.
+``paths`` handles moved modules, ``names`` module attributes, and ``members`` class members.
+``caller`` finds the line of user code to which a warning points.
 """

@@ -1,4 +1,4 @@
-"""The user's line that has asked for something deprecated."""
+"""Attributes a deprecation warning to the line of user code that caused it."""
 
 import dis
 import sys
@@ -18,7 +18,7 @@ _BETWEEN = (
 
 
 def caller() -> FrameType:
-    """The user's frame."""
+    """Returns the innermost stack frame outside the deprecation and import machinery."""
     frame = sys._getframe()
     while frame.f_back and _is_between(frame):
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""Serves the deprecated methods, properties and fields of classes."""
+"""Keeps deprecated methods, properties and fields of classes working, with a warning."""
 
 import functools
 import operator
@@ -24,7 +24,7 @@ class _DeprecatedMember:
 
 
 def add_old_members(package: str) -> None:
-    """Gives the classes that an imported package exports their deprecated members."""
+    """Adds the deprecated members in ``jdml/_moved.py`` to the classes that a package exports."""
     short, exports = package.removeprefix("jdml."), vars(sys.modules[package])
     for name, members in RENAMED_MEMBERS.get(short, {}).items():
         _add_old_names(exports[name], members)
@@ -35,28 +35,29 @@ def add_old_members(package: str) -> None:
 
 
 def _add_old_names(base: Any, renamed: Mapping[str, str]) -> None:
-    """Gives members both names, also in a subclass that overrides either of them."""
+    """Aliases renamed members (old name → new), also in subclasses that override either name."""
 
-    def pair(kind: Any) -> None:
-        own = vars(kind)
+    def add_aliases(cls: Any) -> None:
+        members = vars(cls)
         for old, new in renamed.items():
             name = f"{base.__name__}.{old}"
-            if old in own and new not in own:
+            if old in members and new not in members:
                 warn(name, f"override {new}", caller())
-                setattr(kind, new, own[old])
-            elif new in own and old not in own:
-                setattr(kind, old, _DeprecatedMember(own[new], name, f"use {new}"))
-        for subclass in kind.__subclasses__():
-            pair(subclass)
+                setattr(cls, new, members[old])
+            elif new in members and old not in members:
+                setattr(cls, old, _DeprecatedMember(members[new], name, f"use {new}"))
+        for subclass in cls.__subclasses__():
+            add_aliases(subclass)
 
-    pair(base)
-    base.__init_subclass__ = classmethod(pair)
+    add_aliases(base)
+    base.__init_subclass__ = classmethod(add_aliases)
     for old, new in renamed.items():
         if new in getattr(base, "__dataclass_fields__", ()):
             _add_old_field(base, old, new)
 
 
 def _add_old_field(kind: Any, old: str, new: str) -> None:
+    """Makes the old name of a dataclass field work as a keyword argument and as an attribute."""
     construct, name, advice = kind.__init__, f"{kind.__name__}.{old}", f"use {new}"
 
     @functools.wraps(construct)

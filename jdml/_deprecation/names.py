@@ -1,4 +1,4 @@
-"""Serves the deprecated attributes of modules, by a module's ``__getattr__``."""
+"""Resolves deprecated module attributes through a module-level ``__getattr__`` (PEP 562)."""
 
 import functools
 import importlib
@@ -26,7 +26,7 @@ def serve_deprecated(package: str) -> None:
 
 
 def old_attribute(module: str, name: str) -> Any:
-    """A deprecated name of a module, or a module that has moved out of a package."""
+    """Resolves a deprecated attribute or a moved submodule of ``module``, with a warning."""
     old = f"{module}.{name}"
     if new := DEPRECATED.get(module.removeprefix("jdml."), {}).get(name):
         home, _, new_name = f"jdml.{new}".rpartition(".")

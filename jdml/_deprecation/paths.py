@@ -1,4 +1,7 @@
-"""Serves ``import``, ``python -m`` and pickles for the old paths of modules."""
+"""Keeps the old paths of moved modules working for ``import``, ``python -m`` and pickles.
+
+An import hook redirects each path that ``jdml/_moved.py`` lists to its new location.
+"""
 
 import importlib
 import importlib.abc
@@ -37,7 +40,7 @@ def new_paths(old: str) -> list[str]:
 
 
 def moved_module(old: str) -> ModuleType:
-    """The moved module itself, or a module with the names of its parts."""
+    """Imports a moved module; if it was split, returns a module that combines all its names."""
     first, *others = map(importlib.import_module, new_paths(old))
     if not others:
         return first
@@ -49,7 +52,7 @@ def moved_module(old: str) -> ModuleType:
 
 
 def advice_for(old: str) -> str:
-    """What to write in place of the module ``old``."""
+    """Returns the warning's advice on replacing the module ``old``."""
     return f"use {' or '.join(new_paths(old))}"
 
 
@@ -64,7 +67,8 @@ class _OldPathFinder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         old, frame = module.__name__, caller()
-        # Only imports warn. A pickle names an old path too, but its reader has no line to change.
+        # Only imports warn. Unpickling can also load an old path, but then the user has no source
+        # line to fix.
         if instruction(frame) == "IMPORT_NAME":
             warn(old, advice_for(old), frame)
         elif frame.f_code is importlib.import_module.__code__ and frame.f_back:

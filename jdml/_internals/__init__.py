@@ -1,13 +1,15 @@
-"""All that relies on internals of JAX or Flax. After an upgrade, run ``tests/test_internals.py``.
+"""All code that relies on private APIs of JAX or Flax.
 
 - ``processes``: the connection between hosts, and the compilation cache;
-- ``calls``: the trees of a compiled program's arguments and results;
+- ``calls``: the pytree structures of a compiled program's arguments and results;
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
-- ``equations``: private parameters of equations, and equations that are written by hand;
-- ``threefry``: how JAX's default generator numbers the elements of a draw;
+- ``equations``: private parameters of jaxpr equations, and equations that are built by hand;
+- ``tracing``: the state of the current trace;
+- ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;
-- ``errors``: the errors that only their text tells apart.
+- ``errors``: errors that can only be recognized by their text.
 
 Private names are imported inside functions. A release that renames one then breaks one feature, and
-not the import of jdml. Nothing here imports another part of jdml.
+not the import of jdml. Nothing here imports another part of jdml. After upgrading JAX or Flax, run
+``tests/test_internals.py``.
 """

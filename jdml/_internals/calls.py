@@ -1,4 +1,8 @@
-"""The trees in which a compiled program takes its arguments and gives its results."""
+"""Changes the pytree structure of a compiled program's arguments and results.
+
+A training loop can then pass its state as a flat list, instead of flattening and unflattening a
+large pytree in every step.
+"""
 
 from typing import Any
 
@@ -6,9 +10,10 @@ import jax
 
 
 def with_state_as_list(compiled: jax.stages.Compiled) -> Any:
-    """The same executable, whose first argument and first result are lists of leaves.
+    """Rewraps an executable so that its first argument and first result are lists of leaves.
 
-    Returns None for a program on values that are no arrays, whose types JAX keeps in further trees.
+    Returns None if the program uses high-level (non-array) types, for which JAX stores additional
+    pytree structures.
     """
     call = compiled._params
     if call.is_high:

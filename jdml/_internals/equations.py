@@ -1,4 +1,9 @@
-"""Reads and writes those parameters of equations for which JAX has no interface."""
+"""Reads and writes the parameters of jaxpr equations for which JAX has no public API.
+
+JAX represents some operations as high-level primitives: the equation is a ``call_hi_primitive``,
+and the object in its ``_prim`` parameter holds the actual operation and parameters.
+:func:`name_of`, :func:`params_of` and :func:`with_params` handle both kinds of equation.
+"""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -19,7 +24,7 @@ def name_of(equation: JaxprEqn) -> str:
 
 
 def params_of(equation: JaxprEqn) -> Mapping[str, Any]:
-    """An equation's parameters, which a high-level primitive keeps in itself."""
+    """Returns the parameters of an equation, or of the high-level primitive that it calls."""
     if equation.primitive.name == _HIGH_LEVEL:
         return equation.params["_prim"].params
     return equation.params
@@ -34,7 +39,7 @@ def with_params(equation: JaxprEqn, **changed: Any) -> JaxprEqn:
 
 
 def has_effects(equation: JaxprEqn) -> bool:
-    """Whether an equation prints, calls back or uses a reference. A collective has no effect."""
+    """Checks for side effects such as prints, callbacks and refs; collectives do not count."""
     return any(type(effect).__name__ != "NamedAxisEffect" for effect in equation.effects)
 
 
@@ -53,7 +58,7 @@ def files_of_derivative(call: JaxprEqn) -> list[str]:
 
 
 def is_jaxs_own_derivative(call: JaxprEqn) -> bool:
-    """Whether a custom derivative is that of a function of JAX, such as ``logsumexp``."""
+    """Checks whether a custom derivative belongs to a JAX function, such as ``logsumexp``."""
     folders = {Path(x).parent for x in files_of_derivative(call)}
     source = Path(jax.__file__).parent / "_src"
     if source / "nn" in folders:  # relu's rule comes from defjvps, which hides where it was written
@@ -63,12 +68,12 @@ def is_jaxs_own_derivative(call: JaxprEqn) -> bool:
 
 
 def constant_arguments(lowered: jax.stages.Lowered) -> Sequence[Any]:
-    """The arrays that a program has closed over, if JAX passes them beside its text."""
+    """Returns the closed-over arrays that JAX passes as arguments instead of embedding them."""
     return lowered._lowering.const_args
 
 
 def with_results(jaxpr: Jaxpr, results: list[Any]) -> Jaxpr:
-    """The jaxpr with other results, to which the names of the old ones do not apply."""
+    """Returns the jaxpr with new outputs, and without the outdated names in its debug info."""
     return jaxpr.replace(outvars=results, debug_info=jaxpr.debug_info.with_unknown_names())
 
 
@@ -80,7 +85,7 @@ def checkpoint_around(
     prevent_cse: bool,
     policy: Any = None,
 ) -> JaxprEqn:
-    """The equation of a ``jax.checkpoint`` around some equations of the jaxpr."""
+    """Builds a ``jax.checkpoint`` equation whose body is ``block``, a part of ``jaxpr``."""
     effects = frozenset().union(*(x.effects for x in block))
     body = jaxpr.replace(
         constvars=[], invars=inputs, outvars=outputs, eqns=list(block), effects=effects
@@ -91,7 +96,13 @@ def checkpoint_around(
 
 
 def params_of_call(call: JaxprEqn, num_added: int, kept: Sequence[int]) -> dict[str, Any]:
-    """The parameters with an entry for each operand, for new operands and then the ``kept``."""
+    """Returns a call's per-operand parameters, such as ``in_shardings``, for changed operands.
+
+    Args:
+      call: The original equation.
+      num_added: Number of new operands, which come first and get default entries.
+      kept: Indices of the original operands that follow them.
+    """
     params, defaults = call.params, {}
     if name_of(call) == "jit":
         (plain,) = traced_equations(jax.jit(jax.lax.neg), 0.0)
@@ -102,9 +113,16 @@ def params_of_call(call: JaxprEqn, num_added: int, kept: Sequence[int]) -> dict[
 
 
 def params_of_scan(scan: JaxprEqn, num_shared: int, num_carries: int, more: int) -> dict[str, Any]:
-    """The parameters that count a scan's operands, when it has ``more`` shared ones.
+    """Returns the parameters that describe a scan's operand counts, after adding constants.
 
-    They differ between JAX's versions, so they are taken from a scan of as many scalars.
+    These parameters differ between JAX versions, so they are copied from a dummy scan with the same
+    numbers of operands.
+
+    Args:
+      scan: The original equation.
+      num_shared: Its number of constant (loop-invariant) operands.
+      num_carries: Its number of carries.
+      more: The change in the number of constant operands.
     """
 
     def example(shared: list[Any], carries: list[Any], stacked: list[Any]) -> Any:
@@ -117,14 +135,14 @@ def params_of_scan(scan: JaxprEqn, num_shared: int, num_carries: int, more: int)
 
     scalar, vector = (jax.ShapeDtypeStruct(shape, "float32") for shape in ((), (2,)))
     stacked = [vector] * (len(scan.invars) - num_shared - num_carries)
-    (plain,) = traced_equations(
+    (dummy,) = traced_equations(
         example, [scalar] * (num_shared + more), [scalar] * num_carries, stacked
     )
-    own = ("jaxpr", "length", "reverse", "unroll")
-    return {key: value for key, value in plain.params.items() if key not in own}
+    unchanged = ("jaxpr", "length", "reverse", "unroll")
+    return {key: value for key, value in dummy.params.items() if key not in unchanged}
 
 
 def traced_equations(function: Any, *arguments: Any) -> list[JaxprEqn]:
-    """The equations that JAX itself makes for a call, with every ``jit`` in its place."""
+    """Traces a function to its equations, preserving ``jit`` calls even if jit is disabled."""
     with jax.disable_jit(False):
         return jax.make_jaxpr(function)(*arguments).eqns

@@ -1,4 +1,4 @@
-"""Recognizes the errors of JAX, XLA and the frameworks that have no class of their own.
+"""Recognizes errors from JAX, XLA and model libraries by text, where no exception type exists.
 
 If a release changes a text, the error is no longer recognized, and reaches the user as it is. This
 module does not import JAX.
@@ -19,11 +19,12 @@ class Failure(enum.Enum):
     # XLA's allocator; and CUDA, cuBLAS, cuDNN and NCCL, which allocate beside it.
     ALLOCATION = r"(?i)RESOURCE_EXHAUSTED: .*(allocat|memory|hbm)|out.of.memory|STATUS_ALLOC_FAILED"
 
-    # After these two a function is traced in another way, which for other errors could hide a bug.
+    # These two trigger a retry with another way of tracing. Retrying after any other error could
+    # hide a bug.
     NEEDS_EXPLICIT_AXES = r"axis names that are of type Auto|not under a mesh context|Explicit"
     AXIS_NOT_FREE = r"Resource axis|spmd_axis_name"
 
-    # These only choose the words of an error that is raised anyway.
+    # These only select a better message for an error that is raised anyway.
     CONSTRAINS_VMAPPED_AXIS = r"spmd_axis_name"
     CONSTRAINS_MAPPED_AXIS = (  # unless jdml's constrain has explained it already
         r"^(?!constrain)(?s:.*)(appear in with_sharding_constraint|Auto axes.*Manual|a manual axes)"
@@ -52,7 +53,7 @@ def is_of_unbound_axis(error: BaseException | None) -> bool:
 
 
 def unbound_axis(error: BaseException | None) -> str | None:
-    """For a message, the axis of such an error."""
+    """Extracts the axis name from an "unbound axis name" error or its causes; None if absent."""
     if error is None:
         return None
     found = re.search(r"unbound axis name: (\w+)", str(error))
@@ -60,19 +61,19 @@ def unbound_axis(error: BaseException | None) -> str | None:
 
 
 def late_processes(error: BaseException) -> list[str]:
-    """For a message, the processes that have missed a barrier."""
+    """Extracts the ids of the processes that missed a barrier from its timeout error."""
     found = re.search(r"timed out task names:\s*([\d\s,]+)", str(error))
     return found[1].split() if found else []
 
 
 def place_of_branch(error: BaseException) -> str:
-    """For a message, `` at file:line`` of the branch that a ``jax.lax.cond`` has refused."""
+    """Extracts `` at file:line`` for the branch that ``jax.lax.cond`` rejected; may be empty."""
     found = re.search(r"_fun is \S+( at .*)", str(error))
     return found[1] if found else ""
 
 
 def is_of_varying_types(error: BaseException) -> bool:
-    """For a message, whether a ``shard_map`` could not tell over which axes a value varies."""
+    """Checks whether ``shard_map`` failed to infer the axes over which a value varies."""
     # JAX 0.10 lets an internal error through in place of this ValueError.
     return "varying manual axes" in str(error) or type(error).__name__ == "_RepError"
 
@@ -90,6 +91,6 @@ def rejected_option(error: BaseException, names: Container[str]) -> tuple[str, s
 
 
 def missing_bytes(error: BaseException) -> int | None:
-    """By how much a program is too large for a TPU, if the compiler says it."""
+    """Returns the number of bytes by which a program exceeds TPU memory; None if not reported."""
     found = re.search(r"Exceeded hbm capacity by ([\d.]+)([KMGT]?)", str(error))
     return int(float(found[1]) * 1024 ** ["", *"KMGT"].index(found[2])) if found else None

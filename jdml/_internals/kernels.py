@@ -1,4 +1,8 @@
-"""The kernels of attention, whose backward passes JAX offers only through ``jax.grad``."""
+"""Accesses the internals of JAX's fused attention kernels: cuDNN (GPU) and splash (TPU).
+
+JAX exposes their backward passes only through ``jax.grad``. These helpers run a backward pass
+alone, with an output and a log-sum-exp that the caller supplies.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
@@ -15,20 +19,25 @@ def cudnn_module() -> Any:
 
 
 def pullback_at(function: Callable[..., Any], x: Any, results: Sequence[jax.Array]) -> Any:
-    """The pullback of a function that stores its results for it, with these in their place.
+    """Returns the VJP function of ``function`` at ``x``, with ``results`` as its saved outputs.
 
-    The function's own forward pass is then unused, and the compiler removes it.
+    ``function`` must save all of its outputs as residuals. Once ``results`` replace them, the
+    forward pass is unused, and the compiler removes it.
     """
-    own, pull_back = jax.vjp(function, x)
-    given = dict(zip(map(id, own), results, strict=True))
-    pull_back = jax.tree.map(lambda stored: given.pop(id(stored), stored), pull_back)
-    assert not given, "JAX no longer stores the results for the backward pass"
+    outputs, pull_back = jax.vjp(function, x)
+    replacements = dict(zip(map(id, outputs), results, strict=True))
+    pull_back = jax.tree.map(lambda residual: replacements.pop(id(residual), residual), pull_back)
+    assert not replacements, "JAX no longer stores the results for the backward pass"
     return pull_back
 
 
 @contextlib.contextmanager
 def opaque_cudnn(has_capability: Callable[[str], bool]) -> Iterator[None]:
-    """Gives cuDNN's calls a name that XLA does not know, and asks no device for its capability."""
+    """Lets programs with cuDNN attention compile without a GPU.
+
+    Within the block, cuDNN's custom calls get a name that XLA does not recognize, and
+    ``has_capability`` replaces the query for the device's compute capability.
+    """
     cudnn = cudnn_module()
     name_of, asks_device = cudnn.get_custom_call_name, cudnn.check_compute_capability
 
@@ -50,7 +59,14 @@ def splash_module() -> Any:
 
 
 def splash_backward(kernel: Any, arrays: Sequence[jax.Array], ids: Any, *saved: jax.Array) -> Any:
-    """The gradients of one sample's arrays, given output, log-sum-exp and the output's gradient."""
+    """Runs the backward pass of splash attention for one example, and returns ``(dq, dk, dv)``.
+
+    Args:
+      kernel: The splash attention kernel.
+      arrays: Query, key and value.
+      ids: The segment ids, or None.
+      *saved: The output, its log-sum-exp, and the gradient of the output.
+    """
     output, log_sum, gradient = saved
-    kept = (*arrays, ids, None, output, log_sum, kernel.dq_mask_info, kernel.dkv_mask_info)
-    return splash_module()._splash_attention_bwd(**kernel.kwargs, res=kept, do=gradient)[3:6]
+    residuals = (*arrays, ids, None, output, log_sum, kernel.dq_mask_info, kernel.dkv_mask_info)
+    return splash_module()._splash_attention_bwd(**kernel.kwargs, res=residuals, do=gradient)[3:6]

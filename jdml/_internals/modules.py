@@ -9,7 +9,7 @@ from typing import Any
 def tracers_as_data() -> Iterator[None]:
     """Makes NNX treat a traced attribute, as in ``self.mask = jnp.tril(...)``, like an array.
 
-    It would otherwise take it for a constant. Flax can register a type, but not remove it again.
+    NNX would otherwise treat it as static. Flax has no public API to unregister a data type.
     """
     from flax.nnx.pytreelib import DATA_REGISTRY
     from jax.interpreters.partial_eval import DynamicJaxprTracer
@@ -24,7 +24,7 @@ def tracers_as_data() -> Iterator[None]:
 
 @contextlib.contextmanager
 def without_origins_in_errors() -> Iterator[None]:
-    """Errors about a tracer do not say where it comes from, for which JAX reads the whole trace.
+    """Omits a tracer's origin from error messages, because JAX scans the whole trace to find it.
 
     Flax 0.12.8 causes and catches such an error for each key that an ``Rngs`` draws, so the time to
     trace a model's creation would grow with the square of its layers.

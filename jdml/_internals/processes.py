@@ -1,4 +1,4 @@
-"""JAX's connection between processes, its backends and compilation cache; a process's end."""
+"""Wraps private APIs for JAX's distributed state, backends and compilation cache, and for exit."""
 
 import threading
 from collections.abc import Callable
@@ -7,14 +7,17 @@ from typing import Any
 
 
 def connection() -> Any:
-    """Has ``process_id``, ``num_processes``, ``client`` and ``preemption_sync_manager``."""
+    """Returns JAX's global distributed state.
+
+    It has ``process_id``, ``num_processes``, ``client`` and ``preemption_sync_manager``.
+    """
     from jax._src import distributed
 
     return distributed.global_state
 
 
 def detect_cluster(known: tuple[Any, Any, Any, Any], method: str | None, timeout: int) -> Any:
-    """Completes the coordinator, the number of processes, this one's number, and its devices."""
+    """Auto-detects the Nones in ``(coordinator, num_processes, process_id, local_device_ids)``."""
     from jax._src.clusters import ClusterEnv
 
     return ClusterEnv.auto_detect_unset_distributed_params(*known, method, timeout)
@@ -28,7 +31,7 @@ def has_opened_devices() -> bool:
 
 
 def use_gloo_on_loopback() -> None:
-    """Keeps data between processes of one machine on it, whatever its host name resolves to."""
+    """Binds Gloo to 127.0.0.1, so traffic stays local whatever the host name resolves to."""
     from jax._src import xla_bridge
     from jax._src.lib import _jax
 
@@ -42,7 +45,7 @@ def use_gloo_on_loopback() -> None:
 
 
 def reject_cached_programs(is_rejected: Callable[[str], bool]) -> None:
-    """Makes cached programs for several CPU devices count as misses, by their HLO text."""
+    """Treats a cached multi-device CPU program as a cache miss if ``is_rejected(hlo_text)``."""
     from jax._src import compilation_cache
 
     read = compilation_cache.get_executable_and_time
@@ -80,6 +83,9 @@ def repair_cache_in(folder: Path) -> None:
 
 
 def call_before_threads_end(function: Callable[[], None]) -> None:
-    """Like ``atexit.register``, but the pools of threads that were imported earlier still work."""
+    """Registers an exit handler that, unlike with ``atexit``, can still use thread pools.
+
+    This applies to pools whose module was imported before this call.
+    """
     # The pools register here too, and the last function to register is called first.
     threading._register_atexit(function)  # type: ignore[attr-defined]

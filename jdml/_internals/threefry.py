@@ -1,6 +1,8 @@
-"""Computes some rows of a random draw, without the others.
+"""Computes a slice of a random array without generating the full array.
 
-JAX's default generator hashes the key with the flat index of each element, which is repeated here.
+JAX's default generator, partitionable Threefry, hashes the key with the flat index of each element.
+This module repeats that computation for selected indices, so that a micro-batch gets the same
+random numbers as its examples would get in the global batch.
 """
 
 import math
@@ -17,7 +19,7 @@ from jdml._internals.equations import name_of
 
 
 def is_threefry(key: Any) -> bool:
-    """Whether a key or its type is of the default generator."""
+    """Checks whether a key, or its abstract value, uses the Threefry generator."""
     return key.dtype.name == "key<fry>"
 
 
@@ -29,10 +31,20 @@ def hashes_indices(key: Any) -> bool:
 def rows_of_draw(
     equation: JaxprEqn, key: jax.Array, whole: Sequence[int], indices: Mapping[int, jax.Array]
 ) -> jax.Array:
-    """Of a draw of the shape ``whole`` for each key, these uint32 indices along some dims."""
+    """Returns selected entries of the result of a random equation.
+
+    Args:
+      equation: A ``random_bits`` or ``random_split`` equation.
+      key: A key, or an array of keys, whose dims become the leading dims of the result.
+      whole: The shape of the full result for one key.
+      indices: Maps dims of ``whole`` to the uint32 indices to select. Other dims are computed in
+        full.
+    """
     shape = tuple(len(indices[dim]) if dim in indices else n for dim, n in enumerate(whole))
-    # This ties the words to the rows, so that a pipeline's layer takes the key and not two scalars.
+    # The barrier makes the key's two 32-bit words depend on the indices, so that a pipelined layer
+    # takes the key as its input and not two scalars.
     words, indices = jax.lax.optimization_barrier((jax.random.key_data(key), dict(indices)))
+    # Build each element's 64-bit flat index as two uint32 words, one dim at a time.
     high = low = jnp.zeros((), jnp.uint32)
     for dim, size in enumerate(map(np.uint32, whole)):
         index = indices[dim] if dim in indices else jax.lax.iota(jnp.uint32, whole[dim])

@@ -1,14 +1,14 @@
-"""What JAX knows about the trace that is being made, and does not export."""
+"""Reads JAX's private state about the current trace."""
 
 from collections.abc import Hashable
 from typing import Any
 
 
 def tracing_context() -> tuple[Hashable, ...]:
-    """All that ``jax.jit`` compares, besides the arguments, before it reuses a trace.
+    """Returns the part of ``jax.jit``'s tracing cache key that does not depend on the arguments.
 
-    That is JAX's configuration, its current mesh, the user contexts and the mapped axes. Axes of
-    size 1 are left out, because a collective over them changes no value.
+    It consists of JAX's configuration, the current mesh, the user contexts and the mapped axes.
+    Axes of size 1 are left out, because a collective over them changes no value.
     """
     from jax._src import config, core
 

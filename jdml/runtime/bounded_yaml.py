@@ -5,7 +5,7 @@ from typing import Any
 import yaml
 
 MAX_SIZE = 2_000_000
-"""Characters of a document, also after its aliases are expanded."""
+"""Maximum number of characters in a document, both before and after expanding aliases."""
 MAX_DEPTH = 32
 
 
@@ -19,6 +19,7 @@ class BoundedLoader(yaml.SafeLoader):
         self._depth = 0
 
     def compose_node(self, parent: Any, index: Any) -> Any:
+        """Composes a node, and records its ``size`` and ``height`` as if aliases were expanded."""
         event = self.peek_event()
         self._depth += 1
         if self._depth > MAX_DEPTH:
@@ -26,7 +27,7 @@ class BoundedLoader(yaml.SafeLoader):
         node = super().compose_node(parent, index)
         self._depth -= 1
         if isinstance(event, yaml.AliasEvent):
-            if not hasattr(node, "size"):  # its end has not been read yet
+            if not hasattr(node, "size"):  # the anchored node is still being parsed
                 raise _refusal("an alias inside its own anchor", event)
         elif isinstance(node, yaml.ScalarNode):
             node.size, node.height = 1 + len(node.value), 1

@@ -17,6 +17,7 @@ import jax
 from jdml._internals.processes import detect_cluster
 
 Found = tuple[str | None, int | None, int | None, Sequence[int] | None]
+"""``(coordinator address, num_processes, process_id, local_device_ids)``; None where unknown."""
 
 _MPI = (("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"), ("PMI_SIZE", "PMI_RANK"))
 _GPU_SETTINGS = ("jax_cuda_visible_devices", "jax_rocm_visible_devices")
@@ -66,6 +67,7 @@ def detect(
 
 
 def _by_mpi(known: Found, timeout: int) -> Found:
+    """Completes the settings from MPI's environment, if MPI has started several processes."""
     for size, rank in _MPI:
         if int(os.environ.get(size, "1")) < 2 or rank not in os.environ:
             continue
@@ -82,14 +84,14 @@ def _by_mpi(known: Found, timeout: int) -> Found:
 
 
 def divide_gpus(client: Any, process_id: int, timeout: float, cpus_alone: bool) -> None:
-    """Gives processes that see the same GPUs an equal part each, in the order of their numbers.
+    """Splits GPUs equally, in rank order, among the processes that see the same ones.
 
     Every process calls it before JAX initializes the devices. A process whose GPUs were chosen, by
     ``local_device_ids`` or by JAX's detection of the cluster, keeps them. Without NVIDIA's driver
     the GPUs cannot be counted, and each process of a host takes one.
 
     Args:
-      client: of the coordinator's key-value store.
+      client: the client for the coordinator's key-value store.
       process_id: number of this process.
       timeout: seconds to wait for the other processes.
       cpus_alone: whether JAX will use no GPUs, so that the driver need not be asked.
@@ -135,7 +137,7 @@ def nvidia_gpus() -> list[bytes]:
     found = []
     for number in range(count.value):
         driver.cuDeviceGet(ctypes.byref(device), number)
-        driver.cuDeviceGetUuid_v2(uuid, device)  # this version tells the parts of a GPU (MIG) apart
+        driver.cuDeviceGetUuid_v2(uuid, device)  # v2 distinguishes the MIG instances of a GPU
         found.append(uuid.raw)
     return found
 

@@ -1,4 +1,4 @@
-"""The folder in which the commands and the Trainer keep compiled programs, as JAX's cache."""
+"""Manages the folder of JAX's persistent compilation cache, for the commands and the Trainer."""
 
 import contextlib
 import os
@@ -50,10 +50,11 @@ def prepare(folder: Path) -> bool:
 
 
 def keep_bucket_from_xla() -> None:
-    """If the cache is in a bucket, keeps JAX from giving XLA's autotuner a folder in it.
+    """Disables XLA's autotuning cache if the compilation cache is in a bucket.
 
-    That autotuner knows only disks, so a compilation for GPUs would fail. What the user has set
-    stays. This does not import JAX, and also works after that import.
+    JAX would give the autotuner a folder in the bucket, but the autotuner supports only local
+    disks, so compiling for GPUs would fail. A user's explicit setting is preserved. This function
+    does not import JAX, and works both before and after that import.
     """
     config = getattr(sys.modules.get("jax"), "config", None)
     folder = config.values[_FOLDER] if config else os.environ.get(_FOLDER.upper())
@@ -71,7 +72,7 @@ def is_usable(
     """Whether this process may use its cache: the default folder only if all processes share it.
 
     Only process 0 writes to the cache. On GPUs the processes tune a program's kernels together, so
-    the others would wait for a process 0 that has found the program. Every process must call this.
+    the others would wait for process 0 if it alone had a cache hit. Every process must call this.
 
     Args:
       client: The client for the coordinator's key-value store.
@@ -80,28 +81,28 @@ def is_usable(
       timeout: Seconds to wait for the other processes.
       key: Names this call in the key-value store.
     """
-    own = Path(folder) if folder and folder == default_folder() else None
+    default = Path(folder) if folder and folder == default_folder() else None
     milliseconds = int(timeout * 1000)
     # Process 0 writes a file, and each process that does not see it sets a key.
     if process_id == 0:
         name = f".seen-{secrets.token_hex(8)}"
-        if own:
+        if default:
             with contextlib.suppress(OSError):
-                (own / name).write_text(name)
+                (default / name).write_text(name)
         client.key_value_set(f"{key}/file", name)
     name = client.blocking_key_value_get(f"{key}/file", milliseconds)
-    if not (own and (own / name).exists()):
+    if not (default and (default / name).exists()):
         client.key_value_set(f"{key}/apart/{process_id}", str(process_id))
     client.wait_at_barrier(key, milliseconds)
-    if own is None:
+    if default is None:
         return True
     is_shared = not client.key_value_dir_get(f"{key}/apart/")
     if process_id == 0:
         with contextlib.suppress(OSError):
-            (own / name).unlink()
+            (default / name).unlink()
         if not is_shared:
             print(
-                f"Compiled programs are not cached, because the hosts do not share {own}; set "
+                f"Compiled programs are not cached, because the hosts do not share {default}; set "
                 "JAX_COMPILATION_CACHE_DIR to a shared folder or a bucket.",
                 file=sys.stderr,
             )

@@ -22,7 +22,7 @@ from jdml.runtime.extras import import_optional
 
 
 class _Zstd(io.RawIOBase):
-    """Decompresses zstd. The package's own reader takes an incomplete file for a shorter one."""
+    """A zstd reader that detects truncated files, unlike the reader of ``zstandard``."""
 
     def __init__(self, file: IO[bytes]) -> None:
         zstandard = import_optional("zstandard", "a file compressed by zstd")
@@ -37,7 +37,7 @@ class _Zstd(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         while not (size := self._ready.readinto(buffer)):
-            # Few bytes at a time, because each can stand for 32 KB.
+            # Read little at a time, because each byte can expand to 32 KB.
             data = (self._frame.eof and self._frame.unused_data) or self._file.read(2048)
             if not data and self._frame.eof:
                 break
@@ -56,7 +56,7 @@ class _Zstd(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Moves forward, by decompressing what lies between."""
+        """Seeks forward by decompressing and discarding data."""
         target = offset + self._position * (whence == os.SEEK_CUR)
         if whence == os.SEEK_END or target < self._position:
             raise io.UnsupportedOperation("a file compressed by zstd can only be read forward")
@@ -83,7 +83,7 @@ def without_compression(path: str | os.PathLike[str]) -> Path:
 
 
 def existing(path: str | os.PathLike[str], what: str) -> Path | str:
-    """The path of a file on this machine, or the URL of one in a bucket.
+    """Checks that a file exists, and returns its local path or its URL in a bucket.
 
     Raises:
       OSError: the file does not exist, or its bucket cannot be read. The message calls it ``what``.
@@ -117,7 +117,7 @@ def opened(
                 f"{path} is a compressed file that is incomplete or damaged ({error}); copy it "
                 "again."
             ) from None
-        except OSError as error:  # those of reading do not name the file
+        except OSError as error:  # read errors do not name the file
             reason = f"cannot read this file: {error.strerror or error}"
             raise OSError(error.errno, reason, os.fspath(path)) from error
 
@@ -129,12 +129,13 @@ def first_bytes(path: str | os.PathLike[str]) -> bytes:
 
 
 def is_compressed(path: str | os.PathLike[str]) -> bool:
-    """Whether the file begins as a compressed one does."""
+    """Checks whether the file starts with the magic bytes of a supported compression format."""
     with storage.open_file(path, 8) as file:
         return _unpacker(file) is not None
 
 
 def _unpacker(file: IO[bytes]) -> Any:
+    """Returns the function that opens this file for decompression; None if uncompressed."""
     start = file.read(8)
     file.seek(0)
     return next((how for magic, how in _COMPRESSED.items() if start.startswith(magic)), None)

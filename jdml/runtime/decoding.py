@@ -1,6 +1,6 @@
 """Reads a text file as UTF-8 bytes, as blocks or as lines, whatever its encoding.
 
-Files that are not text, such as archives or pictures, are refused with the name of their format.
+Files that are not text, such as archives or images, raise an error that names their format.
 """
 
 import codecs
@@ -13,10 +13,10 @@ from typing import IO
 from jdml.runtime.data_files import NPY, first_bytes, is_compressed, opened
 
 SUFFIXES = (".txt", ".md", ".rst", ".tex", ".html", ".json", ".csv", ".py", ".c", ".h", ".cc")
-"""The files of a folder that are taken for text."""
+"""Suffixes of the files in a folder that are treated as text."""
 
 MAX_LINE = 1 << 25
-"""Most characters in a line or row of a table."""
+"""Maximum number of characters in a line, or in a row of a table."""
 
 _BLOCK = 1 << 17
 _NO_TEXT = {
@@ -43,7 +43,7 @@ _MARKS = {  # UTF-32 first, because its mark begins with that of UTF-16
 
 
 def text_start(path: str | os.PathLike[str], encoding: str | None = None) -> int | None:
-    """The offset from which the stored bytes are the text; None if they must be converted.
+    """Returns the byte offset of the text; None if the file needs decoding or decompression.
 
     Raises:
       ValueError: the file is not text.
@@ -71,7 +71,9 @@ def opened_utf8(path: str | os.PathLike[str], encoding: str | None = None) -> It
 
 
 def text_blocks(path: str | os.PathLike[str], encoding: str | None = None) -> Iterator[str]:
-    """The text of a file, on a disk or in a bucket, in blocks; a byte-order mark takes precedence.
+    """Yields the text of a file in blocks; a byte-order mark overrides ``encoding``.
+
+    The file may be on a disk or in a bucket.
 
     Raises:
       ValueError: the file is not text, is damaged, or has another encoding; names the line.
@@ -105,26 +107,26 @@ def text_blocks(path: str | os.PathLike[str], encoding: str | None = None) -> It
 
 
 def lines(blocks: Iterable[str], path: str | os.PathLike[str]) -> Iterator[str]:
-    """The lines of a text, with their ends.
+    """Yields the lines of a text that arrives in blocks, including their line endings.
 
     Raises:
       ValueError: a line has more than ``MAX_LINE`` characters.
     """
-    begun: list[str] = []
+    pending: list[str] = []
     size, number = 0, 1
     for block in blocks:
         # Not splitlines(), which also splits at U+2028; JSON strings may contain that character.
-        *whole, rest = block.split("\n")
-        size += len(whole[0] if whole else rest)
+        *complete, rest = block.split("\n")
+        size += len(complete[0] if complete else rest)
         if size > MAX_LINE:
             raise too_long(f"{path}, line {number}")
-        if whole:
-            whole[0] = "".join([*begun, whole[0]])
-            begun, size, number = [], len(rest), number + len(whole)
-            yield from (line + "\n" for line in whole)
-        begun.append(rest)
+        if complete:
+            complete[0] = "".join([*pending, complete[0]])
+            pending, size, number = [], len(rest), number + len(complete)
+            yield from (line + "\n" for line in complete)
+        pending.append(rest)
     if size:
-        yield "".join(begun)
+        yield "".join(pending)
 
 
 def too_long(where: str) -> ValueError:
@@ -144,7 +146,11 @@ def _utf8_start(path: str | os.PathLike[str], encoding: str | None) -> int | Non
 
 
 def _marked_encoding(path: str | os.PathLike[str], start: bytes) -> str | None:
-    """The encoding that the byte-order mark among a text file's first bytes names, if any."""
+    """Returns the encoding given by the byte-order mark in ``start``, or None without a mark.
+
+    Raises:
+      ValueError: the file is not text, or looks like UTF-16 without a byte-order mark.
+    """
     if os.fspath(path).lower().endswith((".xlsx", ".xlsm", ".ods", ".docx", ".odt")):  # zip files
         raise ValueError(f"{path} is an office document; save it as .csv or .txt.")
     for magic, what in _NO_TEXT.items():
@@ -161,7 +167,7 @@ def _marked_encoding(path: str | os.PathLike[str], start: bytes) -> str | None:
 
 
 def as_typed(text: str, name: str) -> str:
-    """Text from the command line or a pipe; bytes that the locale lacks are read as UTF-8."""
+    """Repairs command-line or piped text: bytes that the locale cannot decode are read as UTF-8."""
     try:
         return text.encode(errors="surrogateescape").decode()
     except UnicodeError:

@@ -1,4 +1,7 @@
-"""Holds signals back while an exception of their handlers would leave work half done."""
+"""Defers signal handlers, so that an exception such as KeyboardInterrupt cannot split an update.
+
+The training loop uses this while it replaces its state, whose old buffers may already be donated.
+"""
 
 import contextlib
 import signal
@@ -17,7 +20,7 @@ def deferring_signals(unless: Callable[[], bool] = lambda: False) -> Iterator[No
     """Calls Python's handlers of signals, such as that of Ctrl-C, only after the block.
 
     Args:
-      unless: Asked when a signal comes; if it returns True, the handler is called at once.
+      unless: Called when a signal arrives; if it returns True, the handler is called at once.
     """
     handlers = _python_handlers()
     held: list[tuple[int, Any]] = []

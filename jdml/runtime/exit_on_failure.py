@@ -89,7 +89,7 @@ def _leave(farewell: Callable[[], object]) -> None:
 
 
 def is_interactive() -> bool:
-    """Whether this process is a prompt or a notebook, which is no job with an exit status."""
+    """Checks whether this process is a REPL or a notebook, where the exit status is irrelevant."""
     return hasattr(sys, "ps1")  # IPython and notebooks set it too
 
 
@@ -108,7 +108,7 @@ def _has_diverged(error: BaseException | None) -> bool:
 
 @atexit.register
 def _report_divergence() -> None:
-    """Ends a script with ``DIVERGED`` if it has not caught such an error, whatever its hooks."""
+    """Sets the exit status ``DIVERGED`` after an uncaught divergence, with any ``excepthook``."""
     if _has_diverged(getattr(sys, "last_value", None)) and not is_interactive():
         # pytest stores errors there too, but they have not reached the outermost frame.
         traceback = getattr(sys, "last_traceback", None)

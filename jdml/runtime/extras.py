@@ -1,4 +1,4 @@
-"""Finds missing extras, and says what to install.
+"""Detects missing optional dependencies (extras), and builds the command that installs them.
 
 jdml is not on PyPI, and the wheel, folder or git address that it was installed from may be gone.
 A command therefore names the packages themselves, with the bounds in jdml's metadata.

@@ -1,6 +1,6 @@
 """Describes the program of a process as a flat table of short strings, to compare processes.
 
-Processes with different programs wait for each other's collectives for ever. The table therefore
+Processes with different programs wait for each other's collectives forever. The table therefore
 contains everything that may change a program: versions, flags, source files and configuration.
 """
 
@@ -104,7 +104,7 @@ def summary(table: Mapping[str, str]) -> str:
 
 
 def _numbers(ranks: list[int]) -> str:
-    """``[0, 1, 2, 5]`` as ``"0-2, 5"``."""
+    """Formats ranks as ranges: ``[0, 1, 2, 5]`` becomes ``"0-2, 5"``."""
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and rank == runs[-1][-1] + 1:

@@ -1,4 +1,4 @@
-"""Keeps a full disk under a redirected output from ending a run."""
+"""Keeps a run alive when stdout or stderr is redirected to a disk that fills up."""
 
 import errno
 import logging
@@ -10,12 +10,12 @@ _reported: set[int] = set()  # file descriptors
 
 
 def is_full(error: BaseException | None) -> bool:
-    """Whether the error says that a disk or a quota has no room."""
+    """Checks whether the error reports a full disk or an exceeded quota."""
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 class TolerantStream:
-    """Writes to a text stream at once, and drops the text for which its disk has no room."""
+    """A text stream wrapper that flushes every write, and drops the text if the disk is full."""
 
     def __init__(self, stream: IO[str]) -> None:
         self._stream = stream
@@ -37,10 +37,13 @@ class TolerantStream:
         return len(text)
 
     def flush(self) -> None:
-        """Has nothing left to do."""
+        """Does nothing, because ``write`` has already flushed."""
 
     def _drop_buffer(self) -> None:
-        """Python would try the text again at its exit, and replace the exit status with 120."""
+        """Discards the buffered text by flushing it to the null device.
+
+        Otherwise Python would retry the write at exit, and replace the exit status with 120.
+        """
         descriptor = self._stream.fileno()
         with open(os.dup(descriptor), "wb") as original, open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), descriptor)

@@ -5,14 +5,18 @@ import gc
 from collections.abc import Iterator
 
 _NEW_OBJECTS = 200_000
-"""A collection follows after so many new objects; Python's default is 700 to 2,000."""
+"""Number of new objects that triggers a collection; Python's default is 700 to 2,000."""
 
 
 @contextlib.contextmanager
 def collecting_rarely() -> Iterator[None]:
-    """For a block that makes many lasting objects, which every full collection would visit."""
+    """Raises the collection threshold within a block that creates many long-lived objects.
+
+    Every full collection would otherwise traverse these objects.
+    """
     before = gc.get_threshold()
-    # 0 switches the collector off, and an outer block or another thread restores its own value.
+    # Leave the threshold alone if it is 0, which disables the collector, or if an outer block or
+    # another thread has already raised it and will restore it.
     if not 0 < before[0] < _NEW_OBJECTS:
         yield
         return
@@ -25,9 +29,10 @@ def collecting_rarely() -> Iterator[None]:
 
 @contextlib.contextmanager
 def collecting_only_new() -> Iterator[None]:
-    """For a long loop: full collections skip the objects of all earlier imports and traces.
+    """Excludes all existing objects from garbage collection during a long loop.
 
-    One visit to those takes as long as twenty short steps, and all processes wait for it.
+    Traversing the objects from earlier imports and traces takes as long as twenty short steps,
+    during which all other processes wait.
     """
     if gc.get_freeze_count():  # an outer block, or the program itself, will unfreeze them
         yield

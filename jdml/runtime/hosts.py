@@ -55,7 +55,7 @@ def initialize(
       num_processes: number of processes.
       process_id: id of this process at the coordinator, from 0.
       local_device_ids: the GPUs of the machine that this process uses. By default one under SLURM
-        and Open MPI; otherwise the processes that see the same GPUs get an equal part each.
+        and Open MPI; otherwise the processes that see the same GPUs get an equal share each.
       timeout: seconds to wait for the other processes to connect.
       heartbeat_timeout: seconds without a heartbeat after which a process is considered dead; the
         others name it and exit.
@@ -120,7 +120,7 @@ def initialize(
         jax.config.update("jax_cpu_collectives_implementation", "gloo")
     is_on_cpus = has_cpus_alone(jax.config.values["jax_platforms"])
     if is_on_cpus:
-        # With the compilation cache, a program of several CPU processes may wait for ever in its
+        # With the compilation cache, a program of several CPU processes may wait forever in its
         # first collectives. This was observed with jax 0.12.1 whenever a run was restarted.
         jax.config.update("jax_enable_compilation_cache", False)
     stall = limit_from_environment() if stall_timeout is None else stall_timeout
@@ -155,8 +155,8 @@ def initialize(
             serving = number_of_coordinator(timeout)
             name_silent_processes(client, *host, 0.6 * heartbeat_timeout, serving)
     if coordinator == launcher and os.environ.get("JAX_PLATFORMS") == "cpu":
-        # Gloo waits at most 30 s for a connection in the first collective. Now all processes are
-        # connected.
+        # Gloo waits at most 30 s for a connection in the first collective, so run one now, while
+        # all processes are at the same point.
         multihost_utils.process_allgather(np.zeros(1))
     return host
 

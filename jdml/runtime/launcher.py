@@ -1,4 +1,8 @@
-"""Starts several processes on this machine, forwards their output and signals, and ends them."""
+"""Starts several processes on this machine, forwards their output and signals, and ends them.
+
+This implements ``jdml launch``. Each child gets its rank and the coordinator's address through
+``JDML_*`` environment variables, which ``jdml.initialize`` reads.
+"""
 
 import ctypes
 import os
@@ -21,7 +25,7 @@ from jdml.runtime.wording import counted
 
 _GRACE_SECONDS = 3.0  # from asking a process to end until killing it, after another has failed
 GRACE_SECONDS = 25.0
-"""The same after a signal to stop, when processes save: just below the 30 s of Kubernetes."""
+"""Time that processes get to save after a stop signal; just below Kubernetes' limit of 30 s."""
 _STOPPED = 75  # jdml.train.STOPPED, whose import would need JAX
 _PR_SET_PDEATHSIG = 1
 
@@ -172,11 +176,12 @@ def _death_with_parent() -> Callable[[], object] | None:
     """A function that makes the kernel end a child if the launcher is killed (Linux)."""
     if sys.platform != "linux":
         return None
-    prctl = ctypes.CDLL(None).prctl  # here, because little may run between fork and exec
+    prctl = ctypes.CDLL(None).prctl  # resolved now, as little is safe between fork and exec
     return lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _pump(rank: int, source: IO[bytes], target: IO[str], lock: threading.Lock) -> None:
+    """Copies a child's output to ``target``, prefixing each line with the rank."""
     output = TolerantStream(target)  # if this thread ended, the process would block on its pipe
     for text in without_noise(line.decode(errors="replace") for line in source):
         with lock:
@@ -184,6 +189,10 @@ def _pump(rank: int, source: IO[bytes], target: IO[str], lock: threading.Lock) -
 
 
 def _wait(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace: float) -> int:
+    """Waits until all processes succeed, one fails, or a signal arrives; returns the exit code.
+
+    The signal handlers append the signals that they receive to ``stopped``.
+    """
     while True:
         codes = [process.poll() for process in started]
         if stopped:
@@ -213,8 +222,8 @@ def _stop(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace:
     )
     _send(started, number)
     _wait_for_all(started, stopped, grace)
-    own = [process.returncode for process in started if 0 < (process.returncode or 0) < 128]
-    return own[0] if own else 128 + number
+    codes = [process.returncode for process in started if 0 < (process.returncode or 0) < 128]
+    return codes[0] if codes else 128 + number
 
 
 def _wait_for_all(

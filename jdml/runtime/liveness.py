@@ -1,7 +1,8 @@
-"""Tells whether the process that holds a claim has ended, where this can be known for certain.
+"""Checks whether the process that holds a lease has exited, if that can be known for certain.
 
-A host name does not say that a process id is one of ours: containers often have the same name, and
-each its own ids. Whoever is not known to have ended must be watched for a sign of life.
+A matching host name does not prove that a PID is local: containers often share a host name but have
+separate PID namespaces. If a process is not known to have exited, the caller must watch for its
+heartbeat instead.
 """
 
 import contextlib
@@ -10,7 +11,7 @@ from pathlib import Path
 
 
 def pid_namespace() -> str | None:
-    """Names this boot and PID namespace, within which process ids mean the same; Linux only."""
+    """Returns an identifier for this boot and PID namespace; None on systems other than Linux."""
     with contextlib.suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"

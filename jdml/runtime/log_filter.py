@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 _GLOO = "[Gloo] Rank "
-# Gloo writes its line in parts, so those of several threads are mixed.
+# Gloo writes each line in fragments, so the output of several threads is interleaved.
 _PARTS_OF_GLOO = re.compile(
     r"(\[Gloo\] Rank | is connected to | peer ranks\. "
     r"|Expected number of connected peer ranks is : |\d)*\n?"
@@ -13,8 +13,8 @@ _OF_XLA = re.compile(r"[IW]\d{4} .* preemption_notifier\.cc:\d+\] SIGTERM caught
 
 
 def without_noise(lines: Iterable[str]) -> Iterator[str]:
-    """The lines of a process, except that Gloo has connected and that XLA has caught a signal."""
-    unfinished = 0  # lines that Gloo has begun
+    """Yields a process's output lines, except Gloo's connection and XLA's SIGTERM notices."""
+    unfinished = 0  # number of Gloo messages whose newline has not arrived yet
     for line in lines:
         unfinished += line.count(_GLOO)
         is_noise = (unfinished and _PARTS_OF_GLOO.fullmatch(line)) or _OF_XLA.match(line)

@@ -2,10 +2,10 @@
 
 Every process calls these functions from its main thread, in the same order; :mod:`.order` ends a
 job that does not. With a single process they return at once. No process waits for its devices.
-Processes go by the numbers of :mod:`.numbering`.
+Processes are identified by their rank (see :mod:`.numbering`).
 
-A message costs the coordinator a few operations for each process, so these functions are for what
-happens rarely: a start, a checkpoint, an error. What is compared in every step goes through the
+A message costs the coordinator a few operations for each process, so these functions are for rare
+events: startup, a checkpoint, an error. Values that are compared in every step go through the
 devices (:func:`jdml.runtime.vote.vote`), except in small jobs on accelerators.
 """
 
@@ -29,16 +29,16 @@ from jdml.runtime.numbering import published_numbers, this_host
 T = TypeVar("T")
 
 LONGEST_WAIT = 7 * 24 * 3600
-"""Seconds that stand for no time limit, where the coordinator needs one."""
+"""The timeout in seconds that means "no limit", because the coordinator requires a finite one."""
 
 FAILED_WAITS = 30.0
 """Seconds that a process with an error waits for the others, which may hang in a collective."""
 
-_KEPT_MESSAGES = 1000  # no process is further behind, because steps have collectives
+_KEPT_MESSAGES = 1000  # older ones are deleted; collectives keep processes closer than this
 
 
 def coordinator() -> Any:
-    """The client for the coordinator's key-value store and barriers; for several processes."""
+    """Returns the client for the coordinator's key-value store and barriers."""
     client = connection().client
     if client is None:
         raise RuntimeError(
@@ -89,7 +89,7 @@ def barrier(name: str, timeout: float | None = 60.0) -> None:
 
 
 def all_gather(value: Any, what: str = "a message") -> list[Any]:
-    """The JSON value of each process, in the order of the processes; this waits for all of them.
+    """Gathers a JSON-serializable value from every process, in rank order; blocks until done.
 
     Args:
       value: This process's value.
@@ -171,12 +171,12 @@ def run_on_all_ranks(function: Callable[[], object]) -> None:
     if num_processes == 1:
         function()
         return
-    own: list[Any] = ["", None]
+    local_outcome: list[Any] = ["", None]
     try:
         function()
     except (OSError, ValueError) as error:
-        own = _failure(error, f"Process {me}: " if me else "")
-    for outcome in all_gather(own):
+        local_outcome = _failure(error, f"Process {me}: " if me else "")
+    for outcome in all_gather(local_outcome):
         _outcome(outcome)
 
 
@@ -195,17 +195,22 @@ def raising_in_all(function: Callable[[], T], what: str = "a callback") -> T:
 
 
 def report_failure(error: BaseException, what: str) -> bool:
-    """Makes the others' next messages raise an error, until they have reached ``what`` too.
+    """Propagates an error to the other processes.
+
+    Each :func:`all_gather` that they call raises the error, up to and including the one for
+    ``what``.
 
     Returns:
-      Whether they did; not if they wait for this process in a collective.
+      Whether all processes reached ``what`` within ``FAILED_WAITS`` seconds. They do not if they
+      are waiting for this process in a collective.
     """
     if this_host().num_processes == 1:
         return True
     deadline = time.monotonic() + FAILED_WAITS
     with contextlib.suppress(TimeoutError, jax.errors.JaxRuntimeError):
         while len({entry.where for entry in _exchange(what, None, error, deadline)}) > 1:
-            # Two processes that report at different points answer each other at once, for ever.
+            # Two processes that fail at different points would otherwise keep exchanging messages
+            # forever, without ever timing out.
             if time.monotonic() > deadline:
                 return False
         return True
@@ -213,7 +218,13 @@ def report_failure(error: BaseException, what: str) -> bool:
 
 
 class _Entry(NamedTuple):
-    """One process's part of a message."""
+    """One process's contribution to an all-gather.
+
+    Attributes:
+      where: The point in the program that the process has reached; must match in all processes.
+      value: The value that the process sends.
+      error: The description of the process's error; empty if it has not failed.
+    """
 
     where: str
     value: Any
@@ -236,18 +247,19 @@ def _exchange(
 
 
 def describe_error(error: BaseException) -> str:
-    """An error as the other processes quote it."""
+    """Formats an error for the messages of other processes."""
     return str(error) if isinstance(error, JobError) else f"{type(error).__name__}: {error}"
 
 
 def _with_origin(error: BaseException) -> str:
-    """The job may be ended before this process prints its traceback."""
+    """Formats an error with its file and line, as the job may end before a traceback appears."""
     frames = traceback.extract_tb(error.__traceback__)
     origin = f" in {frames[-1].filename}, line {frames[-1].lineno}" if frames else ""
     return f"an error{origin} ({describe_error(error)})"
 
 
 def _next_folder(what: str) -> str:
+    """Returns the key prefix for the next message, and deletes the keys of an old message."""
     number = order.count_message(what)
     if number > _KEPT_MESSAGES and this_host().process_id == 0:
         coordinator().key_value_delete(f"jdml/messages/{number - _KEPT_MESSAGES}/")
@@ -272,10 +284,12 @@ def _plain(value: Any) -> Any:
 
 
 def _failure(error: Exception, prefix: str = "") -> list[Any]:
+    """Encodes an error as ``[type name, message]``, for :func:`_outcome`."""
     return ["OSError" if isinstance(error, OSError) else "ValueError", f"{prefix}{error}"]
 
 
 def _outcome(message: list[Any]) -> Any:
+    """Returns the value in ``["", value]``, or raises the error that :func:`_failure` encoded."""
     kind, value = message
     if kind:
         raise (OSError if kind == "OSError" else ValueError)(value)

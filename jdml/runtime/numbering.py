@@ -1,8 +1,8 @@
-"""The number of each process, which is ``jax.process_index()`` wherever jdml uses or shows one.
+"""Finds each process's rank (its "number"), which is ``jax.process_index()`` throughout jdml.
 
 A process also has an id at the coordinator: the ``process_id`` with which it has connected. On CPUs
-and GPUs the two are equal. A TPU slice numbers its hosts by itself, perhaps differently at each
-start, so there the coordinator need not run in process 0. Only connecting goes by the id.
+and GPUs, rank and id are equal. A TPU slice assigns ranks itself, possibly differently at each
+start, so there the coordinator need not run in process 0. The id is used only for connecting.
 """
 
 from typing import NamedTuple
@@ -16,14 +16,14 @@ _KEY = "jdml/numbers/"
 
 
 class Host(NamedTuple):
-    """The number of this process, and the number of all processes."""
+    """The rank of this process, and the total number of processes."""
 
     process_id: int
     num_processes: int
 
 
 def this_host() -> Host:
-    """This process and the number of all; it opens the devices only if they decide the number."""
+    """Returns the rank and process count; initializes the devices only if they decide the rank."""
     if not jax.distributed.is_initialized():
         return Host(jax.process_index(), jax.process_count())
     state = connection()
@@ -35,17 +35,17 @@ def this_host() -> Host:
 
 
 def publish_number() -> None:
-    """Lets the other processes find this one's number by its id."""
+    """Stores this process's rank under its id in the coordinator's key-value store."""
     state = connection()
     state.client.key_value_set(f"{_KEY}{state.process_id}", str(this_host().process_id), True)
 
 
 def published_numbers() -> dict[int, int]:
-    """The numbers by id, of the processes that have published theirs."""
+    """Returns ``{id: rank}`` for the processes that have published their ranks."""
     entries = connection().client.key_value_dir_get(_KEY)
     return {int(key.removeprefix(_KEY)): int(number) for key, number in entries}
 
 
 def number_of_coordinator(timeout: float) -> int:
-    """The number of the process in which the coordinator runs; waits until it is published."""
+    """Returns the rank of the process that runs the coordinator; waits until it is published."""
     return int(connection().client.blocking_key_value_get(f"{_KEY}0", int(timeout * 1000)))

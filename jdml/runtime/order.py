@@ -1,16 +1,16 @@
-"""Ends a job within seconds if its processes take steps and messages in different orders.
+"""Detects processes whose collective operations are out of order, and ends the job in seconds.
 
-All processes perform the same sequence of steps on the devices and of messages through the
-coordinator, and each counts both. Of two points in one sequence, the later has at least as many of
-each. So if one process has begun more steps and another more messages, each waits for the other for
-ever. The same holds if a process has ended with fewer of either. No time limit is involved, so a
-slow process is never mistaken for one that disagrees.
+All processes must perform the same sequence of *steps* (programs on the devices) and *messages*
+(exchanges through the coordinator, see :mod:`.messages`). Each process counts both. Along one
+sequence neither count decreases. So if one process has started more steps and another more
+messages, their sequences differ and they are deadlocked. The same holds if a process has exited
+with fewer steps or messages. No timeout is involved, so a slow process is never a false positive.
 
-A process publishes its counts only when it has waited for a message for a while, and when it ends.
-The others read them only while they make no progress.
+A process publishes its counts only when it has waited for a message for a while, and when it exits.
+The others read the counts only while they make no progress.
 
-Processes also wait for ever if they enter a collective in programs for different shapes. Where
-nothing has compared their batches, they publish a checksum of the shapes when they stall.
+Processes also deadlock if they enter a collective from programs compiled for different shapes. If
+their batch shapes have not been compared, they publish a checksum of the shapes when they stall.
 """
 
 import atexit
@@ -33,7 +33,7 @@ _KEY = "jdml/order/"
 
 
 class Position(NamedTuple):
-    """How many steps and messages a process has begun, and a description of the last one."""
+    """The numbers of steps and messages that a process has started, and its latest operation."""
 
     steps: int = 0
     messages: int = 0
@@ -64,7 +64,10 @@ def count_message(what: str) -> int:
 
 
 def note_shapes(shapes: str | None) -> None:
-    """Notes the shapes of a batch that was not compared; None says that all have been now."""
+    """Adds batch shapes that were not compared across processes to the checksum.
+
+    None resets the checksum, once all shapes have been compared.
+    """
     global _shapes
     _shapes = 0 if shapes is None else zlib.crc32(shapes.encode(), _shapes)
 
@@ -76,20 +79,23 @@ def note_waiting() -> None:
 
 
 def _publish(name: str) -> None:
-    """Any process's position shows a conflict, so the coordinator keeps only the newest."""
+    """Publishes this process's position under a key that all processes share.
+
+    Any one position suffices to reveal a conflict, so the coordinator keeps only the newest.
+    """
     if (client := connection().client) is not None:
         client.key_value_set(_KEY + name, json.dumps([this_host().process_id, *_position]), True)
 
 
 def conflicts(mine: Position, other: Position) -> bool:
-    """Whether the other process will never take part in what this one has begun."""
+    """Checks whether the other process can never join the operation that this one has started."""
     if other.has_ended:
         return other.steps < mine.steps or (mine.is_waiting and other.messages < mine.messages)
     return other.steps < mine.steps and other.messages > mine.messages
 
 
 def out_of_step(one: tuple[int, str], other: tuple[int, str]) -> str:
-    """The message for two processes, each given by its number and by what it is doing."""
+    """Returns the error message for two conflicting processes, each as ``(rank, operation)``."""
     first, second = (f"process {number} is at {what}" for number, what in sorted([one, other]))
     return (
         f"the processes are out of step: {first}, while {second}. Every process must make the "
@@ -105,16 +111,18 @@ def _advance(new: Position) -> None:
 
 @functools.cache
 def _start_watching() -> None:
-    state, over = connection(), threading.Event()
+    """Starts, once, the thread that checks for conflicts whenever this process stalls."""
+    state, stop_event = connection(), threading.Event()
 
-    def look() -> None:
+    def monitor() -> None:
         before = None
-        while not over.wait(max(PAUSE, state.num_processes / 100)):  # at most 100 reads a second
+        # The coordinator gets at most 100 reads per second.
+        while not stop_event.wait(max(PAUSE, state.num_processes / 100)):
             if _position is before:
                 _end_on_conflict(before)
             before = _position
 
-    run_until_exit(look, "jdml order", over)
+    run_until_exit(monitor, "jdml order", stop_event)
     atexit.register(_publish_end)
 
 

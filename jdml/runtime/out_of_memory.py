@@ -15,11 +15,11 @@ class OutOfMemoryError(MemoryError):
 
 
 def failed_allocation(error: BaseException | None) -> str | None:
-    """The allocator's words, if the error or one of its causes is a lack of memory."""
+    """Returns the allocator's message if the error or a cause is an OOM error, otherwise None."""
     while error is not None:
         if isinstance(error, MemoryError):
             return str(error) or "the host has no more memory"
-        # JAX raises a ValueError when it calls a program for the second time.
+        # From the second call of a program on, JAX reports a failed allocation as a ValueError.
         if isinstance(error, RuntimeError | ValueError) and error.__cause__ is None:
             lines = filter(Failure.ALLOCATION.matches, str(error).splitlines())
             return next((line[:_LONGEST] for line in lines), None)
@@ -29,7 +29,14 @@ def failed_allocation(error: BaseException | None) -> str | None:
 
 @contextlib.contextmanager
 def needing_memory(what: str, remedy: str) -> Iterator[None]:
-    """Raises :class:`OutOfMemoryError` if an allocation fails; the innermost block explains it."""
+    """Converts a failed allocation inside the block to an :class:`OutOfMemoryError`.
+
+    If blocks are nested, the innermost one supplies the message.
+
+    Args:
+      what: The operation that runs in the block; the subject of the message.
+      remedy: The change that the message suggests to the user.
+    """
     try:
         yield
     except OutOfMemoryError:

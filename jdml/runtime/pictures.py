@@ -1,4 +1,4 @@
-"""The style of all pictures: readable on a phone, and by color-blind readers."""
+"""Matplotlib helpers that give all plots one style: legible on a phone, and color-blind safe."""
 
 import itertools
 import os
@@ -22,11 +22,11 @@ COLOURS = (
     *("#0072b2", "#d55e00", "#009e73", "#000000", "#cc79a7"),
     *("#e69f00", "#56b4e9", "#882255", "#777777", "#332288"),
 )
-"""Those of Okabe and Ito without yellow, which is too light for text, and three more."""
+"""The Okabe-Ito palette without yellow, which is too light for text, plus three more colors."""
 
 
 def colour_of(number: int) -> str:
-    """The color of a picture's line with this number."""
+    """Returns the color for the line with this index in a plot."""
     return COLOURS[number % len(COLOURS)]
 
 
@@ -46,7 +46,7 @@ def make_panels(
 
 
 class Named(NamedTuple):
-    """The name of a line, its color, and its final value."""
+    """The label of a plotted line: its text, its color, and the line's last y value."""
 
     name: str
     colour: str
@@ -59,7 +59,7 @@ def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) ->
     Call it after setting the limits and the scale of the panel.
     """
     figure: Any = panel.get_figure()
-    letter = 1.2 * size / 72 / (panel.get_position().height * figure.get_figheight())
+    text_height = 1.2 * size / 72 / (panel.get_position().height * figure.get_figheight())
     low, high = sorted(panel.get_ylim())
 
     def height_of(line: Named) -> float:
@@ -73,7 +73,7 @@ def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) ->
     placed = sorted(lines, key=height_of)
     heights = [height_of(line) for line in placed]
     rows = [1 + line.name.count("\n") for line in placed]
-    gaps = [letter * (a + b) / 2 for a, b in itertools.pairwise(rows)]
+    gaps = [text_height * (a + b) / 2 for a, b in itertools.pairwise(rows)]
     # Moves names up if they are too close, then down if they are above the panel.
     for k, gap in enumerate(gaps):
         heights[k + 1] = max(heights[k + 1], heights[k] + gap)

@@ -1,4 +1,4 @@
-"""Finds JAX's plugins for accelerators, and their faults, without importing JAX."""
+"""Detects JAX's accelerator plugins and their installation problems, without importing JAX."""
 
 import importlib.metadata
 import importlib.util
@@ -24,7 +24,7 @@ def may_use_tpus(platforms: str | None) -> bool:
 
 
 def plugin_faults() -> list[str]:
-    """Names each duplicate or stale plugin, with the command that mends it."""
+    """Returns a message for each duplicate or outdated plugin, with the command that fixes it."""
     jax, jaxlib, libtpu = map(installed_version, ("jax", "jaxlib", "libtpu"))
     packages = {x: (f"jax-{x}-plugin", f"jax-{x}-pjrt") for x in ("cuda12", "cuda13")}
     builds = [build for build, names in packages.items() if any(map(installed_version, names))]

@@ -9,7 +9,7 @@ import sys
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 IN_ASCII = "jdml.in_ascii"
-"""A value for a stream's ``errors``, with which it writes what :func:`encodable` returns."""
+"""The codec error handler of :func:`encodable`; also usable as a stream's ``errors``."""
 
 _SYMBOLS = {
     **{"×": "x", "…": "...", "·": "*", "±": "+-", "→": "->", "≤": "<=", "≥": ">=", "–": "-"},
@@ -41,7 +41,7 @@ def encodable(text: str, encoding: str | None) -> str:
 
 
 def for_print(text: str) -> str:
-    """The text of a report, in the characters that ``print`` can write."""
+    """Replaces the characters that ``sys.stdout`` cannot encode."""
     return encodable(text, getattr(sys.stdout, "encoding", None))
 
 

@@ -67,6 +67,7 @@ def _listen(host: str, port: int) -> socket.socket:
 
 
 def _gather(host: str, port: int, num: int, deadline: float, timeout: float) -> None:
+    """Accepts a connection from every other process, then replies to all; runs in process 0."""
     present: dict[int, socket.socket] = {}
     problem = ""
     with contextlib.ExitStack() as stack:
@@ -94,11 +95,13 @@ def _gather(host: str, port: int, num: int, deadline: float, timeout: float) -> 
                 problem = f"process_id={rank} is used twice, or is not between 1 and {num - 1}"
             else:
                 present[rank] = connection
-        told = [*present.values(), connection] if problem else list(present.values())
-        for other in told:
+        recipients = [*present.values(), connection] if problem else list(present.values())
+        for other in recipients:
             with contextlib.suppress(OSError):
                 other.sendall(_NO + problem.encode() + b"\n" if problem else _GO)
-        for other in told:  # the other side closes first, so that no TIME_WAIT blocks this port
+        for (
+            other
+        ) in recipients:  # the other side closes first, so that no TIME_WAIT blocks this port
             _line(other, 1.0)
     if problem:
         raise RuntimeError(
@@ -108,6 +111,7 @@ def _gather(host: str, port: int, num: int, deadline: float, timeout: float) -> 
 
 
 def _join(host: str, port: int, num: int, rank: int, deadline: float, timeout: float) -> None:
+    """Connects to process 0 and waits for its reply, retrying until the deadline."""
     reason = ""
     while time.monotonic() < deadline:
         try:

@@ -1,4 +1,4 @@
-"""Keeps Gloo's thread from preempting the thread that it waits for.
+"""Sets a Linux scheduling policy that speeds up Gloo, the library for CPU collectives.
 
 Gloo's thread polls again at once if it does not get a connection's lock. If it has just preempted
 the holder of that lock, it spins for a whole time slice, and a small all-reduce takes milliseconds.
@@ -12,12 +12,12 @@ import os
 import sys
 
 
-@functools.cache  # a policy that the user sets after the first call stays
+@functools.cache  # run once, so that a policy that the user sets later is preserved
 def prefer_batch_scheduling() -> None:
     """Moves this process's threads from Linux's default scheduling policy to ``SCHED_BATCH``.
 
     Threads and processes that start later inherit it. A thread with any other policy, as from
-    ``chrt``, keeps its own. Nothing happens on other systems, or if a sandbox refuses the change.
+    ``chrt``, is unchanged. Nothing happens on other systems, or if a sandbox rejects the change.
     """
     if sys.platform != "linux":
         return

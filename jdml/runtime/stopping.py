@@ -28,58 +28,66 @@ It differs from 0, which would mean that the run is complete, and from the statu
 C's ``sysexits.h`` this number means a temporary failure.
 """
 
-_questions = itertools.count(1)  # counts equally in every process
+_questions = itertools.count(1)  # numbers the preemption checks, identically in every process
 
 
 @contextlib.contextmanager
 def stop_on_signals() -> Iterator[Callable[[], int]]:
-    """Yields a function to call after every step, which returns the signal to stop, or 0.
+    """Yields a function to call after every step, which returns the received signal, or 0.
 
     The signals are Ctrl-C and SIGTERM. A Ctrl-C after either ends the process immediately; a
     SIGTERM does not, because SLURM sends two when it preempts a job. If one of several processes
     gets a signal, the function returns it in all of them after the same step, within about a
     second. Later calls return it too.
     """
-    several = jax.process_count() > 1
+    is_multiprocess = jax.process_count() > 1
     received: list[int] = []
-    before: dict[signal.Signals, Any] = {}
+    old_handlers: dict[signal.Signals, Any] = {}
     agreed = False
 
     def handle(number: int, frame: Any) -> None:
         received.append(number)
-        signal.signal(signal.SIGINT, before[signal.SIGINT])
-        if several:
+        signal.signal(signal.SIGINT, old_handlers[signal.SIGINT])
+        if is_multiprocess:
             signal.raise_signal(signal.SIGTERM)  # JAX forwards it to the other processes
 
-    def told() -> int:
+    def stop_signal() -> int:
         nonlocal agreed
-        if not several:
+        if not is_multiprocess:
             return received[0] if received else 0
         with contextlib.suppress(RuntimeError):  # JAX's preemption service is disabled
             agreed = agreed or multihost_utils.reached_preemption_sync_point(next(_questions))
         return signal.SIGTERM if agreed else 0
 
     with contextlib.suppress(ValueError):  # raised outside the main thread
-        for number in (signal.SIGINT,) if several else (signal.SIGINT, signal.SIGTERM):
-            before[number] = signal.signal(number, handle)
+        for number in (signal.SIGINT,) if is_multiprocess else (signal.SIGINT, signal.SIGTERM):
+            old_handlers[number] = signal.signal(number, handle)
     try:
-        yield told
+        yield stop_signal
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
-        if several and isinstance(manager := connection().preemption_sync_manager, _Notices):
+        if is_multiprocess and isinstance(
+            manager := connection().preemption_sync_manager, _Notices
+        ):
             manager.stop_listening()
 
 
 def align_stop_checks() -> None:
-    """Lets a later loop stop at one step, after the processes have left one at different steps."""
+    """Realigns the count of preemption checks after processes left a loop at different steps.
+
+    A later loop can then again stop at the same step in all processes.
+    """
     global _questions
     _questions = itertools.count(max(all_gather(next(_questions), "the end of a loop")))
 
 
 @contextlib.contextmanager
 def notices_for_those_who_ask() -> Iterator[None]:
-    """Wraps ``jax.distributed.initialize``, which installs its own handler for SIGTERM."""
+    """Defers JAX's SIGTERM handler until a loop checks for preemption.
+
+    Use this around ``jax.distributed.initialize``, which installs that handler.
+    """
     if sys.platform == "win32":
         yield
         return
@@ -96,7 +104,13 @@ def notices_for_those_who_ask() -> Iterator[None]:
 
 
 class _Notices:
-    """JAX's preemption manager, which receives the signal only after a loop has called it."""
+    """A proxy for JAX's preemption manager that installs JAX's SIGTERM handler on first use.
+
+    Args:
+      manager: JAX's preemption sync manager.
+      noticing: JAX's SIGTERM handler, as a C function pointer.
+      before: The handler that was installed before JAX's.
+    """
 
     def __init__(self, manager: Any, noticing: Any, before: Any) -> None:
         self._manager, self._noticing, self._before = manager, noticing, before
@@ -120,7 +134,10 @@ class _Notices:
 
 
 def _set_sigterm(handler: Any) -> Any:
-    """C's ``signal``, because Python's cannot return a handler that a C library has set."""
+    """Sets the SIGTERM handler, and returns the previous one.
+
+    This calls C's ``signal``, because Python's cannot return a handler that a C library has set.
+    """
     function = ctypes.CDLL(None).signal
     function.restype, function.argtypes = ctypes.c_void_p, [ctypes.c_int, ctypes.c_void_p]
     return function(signal.SIGTERM, handler)

@@ -21,9 +21,9 @@ PACKAGES = {"gs": "gcsfs", "s3": "s3fs"}
 """The package that fsspec needs for each scheme."""
 
 READ_AHEAD = 4 << 20
-"""Bytes that an object read from start to end fetches at a time, besides those asked for."""
+"""Number of bytes to prefetch when an object in a bucket is read sequentially."""
 
-_VERSIONS = ("generation", "ETag", "mtime", "created")  # what changes with an object's content
+_VERSIONS = ("generation", "ETag", "mtime", "created")  # metadata that changes with the content
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(?=[^/])")
 
 # If TensorFlow is installed, as on Colab, etils gives it all buckets, although it cannot reach S3.
@@ -55,7 +55,7 @@ def as_path(path: str | os.PathLike[str]) -> Path:
 
 
 def scheme_of(path: str | os.PathLike[str]) -> str | None:
-    """``"gs"`` or ``"s3"``; ``None`` for a disk."""
+    """Returns ``"gs"`` or ``"s3"`` for a path in a bucket, and ``None`` for a local path."""
     found = _SCHEME.match(os.fspath(path))
     return found[1] if found and found[1] in PACKAGES else None
 
@@ -66,7 +66,7 @@ def url_of(path: str | os.PathLike[str]) -> str | None:
 
 
 def file_system(path: str | os.PathLike[str], **options: Any) -> tuple[Any, str]:
-    """A bucket's file system of fsspec, which caches no listings, and the path's name in it."""
+    """Returns a bucket's fsspec file system, without a listings cache, and the path within it."""
     import fsspec
 
     url = url_of(path) or os.fspath(path)
@@ -75,7 +75,7 @@ def file_system(path: str | os.PathLike[str], **options: Any) -> tuple[Any, str]
 
 
 def open_file(path: str | os.PathLike[str], read_ahead: int = READ_AHEAD) -> IO[bytes]:
-    """Opens a file for reading; of one in a bucket, memory holds about ``read_ahead`` bytes."""
+    """Opens a file for reading; for a bucket, about ``read_ahead`` bytes are buffered."""
     if scheme_of(path) is None:
         return open(path, "rb")
     with explained(path):
@@ -105,7 +105,10 @@ def size_of(url: str) -> int | None:
 
 
 def list_files(url: str) -> dict[str, tuple[int, str]]:
-    """Size and version of each file below a URL, by its path from there; a file's own is ``""``."""
+    """Returns ``{relative path: (size, version)}`` for all files below a URL.
+
+    If the URL is itself a file, the only key is ``""``.
+    """
     with explained(url):
         files, name = file_system(url)
         found = {name: files.info(name)} if files.isfile(name) else files.find(name, detail=True)
@@ -169,7 +172,8 @@ def replacing(path: str | os.PathLike[str], mode: Literal["w", "wb"] = "w") -> I
         return
     exists = target.exists()
     if exists and not (target.is_file() and os.access(target, os.W_OK)):
-        with target.open(mode, encoding=encoding) as file:  # a device or a pipe; or an error
+        # Devices and pipes are written directly; for other such targets, open() raises an error.
+        with target.open(mode, encoding=encoding) as file:
             yield file
         return
     target = target.resolve()
@@ -193,7 +197,7 @@ def replacing(path: str | os.PathLike[str], mode: Literal["w", "wb"] = "w") -> I
 
 
 def replace_text(path: str | os.PathLike[str], text: str) -> None:
-    """Writes a text file as a whole or not at all, with :func:`replacing`."""
+    """Writes a text file atomically, with :func:`replacing`."""
     with replacing(path) as file:
         file.write(text)
 
@@ -218,7 +222,7 @@ def check_writable(folder: Path) -> None:
 
 
 def check_name(folder: Path) -> None:
-    """The checks of :func:`check_writable` for a bucket's folder that need no request."""
+    """Checks, without a request, that a bucket's package is installed and its path is valid."""
     scheme = str(scheme_of(folder))
     if importlib.util.find_spec(PACKAGES[scheme]) is None:
         raise OSError(f"{folder}: {scheme}:// needs a package: pip install {PACKAGES[scheme]}")
@@ -235,15 +239,15 @@ def explained(
     Args:
       path: The file or folder in a bucket.
       writing: Whether the context creates what it needs, so that only the bucket can be missing.
-      refused: The type of the error if something is missing or not allowed; a repetition may
-        overcome the other errors.
+      refused: The exception type for permanent errors (not found, no credentials or permission),
+        so that callers can tell them from errors that are worth a retry.
     """
 
-    def nothing(record: logging.LogRecord) -> bool:  # each thread adds and removes its own
+    def drop_record(record: logging.LogRecord) -> bool:  # one filter per call, for thread safety
         return False
 
     log = logging.getLogger(PACKAGES[scheme_of(path) or "gs"])
-    log.addFilter(nothing)
+    log.addFilter(drop_record)
     try:
         yield
     except Exception as error:  # the type depends on the scheme
@@ -254,11 +258,11 @@ def explained(
         kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
         raise (refused if why and refused else kind)(f"{url}: {why or text}") from error
     finally:
-        log.removeFilter(nothing)
+        log.removeFilter(drop_record)
 
 
 def _refusal(error: Exception, text: str, missing: str) -> str | None:
-    """Says that something is ``missing``, or credentials or a permission; None for other errors."""
+    """Explains a not-found, credentials or permission error; returns None for other errors."""
     status = re.findall(r"(?<![\w:/.-])40[134](?![\w/])", text)  # not a part of an address or a key
     if isinstance(error, FileNotFoundError) or "404" in status or "NoSuchBucket" in text:
         return f"there is no {missing}, or this account may not see it"
@@ -292,7 +296,7 @@ def fetched(path: str | os.PathLike[str]) -> Iterator[Path]:
             if not names:
                 raise FileNotFoundError
             files, remote = file_system(source)
-            # With two lists, fsspec takes no character of a name for a wildcard.
+            # Given two lists, fsspec does not expand wildcards in the names.
             objects = [f"{remote}/{name}".rstrip("/") for name in names]
             files.get(objects, [os.fspath(copy / name) for name in names])
         try:

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 SLOWEST = 10_000
-"""Bytes a second that a transfer may be as slow as, until transfers have been measured."""
+"""The minimum bandwidth, in bytes per second, that is assumed until transfers are measured."""
 MARGIN = 8
-"""A transfer may be so many times slower than the last, which may have had the link to itself."""
+"""Allowed slowdown relative to the previous transfer, which may have had the link to itself."""
 LARGE = 1 << 16
-"""From so many bytes a transfer is measured; the time of a smaller one is mostly delay."""
+"""Minimum size in bytes for measuring bandwidth; smaller transfers are dominated by latency."""
 ABANDONED = 64
-"""While so many requests hang, further ones fail at once."""
+"""Maximum number of hanging requests; at this number, new requests fail immediately."""
 
 _IDLE_SECONDS = 10.0
 _running = threading.local()
@@ -41,14 +41,14 @@ def seconds_left() -> float | None:
 
 
 class DaemonThreads:
-    """Starts every call at once, in an idle thread if there is one. Idle threads soon end."""
+    """An unbounded pool of daemon threads. Idle threads are reused, and exit after a while."""
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._idle = threading.Semaphore(0)  # threads that wait, less the calls on their way
+        self._idle = threading.Semaphore(0)  # idle threads minus queued calls
 
     def submit(self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
-        """Begins the call."""
+        """Starts ``function`` in a thread immediately, and returns its future."""
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
         def call() -> None:
@@ -58,7 +58,7 @@ class DaemonThreads:
                 self._idle.release()
                 future.set_exception(error)
             else:
-                self._idle.release()  # first, so that the caller's next call finds this thread
+                self._idle.release()  # before the result, so the next call can reuse this thread
                 future.set_result(result)
 
         if not self._idle.acquire(blocking=False):
@@ -71,7 +71,7 @@ class DaemonThreads:
             try:
                 self._calls.get(timeout=_IDLE_SECONDS)()
             except queue.Empty:
-                if self._idle.acquire(blocking=False):  # or else a call counts on this thread
+                if self._idle.acquire(blocking=False):  # fails if a call has reserved this thread
                     return
 
 
@@ -90,23 +90,25 @@ class TimeLimits:
         self._abandoned: list[concurrent.futures.Future[Any]] = []
 
     def limit(self, action: str, name: str, size: int, timeout: float) -> float:
-        """The seconds that :meth:`run` would allow."""
+        """Returns the time limit in seconds that :meth:`run` would apply to this request."""
         usual = timeout + size * self._seconds_per_byte.get(action, 1 / SLOWEST)
-        # The bound keeps a long outage from delaying the first request after it for as long again.
+        # Cap the doubling. Otherwise a long outage could delay the next request by as long as the
+        # outage itself lasted.
         return min(max(usual, 2 * self._exceeded.get((action, name), 0.0)), 4 * usual + 600)
 
     def run(self, request: Callable[[], T], action: str, name: str, size: int, timeout: float) -> T:
-        """Returns the request's result, or raises its error.
+        """Runs a request within its time limit, and returns its result or raises its error.
 
         Args:
-          request: Can call :func:`seconds_left`. Bytes that it returns count as moved.
-          action: What it does, such as ``"reading"``.
-          name: What it does that to.
-          size: The bytes that it is expected to move.
-          timeout: Seconds for a request without bytes.
+          request: The function to run; it may call :func:`seconds_left`. If it returns bytes, their
+            length is used to measure the bandwidth.
+          action: The kind of request, such as ``"reading"``; each kind has a separate bandwidth.
+          name: The file or object that the request accesses.
+          size: The expected number of bytes to transfer.
+          timeout: The limit in seconds for a request that transfers no data.
 
         Raises:
-          TimeoutError: it has not ended in time, and may still take effect.
+          TimeoutError: the request did not finish in time, and may still take effect.
         """
         with self._lock:
             self._abandoned = [future for future in self._abandoned if not future.done()]
@@ -135,7 +137,8 @@ class TimeLimits:
         self._exceeded.pop((action, name), None)
         result = future.result()
         if isinstance(result, bytes) and len(result) >= LARGE:
-            # By steps, because a buffer or a burst can make one transfer look fast.
+            # Tighten the limit gradually, because a buffer or a burst can make one transfer look
+            # fast.
             before = self._seconds_per_byte.get(action, 1 / SLOWEST)
             self._seconds_per_byte[action] = max(MARGIN * seconds / len(result), before / 4)
         return result

@@ -1,9 +1,9 @@
-"""Finds out whether all processes have the same value, by a digest of 8 bytes.
+"""Checks whether all processes have the same value, by comparing an 8-byte digest (a "vote").
 
-A vote that can be started early is one all-reduce on the devices, in which the coordinator, a
-single server, takes no part. But devices run their programs in order. A host that needs the answer
-before its next step would wait for the previous one, and the accelerators would then wait for the
-host. Such a vote goes through the coordinator, while the devices compute.
+A vote is normally one all-reduce on the devices, which avoids the coordinator, a single server. But
+devices run their programs in order. A host that needs the result before it dispatches the next step
+would have to wait for the previous step, and the accelerators would then idle while waiting for the
+host. Such an urgent vote goes through the coordinator instead, while the devices compute.
 
 Processes that vote on different things do not hang, because every all-reduce is the same program.
 They find out what differs through :mod:`jdml.runtime.messages`.
@@ -23,14 +23,14 @@ from jdml.runtime import order, sent_bytes
 from jdml.runtime.messages import all_gather
 
 MAX_ON_COORDINATOR = 16
-"""More processes always vote on the devices, because process 0 reads their messages one by one."""
+"""Jobs with more processes always vote on the devices, as process 0 reads messages one by one."""
 
 ProcessGroups = tuple[tuple[int, ...], ...]
-"""The numbers of all processes, divided into groups of equal size."""
+"""The ranks of all processes, partitioned into groups of equal size."""
 
 
 def vote(value: Any, what: str, is_urgent: bool = False) -> Callable[[], bool]:
-    """Starts the comparison; the result waits for it, and says whether all values are equal.
+    """Starts a vote, and returns a function that waits for it and reports whether all agree.
 
     Args:
       value: Plain data, which is compared by a digest of its ``repr``.
@@ -44,8 +44,8 @@ def vote(value: Any, what: str, is_urgent: bool = False) -> Callable[[], bool]:
     everyone = (tuple(range(jax.process_count())),)
     _all_reduce(everyone)  # its first call sends a message, which is counted before the program
     order.count_step(what)
-    # That of an all-reduce of the digest and its complement; reading a compiled program is the
-    # business of a higher layer.
+    # Count the bytes for an all-reduce of the digest and its complement. This uses a formula,
+    # because the code that inspects compiled programs is in a higher layer.
     sent_bytes.add(4 * len(digest) * (jax.device_count() - 1) // jax.device_count())
     return _vote_on_devices(digest, everyone)
 
@@ -59,7 +59,10 @@ def vote_in_groups(value: Any, groups: ProcessGroups) -> bool:
 
 
 def host_runs_ahead() -> bool:
-    """False on CPUs, where programs that run at once can starve each other's collectives."""
+    """Checks whether the host may dispatch a program before the previous one has finished.
+
+    It may not on CPUs, where concurrent programs can starve each other's collectives.
+    """
     return jax.default_backend() != "cpu"
 
 
@@ -68,9 +71,10 @@ def _digest(value: Any) -> bytes:
 
 
 def _vote_on_devices(digest: bytes, groups: ProcessGroups) -> Callable[[], bool]:
-    # The maximum of the complement is the complement of the minimum.
-    own = np.frombuffer(digest, "u4")
-    words = np.concatenate([own, ~own])[None, None]
+    # Since max(~x) == ~min(x), one max-reduction yields both the maximum and the minimum. All
+    # digests are equal if and only if both match the local digest.
+    local = np.frombuffer(digest, "u4")
+    words = np.concatenate([local, ~local])[None, None]
     sharding, maximum = _all_reduce(groups)
     with jax.set_mesh(None):  # the caller's mesh may have other devices or axis types
         shape = (*sharding.mesh.axis_sizes, words.size)
@@ -82,6 +86,7 @@ def _vote_on_devices(digest: bytes, groups: ProcessGroups) -> Callable[[], bool]
 
 @functools.cache
 def _all_reduce(groups: ProcessGroups) -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
+    """Returns the input sharding and the compiled program for a maximum within each group."""
     devices = [[x for x in jax.devices() if x.process_index in group] for group in groups]
     mesh = Mesh(np.array(devices), ("groups", "devices"))
     sharding = NamedSharding(mesh, P("groups", "devices"))

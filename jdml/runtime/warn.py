@@ -43,7 +43,7 @@ def log_once_per_job(log: logging.Logger, message: str, *arguments: object) -> N
 
 
 def _is_first_process() -> bool:
-    """Whether this process speaks for the job; it never opens the devices to find out."""
+    """Checks whether this is process 0; assumes so if JAX's backends are not initialized yet."""
     return not has_opened_devices() or jax.process_index() == 0
 
 

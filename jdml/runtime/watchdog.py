@@ -1,16 +1,20 @@
-"""Ends a job of several processes if one of them makes no progress.
+"""Terminates a multi-process job if one of its processes makes no progress.
 
 A process that is alive but stuck still sends heartbeats, so the others would wait for it in a
-collective for ever. Each process therefore counts the operations that all processes perform in the
-same order (steps, saves, restores), and reports the count to the coordinator. It repeats the report
-every second, so that a suspended process is known by its silence. A process without progress for
-the time limit reads the reports. If another process has been silent, or is behind, all of them end.
-If none is, they may be waiting for each other: a training step that takes several times the limit
-ends them too. A process that is behind but still advances, as between the rounds of local steps, is
-waited for.
+collective forever. Each process therefore counts the operations that all processes perform in the
+same order (steps, saves, restores), and reports the count to the key-value store of JAX's
+coordinator. It repeats the report every second, so missing reports reveal a suspended process.
 
-JAX itself ends a job if a process sends no heartbeats for some time, 100 s by default. Its message
-does not say what the process was doing, so the other processes print that before.
+A process that has made no progress within the time limit reads all reports:
+
+- If a process has stopped reporting or is stuck behind the others, all processes exit.
+- If a process is behind but still advancing, as during steps without communication, the others keep
+  waiting.
+- If no process is behind, they may be deadlocked. They exit once a training step has taken
+  ``STEP_LIMITS`` times the limit.
+
+JAX itself aborts a job if a process sends no heartbeats for some time, 100 s by default. Its
+message does not say what the process was doing, so :func:`name_silent_processes` prints that first.
 """
 
 import atexit
@@ -36,19 +40,26 @@ REPORTS_PER_SECOND = 50
 """Maximum number of reports by the thread of one process."""
 
 MOST_TIME = 0.005
-"""Maximum share of a process's time in which steps wait for a report."""
+"""Maximum fraction of a process's time that steps may spend waiting for reports to be sent."""
 
 KEY = "jdml/doing/"
 """Prefix of the keys under which processes report to the coordinator."""
-_LEFT = "left"  # instead of a report's number: the process has ended, and reports nothing more
+_LEFT = "left"  # replaces the sequence number in the last report before a process exits
 _MEETING = 10**9  # more than the operations between two calls of `mark_meeting`
+# The current operation: (count, description, start time, whether it is a training step).
 _now: tuple[int, str, float, bool] = (0, "nothing yet", 0.0, False)
 _began = threading.Event()  # wakes the thread of `watch`
 _report_first: Callable[[bool], None] | None = None
 
 
 class StatusReport(NamedTuple):
-    """How many operations a process has begun, the last one, and the number of the report."""
+    """The progress that one process has reported.
+
+    Attributes:
+      operations: Number of operations that the process has started.
+      what: Description of the latest operation.
+      number: Sequence number of the report, or ``_LEFT`` if the process has exited.
+    """
 
     operations: int
     what: str
@@ -58,14 +69,15 @@ class StatusReport(NamedTuple):
 def set_status(what: str, *, step: bool = False, rare: bool = False) -> None:
     """Records the start of an operation that every process performs, in the same order.
 
-    The operation begins when the coordinator has its report, because a process that is suspended
-    reports nothing more. Only if steps are so short that they would wait for reports for more than
-    0.5% of the time, a thread reports some of them, within about 20 ms.
+    This call normally blocks until the coordinator has the report, because a process that is
+    suspended during the operation could not report it later. If steps are so short that blocking
+    would take more than 0.5% of the time, a background thread reports some of them, within about 20
+    ms.
 
     Args:
-      what: Description for the message.
-      step: Whether it is a step of a training loop, which never takes hours.
-      rare: Whether it is rare, like a run's first step, so that it is always reported first.
+      what: Description of the operation, for error messages.
+      step: Whether the operation is a training step, which never takes hours.
+      rare: Whether to always block for the report, as for a run's first step.
     """
     global _now
     _now = (_now[0] + 1, what, time.monotonic(), step)
@@ -75,10 +87,10 @@ def set_status(what: str, *, step: bool = False, rare: bool = False) -> None:
 
 
 def mark_meeting() -> None:
-    """Records a point that all processes reach, but perhaps after different numbers of steps.
+    """Records a synchronization point that processes may reach after different numbers of steps.
 
-    Their counts are equal again afterwards. A process that has come early is ahead of the others,
-    so it is not taken for stuck while it waits for them.
+    Rounding the operation count up makes it equal in all processes again. A process that arrives
+    early is then ahead of the others, so it is not considered stuck while it waits for them.
     """
     global _now
     count, what, _, is_step = _now
@@ -118,57 +130,57 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
     if not seconds:
         return
     set_status("start")
-    over, reporting = threading.Event(), threading.Lock()
+    stop_event, report_lock = threading.Event(), threading.Lock()
     # The coordinator gets at most about a thousand reports per second.
-    apart = max(1 / REPORTS_PER_SECOND, num_processes / 1000)
-    pause = max(min(1.0, max(0.2, seconds / 10)), apart)
-    told, reported, took, number = 0, -math.inf, 0.0, 0
+    min_interval = max(1 / REPORTS_PER_SECOND, num_processes / 1000)
+    repeat_interval = max(min(1.0, max(0.2, seconds / 10)), min_interval)
+    sent_count, sent_at, send_seconds, number = 0, -math.inf, 0.0, 0
 
     def report(last: str = "") -> None:
-        """Reports the current operation, unless the coordinator has heard of it just now."""
-        nonlocal told, reported, took, number
-        with reporting:  # so that no older report replaces a newer one
+        """Sends the current status unless it was just sent; ``last`` marks the final report."""
+        nonlocal sent_count, sent_at, send_seconds, number
+        with report_lock:  # so that no older report replaces a newer one
             count, what = _now[:2]
             began = time.monotonic()
-            if count != told or last or began - reported >= 0.9 * pause:
+            if count != sent_count or last or began - sent_at >= 0.9 * repeat_interval:
                 number += 1
                 text = f"{count} {what}\n{last or number}"
                 client.key_value_set(f"{KEY}{process_id}", text, True)
-                told, reported = count, time.monotonic()
-                took = reported - began
+                sent_count, sent_at = count, time.monotonic()
+                send_seconds = sent_at - began
 
-    def look() -> None:
-        looked = awake = time.monotonic()
-        read = -math.inf
+    def monitor() -> None:
+        checked_at = reset_at = time.monotonic()
+        read_at = -math.inf
         before: dict[int, StatusReport] = {}  # the reports after half of the time limit
-        while not over.wait(apart):
-            _began.wait(pause)
+        while not stop_event.wait(min_interval):
+            _began.wait(repeat_interval)
             _began.clear()
             count, what, since, step = _now
             now = time.monotonic()
-            if now - looked > seconds / 4 + 1:
-                awake = now  # all processes may have been suspended, and get the whole time again
-            looked, since = now, max(since, awake)
+            if now - checked_at > seconds / 4 + 1:
+                reset_at = now  # the whole job may have been suspended, so restart the timer
+            checked_at, since = now, max(since, reset_at)
             try:
                 report()
-                if now - since < (seconds if read > since else seconds / 2):
+                if now - since < (seconds if read_at > since else seconds / 2):
                     continue
-                found = read_reports(client)
+                reports = read_reports(client)
             except Exception:  # the coordinator has ended, so JAX ends this process
                 continue
-            if read <= since:
-                before, read = found, now
+            if read_at <= since:
+                before, read_at = reports, now
                 continue
             if now - since < seconds or count != _now[0]:
                 continue
-            if _least_count(found) > _least_count(before):  # the slowest is catching up
-                awake = now
+            if _least_count(reports) > _least_count(before):  # the slowest is catching up
+                reset_at = now
                 continue
             # On a busy machine, some reports come late.
-            quiet = silent(before, found) if now - read > 10 * pause else []
-            text, behind = complaint(found, process_id, num_processes, seconds, quiet)
+            quiet = silent(before, reports) if now - read_at > 10 * repeat_interval else []
+            text, behind = complaint(reports, process_id, num_processes, seconds, quiet)
             if text:
-                if process_id in behind:  # the others print the message first, with what waits
+                if process_id in behind:  # let the waiting processes print their messages first
                     time.sleep(5.0)
                 end_process(text)
             if step and now - since > STEP_LIMITS * seconds:
@@ -183,13 +195,15 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
             report(_LEFT)
 
     def report_first(rare: bool) -> None:
-        if not over.is_set() and (rare or took <= MOST_TIME * (time.monotonic() - reported)):
-            with contextlib.suppress(Exception):  # as above
+        if not stop_event.is_set() and (
+            rare or send_seconds <= MOST_TIME * (time.monotonic() - sent_at)
+        ):
+            with contextlib.suppress(Exception):  # the coordinator may have ended
                 report()
 
     global _report_first
     _report_first = report_first
-    run_until_exit(look, "jdml watch", over)
+    run_until_exit(monitor, "jdml watch", stop_event)
 
 
 def name_silent_processes(
@@ -206,40 +220,41 @@ def name_silent_processes(
       seconds: Time after which the line is printed, if this process makes no progress.
       coordinator: Number of the process in which the coordinator runs.
     """
-    over = threading.Event()
+    stop_event = threading.Event()
 
-    def say(text: str) -> None:
+    def log(text: str) -> None:
         print(
             f"{text} JAX will end the job, unless it continues soon.", file=sys.stderr, flush=True
         )
 
-    def look() -> None:
+    def monitor() -> None:
         before: dict[int, StatusReport] = {}
-        while not over.wait(seconds / 4):
+        while not stop_event.wait(seconds / 4):
             _, what, since, _ = _now
             if time.monotonic() - since < seconds / 2:
                 before = {}
                 continue
-            found = _answer(lambda: read_reports(client), seconds / 4)
-            if over.is_set() or found == {}:  # if the coordinator has ended, JAX ends this process
+            reports = _answer(lambda: read_reports(client), seconds / 4)
+            # If the coordinator has ended, JAX ends this process.
+            if stop_event.is_set() or reports == {}:
                 return
-            if found is None:
-                return say(
+            if reports is None:
+                return log(
                     f"process {coordinator} of {num_processes} has stopped responding, while "
                     f"process {process_id} is at {what!r}."
                 )
-            if quiet := silent(before, found):
-                return say(
+            if quiet := silent(before, reports):
+                return log(
                     f"process {abridged(quiet, 8)} of {num_processes} has stopped responding: "
-                    f"the last operation that it started is {found[quiet[0]].what!r}."
+                    f"the last operation that it started is {reports[quiet[0]].what!r}."
                 )
-            before = found
+            before = reports
 
-    run_until_exit(look, "jdml silence", over)
+    run_until_exit(monitor, "jdml silence", stop_event)
 
 
 def run_until_exit(look: Callable[[], None], name: str, over: threading.Event) -> None:
-    """Runs ``look`` in a thread; at exit ``over`` is set, after which it must return."""
+    """Runs ``look`` in a daemon thread; it must return once the event ``over`` is set at exit."""
     thread = threading.Thread(target=look, name=name, daemon=True)
     thread.start()
 
@@ -254,7 +269,7 @@ def run_until_exit(look: Callable[[], None], name: str, over: threading.Event) -
 def _answer(
     ask: Callable[[], dict[int, StatusReport]], seconds: float
 ) -> dict[int, StatusReport] | None:
-    """The result of ``ask``: empty if it fails, and None if it takes longer than this."""
+    """Returns ``ask()``, an empty dict if it fails, or None if it exceeds ``seconds``."""
     try:
         return DaemonThreads().submit(ask).result(seconds)
     except Exception as error:
@@ -276,7 +291,7 @@ def _least_count(reports: dict[int, StatusReport]) -> int:
 
 
 def silent(before: dict[int, StatusReport], now: dict[int, StatusReport]) -> list[int]:
-    """The processes that have repeated no report between two moments, except those that ended."""
+    """Returns the ranks that sent no new report between two snapshots and have not exited."""
     return sorted(rank for rank, x in now.items() if before.get(rank) == x and x.number != _LEFT)
 
 
@@ -287,9 +302,10 @@ def complaint(
     seconds: float,
     quiet: Sequence[int] = (),
 ) -> tuple[str, list[int]]:
-    """A message about the processes that are silent or else behind, and their numbers.
+    """Returns an error message about the stuck processes, and their ranks.
 
-    Both are empty if there are none.
+    The stuck processes are those in ``quiet``, which have stopped reporting, or else those with the
+    lowest operation count. If that includes every process, both results are empty.
     """
     last = _least_count(reports)
     behind = list(quiet) or sorted(rank for rank, x in reports.items() if x.operations == last)
@@ -307,7 +323,7 @@ def complaint(
 
 def end_process(text: str) -> None:
     """Prints the reason and exits with status 1, even if the main thread waits in a collective."""
-    with contextlib.suppress(OSError):  # their disk may be full
+    with contextlib.suppress(OSError):  # the output may be redirected to a full disk
         print(text, file=sys.stderr, flush=True)
         sys.stdout.flush()
     os._exit(1)

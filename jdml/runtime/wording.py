@@ -1,4 +1,4 @@
-"""Sizes, counts and settings as text, for everything that jdml prints."""
+"""Formats sizes, counts and settings for messages and reports."""
 
 import dataclasses
 
@@ -13,7 +13,7 @@ def format_bytes(count: float) -> str:
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
-    """Such as ``"1 step"`` or ``"2 steps"``; ``plural`` is for nouns that do not just add an s."""
+    """Formats a count, as in ``"1 step"`` or ``"2 steps"``; ``plural`` is for irregular nouns."""
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 

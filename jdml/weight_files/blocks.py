@@ -1,7 +1,7 @@
 """Covers slices of a tensor with a few contiguous blocks, each of which is one request to a bucket.
 
-A request takes as long as the transfer of several megabytes. So a block holds whole rows, also if
-only some of their columns are needed, and it serves all slices that have a part in it.
+A request takes as long as the transfer of several megabytes. So a block holds whole rows, even if
+only some of their columns are needed, and it serves all slices that overlap it.
 """
 
 import math
@@ -11,11 +11,11 @@ Index = tuple[slice, ...]
 """A slice with start and stop for each dim."""
 
 ELEMENTS = 2**23
-"""The size of the largest block."""
+"""Maximum number of elements in a block."""
 
 
 def covering_blocks(shape: tuple[int, ...], indexes: Sequence[Index]) -> Iterator[Index]:
-    """Blocks that do not overlap, and together hold these slices; no slice may be empty."""
+    """Yields disjoint blocks that together cover the slices ``indexes``, which must be nonempty."""
     if not shape:
         yield ()
         return
@@ -25,7 +25,7 @@ def covering_blocks(shape: tuple[int, ...], indexes: Sequence[Index]) -> Iterato
             for at in range(start, stop, ELEMENTS // row):
                 yield slice(at, min(at + ELEMENTS // row, stop)), *whole
             continue
-        # Each row takes a request anyway, which then need not fetch all of it.
+        # Each row needs a separate request anyway, so fetch only the required parts of the row.
         for at in range(start, stop):
             inner = [index[1:] for index in indexes if index[0].start <= at < index[0].stop]
             for block in covering_blocks(shape[1:], inner):
@@ -33,7 +33,7 @@ def covering_blocks(shape: tuple[int, ...], indexes: Sequence[Index]) -> Iterato
 
 
 def common_part(one: Index, other: Index) -> tuple[Index, Index]:
-    """Where the elements that two slices share lie in the first, and in the second."""
+    """Returns the intersection of two slices, relative to the first and relative to the second."""
     in_one, in_other = [], []
     for a, b in zip(one, other, strict=True):
         start = max(a.start, b.start)

@@ -27,18 +27,18 @@ EXPORTED_FILES = (
 
 
 class Place(NamedTuple):
-    """A tensor, and its file."""
+    """The location of a tensor: the path of its file, and its entry in that file's header."""
 
     path: Any
     entry: Entry
 
     def read(self) -> np.ndarray:
-        """The whole tensor."""
+        """Reads the whole tensor."""
         size = math.prod(self.entry.shape)
         return self.read_part((size,), (slice(0, size),)).reshape(self.entry.shape)
 
     def read_part(self, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
-        """A part of the tensor after reshaping it; from a bucket, in one request."""
+        """Reads ``tensor.reshape(shape)[index]``; from a bucket, in one request."""
         if scheme_of(self.path):
             return fetch_slice(self.path, self.entry, shape, index)
         with self.path.open("rb") as file:
@@ -61,7 +61,7 @@ def read_json(path: Any) -> dict[str, Any]:
 
 
 def parse_json(data: bytes) -> dict[str, Any]:
-    """The fields of a JSON object; none if the data is anything else."""
+    """Parses a JSON object; returns an empty dict if the data is anything else."""
     try:
         fields = json.loads(data)
     except ValueError:
@@ -76,13 +76,13 @@ def weight_files(folder: Any) -> list[Any]:
         if (folder / ONE_FILE).exists():
             return [folder / ONE_FILE]
         others = [f.name for f in folder.iterdir() if f.name.endswith(PYTORCH_SUFFIXES)]
-        mend = (
+        hint = (
             f"; {others[0]} is in PyTorch's format, which can run code when it is opened: load it "
             "with transformers and save it again as safetensors"
             if others
             else ""
         )
-        raise ValueError(f"{folder}: there is neither {ONE_FILE} nor {INDEX}{mend}")
+        raise ValueError(f"{folder}: there is neither {ONE_FILE} nor {INDEX}{hint}")
     names = sorted(set(read_json(index).get("weight_map", {}).values()))
     if not names:
         raise ValueError(f"{index}: its weight_map names no files")

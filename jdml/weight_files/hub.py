@@ -50,9 +50,9 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
     model = hub_name(path)
     if model is None:
         return path
-    folder, there = _small_files(model)
+    folder, hub_files = _small_files(model)
     if weights:
-        for file in there.intersection(EXPORTED_FILES):
+        for file in hub_files.intersection(EXPORTED_FILES):
             _download(model, file, folder.name)
         index = folder / INDEX
         named = read_json(index).get("weight_map", {}).values() if index.exists() else ()
@@ -63,19 +63,23 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
 
 @functools.cache  # weights and tokenizer must come from the same commit
 def _small_files(model: HubName) -> tuple[Path, set[str]]:
-    """Their folder, and the names of all files of the model on the hub."""
+    """Downloads the configuration and tokenizer files.
+
+    Returns:
+      The local folder, and the names of all the model's files on the hub (empty when offline).
+    """
     folder = Path(_download(model, CONFIG, model.revision)).parent
     try:
-        about = _package(model).HfApi().model_info(model.name, revision=model.revision)
-        there = {file.rfilename for file in about.siblings or ()}
-    except Exception as error:  # of whatever client the package uses
+        info = _package(model).HfApi().model_info(model.name, revision=model.revision)
+        hub_files = {file.rfilename for file in info.siblings or ()}
+    except Exception as error:  # the type depends on the package's HTTP client
         if len(list(folder.iterdir())) == 1:
             raise _refusal(model, CONFIG, error) from None
         return folder, set()  # the cached version, because the hub cannot be reached
     for file in _SMALL_FILES:
-        if file in there:
+        if file in hub_files:
             _download(model, file, folder.name)
-    return folder, there
+    return folder, hub_files
 
 
 def _download(model: HubName, file: str, revision: str | None) -> str:
@@ -83,7 +87,7 @@ def _download(model: HubName, file: str, revision: str | None) -> str:
     hub = _package(model)
     try:
         return hub.hf_hub_download(model.name, file, revision=revision)
-    except Exception as error:  # of whatever client the package uses
+    except Exception as error:  # the type depends on the package's HTTP client
         raise _refusal(model, file, error) from None
 
 
@@ -103,8 +107,8 @@ def _refusal(model: HubName, file: str, error: Exception) -> Exception:
         return ValueError(f"{name}: {host} has no revision {model.revision!r} of this model")
     if isinstance(error, errors.RepositoryNotFoundError) or status in (401, 404):
         if file != CONFIG or isinstance(error, errors.RemoteEntryNotFoundError):
-            mend = "; load it with transformers and save it again" if file == ONE_FILE else ""
-            return ValueError(f"{name}: {host} has no {file} of this model, which is needed{mend}")
+            hint = "; load it with transformers and save it again" if file == ONE_FILE else ""
+            return ValueError(f"{name}: {host} has no {file} of this model, which is needed{hint}")
         return ValueError(
             f"{name}: there is no such folder here, and {host} has no public model of this name "
             f"(status {status}); for a private one, log in with: hf auth login"

@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 def with_progress_bar(items: Collection[T], description: str) -> Iterable[T]:
-    """The items; the first process shows a bar while they are used, if it has a terminal."""
+    """Wraps ``items`` in a progress bar, which only process 0 shows, and only on a terminal."""
     console = Console(stderr=True)
     if not console.is_terminal or jax.process_index() != 0:
         return items

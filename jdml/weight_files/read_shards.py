@@ -1,4 +1,8 @@
-"""Reads the tensors of one parameter into its shards; each process reads only what it holds."""
+"""Loads a parameter from checkpoint tensors into a sharded array.
+
+Each process reads only the slices that its devices hold. A ``Stored`` layout (see
+``tensor_layout``) translates each shard of the parameter into slices of the tensors.
+"""
 
 import math
 from collections.abc import Sequence
@@ -15,7 +19,7 @@ from jdml.weight_files.tensor_layout import Stored, sizes_of
 Bounds = tuple[tuple[int, int], ...]
 """Start and stop in each dim."""
 
-_REQUESTS = 8  # to a bucket at a time
+_REQUESTS = 8  # maximum number of concurrent requests to a bucket
 
 
 class Sliceable(Protocol):
@@ -23,17 +27,17 @@ class Sliceable(Protocol):
 
     @property
     def is_in_bucket(self) -> bool:
-        """Whether each ``read`` is a request."""
+        """Whether each ``read`` is a network request."""
 
     def read(self, name: str, split: tuple[int, ...], index: Index) -> np.ndarray:
         """Reads a part of a tensor after reshaping it to ``split``."""
 
 
 def read_parameter(checkpoint: Sliceable, stored: Stored, like: Any) -> jax.Array:
-    """A parameter with the shape, dtype and sharding of ``like``, padded with zeros.
+    """Reads a parameter with the shape, dtype and sharding of ``like``, padded with zeros.
 
-    A part that several devices hold is read only once. From a disk the host holds one shard at a
-    time, and from a bucket all of this process, because they may lie in the same blocks.
+    A shard that several devices hold is read only once. From a disk, the host reads one shard at a
+    time. From a bucket, it reads all local shards together, because one request may serve several.
     """
     holders, arrays = get_local_shards(like), []
     for shards in [list(holders)] if checkpoint.is_in_bucket else [[x] for x in holders]:
@@ -57,7 +61,7 @@ def get_local_shards(like: Any) -> dict[Bounds, list[jax.Device]]:
 def read_slices(
     checkpoint: Sliceable, stored: Stored, shards: Sequence[Bounds], dtype: Any
 ) -> list[np.ndarray]:
-    """Reads parts of a parameter; zeros lie beyond the tensors."""
+    """Reads shards of a parameter to the host; elements beyond the stored shape are zero."""
     outs = [aligned_zeros(tuple(stop - start for start, stop in x), dtype) for x in shards]
     # For each tensor, the slices that are needed, and the views into which they go.
     targets: dict[str, list[tuple[Index, np.ndarray]]] = {}
@@ -66,16 +70,16 @@ def read_slices(
         index = _in_tensor(stored, bounds[stacked:])
         if any(x.start == x.stop for x in index):  # the shard is all padding
             continue
-        for own in np.ndindex(*out.shape[:stacked]):
-            place = tuple(n + start for n, (start, _) in zip(own, bounds, strict=False))
-            view = _like_tensor(stored, out[*own, ...])
+        for local_index in np.ndindex(*out.shape[:stacked]):
+            place = tuple(n + start for n, (start, _) in zip(local_index, bounds, strict=False))
+            view = _like_tensor(stored, out[*local_index, ...])
             targets.setdefault(stored.name_at(place), []).append((index, view))
 
     def copy(name: str, block: Index) -> None:
-        piece = _piece(checkpoint, name, stored, block)
+        chunk = _piece(checkpoint, name, stored, block)
         for index, view in targets[name]:
-            in_view, in_piece = common_part(index, block)
-            view[in_view] = piece[in_piece]
+            in_view, in_chunk = common_part(index, block)
+            view[in_view] = chunk[in_chunk]
 
     if checkpoint.is_in_bucket:
         with ThreadPoolExecutor(_REQUESTS) as pool:
@@ -93,7 +97,7 @@ def read_slices(
 
 
 def _in_tensor(stored: Stored, bounds: Bounds) -> Index:
-    """The slice of the tensor, with the dims of ``stored.split``, for a part of a parameter."""
+    """Converts the bounds of a shard to an index into the tensor reshaped to ``stored.split``."""
     index = [slice(0, size) for size in stored.split]
     for dim, (start, stop) in zip(stored.places, bounds, strict=True):
         index[dim] = slice(min(start, stored.split[dim]), min(stop, stored.split[dim]))
@@ -104,16 +108,16 @@ def _in_tensor(stored: Stored, bounds: Bounds) -> Index:
 
 
 def _like_tensor(stored: Stored, part: np.ndarray) -> np.ndarray:
-    """A view of a part of a parameter, with the dims of ``stored.split``."""
+    """Returns a view of a shard with its dims in the order of ``stored.split``."""
     view = part.transpose(np.argsort(stored.places).tolist())
     return view if stored.part is None else np.expand_dims(view, stored.part[0])
 
 
 def _piece(checkpoint: Sliceable, name: str, stored: Stored, index: Index) -> np.ndarray:
-    """A slice of the tensor, with the dims of ``stored.split``."""
+    """Reads ``index`` from the tensor reshaped to ``stored.split``."""
     if stored.rows is None:
         return checkpoint.read(name, stored.split, index)
-    # Only the first of the merged dims selects consecutive rows; the others are cut afterwards.
+    # Only the first of the merged dims selects consecutive rows; the others are sliced afterwards.
     (start, total), (_, *inner) = stored.rows, sizes_of(stored.dims[0])
     first, merged, size = index[0], 1 + len(inner), math.prod(inner)
     rows = slice(start + first.start * size, start + first.stop * size)

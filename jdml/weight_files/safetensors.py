@@ -1,4 +1,4 @@
-"""Reads and writes ``safetensors`` files in pieces.
+"""Reads and writes ``safetensors`` files incrementally.
 
 A file consists of the length of its header (8 bytes), the header (JSON with the dtype, shape and
 byte range of each tensor), and the data in row-major order. The package ``safetensors`` can only
@@ -27,7 +27,7 @@ DTYPES: dict[str, Any] = {
     "BF16": jnp.bfloat16,
 }
 FLOATS = tuple(DTYPES)
-"""The dtypes of a decoder's weights. Tensors of the others are only copied."""
+"""The dtypes that can be loaded as decoder weights. Tensors of other dtypes are only copied."""
 DTYPES |= {f"I{n}": f"int{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {f"U{n}": f"uint{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {"BOOL": np.bool_, "F8_E4M3": jnp.float8_e4m3fn, "F8_E5M2": jnp.float8_e5m2}
@@ -82,7 +82,7 @@ def read_header(path: Any) -> dict[str, Entry]:
 
 
 def read_metadata(path: Any) -> dict[str, str]:
-    """The texts in the header of a file; none if the file is damaged."""
+    """Returns the metadata in a file's header; empty if the file is damaged."""
     try:
         return _header(path)[0].get("__metadata__") or {}
     except ValueError:
@@ -129,9 +129,9 @@ def _is_entry(entry: Any) -> bool:
 def fetch_slice(
     path: Any, entry: Entry, shape: tuple[int, ...], index: tuple[slice, ...]
 ) -> np.ndarray:
-    """Like :func:`read_slice`, in one request for all from the slice's first element to its last.
+    """Reads a slice like :func:`read_slice`, but in a single range request.
 
-    The result cannot be written to.
+    The request spans from the slice's first element to its last. The result is read-only.
     """
     dtype = np.dtype(DTYPES[entry.dtype])
     sizes = [part.stop - part.start for part in index]
@@ -149,7 +149,7 @@ def fetch_slice(
 def read_slice(
     file: BinaryIO, entry: Entry, shape: tuple[int, ...], index: tuple[slice, ...]
 ) -> np.ndarray:
-    """Reads a part of a tensor from a disk, and few other bytes of the file.
+    """Reads a slice of a tensor from a local file, skipping most of the other bytes.
 
     Args:
       file: the file, open for reading, preferably without a buffer.
@@ -209,7 +209,7 @@ def _fill(file: BinaryIO, start: int, into: np.ndarray) -> None:
 def header_of(
     shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, Any], metadata: Mapping[str, str]
 ) -> bytes:
-    """The start of a file, after which the tensors follow in the order of ``shapes``."""
+    """Returns the encoded header; the tensors must follow it in the order of ``shapes``."""
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     at = 0
     for name, shape in shapes.items():
@@ -234,9 +234,9 @@ def write(
     Args:
       path: ``etils.epath.Path``; with None the tensors are consumed but not written.
       shapes: name → shape, in the order of the tensors.
-      dtype: the dtype of all tensors, or a dict with that of each.
+      dtype: the dtype of all tensors, or a dict from name to dtype.
       tensors: an iterable of arrays with these shapes.
-      metadata: further texts for the header.
+      metadata: additional strings for the header.
     """
     dtypes = dtype if isinstance(dtype, dict) else dict.fromkeys(shapes, dtype)
     with contextlib.nullcontext(io.BytesIO()) if path is None else path.open("wb") as file:

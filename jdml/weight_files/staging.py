@@ -23,9 +23,9 @@ PARTIAL = ".jdml-partial"
 
 
 class Tensor(NamedTuple):
-    """A tensor that is fetched when it is written.
+    """A tensor whose value is only fetched when it is written.
 
-    ``is_gathered``: whether all processes take part; otherwise only the first knows of the tensor.
+    If ``is_gathered``, all processes must call ``fetch``; otherwise only process 0 has the tensor.
     """
 
     shape: tuple[int, ...]
@@ -35,7 +35,7 @@ class Tensor(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Its size in the file."""
+        """The tensor's size in the file."""
         return math.prod(self.shape) * np.dtype(self.dtype).itemsize
 
 
@@ -47,7 +47,7 @@ class Contents(NamedTuple):
       description: the name of the small file that is moved last.
       small: name → content of the small files.
       weights: name → tensors of each ``.safetensors`` file.
-      metadata: texts for the header of these files.
+      metadata: strings for the header of these files.
       earlier: files of the earlier export; those that the new one does not have are removed.
     """
 
@@ -100,6 +100,7 @@ def write_folders(*folders: Contents, before_moving: Callable[[], object] = lamb
 
 
 def _write(contents: Contents, partial: epath.Path | None) -> None:
+    """Writes the files to the staging folder ``partial``; with None, only joins the gathers."""
     for file, tensors in contents.weights.items():
         shapes = {name: x.shape for name, x in tensors.items()}
         dtypes = {name: x.dtype for name, x in tensors.items()}
@@ -116,9 +117,10 @@ def _write(contents: Contents, partial: epath.Path | None) -> None:
 
 @contextlib.contextmanager
 def _moved_at_exit(contents: Contents) -> Iterator[epath.Path]:
+    """Yields a staging folder, and moves its files into place if the block succeeds."""
     folder, description = contents.folder, contents.description
     partial = folder / PARTIAL
-    partial.rmtree(missing_ok=True)  # of an export that was killed
+    partial.rmtree(missing_ok=True)  # left over from an export that was killed
     partial.mkdir(parents=True, exist_ok=True)
     try:
         yield partial

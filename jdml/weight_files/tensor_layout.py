@@ -1,8 +1,13 @@
-"""Where a parameter of the decoder lies in the tensors of a checkpoint.
+"""Describes how a model parameter is stored in the tensors of a PyTorch-style checkpoint.
 
 PyTorch's linear layers store ``[out, in]`` and merge the dims of heads, while a kernel here is
 ``[in, heads, head_dim]``. A parameter is therefore a reshaped and transposed tensor, or a part of
-one, so that each slice of a parameter is also a slice of the tensor.
+one, so that each slice of a parameter is also a slice of the tensor. For example::
+
+    Stored("q_proj.weight", dims=((heads, head_dim), embed), order=(2, 0, 1))
+
+describes a tensor ``[heads * head_dim, embed]`` that is reshaped to ``[heads, head_dim, embed]``
+and then transposed to the kernel ``[embed, heads, head_dim]``.
 """
 
 import dataclasses
@@ -21,20 +26,20 @@ Dim = int | tuple[int, ...]
 
 @dataclass(frozen=True)
 class Stored:
-    """The tensor that stores a parameter.
+    """The name and layout of the checkpoint tensor, or tensors, that store one parameter.
 
     Attributes:
       name: name of the tensor. With ``{layer}`` or ``{expert}`` in the name there is a tensor for
-        each layer or expert, which are the first dims of the parameter.
+        each layer or expert, and the parameter stacks them along its leading dims.
       dims: sizes of the tensor's dims.
-      order: for each further dim of the parameter, the corresponding dim in ``split``; () for the
-        same order.
-      part: ``(dim, index)`` if the tensor has several parameters along a dim of ``split``.
+      order: for each non-stacked dim of the parameter, the corresponding dim in ``split``; () if no
+        transpose is needed.
+      part: ``(dim, index)`` if the tensor fuses several parameters along a dim of ``split``.
       rows: ``(start, total)`` if ``dims`` only describes consecutive rows of a tensor with
-        ``total`` rows (``side_by_side``).
-      layers: the numbers of the layers that have the parameter; () outside the layers.
+        ``total`` rows (see :func:`side_by_side`).
+      layers: the indices of the layers that have the parameter; () outside the layers.
       num_experts: the number of experts in each of these layers.
-      is_wide: whether published files have it in float32 beside tensors of 16 bits.
+      is_wide: whether published 16-bit checkpoints keep this tensor in float32.
     """
 
     name: str
@@ -59,7 +64,7 @@ class Stored:
 
     @property
     def places(self) -> tuple[int, ...]:
-        """``order``, with () replaced by the actual order."""
+        """For each non-stacked dim of the parameter, its dim in ``split``; see ``order``."""
         own = (n for n in range(len(self.split)) if self.part is None or n != self.part[0])
         return self.order or tuple(own)
 
@@ -75,7 +80,7 @@ class Stored:
         return {place: self.name_at(place) for place in np.ndindex(self.stacked)}
 
     def name_at(self, place: tuple[int, ...]) -> str:
-        """The name of the tensor for a layer of its stack, or for an expert of such a layer."""
+        """Returns the tensor name at an index into the stacked (layer, expert) dims."""
         if not place:
             return self.name
         return self.name.format(layer=self.layers[place[0]], expert=place[-1])
@@ -91,7 +96,7 @@ class Stored:
 
 
 Tensors = dict[Path, Stored]
-"""For parameters, by their paths, the tensors that store them."""
+"""Maps each parameter's path to its layout in the checkpoint."""
 
 
 def at_path(model: Any, path: Path) -> Any:
@@ -105,7 +110,7 @@ def sizes_of(dim: Dim) -> tuple[int, ...]:
 
 
 def linear(path: Path, name: str, inputs: Dim, outputs: Dim, bias: bool = False) -> Tensors:
-    """The ``Dense`` at ``path``, as the ``torch.nn.Linear`` called ``name``."""
+    """Maps the ``Dense`` layer at ``path`` to the ``torch.nn.Linear`` called ``name``."""
     num_outputs, num_dims = len(sizes_of(outputs)), len(sizes_of(outputs) + sizes_of(inputs))
     order = (*range(num_outputs, num_dims), *range(num_outputs))
     found = {(*path, "kernel"): Stored(f"{name}.weight", (outputs, inputs), order)}
@@ -113,12 +118,12 @@ def linear(path: Path, name: str, inputs: Dim, outputs: Dim, bias: bool = False)
 
 
 def norm(path: Path, name: str, size: Dim) -> Tensors:
-    """The scale of the norm at ``path``, as the weight of the module called ``name``."""
+    """Maps the scale of the norm at ``path`` to the weight of the module called ``name``."""
     return {(*path, "scale"): Stored(f"{name}.weight", (size,))}
 
 
 def side_by_side(tensors: Mapping[Path, Stored], name: str, *paths: Path) -> Tensors:
-    """The same tensors, with those of ``paths`` concatenated along their first dim to ``name``."""
+    """Returns a layout in which ``paths`` are concatenated along dim 0 into the tensor ``name``."""
     found, start = dict(tensors), 0
     total = sum(tensors[path].shape[0] for path in paths)
     for path in paths:

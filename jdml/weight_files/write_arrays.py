@@ -35,12 +35,12 @@ class Tensor(NamedTuple):
 
 
 def tensor_of(name: str, x: Array) -> Tensor:
-    """An array as it is; raises ``ValueError`` as :func:`storable` does."""
+    """Wraps an array for writing; raises ``ValueError`` as :func:`storable` does."""
     return Tensor(x.shape, storable(name, x.dtype), blocks_of(x, range(x.ndim)))
 
 
 def storable(name: str, dtype: np.dtype) -> np.dtype:
-    """The dtype in a ``safetensors`` file; raises ``ValueError`` if none holds the values."""
+    """Returns the ``safetensors`` dtype for ``dtype``; raises ``ValueError`` if none is exact."""
     return dtype if dtype in map(np.dtype, safetensors.DTYPES.values()) else _wider(name, dtype)
 
 
@@ -93,11 +93,12 @@ def _write_values(file: IO[bytes], blocks: Iterable[np.ndarray], dtype: np.dtype
 
 
 def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
-    """``x.transpose(axes)`` in blocks of rows, for process 0; the others must iterate too."""
+    """Yields ``x.transpose(axes)`` in blocks of rows on process 0; all processes must iterate."""
     if not isinstance(x, jax.Array):
         yield x.transpose(axes)
     elif x.nbytes <= _BLOCK:
-        # JAX keeps the host's copy as long as the array object, so a new one shares the buffers.
+        # JAX caches the host copy for the lifetime of the array object, so fetch through a
+        # temporary array that shares the device buffers.
         buffers = [shard.data for shard in x.addressable_shards]
         same = jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
         yield to_host(same).transpose(axes)
@@ -107,17 +108,20 @@ def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
 
 
 def block_bounds(num_rows: int, nbytes: int) -> Iterator[tuple[int, int]]:
-    """The first and the end row of each block of a tensor."""
+    """Yields the ``(start, stop)`` rows of each block of a tensor."""
     step = max(1, _BLOCK * num_rows // max(nbytes, 1))
     return ((start, min(start + step, num_rows)) for start in range(0, num_rows, step))
 
 
 def _slice(x: jax.Array, dim: int, start: int, stop: int) -> np.ndarray:
-    """A slice of one dim, in process 0. If that dim is sharded, XLA would gather all of ``x``."""
+    """Gathers the range ``start:stop`` along ``dim`` on process 0, shard by shard.
+
+    Slicing ``x`` directly would make XLA gather the full array if ``dim`` is sharded.
+    """
     block = np.zeros((*x.shape[:dim], stop - start, *x.shape[dim + 1 :]), x.dtype)
-    own = {shard.device: shard.data for shard in x.addressable_shards}
+    local_data = {shard.device: shard.data for shard in x.addressable_shards}
     indices: Any = x.sharding.devices_indices_map(x.shape)
-    parts_of, seen = collections.defaultdict(list), set()
+    parts_by_process, seen = collections.defaultdict(list), set()
     for device in sorted(indices, key=lambda device: (device.process_index, device.id)):
         index = indices[device]
         first, last, _ = index[dim].indices(x.shape[dim])
@@ -125,10 +129,12 @@ def _slice(x: jax.Array, dim: int, start: int, stop: int) -> np.ndarray:
         if low < high and corner not in seen:
             seen.add(corner)
             part = block[*index[:dim], low - start : high - start, *index[dim + 1 :]]
-            if device in own:
-                part[...] = jax.lax.dynamic_slice_in_dim(own[device], low - first, high - low, dim)
-            parts_of[device.process_index].append(part)
-    for process, parts in parts_of.items():
+            if device in local_data:
+                part[...] = jax.lax.dynamic_slice_in_dim(
+                    local_data[device], low - first, high - low, dim
+                )
+            parts_by_process[device.process_index].append(part)
+    for process, parts in parts_by_process.items():
         if process != 0 and is_global(x):
             received = broadcast_bytes(parts, [part.nbytes for part in parts], process)
             for part, data in zip(parts, received, strict=True):

@@ -1,6 +1,7 @@
 """Low-rank adapters (LoRA) for linear layers, and their file formats.
 
-Reading order: ``layers``, ``targets``, ``lora``, ``tokens``; the files in ``own_model``, ``peft``.
+Reading order: ``layers``, ``targets``, ``lora``, ``tokens``; then the file formats in ``own_model``
+(user-defined models) and ``peft`` (jdml's ``Transformer``).
 """
 
 from jdml.models.adapters.layers import LoRA as LoRA

@@ -1,6 +1,7 @@
-"""Linear layers with an adapter, and what the dims of their kernels mean.
+"""Linear layers with a LoRA adapter.
 
-A layer gets its adapter by a change of its class, which keeps its parent and its parameters' paths.
+An adapter is attached by changing the layer's class in place to an ``Adapted`` subclass. The parent
+module and the paths of the existing parameters therefore stay the same.
 """
 
 import functools
@@ -18,20 +19,28 @@ from jdml.models.transformer.layers import Dense, DropsInputs, dropout
 
 
 class KernelDims(NamedTuple):
-    """The dims of a kernel: each index along the ``stacked`` ones has an adapter of its own."""
+    """A kernel's dims by role; each index along the ``stacked`` dims gets a separate adapter."""
 
     stacked: tuple[int, ...]
     inputs: tuple[int, ...]
     outputs: tuple[int, ...]
 
     def of_factors(self, entries: Sequence[Any], rank: Any = None) -> tuple[Any, Any]:
-        """From an entry for each dim of the kernel and one for the rank, those of a and b."""
+        """Converts per-dim values of the kernel to those of the LoRA factors ``a`` and ``b``.
+
+        Args:
+          entries: a value for each dim of the kernel, such as its size, mesh axis or subscript.
+          rank: the corresponding value for the rank dim.
+        """
         stacked, inputs, outputs = ([entries[dim] for dim in dims] for dims in self)
         return (*stacked, *inputs, rank), (*stacked, rank, *outputs)
 
 
 def dims_of(layer: Any) -> KernelDims:
-    """Leading dims that the layer does not know are those of ``nnx.vmap`` or ``nnx.scan``."""
+    """Classifies the dims of a layer's kernel as stacked, input or output dims.
+
+    Extra leading dims come from ``nnx.vmap`` or ``nnx.scan``, and count as stacked.
+    """
     if isinstance(layer, nnx.Einsum):
         given, kernel, result = _subscripts(layer)
         roles = [
@@ -50,7 +59,7 @@ def dims_of(layer: Any) -> KernelDims:
 
 
 def _subscripts(layer: nnx.Einsum) -> list[str]:
-    """Those of the input, the kernel and the result."""
+    """Returns the einsum subscripts of the input, the kernel and the result."""
     return layer.einsum_str.replace("->", ",").split(",")
 
 
@@ -58,7 +67,7 @@ def _subscripts(layer: nnx.Einsum) -> list[str]:
 def merged_kernel(
     kernel: jax.Array, a: jax.Array, b: jax.Array, scale: float, dims: KernelDims
 ) -> jax.Array:
-    """``kernel + scale · a @ b``, in the dtype of the kernel, which is rounded to only once."""
+    """Returns ``kernel + scale · a @ b``, rounded only once to the kernel's dtype."""
     stacked, rank = [kernel.shape[dim] for dim in dims.stacked], a.shape[-1]
     product = jnp.matmul(
         a.reshape(*stacked, -1, rank), b.reshape(*stacked, rank, -1), precision="highest"
@@ -69,7 +78,7 @@ def merged_kernel(
 
 
 class LoRA(DropsInputs):
-    """``scale · (x @ a) @ b``.
+    """A low-rank adapter, which computes ``scale · (x @ a) @ b``.
 
     Args:
       a: [*stacked, *inputs, rank].
@@ -89,7 +98,7 @@ class LoRA(DropsInputs):
 
 
 class Adapted(nnx.Module):
-    """A layer with its adapter, ``lora``. The last base of its class is the class it had before."""
+    """A mixin for a layer with an adapter, ``lora``; the original class is the last base class."""
 
     lora: LoRA
 
@@ -99,7 +108,7 @@ class Adapted(nnx.Module):
 
 
 class AdaptedDense(Adapted, Dense):
-    """A projection of the decoder."""
+    """A ``Dense`` projection of jdml's decoder with an adapter."""
 
     def weights(self) -> jax.Array:
         """The kernel with the adapter's change, ``W + scale · a @ b``."""
@@ -115,7 +124,7 @@ class AdaptedDense(Adapted, Dense):
 
 
 class AdaptedLinear(Adapted, nnx.Linear):
-    """``nnx.Linear``."""
+    """An ``nnx.Linear`` with an adapter."""
 
     def __call__(self, inputs: jax.Array, *args: Any, **kwargs: Any) -> jax.Array:
         """See ``nnx.Linear``."""
@@ -124,7 +133,7 @@ class AdaptedLinear(Adapted, nnx.Linear):
 
 
 class AdaptedLinearGeneral(Adapted, nnx.LinearGeneral):
-    """``nnx.LinearGeneral``, such as a projection of ``nnx.MultiHeadAttention``."""
+    """An ``nnx.LinearGeneral``, as in ``nnx.MultiHeadAttention``, with an adapter."""
 
     def __call__(self, inputs: jax.Array, *args: Any, **kwargs: Any) -> jax.Array:
         """See ``nnx.LinearGeneral``."""
@@ -138,7 +147,7 @@ class AdaptedLinearGeneral(Adapted, nnx.LinearGeneral):
 
 
 class AdaptedEinsum(Adapted, nnx.Einsum):
-    """``nnx.Einsum``."""
+    """An ``nnx.Einsum`` with an adapter."""
 
     def __call__(
         self, inputs: jax.Array, einsum_str: str | None = None, *args: Any, **kwargs: Any
@@ -157,7 +166,10 @@ class AdaptedEinsum(Adapted, nnx.Einsum):
 
 
 class _AdaptedOwnCall(Adapted):
-    """A subclass with its own ``__call__``, whose output need not be linear in the kernel."""
+    """A mixin for layers with a custom ``__call__``, which runs with the merged kernel.
+
+    Adding the adapter's output would be wrong, because the call need not be linear in the kernel.
+    """
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return _call_merged(self, lambda: plain_class(self).__call__(self, *args, **kwargs))
@@ -166,7 +178,7 @@ class _AdaptedOwnCall(Adapted):
 def _call_merged(layer: Any, call: Callable[[], Any]) -> Any:
     """Calls a function while the layer has its merged kernel."""
     kernel = layer.kernel
-    # NNX refuses an assignment to a layer that a transformation has closed over.
+    # NNX rejects an assignment to a layer that a transformation has closed over.
     vars(layer)["kernel"] = kernel.replace(layer._with_change(kernel[...]))
     try:
         return call()
@@ -203,10 +215,10 @@ def can_adapt(layer: Any) -> bool:
     """Whether a module is a linear layer whose kernel's dims are known."""
     if type(layer) is Dense:
         return True
-    # Flax's own LoRALinear has an attribute of the adapter's name.
+    # Flax's LoRALinear already has an attribute named ``lora``.
     if hasattr(layer, "lora") or not isinstance(getattr(layer, "kernel", None), nnx.Variable):
         return False
-    # Layers that are stacked along another dim than the first do not end in their own shape.
+    # The shape checks reject layers that are stacked along any but the leading dims.
     if isinstance(layer, nnx.Linear):
         return layer.kernel.ndim == 2 or _ends_in(layer, layer.in_features, layer.out_features)
     if isinstance(layer, nnx.LinearGeneral):
@@ -222,7 +234,7 @@ def _ends_in(layer: Any, *shape: int) -> bool:
 
 
 def modules_of(model: nnx.Module) -> Iterator[tuple[str, Any]]:
-    """The modules with their paths; one that is shared comes once, by its first path."""
+    """Yields ``(path, module)`` for all modules; a shared one only once, under its first path."""
     for path, node in nnx.iter_graph(model):
         if isinstance(node, nnx.Module):
             yield "/".join(map(str, path)), node

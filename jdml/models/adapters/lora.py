@@ -96,7 +96,7 @@ def add_lora(
       tokens: ids whose rows in a decoder's embedding and head are trained too, such as those of
         added tokens. A head with an adapter gets no such rows.
       only_linear: whether of Flax's layers only the class ``nnx.Linear`` itself is adapted, as in
-        jdml 0.4. A run that began there needs it if its model has the others.
+        jdml 0.4. Needed to resume a run from that version whose model has other linear layers.
 
     Raises:
       ValueError: the rank is below 1, no linear layer matches, or the model already has adapters.
@@ -138,22 +138,23 @@ def add_lora(
 def _uniform(
     keys: jax.Array, shapes: Sequence[tuple[int, ...]], bounds: list[float]
 ) -> list[jax.Array]:
-    """For each key, ``jax.random.uniform`` of its shape between minus and plus its bound.
+    """Draws one array per key, with the given shape and uniform in ``[-bound, bound)``.
 
-    A random draw takes seconds to compile for a CPU. Arrays of similar sizes therefore share one;
-    a longer draw begins with the same numbers.
+    Each random operation takes seconds to compile for a CPU, so arrays of similar sizes share one
+    vmapped draw and are truncated. The values are the same, because a shorter draw is a prefix of a
+    longer one.
     """
     sizes, found = [math.prod(shape) for shape in shapes], {}
     # The sizes within a group differ by less than a factor of 8.
     groups = [size.bit_length() // 3 for size in sizes]
     for group in set(groups):
-        own = [n for n, x in enumerate(groups) if x == group]
-        longest = max(sizes[n] for n in own)
+        members = [n for n, x in enumerate(groups) if x == group]
+        longest = max(sizes[n] for n in members)
         draw = functools.partial(jax.random.uniform, shape=(longest,), dtype=jnp.float32)
-        limits = jnp.array([bounds[n] for n in own], jnp.float32)
-        rows = jax.vmap(draw)(keys[jnp.array(own)], minval=-limits, maxval=limits)
+        limits = jnp.array([bounds[n] for n in members], jnp.float32)
+        rows = jax.vmap(draw)(keys[jnp.array(members)], minval=-limits, maxval=limits)
         # Without the barrier, XLA would fuse a copy of the draw with each slice.
-        for n, row in zip(own, jax.lax.optimization_barrier(rows), strict=True):
+        for n, row in zip(members, jax.lax.optimization_barrier(rows), strict=True):
             found[n] = row[: sizes[n]].reshape(shapes[n])
     return [found[n] for n in range(len(shapes))]
 
@@ -215,7 +216,7 @@ def _warn_of_tied_kernels(model: nnx.Module) -> None:
 
 
 def check_factors(model: nnx.Module, caller: str) -> None:
-    """Raises ``ValueError`` if the adapters have a dim for the workers."""
+    """Raises ``ValueError`` if the adapters have an extra dim with one copy per worker."""
     for path, layer in adapted_layers(model):
         if layer.lora.a.ndim > (ndim := len(factor_shapes(layer, 1)[0])):
             raise worker_dim_error(caller, f"{path}/lora/a", layer.lora.a.shape, ndim)
@@ -256,7 +257,7 @@ def attach_values(layer: Any, a: np.ndarray, b: np.ndarray, scale: float) -> Non
 
 
 def attach_factors(layer: Any, a: np.ndarray, b: np.ndarray, scale: float) -> None:
-    """The same for factors that have the shapes of :func:`factor_shapes`."""
+    """Adds an adapter in place, from host arrays with the shapes of :func:`factor_shapes`."""
     of_a, of_b = _shardings(layer)
     _attach(layer, placed(a, of_a), placed(b, of_b), scale)
 
@@ -273,7 +274,10 @@ def _attach(layer: Any, a: jax.Array, b: jax.Array, scale: float) -> None:
 
 
 def _set_class(layer: Any, new: type) -> None:
-    """NNX would record an assignment, so a merged model's graph would differ from a plain one's."""
+    """Changes a layer's class, bypassing NNX's ``__setattr__``.
+
+    NNX would record the assignment, so a merged model's graph would differ from the original's.
+    """
     object.__setattr__(layer, "__class__", new)
 
 
@@ -283,7 +287,7 @@ def factor_shapes(layer: Any, rank: int) -> tuple[tuple[int, ...], tuple[int, ..
 
 
 def mesh_sharding(variable: nnx.Variable) -> NamedSharding | None:
-    """The sharding of a variable's array, if that lies on a mesh."""
+    """Returns the ``NamedSharding`` of a variable's array; None if it is not on a mesh."""
     sharding = getattr(variable.get_value(), "sharding", None)
     return sharding if isinstance(sharding, NamedSharding) else None
 
@@ -294,11 +298,12 @@ def placed(x: np.ndarray | jax.Array, sharding: NamedSharding | None) -> jax.Arr
 
 
 def _stored(kernel: nnx.Param | Quantised) -> nnx.Variable:
-    """The variable that has the kernel's names and sharding."""
+    """Returns the variable that holds the kernel's logical axis names and sharding."""
     return kernel.codes if isinstance(kernel, Quantised) else kernel
 
 
 def _names(kernel: nnx.Param | Quantised) -> tuple[Any, ...]:
+    """Returns the logical axis name, or None, for each dim of the kernel."""
     given = _stored(kernel).get_metadata().get("out_sharding")
     given = given.spec if isinstance(given, NamedSharding) else given
     names = () if given is None else tuple(given)

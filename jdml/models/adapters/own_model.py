@@ -1,4 +1,4 @@
-"""The adapters of any NNX model in one ``safetensors`` file.
+"""Saves and loads the LoRA adapters of a user-defined NNX model, as one ``safetensors`` file.
 
 Tensors have the names of ``Trainer.export``, such as ``attention/query/lora/a``. The metadata has
 the ``version``, and ``adapters``: JSON with the ``rank`` and ``alpha`` of each layer's path.
@@ -35,7 +35,7 @@ def contents(
     metadata: Mapping[str, str],
     include: str | None,
 ) -> Contents:
-    """What ``save_adapters`` writes."""
+    """Returns the files that ``save_adapters`` writes for a user-defined model."""
     file = _file_of(path)
     if file.parent.exists() and not file.parent.is_dir():
         raise ValueError(f"save_adapters: {file.parent} is a file; expected the path of a folder")
@@ -53,7 +53,7 @@ def contents(
 
 
 def settings_of(model: nnx.Module) -> dict[str, dict[str, float]]:
-    """The ``rank`` and ``alpha`` of each layer with an adapter; no array holds its alpha."""
+    """Returns each adapter's ``rank`` and ``alpha`` by layer path; no array stores the alpha."""
     adapters = {}
     for path, layer in lora.adapted_layers(model):
         rank = layer.lora.a.shape[-1]
@@ -67,18 +67,21 @@ def _header(model: nnx.Module, metadata: Mapping[str, str]) -> dict[str, str]:
             f"save_adapters: the {type(model).__name__} has no adapters; expected the model that "
             "add_lora returns, or trainer.model"
         )
-    own = {"format": "flax", "version": VERSION, "adapters": json.dumps(adapters)}
+    reserved = {"format": "flax", "version": VERSION, "adapters": json.dumps(adapters)}
     for name, value in metadata.items():
-        if name in own or not isinstance(value, str):
+        if name in reserved or not isinstance(value, str):
             raise ValueError(
                 f"save_adapters: metadata has {name}={value!r}; expected strings, with keys other "
-                f"than {', '.join(own)}"
+                f"than {', '.join(reserved)}"
             )
-    return {**metadata, **own}
+    return {**metadata, **reserved}
 
 
 def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Variable]:
-    """Batch statistics are among them, because they change even if all weights are frozen."""
+    """Returns the adapters, the variables that match ``include``, and the batch statistics.
+
+    Batch statistics are saved because they change even if all weights are frozen.
+    """
     variables = _variables(model)
     if rows := [path for path, x in modules_of(model) if isinstance(x, TokenRows)]:
         raise ValueError(

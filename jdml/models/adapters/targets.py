@@ -1,4 +1,4 @@
-"""Which layers ``add_lora`` adapts, and warnings about those that it cannot."""
+"""Selects the layers that ``add_lora`` adapts, and warns about matches that it cannot adapt."""
 
 import re
 from collections.abc import Collection
@@ -69,7 +69,7 @@ def _skipped(model: nnx.Module, patterns: list[str]) -> list[str]:
 
 
 def _names_in_family(model: nnx.Module) -> dict[str, str]:
-    """Patterns of paths, by the names of a pretrained model's layers, such as ``qkv_proj``."""
+    """Maps a pretrained model's layer names, such as ``qkv_proj``, to regexes for jdml's paths."""
     if not isinstance(model, Transformer) or model.origin is None:
         return {}
     found: dict[str, list[str]] = {}
@@ -84,7 +84,7 @@ def _patterns(paths: Collection[str], targets: str, known: dict[str, str]) -> li
     is_list = re.fullmatch(r"[\w./-]+([, ]+[\w./-]+)*", targets)
     patterns = []
     for name in re.split("[, ]+", targets) if is_list else [targets]:
-        # A model of the user's own may have layers of these names.
+        # A name that occurs in the model's paths takes precedence over a PEFT alias.
         pattern = name if any(name in path for path in paths) else known.get(name, name)
         try:
             is_found = any(re.search(pattern, path) for path in paths)

@@ -12,17 +12,20 @@ from jdml.models.transformer.layers import Dense, Embed, param
 
 
 class TokenRows(nnx.Module):
-    """``rows`` [tokens, embed], which replace those of the tokens ``ids``."""
+    """Trainable vectors ``rows`` [tokens, embed] that replace the frozen ones at ``ids``."""
 
     def __init__(self, ids: Sequence[int], rows: jax.Array):
         self.ids, self.rows = tuple(ids), param(rows, (None, None))
 
     def put_into(self, table: jax.Array) -> jax.Array:
-        """The table [vocab, embed] with these rows."""
+        """Returns the embedding table [vocab, embed] with the trainable rows substituted."""
         return self.select(jnp.arange(len(table)), table)
 
     def select(self, tokens: jax.Array, frozen: jax.Array) -> jax.Array:
-        """The vectors [..., embed] of tokens [...]. Unlike a scatter, this suits every sharding."""
+        """Replaces the vectors in ``frozen`` [..., embed] whose ``tokens`` [...] are trainable.
+
+        This uses a one-hot matmul, which works with every sharding, unlike a scatter.
+        """
         matches = tokens[..., None] == np.array(self.ids, np.int32)
         trained = jnp.matmul(matches.astype(jnp.float32), self.rows[...], precision="highest")
         return jnp.where(matches.any(-1, keepdims=True), trained.astype(frozen.dtype), frozen)
@@ -41,7 +44,7 @@ class EmbedWithTokens(Embed):
 
 
 class HeadWithTokens(Dense):
-    """The same for a head, of which a decoder only uses the weights."""
+    """An output head with trained rows; the decoder only uses its ``weights()``."""
 
     lora: TokenRows
 
@@ -58,19 +61,22 @@ def check_token_ids(ids: Sequence[int], vocab_size: int) -> None:
 
 
 def rows_of(layer: Any, ids: Sequence[int]) -> jax.Array:
-    """The float32 rows [tokens, embed] of an embedding or a head, on all of its devices."""
+    """Returns rows of an embedding or a head as a replicated float32 array [tokens, embed]."""
     table, dim = _table(layer).get_value(), 0 if isinstance(layer, Embed) else 1
 
     def take(table: jax.Array) -> jax.Array:
         return jnp.take(table, np.array(ids, np.int32), dim).swapaxes(0, dim).astype(jnp.float32)
 
-    where = getattr(table, "sharding", None)
-    whole = where.update(spec=jax.P()) if isinstance(where, jax.NamedSharding) else None
-    return jax.jit(take, out_shardings=whole)(table)
+    sharding = getattr(table, "sharding", None)
+    replicated = sharding.update(spec=jax.P()) if isinstance(sharding, jax.NamedSharding) else None
+    return jax.jit(take, out_shardings=replicated)(table)
 
 
 def attach_rows(layer: Any, ids: Sequence[int], values: np.ndarray | None = None) -> None:
-    """Gives an embedding or a head trained rows, in place; they start from its own by default."""
+    """Adds trainable rows to an embedding or a head, in place.
+
+    The rows are initialized from ``values``, or by default from the layer's current weights.
+    """
     rows = rows_of(layer, ids)
     if values is not None:
         rows = jax.make_array_from_callback(rows.shape, rows.sharding, values.__getitem__)

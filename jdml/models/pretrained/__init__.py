@@ -1,9 +1,16 @@
 """Loads and saves models in Hugging Face's format.
 
-Reading order: ``load`` and ``save``; ``families`` (fields and tensors of each) and ``../stored``
-(the mapping of parameters to tensors); ``quantized_shapes`` and ``read_shards`` (filling the
-parameters); ``from_hf_config`` and ``to_hf_config``; ``folder`` and ``safetensors`` (files);
-``staging`` and ``companions`` (replacing an earlier model); ``tokenizer`` and ``conversations``.
+Reading order:
+
+1. ``load`` and ``save``: the entry points.
+2. ``families``: the configuration fields and tensors of each architecture. They map parameters to
+   tensors with ``jdml.weight_files.tensor_layout``.
+3. ``quantized_shapes``, ``read_quantized`` and ``jdml.weight_files.read_shards``: creating and
+   filling the sharded parameters.
+4. ``from_hf_config`` and ``to_hf_config``: converting ``config.json``.
+5. ``folder`` and ``gguf_file``: reading checkpoint files.
+6. ``companions`` and ``jdml.weight_files.staging``: replacing an earlier export.
+7. ``tokenizer``, ``conversations`` and ``answers``: tokenization and loss masks.
 """
 
 from jdml.models.pretrained.load import load_pretrained as load_pretrained

@@ -1,9 +1,12 @@
-"""Finds the assistant's answers in the text that a chat template makes of a conversation.
+"""Finds the assistant's answers in a rendered conversation, to build the loss mask.
 
-A template may mark them itself, with ``{% generation %}`` tags. Otherwise an answer begins where
-the prompt for it ends, and ends where the conversation up to this answer ends. Both are rendered.
-Many templates write a turn differently when others follow, so that these texts are no prefixes of
-the whole. A mark after each message then shows which places of two texts correspond.
+A chat template may mark answers itself, with ``{% generation %}`` tags. Otherwise two prefixes of
+the conversation are rendered: the answer starts where its prompt ends, and stops where the
+conversation up to this answer ends.
+
+Many templates render a turn differently when other turns follow, so these renderings are not always
+prefixes of the full text. In that case a sentinel string (a "mark") is appended to each message, to
+align the two texts. A span is a ``(start, stop)`` range of characters.
 """
 
 import bisect
@@ -27,14 +30,14 @@ _ALWAYS_USED = ("role", "content", "weight", _MASKED_SPANS, "tool_calls", *_REAS
 
 
 def has_loss(message: Message) -> bool:
-    """Whether a message is an answer that is to be learned."""
+    """Checks whether a message is an assistant's answer that contributes to the loss."""
     return message.get("role") == "assistant" and message.get("weight") != 0
 
 
 def answer_spans(
     render: Render, messages: Sequence[Message], whole: Rendered, ends: Sequence[str], header: str
 ) -> list[Span]:
-    """The characters of each answer with a loss: with its end token, without its masked spans.
+    """Returns the spans to train on: each answer with its end token, minus its masked spans.
 
     Args:
       render: runs the template.
@@ -73,7 +76,7 @@ def answer_spans(
             at, end = min(found)
             stop = at + len(end)
         for first, end_of_gap in sorted(_masked_spans(text, (start, stop), messages, n, ends)):
-            # Without its last spaces, which share a token with the first word of the gap.
+            # Drop trailing spaces, which share a token with the first masked word.
             if before := text[start:first].rstrip():
                 spans.append((start, start + len(before)))
             start = max(start, end_of_gap)
@@ -82,18 +85,19 @@ def answer_spans(
 
 
 def start_of_last(render: Render, messages: Sequence[Message], text: str) -> int | None:
-    """Where the last answer begins in the text of a conversation; None if it cannot be located."""
+    """Returns the offset of the last answer in ``text``; None if it cannot be located."""
     start = _Places(render, messages, text).end_of(len(messages) - 1, True)
-    said = next(iter(_parts(messages[-1])), "")
-    if start is None or text.find(said, start) >= 0:
+    answer = next(iter(_parts(messages[-1])), "")
+    if start is None or text.find(answer, start) >= 0:
         return start
-    # The prompt goes on with the first letters of the answer, or the template changes the answer.
-    earlier = text.find(said, max(start - len(said), 0))
+    # Either the end of the prompt happens to match the first letters of the answer, or the template
+    # has changed the answer.
+    earlier = text.find(answer, max(start - len(answer), 0))
     return start if earlier < 0 else earlier
 
 
 def lost_reasoning(render: Render, messages: Sequence[Message]) -> list[int]:
-    """The earlier answers with a loss whose reasoning the template leaves out."""
+    """Returns the indices of earlier answers with a loss whose reasoning the template omits."""
     marked = {n: _with_marked_reasoning(x, _mark(n)) for n, x in enumerate(messages[:-1])}
     marked = {n: x for n, x in marked.items() if has_loss(x) and x is not messages[n]}
     if not marked:
@@ -114,7 +118,7 @@ def writes_last_reasoning(render: Render, messages: Sequence[Message]) -> bool:
 def unwritten(
     text: str, template: str, messages: Sequence[Message], variables: Mapping[str, Any]
 ) -> Iterator[str]:
-    """Names the parts of a conversation that its text lacks."""
+    """Yields a description of each part of the conversation that the template omitted."""
     for message in messages:
         content = message.get("content")
         if isinstance(content, str):
@@ -135,7 +139,10 @@ def unwritten(
 def _verbatim(
     text: str, messages: Sequence[Message], n: int, header: str, ends: Sequence[str]
 ) -> Span | None:
-    """The span of an answer that is unique, and stands unchanged between header and end token."""
+    """Returns the span of answer ``n`` without rendering again, or None if that is not possible.
+
+    The answer must be unique, and appear unchanged between ``header`` and an end token.
+    """
     content = messages[n].get("content")
     if not header or not isinstance(content, str) or messages[n].keys() != {"role", "content"}:
         return None
@@ -150,33 +157,33 @@ def _verbatim(
 def _masked_spans(
     text: str, span: Span, messages: Sequence[Message], n: int, ends: Sequence[str]
 ) -> Iterator[Span]:
-    """The places in the text of the masked spans of answer ``n``, which lies in the span."""
+    """Yields the masked spans of answer ``n`` as offsets in ``text``; ``span`` is the answer."""
     message, (at, stop) = messages[n], span
     if not message.get(_MASKED_SPANS):
         return
     stop -= next((len(end) for end in ends if text.endswith(end, at, stop)), 0)
-    # Templates strip the pieces between think tags, and may leave out all but the last. That one is
-    # found first, so that no word of it is taken for reasoning.
-    said = _THINK_TAG.split(message["content"])[-1].strip()
+    # Templates strip the segments between think tags, and may omit all but the last, which is the
+    # reply. Locate the reply first, so that none of its words is mistaken for reasoning.
+    reply = _THINK_TAG.split(message["content"])[-1].strip()
     find = text.find if message.get("tool_calls") else text.rfind  # calls follow the text
     tag = text.rfind("</think>", at, stop)
-    said_at = find(said, at if tag < 0 else tag + len("</think>"), stop) if said else stop
-    if said_at < 0:
+    reply_at = find(reply, at if tag < 0 else tag + len("</think>"), stop) if reply else stop
+    if reply_at < 0:
         raise ValueError(
             f"message {n + 1}: the chat template changes this answer, so its parts that are not to "
             "be learned cannot be located; mark the whole answer, or pass another template "
             "(--template)"
         )
     for field in ("reasoning_content", "content"):
-        pieces, offset = _THINK_TAG.split(message.get(field) or ""), 0
+        segments, offset = _THINK_TAG.split(message.get(field) or ""), 0
         offsets, places = [], []
-        for number, piece in enumerate(pieces, 1):
-            core, is_said = piece.strip(), field == "content" and number == len(pieces)
-            if core and (found := said_at if is_said else text.find(core, at, said_at)) >= 0:
-                offsets.append(offset + piece.index(core))
+        for number, segment in enumerate(segments, 1):
+            core, is_reply = segment.strip(), field == "content" and number == len(segments)
+            if core and (found := reply_at if is_reply else text.find(core, at, reply_at)) >= 0:
+                offsets.append(offset + segment.index(core))
                 places.append(found)
                 at = found + len(core)
-            offset += len(piece)
+            offset += len(segment)
         places.append(at)
         for bounds in message[_MASKED_SPANS].get(field, ()) if offsets else ():
             first, end = (_place_of(x, offsets, places) for x in bounds)
@@ -185,18 +192,25 @@ def _masked_spans(
 
 
 def _place_of(offset: int, offsets: list[int], places: list[int]) -> int:
-    """Where a character is written, given where the pieces from ``offsets`` on are, and end."""
+    """Maps an offset in a message's field to an offset in the rendered text.
+
+    Args:
+      offset: the offset to map.
+      offsets: the start of each segment in the field.
+      places: the start of each segment in the rendered text, followed by the end of the last one.
+    """
     n = bisect.bisect_right(offsets, offset) - 1
     return places[0] if n < 0 else min(places[n] + offset - offsets[n], places[n + 1])
 
 
 class _Places:
-    """Where the renderings of the first messages end in the text of the whole conversation."""
+    """Locates message boundaries in the text of a conversation by rendering its prefixes."""
 
     def __init__(self, render: Render, messages: Sequence[Message], text: str) -> None:
         self._render, self._messages, self._text = render, messages, text
 
     def of_answer(self, n: int) -> Span:
+        """Returns the span of the answer at index ``n``."""
         start, stop = self.end_of(n, True), self.end_of(n + 1, False)
         parts = _parts(self._messages[n])
         if start is None and stop is not None and parts:  # the template has no prompt for it
@@ -211,6 +225,10 @@ class _Places:
         return start, stop
 
     def end_of(self, number: int, answer_follows: bool) -> int | None:
+        """Returns the offset at which the first ``number`` messages end; None if unknown.
+
+        With ``answer_follows``, the offset is after the generation prompt for the next answer.
+        """
         if number == len(self._messages):
             return len(self._text)
         try:
@@ -256,7 +274,7 @@ def _with_mark(message: Message, mark: str) -> Message:
     content = message.get("content")
     if not isinstance(content, str) or not content.strip():
         return message
-    # Before closing tags and spaces, which templates test for and remove.
+    # Insert the mark before closing tags and spaces, which templates test for and remove.
     end = len(re.sub(r"</tool_response>$", "", content.rstrip()).rstrip())
     return {**message, "content": content[:end] + mark + content[end:]}
 
@@ -267,18 +285,18 @@ def _with_marked_reasoning(message: Message, mark: str) -> Message:
     if names:
         return {**message, **{name: message[name] + mark for name in names}}
     content = message.get("content")
-    thought, tag, said = content.partition("</think>") if isinstance(content, str) else ("",) * 3
+    thought, tag, reply = content.partition("</think>") if isinstance(content, str) else ("",) * 3
     if not tag or not thought.replace("<think>", "").strip():
         return message
-    return {**message, "content": thought + mark + tag + said}
+    return {**message, "content": thought + mark + tag + reply}
 
 
 def _parts(message: Message) -> list[str]:
     """The content of an answer without its reasoning, and the names of the tools that it calls."""
     content = message.get("content")
-    said = content.rpartition("</think>")[2].strip() if isinstance(content, str) else ""
+    reply = content.rpartition("</think>")[2].strip() if isinstance(content, str) else ""
     names = [call.get("function", call).get("name") for call in message.get("tool_calls") or ()]
-    return [part for part in (said, *names) if part]
+    return [part for part in (reply, *names) if part]
 
 
 def _end_of_parts(text: str, span: Span, message: Message) -> int | None:
@@ -294,13 +312,13 @@ def _end_of_parts(text: str, span: Span, message: Message) -> int | None:
 
 
 def _holds(text: str, span: Span, message: Message) -> bool:
-    """Whether a tagged span is the answer; the places of tags within macros are wrong."""
+    """Checks whether a tagged span contains the answer; tags inside macros get wrong offsets."""
     parts = _parts(message)
     return not parts or any(text.find(part, *span) >= 0 for part in parts)
 
 
 def _with_next_end(text: str, stop: int, ends: Sequence[str]) -> int:
-    """Extends a span without an end token over one that follows it."""
+    """Returns ``stop``, advanced past an end token if one follows after optional whitespace."""
     after = stop + len(text[stop : stop + 8]) - len(text[stop : stop + 8].lstrip())
     return next((after + len(end) for end in ends if text.startswith(end, after)), stop)
 

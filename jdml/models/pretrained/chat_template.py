@@ -24,7 +24,7 @@ Message = Mapping[str, Any]
 Span = tuple[int, int]
 
 MAX_SECONDS = 2.0
-"""Time after which a template is stopped; both the clock and the processor time must pass it."""
+"""Time after which a template is stopped; both wall-clock time and CPU time must exceed it."""
 
 _DIRECTIVES = "aAbBcdeHIjmMpSuUwWxXyYzZ"
 
@@ -48,7 +48,7 @@ def render(
     Args:
       template: its source.
       messages: the conversation.
-      variables: what else the template can read, such as ``tools`` and ``eos_token``.
+      variables: additional template variables, such as ``tools`` and ``eos_token``.
       tags: whether to record the text within ``{% generation %}`` tags.
 
     Raises:
@@ -97,7 +97,7 @@ def from_transformers(module: str) -> Any:
     """Imports a module of ``transformers``, without its notice that PyTorch is missing.
 
     If PyTorch is installed, ``transformers`` imports it, which takes seconds and hundreds of
-    megabytes. With ``USE_TORCH=0``, which the commands set, it is hidden from that first look.
+    megabytes. With ``USE_TORCH=0``, which the commands set, PyTorch is hidden during this import.
     """
 
     def is_shown(record: logging.LogRecord) -> bool:
@@ -123,7 +123,7 @@ class _Watch:
     """Interrupts threads that exceed the time limit.
 
     Signals reach only the main thread and belong to the application, and tracing would slow every
-    template down. So one thread, which exists only while templates run, looks at their clocks.
+    template down. So one thread, which exists only while templates run, polls their run times.
     """
 
     def __init__(self) -> None:
@@ -133,9 +133,9 @@ class _Watch:
 
     @contextlib.contextmanager
     def limited(self) -> Iterator[None]:
-        own = threading.get_ident()
+        thread_id = threading.get_ident()
         with self._lock:
-            self._began[own] = time.monotonic(), time.process_time()
+            self._began[thread_id] = time.monotonic(), time.process_time()
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="templates", daemon=True)
                 self._thread.start()
@@ -143,7 +143,7 @@ class _Watch:
             yield
         finally:
             with self._lock:
-                self._began.pop(own, None)
+                self._began.pop(thread_id, None)
 
     def _run(self) -> None:
         while True:

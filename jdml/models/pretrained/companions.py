@@ -37,41 +37,47 @@ _DIGESTS = "jdml.companions.1"
 def with_changes(
     source: Mapping[str, bytes], given: Mapping[str, bytes]
 ) -> tuple[dict[str, bytes], int | None]:
-    """A model's small files after some were replaced, and the id of its new end token, if any.
+    """Overrides some of a model's small files, and updates the others to match.
 
     Args:
       source: name → content of the files that the model came with.
-      given: those that are added or replace them, such as ``Tokenizer.files()``.
+      given: files to add or replace, such as ``Tokenizer.files()``.
+
+    Returns:
+      All files, and the id of the new end-of-turn token (None if it is unchanged).
     """
     files = {**source, **given}
     if not source or TEMPLATE not in given:
         return files, None
     if "chat_template.json" not in given:
         files.pop("chat_template.json", None)
-    about = _fields(source, ABOUT)
+    config = _fields(source, ABOUT)
     template = given[TEMPLATE].decode()
     texts = {x["id"]: x["content"] for x in _fields(files, MODEL).get("added_tokens", ())}
-    old = about.get("eos_token")
-    old = old.get("content") if isinstance(old, dict) else old
-    end = _new_end(source, files, texts, old)
+    old_eos = config.get("eos_token")
+    old_eos = old_eos.get("content") if isinstance(old_eos, dict) else old_eos
+    end = _new_end(source, files, texts, old_eos)
     if ABOUT in given:  # a whole tokenizer is written as it is
         return files, end
     if end is not None:
-        about["eos_token"] = texts[end]
+        config["eos_token"] = texts[end]
         if SPECIAL in source and SPECIAL not in given:
             files[SPECIAL] = as_json(_fields(source, SPECIAL) | {"eos_token": texts[end]})
-        if old and "eos_token" in template:  # it must go on writing the token that was trained
-            template = f"{{% set eos_token = {json.dumps(old, ensure_ascii=False)} %}}\n{template}"
+        # The template must keep writing the token that the model was trained with.
+        if old_eos and "eos_token" in template:
+            template = (
+                f"{{% set eos_token = {json.dumps(old_eos, ensure_ascii=False)} %}}\n{template}"
+            )
             files[TEMPLATE] = template.encode()
-    if about and (end is not None or about.get("chat_template") != template):
-        files[ABOUT] = as_json(about | {"chat_template": template})
+    if config and (end is not None or config.get("chat_template") != template):
+        files[ABOUT] = as_json(config | {"chat_template": template})
     return files, end
 
 
 def _new_end(
     source: Mapping[str, bytes], files: Mapping[str, bytes], texts: dict[int, str], old: str | None
 ) -> int | None:
-    """The id that ends a turn, if it is no longer that of the token ``old``."""
+    """Returns the id of the end-of-turn token if it differs from the token ``old``, else None."""
     before, stop = (ids_of(_fields(x, GENERATION).get("eos_token_id")) for x in (source, files))
     others = [n for n in stop if n in texts and texts[n] != old]
     if added := [n for n in others if n not in before]:
@@ -88,7 +94,7 @@ def _template(files: Mapping[str, bytes]) -> str:
 
 
 def _fields(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
-    # Loading the tokenizer names a damaged file; the weights are saved all the same.
+    # A damaged file must not prevent saving the weights; loading the tokenizer reports it.
     return parse_json(files.get(name, b""))
 
 
@@ -123,14 +129,14 @@ def read_companions(source: epath.Path) -> dict[str, bytes]:
 def companions_of(
     origin: Origin | None, given: Mapping[str, str | bytes]
 ) -> tuple[dict[str, bytes], int | None]:
-    """The small files of a model with the ``given`` ones, and its new end token, if it has one."""
+    """Reads the small files from the model's source, and applies :func:`with_changes`."""
     source = read_companions(epath.Path(origin.path)) if origin else {}
     encoded = {name: x.encode() if isinstance(x, str) else x for name, x in given.items()}
     return with_changes(source, encoded)
 
 
 def check_names(files: Iterable[str], caller: str, *reserved: str) -> None:
-    """Raises ``ValueError`` for a name with a folder, one of weights, or a ``reserved`` one."""
+    """Raises ``ValueError`` for a file name that has a slash, is reserved, or is for weights."""
     for name in files:
         if "/" in name or name in reserved or name.endswith(".safetensors"):
             raise ValueError(
@@ -140,19 +146,23 @@ def check_names(files: Iterable[str], caller: str, *reserved: str) -> None:
 
 
 def metadata_of(files: Mapping[str, bytes]) -> dict[str, str]:
-    """The metadata of weights that are exported with these files."""
+    """Returns the ``safetensors`` metadata that lists the digests of these files."""
     return {_DIGESTS: json.dumps({name: _digest(data) for name, data in sorted(files.items())})}
 
 
 def replaceable(
     folder: epath.Path, weights: list[str], files: Mapping[str, bytes]
 ) -> tuple[dict[str, bytes], list[str]]:
-    """The new files that may be written to a folder, and the unchanged ones of its earlier export.
+    """Determines which small files an export may write or remove without losing user changes.
 
     Args:
       folder: the destination.
       weights: the files with the weights of the model that is in the folder, if any.
       files: name → content of the new files.
+
+    Returns:
+      The subset of ``files`` that may be written, and the names of the earlier export's files that
+      are unmodified, and may therefore be removed.
 
     Warns:
       UserWarning: a file is kept, because someone else wrote or changed it.
@@ -161,13 +171,17 @@ def replaceable(
     if listed is None:  # a model without digests is replaced with its tokenizer
         return dict(files), []
     digests = json.loads(listed)
-    there = {
+    existing = {
         name: _digest((folder / name).read_bytes())
         for name in {*_NAMES, *files}
         if (folder / name).exists()
     }
-    unchanged = [name for name, digest in there.items() if digests.get(name) == digest]
-    kept = [x for x in files if x in there and x not in unchanged and there[x] != _digest(files[x])]
+    unchanged = [name for name, digest in existing.items() if digests.get(name) == digest]
+    kept = [
+        x
+        for x in files
+        if x in existing and x not in unchanged and existing[x] != _digest(files[x])
+    ]
     if kept:
         warn(
             f"save_pretrained: {folder} keeps its {', '.join(kept)}, which jdml did not write; to "

@@ -33,13 +33,13 @@ _CLOSES_THOUGHT = re.compile(r"<channel\|>|[<\[]/[\w:]*think\w*[>\]]", re.IGNORE
 
 
 class Sample(NamedTuple):
-    """Some answers of a conversation, which are learned from one text.
+    """One training example, which covers some of the answers of a conversation.
 
     Attributes:
-      messages: the conversation or its beginning; other answers have ``"weight": 0``.
+      messages: the conversation or a prefix of it; the answers not covered have ``"weight": 0``.
       text: the template's text for these messages, unless ``is_joined``.
-      is_joined: whether the text was put together from the last answer and its prompt.
-      follows_prompts: whether every answer with a loss follows its prompt.
+      is_joined: whether the text was concatenated from the last answer's prompt and that answer.
+      follows_prompts: whether every answer with a loss follows its inference-time prompt.
     """
 
     messages: Sequence[Message]
@@ -49,28 +49,33 @@ class Sample(NamedTuple):
 
 
 def prompted_samples(render: Render, messages: Sequence[Message], text: str) -> Iterator[Sample]:
-    """Divides the answers with a loss among samples; ``text`` is the whole conversation's."""
-    # Prompts are rendered again and not kept: together they grow with the square of the length.
-    left = _misplaced(render, messages, text)
-    staying = {n for n, message in enumerate(messages) if has_loss(message)}.difference(left)
-    has_left, follows_prompts = bool(left), True
-    while left:
-        last = left.pop()
-        first, prompt = messages[: last + 1], render(messages[:last], True)
-        own = text if len(first) == len(messages) else render(first, False)
-        if own.startswith(prompt):
+    """Splits a conversation into examples in which answers follow their inference-time prompts.
+
+    ``text`` is the rendering of the whole conversation.
+    """
+    # Prompts are not cached, because their total size is quadratic in the conversation's length.
+    misplaced = _misplaced(render, messages, text)
+    in_full_text = {n for n, message in enumerate(messages) if has_loss(message)}.difference(
+        misplaced
+    )
+    has_misplaced, follows_prompts = bool(misplaced), True
+    while misplaced:
+        last = misplaced.pop()
+        prefix, prompt = messages[: last + 1], render(messages[:last], True)
+        prefix_text = text if len(prefix) == len(messages) else render(prefix, False)
+        if prefix_text.startswith(prompt):
             # The calls of tools within one turn usually fit into the same text.
             shared = [last]
-            while left and own.startswith(render(messages[: left[-1]], True)):
-                shared.append(left.pop())
-            yield Sample(with_loss_on(first, shared), own)
-        elif (joined := _after_prompt(render, first, own, prompt)) is not None:
-            yield Sample(with_loss_on(first, [last]), joined, is_joined=True)
-        else:  # a sample of its own would be no better than its place in the whole
-            staying.add(last)
+            while misplaced and prefix_text.startswith(render(messages[: misplaced[-1]], True)):
+                shared.append(misplaced.pop())
+            yield Sample(with_loss_on(prefix, shared), prefix_text)
+        elif (joined := _after_prompt(render, prefix, prefix_text, prompt)) is not None:
+            yield Sample(with_loss_on(prefix, [last]), joined, is_joined=True)
+        else:  # a separate example would not match the prompt either
+            in_full_text.add(last)
             follows_prompts = False
-    if staying or not has_left:
-        yield Sample(with_loss_on(messages, staying), text, follows_prompts=follows_prompts)
+    if in_full_text or not has_misplaced:
+        yield Sample(with_loss_on(messages, in_full_text), text, follows_prompts=follows_prompts)
 
 
 def keeps_prompts(render: Render) -> bool:
@@ -87,7 +92,7 @@ def keeps_prompts(render: Render) -> bool:
 
 
 def with_loss_on(messages: Sequence[Message], numbers: Collection[int]) -> list[Message]:
-    """The messages, with a loss on these answers only."""
+    """Returns the messages with weight 0 on all answers except those at the indices ``numbers``."""
     return [
         {**message, "weight": 0} if has_loss(message) and n not in numbers else message
         for n, message in enumerate(messages)
@@ -95,7 +100,7 @@ def with_loss_on(messages: Sequence[Message], numbers: Collection[int]) -> list[
 
 
 def _misplaced(render: Render, messages: Sequence[Message], text: str) -> list[int]:
-    """The answers with a loss whose prompts are not prefixes of the text."""
+    """Returns the indices of the answers with a loss whose prompts are not prefixes of ``text``."""
     found = []
     for n, message in enumerate(messages):
         try:
@@ -109,18 +114,19 @@ def _misplaced(render: Render, messages: Sequence[Message], text: str) -> list[i
 def _after_prompt(
     render: Render, messages: Sequence[Message], text: str, prompt: str
 ) -> str | None:
-    """The prompt and then the last answer of ``text``; None if the answer cannot continue it."""
+    """Returns ``prompt`` followed by the last answer in ``text``; None if they are incompatible."""
     start = start_of_last(render, messages, text)
     if start is None:
         return None
     joined = prompt + text[start:]
-    # An answer must neither stand in a thinking block that it never closes, nor close a block that
+    # An answer must neither be in a thinking block that it never closes, nor close a block that
     # the prompt has closed. Messages may mention the tags, so the count need not be 0.
     usual = _open_thoughts(text), _open_thoughts(render(messages[:-1], False))
     return joined if _open_thoughts(joined) in usual else None
 
 
 def _open_thoughts(text: str) -> int:
+    """Counts the thinking blocks that are opened but not closed."""
     return len(_OPENS_THOUGHT.findall(text)) - len(_CLOSES_THOUGHT.findall(text))
 
 
@@ -135,7 +141,7 @@ _READS_THINKING_PARTS = re.compile(r"""==\s*['"]thinking['"]""")
 
 
 class MarkedText(NamedTuple):
-    """A text, the characters of its answers, and whether it needs a start and an end token.
+    """A text, the spans of its answers, and whether it needs a start and an end token.
 
     ``follows_prompts``: whether each answer follows the prompt that it gets at inference.
     """
@@ -160,11 +166,11 @@ class Chat:
         self._tokenizer, self._template, self._variables = tokenizer, template, variables
 
     def text(self, messages: Sequence[Message], answer_follows: bool) -> str:
-        """See ``Tokenizer.render``."""
+        """Renders the messages; see ``Tokenizer.render``."""
         return self._render(messages, answer_follows, tags=False).text
 
     def mark(self, messages: Sequence[Message], on_unwritten: OnUnwritten) -> MarkedText:
-        """See ``Tokenizer.mark``."""
+        """Renders a conversation as one text, and finds its answers; see ``Tokenizer.mark``."""
         messages, whole = self._prepared(messages)
         sample, *others = itertools.islice(self._prompted(messages, whole), 2)
         if others or len(sample.messages) < len(messages):
@@ -174,7 +180,7 @@ class Chat:
     def mark_samples(
         self, messages: Sequence[Message], on_unwritten: OnUnwritten
     ) -> Iterator[MarkedText]:
-        """See ``Tokenizer.mark_samples``."""
+        """Yields the training examples of a conversation; see ``Tokenizer.mark_samples``."""
         for part, whole in self._with_reasoning(messages):
             for sample in self._prompted(part, whole):
                 yield self._marked(sample, whole, on_unwritten)
@@ -216,7 +222,7 @@ class Chat:
         return messages, self._render(messages)
 
     def _adapted(self, message: Message) -> Message:
-        """The message with a role that the template knows, and without an end that it adds."""
+        """Replaces a role that the template lacks, or strips an end token that it would repeat."""
         role, content = message.get("role"), message.get("content")
         if role in _PLAIN_ROLES and role not in self._template:
             return {**message, "role": _PLAIN_ROLES[role]}
@@ -230,7 +236,7 @@ class Chat:
     def _with_reasoning(
         self, messages: Sequence[Message]
     ) -> Iterator[tuple[list[Message], Rendered]]:
-        """The conversation, and beginnings of it for the answers whose reasoning its text lacks."""
+        """Yields the conversation, then prefixes for answers whose reasoning the template omits."""
         messages, whole = self._prepared(messages)
         lost = lost_reasoning(self.text, messages)
         while lost and writes_last_reasoning(self.text, messages[: lost[-1] + 1]):
@@ -275,7 +281,7 @@ class Chat:
 
     @functools.cached_property
     def _header(self) -> str:
-        """What the template adds to a question to ask for an answer; ``""`` if that is unclear."""
+        """The generation prompt that the template appends to a question; ``""`` if unknown."""
         question = [{"role": "user", "content": "Why?"}]
         try:
             without, whole = self.text(question, False), self.text(question, True)
@@ -285,7 +291,7 @@ class Chat:
 
     @functools.cached_property
     def _keeps_prompts(self) -> bool:
-        # What a template with thinking writes may depend on the words of a message.
+        # The output of a template that supports thinking may depend on a message's content.
         return "think" not in self._template and keeps_prompts(self.text)
 
 
@@ -296,10 +302,10 @@ def _takes_reasoning_in_parts(template: str) -> bool:
 
 
 def _with_thinking_part(message: Message) -> Message:
-    thought, said = message.get("reasoning_content"), message.get("content") or ""
-    if not thought or not isinstance(said, str):
+    thought, reply = message.get("reasoning_content"), message.get("content") or ""
+    if not thought or not isinstance(reply, str):
         return message
-    parts = [{"type": "thinking", "thinking": thought}, {"type": "text", "text": said}]
+    parts = [{"type": "thinking", "thinking": thought}, {"type": "text", "text": reply}]
     return {**message, "content": parts}
 
 

@@ -1,4 +1,8 @@
-"""A decoder's checkpoint in a Hugging Face folder, with its tensors under their usual names."""
+"""Reads a decoder's checkpoint from a Hugging Face folder, under canonical tensor names.
+
+Checkpoints prefix their tensor names differently, for example inside a multimodal model. Callers
+always use the names of a standalone causal language model, such as ``model.embed_tokens.weight``.
+"""
 
 import re
 from collections.abc import Callable
@@ -14,7 +18,7 @@ from jdml.weight_files.safetensors import FLOATS, read_header
 
 HEAD = "lm_head.weight"
 
-# Prefixes of tensor names, for a decoder on its own or as a part of a larger model.
+# Pairs of (canonical prefix, prefix in the files), for standalone and multimodal models.
 _PREFIXES: tuple[tuple[str, str], ...] = (
     ("", ""),
     ("model.", ""),
@@ -32,9 +36,13 @@ _CONSTANTS = re.compile(r"rotary_emb\.inv_freq$|\.attn\.(masked_)?bias$")  # in 
 
 @dataclass(frozen=True)
 class Folder:
-    """Tensors under the names that ``transformers`` gives them; create it with ``open_folder``.
+    """An opened checkpoint folder; create it with ``open_folder``.
 
-    ``config`` has the fields of ``config.json``, and ``where`` names that file in error messages.
+    Attributes:
+      config: the fields of ``config.json``.
+      where: the path of that file, for error messages.
+      places: the location of each tensor, by its name in the files.
+      stored_name: maps a canonical tensor name to its name in the files.
     """
 
     config: dict[str, Any]
@@ -44,7 +52,7 @@ class Folder:
 
     @property
     def is_in_bucket(self) -> bool:
-        """Whether each ``read`` is a request."""
+        """Whether each ``read`` is a network request."""
         return scheme_of(self.where) is not None
 
     def shape(self, name: str) -> tuple[int, ...] | None:
@@ -99,7 +107,7 @@ def open_folder(path: Any) -> Folder:
 
 
 def _naming(places: dict[str, Place]) -> Callable[[str], str]:
-    """Returns a function from the usual tensor names to those in these files."""
+    """Returns a function from the canonical tensor names to those in these files."""
     tables = ("model.embed_tokens.weight", "transformer.wte.weight")
     for old, new in _PREFIXES:
         if any(name.startswith(old) and new + name[len(old) :] in places for name in tables):

@@ -1,6 +1,7 @@
-"""Divides a long text into fragments whose tokens, joined, are those of the whole text.
+"""Splits a long text into fragments whose concatenated tokens equal those of the whole text.
 
-A tokenizer needs about a hundred bytes of memory for each token of a text, and one thread.
+A tokenizer needs about a hundred bytes of memory per token, and uses only one thread per text.
+Fragments bound the memory and can be tokenized in parallel.
 """
 
 import itertools
@@ -17,11 +18,17 @@ _WORD_END = re.compile(r"(?<=\S)\s")
 
 
 class Fragment(NamedTuple):
-    """A part of a text, after the last characters of the previous part.
+    """A chunk of a text, prefixed with the last characters of the previous chunk.
 
-    These characters make ``num_repeated`` tokens. With them, the tokenizer does not treat the part
-    as the beginning of a text, to which some add a space. ``start`` is the place of ``text`` in the
-    whole.
+    The overlap keeps the tokenizer from treating the chunk as the start of a text, where some
+    tokenizers add a space.
+
+    Attributes:
+      text: the chunk, including the overlap.
+      num_repeated: the number of tokens in the overlap, which are dropped after tokenizing.
+      is_first: whether the chunk starts the full text.
+      is_last: whether the chunk ends the full text.
+      start: the offset of ``text`` in the full text.
     """
 
     text: str
@@ -44,7 +51,7 @@ def fragments(blocks: Iterable[str], encode: Callable[[str], list[int]]) -> Iter
 
 
 def _boundary(text: str, first: int, encode: Callable[[str], list[int]]) -> tuple[int, int]:
-    """A place from ``first`` on that no token crosses, and the number of tokens in its context."""
+    """Returns a token boundary at or after ``first``, and the number of tokens in its overlap."""
     word_ends = (found.start() for found in _WORD_END.finditer(text, first, first + _SEARCHED))
     for place in itertools.chain(word_ends, range(first, first + _CONTEXT)):
         before = encode(text[place - _CONTEXT : place])

@@ -27,10 +27,12 @@ def read_config(
         message names the file and the field.
     """
     family = raw.get("model_type")
-    parts = {one.part_of: name for name, one in FAMILIES.items() if one.part_of}
-    if family in parts and "text_config" in raw:
+    text_families = {entry.part_of: name for name, entry in FAMILIES.items() if entry.part_of}
+    if family in text_families and "text_config" in raw:
         text = raw["text_config"]
-        family = text.get("model_type") if text.get("model_type") in FAMILIES else parts[family]
+        family = (
+            text.get("model_type") if text.get("model_type") in FAMILIES else text_families[family]
+        )
         # These two apply to the whole model.
         outer = ("quantization_config", "tie_word_embeddings")
         raw = {name: raw[name] for name in outer if raw.get(name) is not None} | text
@@ -39,7 +41,7 @@ def read_config(
     if family not in FAMILIES:
         raise ValueError(
             f"{where}: model_type={family!r} is not supported; expected one of "
-            f"{', '.join([*FAMILIES, *parts])}"
+            f"{', '.join([*FAMILIES, *text_families])}"
         )
     if raw.get("quantization_config") and not (ignore is None or "quantization_config" in ignore):
         raise ValueError(

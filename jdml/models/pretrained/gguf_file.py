@@ -28,6 +28,7 @@ _FIELDS = {
     "rope.freq_base": "rope_theta",
     "vocab_size": "vocab_size",
 }
+# Fields that repeat other fields, or that ``_scaling`` reads.
 _SAID_TWICE = ("attention.value_length", "rope.dimension_count", "rope.scaling.type")
 _ARCHITECTURES = ("llama", "qwen2", "qwen3")
 _TOKENS = {"bos": "bos", "eos": "eos", "padding": "pad"}
@@ -61,18 +62,18 @@ class GGUFFile:
     is_in_bucket = False
 
     def shape(self, name: str) -> tuple[int, ...] | None:
-        """See ``Folder``."""
+        """Returns the shape of a tensor; None if there is no tensor with this name."""
         tensor = self.tensors.get(_name(name))
         # GGUF lists the dims in reverse order.
         return None if tensor is None else tuple(int(n) for n in reversed(tensor.shape))
 
     def dtype(self, name: str) -> str:
-        """See ``Folder``."""
+        """Returns the ``save_pretrained`` dtype for a tensor; bfloat16 if it is quantized."""
         kind = self.tensors[_name(name)].tensor_type.name
         return {"F32": "float32", "F16": "float16"}.get(kind, "bfloat16")
 
     def read(self, name: str, split: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
-        """See ``Folder``. Converts the whole rows in the slice of the first dim to float32."""
+        """Reads ``tensor.reshape(split)[index]``, dequantizing the selected rows to float32."""
         gguf = _package()
         tensor = self.tensors[_name(name)]
         if len(tensor.shape) == 1:
@@ -89,7 +90,7 @@ class GGUFFile:
         return found[:, *index[1:]]
 
     def rest(self, used: set[str]) -> list[str]:
-        """See ``Folder``."""
+        """Returns the GGUF names of the parameters that are not in ``used``."""
         own = {_name(name) for name in used} | {_FACTORS}
         return [name for name in self.tensors if name not in own]
 
@@ -129,9 +130,9 @@ def open_gguf(path: Any) -> GGUFFile:
     config["rms_norm_eps"] = float(f"{config['rms_norm_eps']:.6g}")
     config["rope_theta"] = float(f"{config.get('rope_theta', 10_000.0):.7g}")
     config["rope_scaling"] = _scaling(fields, architecture, config, tensors)
-    for own, usual in _TOKENS.items():
-        read = fields.get(f"tokenizer.ggml.{own}_token_id")
-        config[f"{usual}_token_id"] = None if read is None else int(read())
+    for gguf_name, hf_name in _TOKENS.items():
+        read = fields.get(f"tokenizer.ggml.{gguf_name}_token_id")
+        config[f"{hf_name}_token_id"] = None if read is None else int(read())
     return GGUFFile(config, str(file), tensors, architecture == "llama")
 
 
@@ -213,10 +214,10 @@ def read_tokenizer(path: Any) -> dict[str, Any]:
         found = reader.fields.get(f"tokenizer.{name}")
         return default if found is None else found.contents()
 
-    kind, cut = field("ggml.model"), field("ggml.pre", "gpt-2")
-    if kind != "gpt2" or cut not in _CUTS:
+    kind, pre = field("ggml.model"), field("ggml.pre", "gpt-2")
+    if kind != "gpt2" or pre not in _CUTS:
         raise ValueError(
-            f"{path}: tokenizer.ggml.model={kind!r} with tokenizer.ggml.pre={cut!r} is not "
+            f"{path}: tokenizer.ggml.model={kind!r} with tokenizer.ggml.pre={pre!r} is not "
             f"supported; expected 'gpt2' with one of {', '.join(_CUTS)}. Use the model's folder "
             "with tokenizer.json"
         )
@@ -240,7 +241,7 @@ def read_tokenizer(path: Any) -> dict[str, Any]:
         "padding": None,
         "added_tokens": added,
         "normalizer": None,
-        "pre_tokenizer": _CUTS[cut],
+        "pre_tokenizer": _CUTS[pre],
         "post_processor": None,
         "decoder": {**_BYTES, "add_prefix_space": True},
         "model": {
@@ -255,7 +256,7 @@ def read_tokenizer(path: Any) -> dict[str, Any]:
             "merges": field("ggml.merges"),
         },
     }
-    ids = {usual: field(f"ggml.{own}_token_id") for own, usual in _TOKENS.items()}
+    ids = {hf_name: field(f"ggml.{gguf_name}_token_id") for gguf_name, hf_name in _TOKENS.items()}
     return {
         "model": model,
         "template": field("chat_template"),

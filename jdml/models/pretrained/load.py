@@ -45,10 +45,10 @@ def load_pretrained(
     """Loads a decoder from a folder in Hugging Face's format, or from a GGUF file.
 
     The folder must have ``config.json`` and ``model.safetensors``, or several such files with an
-    index. ``docs/pretrained.md`` lists the families. Of a model for several media only the text
+    index. ``docs/pretrained.md`` lists the families. Of a multimodal model only the text
     part is loaded. GGUF files are supported for the Llama family, Qwen2 and Qwen3; their quantized
     weights are decoded. Each process only reads the slices that its devices hold (from a bucket,
-    the rows in which they lie), and needs host memory for one additional parameter. If the files
+    the rows that contain them), and needs host memory for one additional parameter. If the files
     of a tied model hold a head that differs from the embedding, the model is not tied.
 
     Examples:
@@ -88,12 +88,12 @@ def load_pretrained(
       ConnectionError: the hub cannot be reached.
 
     Warns:
-      UserWarning: the files hold parts for other media; names them.
+      UserWarning: the files hold parts for other modalities; names them.
     """
     if frozen_dtype not in (dtypes := get_args(FrozenDtype)):
         raise ValueError(f"frozen_dtype must be one of {', '.join(dtypes)}, got {frozen_dtype!r}")
     if hub := hub_name(path):
-        pretrained_config(path, ignore=ignore, **changes)  # refuses before the weights are fetched
+        pretrained_config(path, ignore=ignore, **changes)  # raises before the weights are fetched
     path = local_path(path, weights=True)
     checkpoint = _open(path)
     family, config = _configuration(checkpoint, ignore, changes)
@@ -118,7 +118,7 @@ def load_pretrained(
     out = stored[*config.stacks[0].path, config.stacks[0].mixer, "out", "kernel"]
     model.origin = Origin(
         family,
-        os.path.abspath(path) if os.path.exists(path) else str(path),  # found from any folder
+        os.path.abspath(path) if os.path.exists(path) else str(path),  # survives a chdir
         tuple((name, tuple(x) if isinstance(x, list) else x) for name, x in ids.items()),
         hub,
         dtype=checkpoint.dtype(out.name_at((0,))),
@@ -187,7 +187,7 @@ def _check_tensors(checkpoint: Checkpoint, stored: Tensors, unused: str | None) 
     """Raises ``ValueError`` unless the checkpoint has exactly these tensors and shapes.
 
     It may also have tensors that match the regular expression ``unused``, and modules for other
-    media, whose names are returned.
+    modalities, whose names are returned.
     """
     used = {HEAD}  # the files of a tied model may hold a copy of the embedding
     for entry in stored.values():

@@ -57,6 +57,7 @@ def abstract_decoder(
 
 
 def _quantised(kernel: nnx.Param, format: Format, dim: int) -> Quantised:
+    """Returns the abstract codes and scales for a kernel quantized in blocks along ``dim``."""
     like: Any = kernel.get_value()
     mesh, size = like.sharding.mesh, like.shape[dim]
 
@@ -64,7 +65,7 @@ def _quantised(kernel: nnx.Param, format: Format, dim: int) -> Quantised:
         shape = resized(like.shape, dim, -(-size // per_element))
         names = list(kernel.get_metadata()["out_sharding"])
         spec = [*like.sharding.spec, *[None] * (like.ndim - len(like.sharding.spec))]
-        if shape[dim] % count_shards(spec[dim], mesh):  # a block lies on two devices
+        if shape[dim] % count_shards(spec[dim], mesh):  # a block would span two devices
             names[dim] = spec[dim] = None
         value = jax.ShapeDtypeStruct(shape, dtype, sharding=NamedSharding(mesh, P(*spec)))
         return Frozen(value, out_sharding=tuple(names), eager_sharding=False)

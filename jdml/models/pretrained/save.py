@@ -74,14 +74,14 @@ def save_pretrained(
         represents every parameter exactly; a bfloat16 model that was not trained stays bfloat16.
         ``model.origin.dtype`` is that of the files from which the model was loaded. The decay
         rates and norms of delta-rule layers stay float32 rather than be rounded.
-      max_file_bytes: larger models are divided into several files, with an index.
+      max_file_bytes: larger models are split into several files, with an index.
       merge_adapters: whether to add the adapters to each tensor as it is written. Unlike
         ``merge_lora``, this needs no second copy of the model. Quantized kernels are saved with the
         values that the model computes with, which are those that its adapters were trained for.
       files: name → text of small files, which are added to those of the tokenizer or replace them,
         such as ``Tokenizer.files()``. A ``chat_template.jinja`` and its end token are also put into
         the tokenizer's other files and ``config.json``, where llama.cpp's converter reads them.
-      metadata: texts for the header of each ``.safetensors`` file.
+      metadata: strings for the header of each ``.safetensors`` file.
 
     Raises:
       ValueError: no family of ``transformers`` supports the decoder (names the fields), ``path`` is
@@ -103,7 +103,7 @@ def model_contents(
     merge_adapters: bool = True,
     max_file_bytes: int = 5 * 10**9,
 ) -> Contents:
-    """What ``save_pretrained`` writes."""
+    """Returns the files that ``save_pretrained`` writes; their tensors are gathered lazily."""
     folder, family, config = _checked(model, path, dtype, "save_pretrained")
     check_names(files or (), "save_pretrained", CONFIG, INDEX)
     dtype, tensors = _tensors(model, family, dtype, merge_adapters)
@@ -134,7 +134,7 @@ def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> 
 
     Raises:
       ValueError: as ``save_pretrained``.
-      OSError: the folder is on a disk that may not be written to, or that has too little room.
+      OSError: the folder is on a disk that may not be written to, or that has too little space.
     """
     folder = _checked(model, path, dtype, "check_export")[0]
     if "://" in str(folder) or jax.process_index() != 0:
@@ -158,7 +158,7 @@ def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> 
 def _checked(
     model: Transformer, path: Any, dtype: str | None, caller: str
 ) -> tuple[epath.Path, str, dict[str, Any]]:
-    """The folder, the family and the fields of ``config.json``, if the model can be saved."""
+    """Validates an export, and returns its folder, model family and ``config.json`` fields."""
     if dtype is not None and dtype not in _DTYPES:
         raise ValueError(f"dtype must be one of {', '.join(_DTYPES)} or None, got {dtype!r}")
     folder = destination(path, caller, CONFIG, "model_type")
@@ -239,13 +239,14 @@ def _named_as_in(source: Folder, tensors: dict[str, Tensor]) -> dict[str, Tensor
 
 
 def _copied(place: Place) -> Tensor:
+    """Returns a tensor that is copied unchanged from the source checkpoint."""
     if place.entry.dtype not in DTYPES:
         raise ValueError(f"{place.path} has a tensor of the unknown dtype {place.entry.dtype}")
     return Tensor(place.entry.shape, DTYPES[place.entry.dtype], place.read, is_gathered=False)
 
 
 def _files(tensors: dict[str, Tensor], limit: int) -> dict[str, dict[str, Tensor]]:
-    """Divides tensors, in their order, into files of at most ``limit`` bytes."""
+    """Splits tensors, in their order, into files of at most ``limit`` bytes."""
     groups: list[dict[str, Tensor]] = [{}]
     size = 0
     for name, tensor in tensors.items():
@@ -263,7 +264,7 @@ def _files(tensors: dict[str, Tensor], limit: int) -> dict[str, dict[str, Tensor
 def _companions(
     model: Transformer, folder: epath.Path, given: Mapping[str, str | bytes]
 ) -> tuple[dict[str, bytes], list[str], int | None]:
-    """The small files to write, the files of the model in the folder, and a new end token."""
+    """Returns the small files to write, the old files to remove, and a new end token or None."""
     try:
         weights = [file.name for file in weight_files(folder)] if folder.exists() else []
     except ValueError:  # there is no complete model
@@ -317,7 +318,7 @@ def _adapter(model: Transformer, path: Path) -> Any:
 
 
 def host_copy(array: jax.Array, place: tuple[int, ...] = ()) -> np.ndarray:
-    """Copies a parameter, or that of one layer or expert, to the host of every process."""
+    """Copies ``array[place]`` to the host of every process; ``place`` selects a layer or expert."""
     if not array.is_fully_addressable:
         everywhere = NamedSharding(array.sharding.mesh, P())  # type: ignore[attr-defined]
         # Wait for all devices of the process. With few CPU cores, the next collective could

@@ -11,7 +11,7 @@ from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.generate import stream
 
 _STEP = 64  # prompts are padded to a multiple of this, so that few lengths are compiled
-_TORN = "\ufffd"
+_TORN = "\ufffd"  # decoding gives this for an incomplete UTF-8 character
 
 
 def write_text(
@@ -50,12 +50,12 @@ def write_text(
     ids = [tokenizer.encode(p) if isinstance(p, str) else tokenizer.prompt(p) for p in prompts]
     if not ids or min(map(len, ids)) == 0:
         raise ValueError("write_text: expected one or more prompts, none of them empty")
-    lengths = [len(own) for own in ids]
-    room = model.config.max_seq_len - num_tokens
-    size = max(max(lengths), min(-(-max(lengths) // _STEP) * _STEP, room))
-    batch = np.stack([np.pad(own, (0, size - len(own))) for own in ids])
+    lengths = [len(prompt_ids) for prompt_ids in ids]
+    max_prompt_len = model.config.max_seq_len - num_tokens
+    size = max(max(lengths), min(-(-max(lengths) // _STEP) * _STEP, max_prompt_len))
+    batch = np.stack([np.pad(prompt_ids, (0, size - len(prompt_ids))) for prompt_ids in ids])
     key = jax.random.key(key) if isinstance(key, int) else key
-    made: list[list[int]] = [[] for _ in ids]
+    generated: list[list[int]] = [[] for _ in ids]
     written = [""] * len(ids)
     ended = [False] * len(ids)
     tokens = stream(
@@ -70,13 +70,13 @@ def write_text(
         lengths=lengths,
     )
     for row in tokens:
-        news = []
+        new_texts = []
         for n, token in enumerate(row.tolist()):
             ended[n] = ended[n] or token in tokenizer.stop
             if not ended[n]:
-                made[n].append(token)
-            text = tokenizer.decode(made[n])
-            is_torn = text.endswith(_TORN) and not ended[n]
-            news.append("" if is_torn else text[len(written[n]) :])
-            written[n] = written[n] if is_torn else text
-        yield news
+                generated[n].append(token)
+            text = tokenizer.decode(generated[n])
+            is_incomplete = text.endswith(_TORN) and not ended[n]
+            new_texts.append("" if is_incomplete else text[len(written[n]) :])
+            written[n] = written[n] if is_incomplete else text
+        yield new_texts

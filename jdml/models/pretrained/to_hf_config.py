@@ -65,9 +65,9 @@ def update_config(published: dict[str, Any], config: TransformerConfig) -> dict[
         attempts.insert(0, text | changes)
     for fields in attempts:
         raw = copy.deepcopy(fields if text is published else published | {"text_config": fields})
-        if "tie_word_embeddings" in changes:  # a model for several media has this field twice
+        if "tie_word_embeddings" in changes:  # a multimodal model has this field twice
             raw["tie_word_embeddings"] = config.tie_embeddings
-        # It names the publisher's Python files, which are not exported.
+        # ``auto_map`` names the publisher's Python files, which are not exported.
         raw.pop("auto_map", None)
         if not _differences(config, read_config(raw, "config.json", ignore=None)[1]):
             return raw
@@ -105,7 +105,8 @@ def _fields(c: TransformerConfig, family: str) -> dict[str, Any]:
         "model_type": family,
         "vocab_size": c.vocab_size,
         "tie_word_embeddings": c.tie_embeddings,
-        # Without these, ``transformers`` takes the ids of the family's published tokenizer.
+        # Without explicit nulls, ``transformers`` takes the ids of the family's published
+        # tokenizer.
         **dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id")),
         **FAMILIES[family].write(c),
     }

@@ -30,9 +30,9 @@ from jdml.weight_files.hub import local_path
 Ids = npt.NDArray[np.int32]
 
 CHAT_VERSION = ChatBehavior.latest().version
-"""Version of the rules that turn conversations into tokens; see ``Tokenizer.chat_version``."""
+"""The latest behavior version for tokenizing conversations; see ``Tokenizer.chat_version``."""
 
-_AT_ONCE = 1 << 18  # characters; the tokenizer needs hundreds of bytes for each of their tokens
+_AT_ONCE = 1 << 18  # characters per batch; the tokenizer needs hundreds of bytes per token
 
 
 class Conversation(NamedTuple):
@@ -58,8 +58,8 @@ class Tokenizer:
       tool_template: the template for conversations with tools, if the model has a separate one.
       date: the day that a template writes as today; None reads the clock.
       generation: the fields of the model's ``generation_config.json``.
-      chat_version: 1 gives the tokens with which earlier runs began. There an answer stays in the
-        text of the whole conversation, even if it does not follow its prompt.
+      chat_version: the behavior version. Version 1 reproduces the tokens of older runs: an answer
+        stays in the text of the whole conversation, even if its prompt differs at inference.
     """
 
     model: Any
@@ -90,8 +90,8 @@ class Tokenizer:
         """
         if self.template is None:
             return None
-        said = [("user", "Why?"), ("assistant", "Because."), ("user", "How?")]
-        turns = [{"role": role, "content": content} for role, content in said]
+        probe = [("user", "Why?"), ("assistant", "Because."), ("user", "How?")]
+        turns = [{"role": role, "content": content} for role, content in probe]
         try:
             texts = [self.render(turns[:n], answer_follows=False) for n in (2, 3)]
         except TemplateError:  # the template needs other messages
@@ -113,7 +113,7 @@ class Tokenizer:
         return self.stop if end is None or end in self.stop else (*self.stop, end)
 
     def on(self, date: datetime.date) -> "Tokenizer":
-        """This tokenizer, with a template that writes ``date`` as today."""
+        """Returns a copy whose chat template uses ``date`` as the current date."""
         return dataclasses.replace(self, date=date)
 
     def fingerprint(self) -> str:
@@ -134,7 +134,7 @@ class Tokenizer:
         return self.model.decode([int(n) for n in ids], skip_special_tokens=not special)
 
     def fragments(self, blocks: Iterable[str]) -> Iterator[Fragment]:
-        """Divides a long text, which comes in blocks, into parts for :meth:`encode_texts`."""
+        """Splits a long text, given in blocks, into fragments for :meth:`encode_texts`."""
         return fragments(blocks, self._plain)
 
     def encode_texts(self, texts: Sequence[str | Fragment]) -> list[Ids]:
@@ -161,7 +161,7 @@ class Tokenizer:
         Args:
           messages: each with ``role`` (``"system"``, ``"user"``, ``"assistant"``) and ``content``.
           answer_follows: whether to end with the start of the assistant's turn.
-          variables: what else the template reads, such as ``tools`` or ``enable_thinking``.
+          variables: additional template variables, such as ``tools`` or ``enable_thinking``.
 
         Raises:
           ValueError: there is no template, or it raises an error or does not end.
@@ -248,7 +248,7 @@ class Tokenizer:
         return conversations
 
     def files(self) -> dict[str, str]:
-        """The template and ``stop_of_answers``, for ``save_pretrained(model, path, files=…)``.
+        """Returns the template and stop tokens as files, for ``save_pretrained(…, files=…)``.
 
         With them, jdml and ``transformers`` prompt a model as in its training on conversations, and
         stop where it has learned to end its turn.
@@ -271,7 +271,7 @@ class Tokenizer:
         return Chat(self, {})
 
     def _encodings(self, parts: Iterable[Fragment]) -> Iterator[tuple[Fragment, Any]]:
-        """Each fragment with its tokens and their places; in batches, each on all cores."""
+        """Yields each fragment with its ``tokenizers.Encoding``; encodes batches on all cores."""
         batch, size = [], 0
         for part in itertools.chain(parts, [None]):
             if part is not None:
@@ -285,7 +285,7 @@ class Tokenizer:
     def _answers_in(
         self, encoding: Any, part: Fragment, spans: list[Span]
     ) -> tuple[list[int], npt.NDArray[np.bool_]]:
-        """The ids of a fragment after the repeated ones, and whether each is part of an answer."""
+        """Returns a fragment's ids and answer mask, without its overlap with the previous one."""
         ids, mask = encoding.ids, _in_spans(encoding, part, spans)
         # At inference the newline that ends a prompt is tokenized without the answer. Here it may
         # share a token with a newline of the answer, as in the empty thinking block of Qwen3.5.
@@ -306,6 +306,7 @@ class Tokenizer:
         return ids[part.num_repeated :], mask[part.num_repeated :]
 
     def _plain(self, text: str) -> list[int]:
+        """Encodes a text without adding special tokens."""
         return self.model.encode(text, add_special_tokens=False).ids
 
     @functools.cached_property

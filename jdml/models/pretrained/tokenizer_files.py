@@ -33,10 +33,12 @@ def read_folder(folder: Any) -> dict[str, Any]:
     if not (folder / MODEL).exists():
         raise ValueError(f"{folder}: there is no {MODEL}")
     optional = [folder / name for name in (ABOUT, CONFIG, GENERATION)]
-    about, config, generation = (read_json(file) if file.exists() else {} for file in optional)
-    loaded = _load(folder, about)
+    tokenizer_config, config, generation = (
+        read_json(file) if file.exists() else {} for file in optional
+    )
+    loaded = _load(folder, tokenizer_config)
     model = loaded.backend_tokenizer
-    # transformers sets both for each call, and saves those of its last call.
+    # transformers sets truncation and padding per call, and saves the last call's settings.
     model.no_truncation()
     model.no_padding()
     tokens = {name: x for name, x in loaded.special_tokens_map.items() if isinstance(x, str)}
@@ -62,7 +64,7 @@ def read_folder(folder: Any) -> dict[str, Any]:
 
 
 def read_template(template: str | os.PathLike[str]) -> str | None:
-    """The source of a template that is given as such or by its file; None for ``""``."""
+    """Returns a template's source, given either the source or a file path; None for ``""``."""
     if isinstance(template, str) and (not template or "{{" in template or "{%" in template):
         return template or None
     file = epath.Path(template).expanduser()
@@ -83,7 +85,7 @@ def _load(folder: Any, about: Mapping[str, Any]) -> Any:
         if "tokenizer_class" in about
         else from_transformers("tokenization_utils_tokenizers").TokenizersBackend
     )
-    untyped = {  # transformers refuses these objects without a __type
+    untyped = {  # transformers rejects these objects without a __type
         name: x["content"]
         for name, x in about.items()
         if name.endswith("_token") and isinstance(x, dict) and "content" in x and "__type" not in x
@@ -103,7 +105,10 @@ def _load(folder: Any, about: Mapping[str, Any]) -> Any:
 
 
 def _check_size(folder: Any, model: Any, stop: tuple[int, ...], rows: int | None) -> None:
-    """Added tokens may lie beyond the embedding, as long as no text uses them."""
+    """Raises ``ValueError`` if the tokenizer needs more ids than the embedding has ``rows``.
+
+    Added tokens may exceed the embedding table, as long as no text uses them.
+    """
     needed = max(model.get_vocab_size(with_added_tokens=False), min(stop, default=-1) + 1)
     if rows is not None and needed > rows:
         raise ValueError(

@@ -1,6 +1,6 @@
 """Adapters in PEFT's format: ``adapter_config.json`` and ``adapter_model.safetensors``.
 
-Reading order: ``save`` (also PEFT's names of layers), ``load``.
+Reading order: ``names`` (PEFT's names for the layers), ``save``, ``load``.
 """
 
 from jdml.models.adapters.peft.load import load_adapters as load_adapters

@@ -49,7 +49,7 @@ _INITIALISATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
 def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
     """Returns a copy of a model with saved adapters, which shares the model's weights.
 
-    A model of your own reads the file of ``save_adapters``, and a ``Transformer`` PEFT's format.
+    A user-defined model reads the file of ``save_adapters``, and a ``Transformer`` PEFT's format.
 
     Ranks may differ between layers, and some blocks may have no adapters. A head or an embedding in
     the file (``modules_to_save``) replaces that of the model. A tied head becomes a separate one if
@@ -90,7 +90,7 @@ def _load_peft(model: Transformer, path: Any) -> Transformer:
     file.check_all_used()
     if not found:
         raise ValueError(f"{file.where}: the file has no adapters for the decoder")
-    # Either would untie the head, or give it two adapters.
+    # These combinations would untie the head, or give it two adapters.
     if tokens and (whole or (HEAD in found and (model.head is None or HEAD in tokens))):
         raise ValueError(
             f"{file.where}: trainable_token_indices together with a saved or adapted head or "
@@ -145,7 +145,7 @@ class PeftConfig:
         return _by_pattern(self.rank_pattern, module, self.r)
 
     def scale(self, module: str) -> float:
-        """The factor of its output."""
+        """The factor by which the output of a module's adapter is multiplied."""
         alpha, rank = _by_pattern(self.alpha_pattern, module, self.lora_alpha), self.rank(module)
         return alpha / (rank**0.5 if self.use_rslora else rank)
 
@@ -156,7 +156,7 @@ def _by_pattern(patterns: dict[str, Any], module: str, default: Any) -> Any:
 
 
 class _File:
-    """The tensors of an adapter file under their plain names; records which are used."""
+    """An adapter file whose tensors are named without PEFT's prefixes; tracks which are used."""
 
     def __init__(self, path: epath.Path, config: PeftConfig):
         header = safetensors.read_header(path)
@@ -196,7 +196,7 @@ class _File:
 
 
 def _read_layer(file: _File, kernels: Tensors) -> dict[Path, Adapter]:
-    """The adapters of the kernels of one linear layer.
+    """Reads one PyTorch linear layer's adapters in all blocks, and splits them by kernel.
 
     Blocks with a lower rank or without an adapter get zeros in both factors, which stay zero in
     training.
@@ -219,7 +219,8 @@ def _read_layer(file: _File, kernels: Tensors) -> dict[Path, Adapter]:
         a[place][:, :own] = file.read(f"{name}.lora_A.weight", (own, inputs)).T
         b[place][:own] = factor * file.read(f"{name}.lora_B.weight", (outputs, own)).T
     parts = {path: b[..., outputs_of(own)[0]] for path, own in kernels.items()}
-    # Each kernel of a fused layer keeps the ranks that act on it; ranks that only pad are dropped.
+    # Each kernel of a fused layer keeps only the rank components that affect it. Components that
+    # are only zero padding are dropped.
     is_split = len(parts) > 1 and b.any()
     adapters = {}
     for path, part in parts.items():
@@ -249,7 +250,11 @@ def _read_tokens(
 def _replace_ends(
     model: Transformer, file: _File, stored: Tensors, whole: list[Path], needs_head: bool
 ) -> None:
-    """Replaces embedding and head with those of the file, in place; unties them if necessary."""
+    """Replaces embedding and head with those of the file, in place; unties them if necessary.
+
+    ``whole`` lists which of the two the file stores in full. ``needs_head`` means that the head
+    gets an adapter, and must therefore be untied.
+    """
     if not whole and not needs_head:
         return
     was_tied = model.head is None

@@ -1,4 +1,9 @@
-"""The names and shapes that PEFT gives to a decoder's layers and their adapters."""
+"""The names and shapes that PEFT gives to a decoder's layers and their adapters.
+
+PEFT attaches adapters to PyTorch's linear layers. One such layer may fuse several of jdml's
+kernels, as ``qkv_proj`` does. A ``Stored`` describes how a kernel is laid out in that layer's
+weight.
+"""
 
 import dataclasses
 import math
@@ -38,7 +43,7 @@ def tensors_of(model: Transformer) -> Tensors:
 
 
 def linear_layers(stored: Tensors) -> list[Tensors]:
-    """The kernels in each of PyTorch's linear layers, such as ``qkv_proj``, for each stack."""
+    """Groups kernels by the PyTorch linear layer that stores them, and by stack of layers."""
     found: dict[object, Tensors] = {}
     for path, tensor in stored.items():
         if path[-1] == "kernel":
@@ -47,16 +52,16 @@ def linear_layers(stored: Tensors) -> list[Tensors]:
 
 
 def outputs_of(stored: Stored) -> tuple[np.ndarray, int]:
-    """Which outputs of PyTorch's linear layer are those of a kernel, and how many the layer has."""
+    """Returns a kernel's output indices in its PyTorch layer, and that layer's output size."""
     is_transposed = stored.places[0] != 0  # only GPT-2 stores [in, out]
     dim = 0 if is_transposed else 1
     size = stored.shape[dim]
     part = stored.part
     if part is not None and not is_transposed:
         part = (part[0] - 1, part[1])
-    # The outputs lie in the tensor like the elements of a bias.
-    own = Stored("", (stored.dims[dim],), part=part, rows=stored.rows)
-    return own.view(np.arange(size)).ravel(), size
+    # The output indices have the same layout as a bias vector.
+    bias_layout = Stored("", (stored.dims[dim],), part=part, rows=stored.rows)
+    return bias_layout.view(np.arange(size)).ravel(), size
 
 
 def num_inputs_of(stored: Stored) -> int:
@@ -72,5 +77,5 @@ def module_of(tensor: str, model: Transformer) -> str:
 
 
 def plain_name(name: str) -> str:
-    """The name of a tensor in PEFT's file, as if the decoder were the whole model."""
+    """Strips PEFT's wrappers and any multimodal prefix from the name of a tensor."""
     return _AS_A_PART.sub("", name.removeprefix(BEFORE)).replace(".base_layer.", ".")

@@ -51,7 +51,7 @@ def save_adapters(
 ) -> None:
     """Writes the adapters of a model, for use with the original model.
 
-    A model of your own gets one file, ``adapters.safetensors``, which also has its batch
+    A user-defined model gets one file, ``adapters.safetensors``, which also has its batch
     statistics. A ``Transformer`` gets PEFT's format.
 
     Some families have several projections in one layer, such as queries, keys and values in GPT-2
@@ -62,10 +62,10 @@ def save_adapters(
     Args:
       model: a model with adapters (``add_lora``).
       path: the folder, on a disk or in a bucket; earlier adapters in it are replaced once the new
-        ones are complete. For a model of your own also a file that ends in ``.safetensors``.
+        ones are complete. For a user-defined model also a file that ends in ``.safetensors``.
       files: as for ``save_pretrained``. Unless it is None, the model's tokenizer is saved too.
       metadata: as for ``save_pretrained``.
-      include: for a model of your own, a regular expression for the paths of other weights that
+      include: for a user-defined model, a regular expression for the paths of other weights that
         were trained, such as ``"^head/"``.
 
     Raises:
@@ -89,7 +89,7 @@ def adapter_contents(
     files: Mapping[str, str | bytes] | None,
     metadata: Mapping[str, str] | None,
 ) -> Contents:
-    """What ``save_adapters`` writes."""
+    """Returns the files that ``save_adapters`` writes for a ``Transformer``."""
     if not any(adapted_layers(model)):
         raise ValueError("save_adapters: the model has no adapters; add them with add_lora first")
     folder = destination(path, "save_adapters", CONFIG, "peft_type")
@@ -101,7 +101,7 @@ def adapter_contents(
     rank = max(x.a.shape[-1] for x in adapters if x)
     scale = max((x.scale for x in adapters if x), key=abs)
     tensors: dict[str, np.ndarray] = {}
-    # By the end of a module's name, whether each such module has an adapter.
+    # Name suffix → full module name → whether that module has an adapter.
     modules: dict[str, dict[str, bool]] = {}
     for kernels, adapter in zip(layers, adapters, strict=True):
         tensor = next(iter(kernels.values()))
@@ -120,14 +120,14 @@ def adapter_contents(
         targets += [ending] if all(is_adapted.values()) else filter(is_adapted.get, is_adapted)
     config = _config(model, targets, rank, scale)
     for where in model.origin.replaced if model.origin else ():
-        own = stored[tuple(where.split("/"))]
-        module = module_of(own.name, model)
+        layout = stored[tuple(where.split("/"))]
+        module = module_of(layout.name, model)
         if module in targets:
             module += ".base_layer"
         else:
             config.setdefault("modules_to_save", []).append(module.rpartition(".")[2])
         value = host_copy(at_path(model, tuple(where.split("/"))).get_value())
-        tensors[f"{BEFORE}{module}.weight"] = value.transpose(own.places)
+        tensors[f"{BEFORE}{module}.weight"] = value.transpose(layout.places)
     for table, layer in (EMBEDDING, model.embed), (HEAD, model.head):
         if isinstance(tokens := getattr(layer, "lora", None), TokenRows):
             module = module_of(stored[table].name, model)
@@ -137,8 +137,8 @@ def adapter_contents(
     header = dict(metadata or {})
     earlier = list[str]()
     if files is not None and jax.process_index() == 0:
-        there = [TENSORS] if (folder / TENSORS).exists() else []
-        small, earlier = replaceable(folder, there, companions_of(model.origin, files)[0])
+        existing = [TENSORS] if (folder / TENSORS).exists() else []
+        small, earlier = replaceable(folder, existing, companions_of(model.origin, files)[0])
         header |= metadata_of(small)
     small[CONFIG] = as_json(config)
     weights = {name: Tensor(x.shape, np.float32, x.view) for name, x in tensors.items()}
@@ -151,12 +151,12 @@ def _in_decoder(tensor: str) -> str:
 
 
 def _ending(tensor: str) -> str:
-    """The same within a layer, for a name with ``{layer}``."""
+    """Returns the name of a tensor's module within its layer, such as ``self_attn.q_proj``."""
     return _in_decoder(tensor).rpartition("{layer}.")[2]
 
 
 def _joined(model: Transformer, kernels: Tensors) -> Adapter | None:
-    """One adapter for kernels that lie side by side; None if they have none."""
+    """Combines the adapters of the kernels in one fused PyTorch layer; None if they have none."""
     factors = []
     scales = []
     for path, stored in kernels.items():
@@ -164,19 +164,19 @@ def _joined(model: Transformer, kernels: Tensors) -> Adapter | None:
         if not isinstance(layer, AdaptedDense):
             continue
         a, b = host_copy(layer.lora.a.get_value()), host_copy(layer.lora.b.get_value())
-        own, outputs = outputs_of(stored)
+        columns, outputs = outputs_of(stored)
         stacked = a.shape[: -layer.num_inputs - 1]
         rank = a.shape[-1]
         a = a.reshape(*stacked, -1, rank)[..., : num_inputs_of(stored), :]  # without padding
         wide = np.zeros((*stacked, rank, outputs), np.float32)
-        wide[..., own] = b.reshape(*stacked, rank, -1)[..., : len(own)]
+        wide[..., columns] = b.reshape(*stacked, rank, -1)[..., : len(columns)]
         factors.append((a, wide))
         scales.append(layer.lora.scale)
     if not factors:
         return None
     assert len(set(scales)) == 1
     all_a, all_b = zip(*factors, strict=True)
-    if all(np.array_equal(a, all_a[0]) for a in all_a):  # as they came from PEFT
+    if all(np.array_equal(a, all_a[0]) for a in all_a):  # a shared factor, as loaded from PEFT
         return Adapter(all_a[0], np.sum(all_b, axis=0), scales[0])
     return Adapter(np.concatenate(all_a, -1), np.concatenate(all_b, -2), scales[0])
 

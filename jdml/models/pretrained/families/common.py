@@ -1,4 +1,8 @@
-"""Fields of ``config.json`` that most families share, also those of rotary positions."""
+"""Converts the ``config.json`` fields that most model families share, including RoPE settings.
+
+Each ``read_*`` function consumes Hugging Face fields and returns keyword arguments for
+``TransformerConfig``. Each ``write_*`` function converts a ``TransformerConfig`` back to fields.
+"""
 
 import dataclasses
 import math
@@ -11,7 +15,7 @@ from jdml.models.transformer.rotary import RopeScaling
 
 
 def read_decoder(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
-    """The fields that all families except GPT-2 have in common; ``own``: see ``read_rope``."""
+    """Reads the fields common to all families except GPT-2; for ``own``, see ``read_rope``."""
     heads, embed = f.take("num_attention_heads"), f.take("hidden_size")
     found = {
         "vocab_size": f.take("vocab_size"),
@@ -29,13 +33,16 @@ def read_decoder(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
 
 
 def read_silu(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
-    """``read_decoder`` of a family with SwiGLU."""
+    """Reads the common fields of a family with SwiGLU, and checks its activation function."""
     f.only("hidden_act", "silu", "swish", default="silu")
     return read_decoder(f, own)
 
 
 def layers_of_type(f: Fields, kind: str, num_layers: int) -> tuple[bool, ...] | None:
-    """Which entries of ``layer_types`` are this and not full attention; None without the field."""
+    """Returns whether each entry of ``layer_types`` is ``kind``; None without that field.
+
+    All other entries must be full attention.
+    """
     kinds = f.take("layer_types", None)
     if kinds is None:
         return None
@@ -43,13 +50,13 @@ def layers_of_type(f: Fields, kind: str, num_layers: int) -> tuple[bool, ...] | 
         f.refuse("layer_types", sorted(set(kinds)), f"{FULL!r} and {kind!r}")
     if len(kinds) != num_layers:
         f.refuse("layer_types", f"{len(kinds)} entries", f"num_hidden_layers={num_layers}")
-    return tuple(own == kind for own in kinds)
+    return tuple(entry == kind for entry in kinds)
 
 
 def read_windows(
     f: Fields, size: int | None, num_layers: int, default: Callable[[int], bool]
 ) -> dict[str, Any]:
-    """The layers with a sliding window, from ``layer_types`` or the default of the family."""
+    """Reads which layers have a sliding window, from ``layer_types`` or ``default(layer)``."""
     has = layers_of_type(f, SLIDING, num_layers) or tuple(map(default, range(num_layers)))
     if not size or not any(has):
         return {"window": None}
@@ -57,7 +64,7 @@ def read_windows(
 
 
 def read_attention_bias(f: Fields) -> dict[str, Any]:
-    """The field ``attention_bias``, which stands for all four projections."""
+    """Reads ``attention_bias``, which applies to all four attention projections."""
     return {"attention_bias": "all" if f.take("attention_bias", False) else "none"}
 
 
@@ -89,7 +96,7 @@ def write_windows(c: TransformerConfig) -> dict[str, Any]:
 
 
 def write_routing(c: TransformerConfig) -> dict[str, Any]:
-    """The fields that the mixtures of Mistral and Qwen share."""
+    """Returns the router fields that the mixture-of-experts models of Mistral and Qwen share."""
     return {"num_experts_per_tok": c.experts_per_token, "router_aux_loss_coef": c.balance_weight}
 
 
@@ -103,14 +110,14 @@ def read_rope(f: Fields, max_seq_len: int, own: Collection[str] = ()) -> dict[st
 
     Args:
       f: the fields of the file.
-      max_seq_len: the model's.
-      own: names of fields, there or in these tables, that the family reads with ``rope_field``.
+      max_seq_len: the model's maximum sequence length.
+      own: RoPE fields to skip here, because the family reads them itself with ``rope_field``.
     """
     if _SHARE not in own:
         f.only(_SHARE, 1, 1.0)
     base, newer = f.take("rope_theta", 10_000.0), f.take("rope_parameters", None) or {}
     local_base = f.take("rope_local_base_freq", None)
-    if FULL in newer or SLIDING in newer:  # a table for each kind of layer
+    if FULL in newer or SLIDING in newer:  # separate settings for each layer type
         local = dict(newer.get(SLIDING) or {})
         local_base = local.pop("rope_theta", local_base)
         if _scaling(f, local, max_seq_len) is not None:
@@ -122,18 +129,20 @@ def read_rope(f: Fields, max_seq_len: int, own: Collection[str] = ()) -> dict[st
 
 
 def rope_field(f: Fields, name: str, default: Any) -> Any:
-    """A field of the rotary table of the layers without a window, or else of the file."""
+    """Reads a field from the RoPE settings of full-attention layers, or else from the top level."""
     outer = f.take(name, None)
     return _table(f).get(name, default if outer is None else outer)
 
 
 def _table(f: Fields) -> dict[str, Any]:
+    """Returns the RoPE settings of full-attention layers, merging the old and new formats."""
     newer = f.take("rope_parameters", None) or {}
     newer = newer.get(FULL) or {} if FULL in newer or SLIDING in newer else newer
     return {**newer, **(f.take("rope_scaling", None) or {})}
 
 
 def _scaling(f: Fields, given: dict[str, Any], max_seq_len: int) -> RopeScaling | None:
+    """Converts a dict of RoPE settings to a ``RopeScaling``; None for unscaled RoPE."""
     given = dict(given)
     names = [given.pop(name, None) for name in ("rope_type", "type")]
     kind: Any = names[0] or names[1] or "default"
@@ -149,7 +158,7 @@ def _scaling(f: Fields, given: dict[str, Any], max_seq_len: int) -> RopeScaling 
     found: dict[str, Any] = {}
     if kind in ("llama3", "yarn", "longrope"):
         inner = given.pop(_ORIGINAL, None)
-        # Phi-3 has this field beside the table, and ``transformers`` prefers that one.
+        # Phi-3 has this field at the top level, which ``transformers`` prefers.
         found["original_seq_len"] = length = f.take(_ORIGINAL, None) or inner or max_seq_len
     if kind in ("linear", "llama3"):
         found["factor"] = needed("factor")
@@ -166,8 +175,8 @@ def _scaling(f: Fields, given: dict[str, Any], max_seq_len: int) -> RopeScaling 
         found |= {name: x for name in ("beta_fast", "beta_slow") if (x := given.pop(name, None))}
         found["truncate"] = bool(given.pop("truncate", True))
         above, below = given.pop("mscale", None), given.pop("mscale_all_dim", None)
-        # YaRN's factor of the scores is ``1 + 0.1 · mscale · log(factor)``; here it is a ratio of
-        # two.
+        # YaRN's attention factor is ``1 + 0.1 · mscale · log(factor)``. If both fields are set, the
+        # amplitude is the ratio of two such factors.
         if above and below and found["amplitude"] is None:
             stretch = 0.1 * math.log(max(found["factor"], 1))
             found["amplitude"] = (1 + above * stretch) / (1 + below * stretch)
@@ -182,7 +191,7 @@ def write_scaling(scaling: RopeScaling | None) -> dict[str, Any] | None:
     """The field ``rope_scaling``."""
     if scaling is None:
         return None
-    own = dataclasses.asdict(scaling)
+    fields = dataclasses.asdict(scaling)
     raw = {"rope_type": scaling.kind, "factor": scaling.factor}
     if scaling.kind == "proportional" and scaling.factor == 1:
         del raw["factor"]  # ``transformers`` uses it, but warns of it
@@ -190,17 +199,17 @@ def write_scaling(scaling: RopeScaling | None) -> dict[str, Any] | None:
         raw[_ORIGINAL] = scaling.original_seq_len
     if scaling.amplitude is not None:
         raw["attention_factor"] = scaling.amplitude
-    of_kinds: dict[str, dict[str, Any]] = {
-        "llama3": {name: own[name] for name in ("low_freq_factor", "high_freq_factor")},
-        "yarn": {name: own[name] for name in ("beta_fast", "beta_slow", "truncate")},
-        "longrope": {name: list(own[f"{name}s"]) for name in ("short_factor", "long_factor")},
+    by_kind: dict[str, dict[str, Any]] = {
+        "llama3": {name: fields[name] for name in ("low_freq_factor", "high_freq_factor")},
+        "yarn": {name: fields[name] for name in ("beta_fast", "beta_slow", "truncate")},
+        "longrope": {name: list(fields[f"{name}s"]) for name in ("short_factor", "long_factor")},
         "proportional": {_SHARE: scaling.share},
     }
-    return raw | of_kinds.get(scaling.kind, {})
+    return raw | by_kind.get(scaling.kind, {})
 
 
 def write_tables(c: TransformerConfig) -> dict[str, Any]:
-    """The field ``rope_parameters`` with a table for each kind of layer."""
+    """Returns the field ``rope_parameters``, with separate settings for each layer type."""
     full = write_scaling(c.rope_scaling) or {"rope_type": "default"}
     local = {"rope_type": "default", "rope_theta": c.window_rope_base or c.rope_base}
     return {"rope_parameters": {FULL: full | {"rope_theta": c.rope_base}, SLIDING: local}}

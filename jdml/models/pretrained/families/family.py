@@ -1,4 +1,4 @@
-"""What jdml needs to know of a model family."""
+"""Defines a model family: the mapping between a Hugging Face architecture and jdml's decoder."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -11,27 +11,28 @@ from jdml.models.transformer.stacks import Stack
 from jdml.weight_files.tensor_layout import Tensors
 
 FUSED_EXPERTS = "model.layers.0.mlp.experts.gate_up_proj"
-"""The first tensor with all experts of a layer; Qwen's mixtures may have either form."""
+"""A tensor that exists if a Qwen checkpoint fuses all experts of a layer, which is optional."""
 
 
 @dataclass(frozen=True)
 class Family:
-    """The fields and the tensors of a ``model_type``.
+    """The configuration fields and the tensor layout of one ``model_type``.
 
     Attributes:
-      model_type: its name in ``config.json``.
-      architecture: the class of ``transformers`` that loads it.
-      read: the fields of ``config.json`` → those of ``TransformerConfig``. A field with a value
-        that it does not take is refused.
-      write: the inverse. It need not check anything: the family supports a decoder if ``read``
-        gives the same configuration again.
-      block: the tensors of the layers of a stack, by their paths within a layer.
-      ends: the tensors outside the layers, with a head even if it is tied.
+      model_type: the family's name in ``config.json``.
+      architecture: the ``transformers`` class that loads it.
+      read: converts the fields of ``config.json`` to arguments of ``TransformerConfig``. Fields
+        with a value that it does not consume are rejected.
+      write: the inverse of ``read``. It need not check anything: the family supports a decoder if
+        ``read`` gives the same configuration again.
+      block: returns the tensors of a stack (a group of layers with the same structure), by
+        parameter path within a layer.
+      ends: returns the tensors outside the layers, including the head even if it is tied.
       defaults: the values that ``transformers`` gives to fields that a file does not have.
-      part_of: the ``model_type`` of a model for several media whose ``text_config`` it is.
-      unused: gives a regular expression for tensors that published files have, but that
+      part_of: the ``model_type`` of the multimodal model that has this family as ``text_config``.
+      unused: returns a regular expression for tensors that published files have, but that
         ``transformers`` does not load either.
-      needs: what other programs need for a folder with the decoder alone, as a sentence.
+      needs: a warning about other programs' requirements, shown if only the decoder is exported.
     """
 
     model_type: str

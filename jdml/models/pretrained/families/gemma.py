@@ -1,4 +1,4 @@
-"""Gemma 2 and the text part of Gemma 3."""
+"""Converts the Hugging Face configurations of Gemma 2 and of Gemma 3's text decoder."""
 
 from typing import Any
 
@@ -45,6 +45,7 @@ def read_gemma(f: Fields) -> dict[str, Any]:
 
 
 def _read_both(f: Fields) -> dict[str, Any]:
+    """Reads the fields that Gemma 2 and 3 share."""
     f.only("use_bidirectional_attention", False)
     return read_gemma(f) | {
         "norm": "rms_zero_centered",

@@ -1,4 +1,7 @@
-"""The text part of Gemma 4 and of Gemma 4 Unified, which has no experts or embeddings per layer."""
+"""Converts the Hugging Face configuration and tensor names of Gemma 4's text decoder.
+
+The variant Gemma 4 Unified has neither experts nor per-layer embeddings.
+"""
 
 import dataclasses
 from typing import Any
@@ -49,7 +52,7 @@ def _read_unified(f: Fields) -> dict[str, Any]:
     f.take("vocab_size_per_layer_input", None)  # it has no effect without embeddings per layer
     layers = found["num_layers"]
     found |= read_windows(f, f.take("sliding_window"), layers, lambda n: n % 6 != 5)
-    # ``transformers`` takes the window from the last layer, whatever the file says.
+    # ``transformers`` always uses full attention in the last layer, regardless of the file.
     found["window_layers"] = (*found.get("window_layers", (False,) * layers)[:-1], False)
     shared, factor = f.take("num_kv_shared_layers", 0), 1 + f.take("use_double_wide_mlp", False)
     return found | {
@@ -62,23 +65,26 @@ def _read_unified(f: Fields) -> dict[str, Any]:
 
 
 def _global_heads(f: Fields, found: dict[str, Any]) -> GlobalHeads:
-    """From two fields in published files, or from a table by layer in those of later releases."""
+    """Reads the head size and the number of key/value heads of the full-attention layers.
+
+    Published files have two fields for them; later releases write ``per_layer_config`` instead.
+    """
     as_values = bool(f.take("attention_k_eq_v", False))
-    usual = {"head_dim": found["head_dim"], "num_key_value_heads": found["num_kv_heads"]}
-    own = usual | {"head_dim": f.take("global_head_dim", 512)}
+    sliding = {"head_dim": found["head_dim"], "num_key_value_heads": found["num_kv_heads"]}
+    full = sliding | {"head_dim": f.take("global_head_dim", 512)}
     # ``transformers`` only uses this number if keys serve as values.
     if (number := f.take("num_global_key_value_heads", None)) and as_values:
-        own["num_key_value_heads"] = number
+        full["num_key_value_heads"] = number
     if (table := f.take("per_layer_config", None)) is not None:
-        given = {int(layer): usual | fields for layer, fields in table.items()}
-        # The last layer never has a window, so it stands for all such layers. ``len(own) > 2``
-        # means that the table changes another field.
-        own = given.get(found["num_layers"] - 1, usual)
+        given = {int(layer): sliding | fields for layer, fields in table.items()}
+        # The last layer always has full attention, so it represents all such layers. ``len(full) >
+        # 2`` means that ``per_layer_config`` overrides an unsupported field.
+        full = given.get(found["num_layers"] - 1, sliding)
         for layer, has_window in enumerate(found["window_layers"]):
-            if given.get(layer, usual) != (usual if has_window else own) or len(own) > 2:
-                expected = f"the same {' and '.join(usual)} for all layers without a window"
+            if given.get(layer, sliding) != (sliding if has_window else full) or len(full) > 2:
+                expected = f"the same {' and '.join(sliding)} for all layers without a window"
                 f.refuse("per_layer_config", table, expected)
-    return GlobalHeads(own["head_dim"], own["num_key_value_heads"], as_values)
+    return GlobalHeads(full["head_dim"], full["num_key_value_heads"], as_values)
 
 
 def _read(f: Fields) -> dict[str, Any]:
@@ -99,7 +105,7 @@ def _read(f: Fields) -> dict[str, Any]:
     parts = dataclasses.replace(parts, dense_mlp_dim=found["mlp_dim"])
     # ``transformers`` trains this family without losses for the routers.
     found |= {"parts": parts, "balance_weight": 0.0, "z_weight": 0.0}
-    return found | {own: f.take(name) for own, name in names.items()}
+    return found | {field: f.take(name) for field, name in names.items()}
 
 
 def _write_unified(c: TransformerConfig) -> dict[str, Any]:
@@ -119,9 +125,10 @@ def _write_unified(c: TransformerConfig) -> dict[str, Any]:
             "use_double_wide_mlp": bool(shared and shared.mlp_factor > 1),
         }
     )
-    if heads.num_kv_heads != c.num_kv_heads and not heads.keys_as_values:  # only a table can say so
-        own = {"head_dim": heads.head_dim, "num_key_value_heads": heads.num_kv_heads}
-        raw["per_layer_config"] = {str(n): own for n, has in enumerate(c.has_window) if not has}
+    # Only ``per_layer_config`` can express this combination.
+    if heads.num_kv_heads != c.num_kv_heads and not heads.keys_as_values:
+        full = {"head_dim": heads.head_dim, "num_key_value_heads": heads.num_kv_heads}
+        raw["per_layer_config"] = {str(n): full for n, has in enumerate(c.has_window) if not has}
     return raw
 
 
@@ -152,7 +159,7 @@ def _block(stack: Stack) -> Tensors:
         found |= norm(("embedded", "norm"), f"{LAYER}post_per_layer_input_norm", embed)
     if c.num_experts is None:
         return found | mlp(c)
-    # Beside experts, the usual norm before the MLP belongs to the dense MLP alone.
+    # In a layer with experts, the usual pre-MLP norm applies only to the dense MLP.
     found["mlp", "shared_norm", "scale"] = found.pop(("mlp_norm", "scale"))
     return found | {
         **mlp(c, ("mlp", "shared"), width=c.parts.dense_mlp_dim or 0),
@@ -169,17 +176,17 @@ def _block(stack: Stack) -> Tensors:
 def _ends(c: TransformerConfig) -> Tensors:
     if not (width := c.parts.layer_embed_dim):
         return ends(c)
-    size, own = c.num_layers * width, "layer_embed"
+    size, root = c.num_layers * width, "layer_embed"
     table = Stored("model.embed_tokens_per_layer.weight", (c.vocab_size, size))
     return ends(c) | {
-        (own, "table", "embedding"): table,
-        **linear((own, "projection"), "model.per_layer_model_projection", c.embed_dim, size),
-        **norm((own, "norm"), "model.per_layer_projection_norm", width),
+        (root, "table", "embedding"): table,
+        **linear((root, "projection"), "model.per_layer_model_projection", c.embed_dim, size),
+        **norm((root, "norm"), "model.per_layer_projection_norm", width),
     }
 
 
 def _unused(c: TransformerConfig) -> str | None:
-    """Keys and values of the layers that use those of another one."""
+    """Returns a regex for the key and value tensors of layers that reuse another layer's KV."""
     layers = [str(n) for stack in c.stacks if stack.lender for n in stack.layers]
     return rf"layers\.({'|'.join(layers)})\.self_attn\.[kv]_(proj|norm)\." if layers else None
 

@@ -1,4 +1,7 @@
-"""GPT-2, whose linear layers store ``[in, out]``, with queries, keys and values in one."""
+"""Converts the Hugging Face configuration and tensor names of GPT-2.
+
+GPT-2's linear layers store ``[in, out]``, and one of them fuses queries, keys and values.
+"""
 
 from typing import Any
 
@@ -66,12 +69,12 @@ def _block(stack: Stack) -> Tensors:
     found = _norm("attention_norm", f"{layer}ln_1", embed) | _norm(
         "mlp_norm", f"{layer}ln_2", embed
     )
-    for n, own in enumerate(("query", "key", "value")):
+    for n, projection in enumerate(("query", "key", "value")):
         name = f"{layer}attn.c_attn"
-        found["attention", own, "kernel"] = Stored(
+        found["attention", projection, "kernel"] = Stored(
             f"{name}.weight", (embed, (3, *heads)), part=(1, n)
         )
-        found["attention", own, "bias"] = Stored(f"{name}.bias", ((3, *heads),), part=(0, n))
+        found["attention", projection, "bias"] = Stored(f"{name}.bias", ((3, *heads),), part=(0, n))
     return {
         **found,
         **_conv1d(("attention", "out"), f"{layer}attn.c_proj", heads, embed),

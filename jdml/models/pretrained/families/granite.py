@@ -1,4 +1,4 @@
-"""Granite: Llama with four constant factors."""
+"""Converts the Hugging Face configuration of Granite: Llama with four constant multipliers."""
 
 from typing import Any
 

@@ -1,4 +1,7 @@
-"""Llama 2 to 3.3 and SmolLM2; SmolLM3, in which some layers have no rotary positions."""
+"""Converts the Hugging Face configurations of Llama 2 to 3.3, SmolLM2 and SmolLM3.
+
+SmolLM3 has some layers without rotary positions.
+"""
 
 from typing import Any
 
@@ -15,7 +18,7 @@ from jdml.models.transformer.config import TransformerConfig
 
 
 def read_llama(f: Fields) -> dict[str, Any]:
-    """The fields of Llama."""
+    """Converts Llama's ``config.json`` fields to arguments of ``TransformerConfig``."""
     return read_silu(f) | read_attention_bias(f) | {"bias": f.take("mlp_bias", False)}
 
 
@@ -27,19 +30,19 @@ def write_llama(c: TransformerConfig) -> dict[str, Any]:
 def _read_smollm3(f: Fields) -> dict[str, Any]:
     found = read_llama(f)
     layers, every = found["num_layers"], f.take("no_rope_layer_interval", 4)
-    turns = f.take("no_rope_layers", None) or [(n + 1) % every != 0 for n in range(layers)]
-    turns = tuple(bool(x) for x in turns[:layers])
+    has_rope = f.take("no_rope_layers", None) or [(n + 1) % every != 0 for n in range(layers)]
+    has_rope = tuple(bool(x) for x in has_rope[:layers])
     size = f.take("sliding_window", None) if f.take("use_sliding_window", False) else None
     f.take("sliding_window", None)
     f.take("max_window_layers", None)  # a field of Qwen, which this family does not read
-    found |= read_windows(f, size, layers, lambda n: not turns[n])
-    return found | {"rope_layers": turns}
+    found |= read_windows(f, size, layers, lambda n: not has_rope[n])
+    return found | {"rope_layers": has_rope}
 
 
 def _write_smollm3(c: TransformerConfig) -> dict[str, Any]:
-    turns = [int(x) for x in c.of_layers("rope_layers")]
-    own = {"use_sliding_window": any(c.has_window), "no_rope_layers": turns}
-    return write_llama(c) | write_windows(c) | own
+    has_rope = [int(x) for x in c.of_layers("rope_layers")]
+    extra = {"use_sliding_window": any(c.has_window), "no_rope_layers": has_rope}
+    return write_llama(c) | write_windows(c) | extra
 
 
 LLAMA = Family(

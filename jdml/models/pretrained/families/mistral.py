@@ -1,4 +1,8 @@
-"""Mistral, Ministral (windows in some layers), Ministral 3 (YaRN) and Mixtral (experts)."""
+"""Converts the Hugging Face configurations and tensor names of Mistral's models.
+
+These are Mistral, Ministral (sliding windows in some layers), Ministral 3 (YaRN) and Mixtral
+(mixture of experts).
+"""
 
 import dataclasses
 import math
@@ -50,7 +54,7 @@ def _write_ministral3(c: TransformerConfig) -> dict[str, Any]:
     raw = _write_mistral(c)
     growth = {_GROWTH: c.rope_scaling.query_growth if c.rope_scaling else 0.0}
     table = (raw.pop("rope_scaling") or {}) | growth | {"rope_theta": raw.pop("rope_theta")}
-    # llama.cpp reads YaRN's amplitude only from these two fields; see ``rope._scaling``.
+    # llama.cpp reads YaRN's amplitude only from these two fields; see ``common._scaling``.
     table |= {"mscale": 1.0, "mscale_all_dim": 0.0}
     stretch = 0.1 * math.log(max(table.get("factor", 1), 1))
     if stretch and (amplitude := table.pop("attention_factor", None)):

@@ -1,4 +1,8 @@
-"""The tensors of Llama's modules, whose names most families share."""
+"""The checkpoint layout of Llama's modules, whose tensor names most model families share.
+
+Each function returns a dict from a parameter's path in jdml's decoder to the name and layout of the
+Hugging Face tensor that stores it. A ``Stack`` is a group of layers with the same structure.
+"""
 
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
@@ -8,7 +12,7 @@ LAYER = "model.layers.{layer}."
 
 
 def ends(c: TransformerConfig) -> Tensors:
-    """Embedding, last norm and head."""
+    """Maps the parameters outside the layers: the embedding, the final norm and the head."""
     table = Stored("model.embed_tokens.weight", (c.vocab_size, c.embed_dim))
     return {
         ("embed", "embedding"): table,
@@ -18,13 +22,13 @@ def ends(c: TransformerConfig) -> Tensors:
 
 
 def block(stack: Stack) -> Tensors:
-    """Norms, attention, and the MLP or Qwen's experts."""
+    """Maps one layer: its norms, its attention, and its MLP or Qwen-style experts."""
     c = stack.config
     return norms(c) | attention(stack) | (mlp(c) if c.num_experts is None else experts(c))
 
 
 def norms(c: TransformerConfig) -> Tensors:
-    """The norms of a layer; the name of the one before the MLP depends on the others."""
+    """Maps a layer's norms; the pre-MLP norm has another name if the layer has post-norms."""
     names = {"attention_norm": "input_layernorm", "mlp_norm": "post_attention_layernorm"}
     if c.post_norms:
         names["mlp_norm"] = "pre_feedforward_layernorm"
@@ -33,32 +37,34 @@ def norms(c: TransformerConfig) -> Tensors:
             "mlp_post_norm": "post_feedforward_layernorm",
         }
     found: Tensors = {}
-    for own, name in names.items():
-        found |= norm((own,), LAYER + name, c.embed_dim)
+    for role, name in names.items():
+        found |= norm((role,), LAYER + name, c.embed_dim)
     return found
 
 
 def attention(stack: Stack) -> Tensors:
-    """``self_attn``, with the projections and norms that the stack has."""
+    """Maps the projections and the query and key norms of ``self_attn``."""
     c, module = stack.config, f"{LAYER}self_attn."
-    into = {"query": c.num_heads}
-    if stack.lender is None:
-        into |= dict.fromkeys(["key"] if stack.keys_as_values else ["key", "value"], c.num_kv_heads)
+    head_counts = {"query": c.num_heads}
+    if stack.lender is None:  # otherwise the layers reuse another layer's keys and values
+        head_counts |= dict.fromkeys(
+            ["key"] if stack.keys_as_values else ["key", "value"], c.num_kv_heads
+        )
     found: Tensors = {}
-    for own, number in into.items():
-        heads, name = (number, c.head_dim), module + own[0]
-        is_gated, bias = own == "query" and c.parts.attention_gate, c.biases != "none"
+    for role, number in head_counts.items():
+        heads, name = (number, c.head_dim), module + role[0]
+        is_gated, bias = role == "query" and c.parts.attention_gate, c.biases != "none"
         outputs = (number, 2 * c.head_dim) if is_gated else heads
-        found |= linear(("attention", own), f"{name}_proj", c.embed_dim, outputs, bias)
-        if c.query_key_norm and own != "value":
+        found |= linear(("attention", role), f"{name}_proj", c.embed_dim, outputs, bias)
+        if c.query_key_norm and role != "value":
             size = heads if c.parts.norm_across_heads else c.head_dim
-            found |= norm(("attention", f"{own}_norm"), f"{name}_norm", size)
+            found |= norm(("attention", f"{role}_norm"), f"{name}_norm", size)
     heads, bias = (c.num_heads, c.head_dim), c.biases == "all"
     return found | linear(("attention", "out"), f"{module}o_proj", heads, c.embed_dim, bias)
 
 
 def mlp(c: TransformerConfig, path: Path = ("mlp",), name: str = "mlp", width: int = 0) -> Tensors:
-    """A gated MLP, which is ``width`` or ``mlp_dim`` wide."""
+    """Maps a gated MLP whose hidden size is ``width``, or by default ``mlp_dim``."""
     embed, hidden, module = c.embed_dim, width or c.mlp_dim, f"{LAYER}{name}."
     return {
         **linear((*path, "gate"), f"{module}gate_proj", embed, hidden, c.bias),
@@ -72,13 +78,13 @@ def experts(
     name: str = "mlp",
     kernels: tuple[str, str, str] = ("gate_proj", "up_proj", "down_proj"),
 ) -> Tensors:
-    """A mixture with tensors for each expert; ``kernels``: the names of gate, up and down."""
+    """Maps a mixture with separate tensors per expert; ``kernels`` names gate, up and down."""
     embed, hidden, module = c.embed_dim, c.mlp_dim, f"{LAYER}{name}."
     router = Stored(f"{module}gate.weight", (c.num_experts or 0, embed), (1, 0))
     found: Tensors = {("mlp", "router"): router}
-    for own, kernel in zip(("gate", "up", "down"), kernels, strict=True):
-        shape = (embed, hidden) if own == "down" else (hidden, embed)
-        found["mlp", own] = Stored(f"{module}experts.{{expert}}.{kernel}.weight", shape, (1, 0))
+    for role, kernel in zip(("gate", "up", "down"), kernels, strict=True):
+        shape = (embed, hidden) if role == "down" else (hidden, embed)
+        found["mlp", role] = Stored(f"{module}experts.{{expert}}.{kernel}.weight", shape, (1, 0))
     if c.shared_experts:
         found |= mlp(c, ("mlp", "shared"), f"{name}.shared_expert", c.shared_experts * hidden)
     if c.shared_gate:
@@ -88,7 +94,7 @@ def experts(
 
 
 def fused_experts(c: TransformerConfig, name: str) -> Tensors:
-    """The kernels of all experts, as ``gate_up_proj`` and ``down_proj`` of the module ``name``."""
+    """Maps the kernels of all experts to ``gate_up_proj`` and ``down_proj`` in module ``name``."""
     number, embed, hidden = c.num_experts or 0, c.embed_dim, c.mlp_dim
     both, dims = f"{LAYER}{name}.gate_up_proj", (number, (2, hidden), embed)
     return {

@@ -1,4 +1,8 @@
-"""OLMo 3: norms after attention and MLP instead of before, and of all heads together."""
+"""Converts the Hugging Face configuration of OLMo 3.
+
+OLMo 3 normalizes after attention and the MLP instead of before them, and its query and key norms
+span all heads.
+"""
 
 from typing import Any
 
@@ -20,7 +24,7 @@ def _read(f: Fields) -> dict[str, Any]:
     found = read_silu(f) | read_attention_bias(f)
     found |= read_windows(f, f.take("sliding_window"), found["num_layers"], lambda n: n % 4 != 3)
     return found | {
-        # The angles of layers with a window are never scaled.
+        # Sliding-window layers never use RoPE scaling.
         "window_rope_base": found["window_rope_base"] or found["rope_base"],
         "post_norms": True,
         "query_key_norm": True,
@@ -29,8 +33,8 @@ def _read(f: Fields) -> dict[str, Any]:
 
 
 def _write(c: TransformerConfig) -> dict[str, Any]:
-    # ``transformers`` 4 and Ollama only read the flat fields. Release 5 needs the tables, because
-    # it does not apply a flat ``rope_theta`` to layers with a window.
+    # ``transformers`` 4 and Ollama only read the top-level RoPE fields. Release 5 needs
+    # ``rope_parameters``, because it ignores a top-level ``rope_theta`` in sliding-window layers.
     return write_silu(c) | write_windows(c) | write_tables(c)
 
 

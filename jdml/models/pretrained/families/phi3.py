@@ -1,4 +1,7 @@
-"""Phi-3, 3.5 and 4: fused projections, LongRoPE, and rotary positions in a part of each head."""
+"""Converts the Hugging Face configurations and tensor names of Phi-3, 3.5 and 4.
+
+These models have fused projections and LongRoPE, and may apply RoPE to only a part of each head.
+"""
 
 from typing import Any
 
@@ -31,7 +34,7 @@ def _write(c: TransformerConfig) -> dict[str, Any]:
     raw, scaling = write_silu(c), c.rope_scaling
     original = scaling.original_seq_len if scaling else c.max_seq_len
     if scaling and scaling.amplitude is None and scaling.factor == c.max_seq_len / original:
-        # These values are the defaults, and ``transformers`` 4 refuses any further field.
+        # These values are the defaults, and ``transformers`` 4 rejects any further field.
         lists = {"short_factor": scaling.short_factors, "long_factor": scaling.long_factors}
         raw["rope_scaling"] = {"type": scaling.kind, **lists}
     return raw | {
@@ -42,10 +45,10 @@ def _write(c: TransformerConfig) -> dict[str, Any]:
 
 
 def _block(stack: Stack) -> Tensors:
-    into_heads = [("attention", own, "kernel") for own in ("query", "key", "value")]
-    into_units = [("mlp", own, "kernel") for own in ("gate", "up")]
-    found = side_by_side(block(stack), f"{LAYER}self_attn.qkv_proj.weight", *into_heads)
-    return side_by_side(found, f"{LAYER}mlp.gate_up_proj.weight", *into_units)
+    qkv_paths = [("attention", name, "kernel") for name in ("query", "key", "value")]
+    gate_up_paths = [("mlp", name, "kernel") for name in ("gate", "up")]
+    found = side_by_side(block(stack), f"{LAYER}self_attn.qkv_proj.weight", *qkv_paths)
+    return side_by_side(found, f"{LAYER}mlp.gate_up_proj.weight", *gate_up_paths)
 
 
 PHI3 = Family(

@@ -1,4 +1,4 @@
-"""Qwen2, 2.5 and 3, and their mixtures of experts."""
+"""Converts the Hugging Face configurations of Qwen2, 2.5 and 3, both dense and with experts."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ def _read_qwen3(f: Fields) -> dict[str, Any]:
 
 
 def _read_mixture(f: Fields, experts: int) -> dict[str, Any]:
-    """The mixture of experts of Qwen, which every layer has."""
+    """Reads the mixture-of-experts fields; every layer must have experts."""
     f.only("decoder_sparse_step", 1, default=1)
     f.only("mlp_only_layers", [], default=None)
     number = f.take("num_local_experts", None) or f.take("num_experts", experts)

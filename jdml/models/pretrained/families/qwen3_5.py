@@ -1,4 +1,8 @@
-"""The text part of Qwen3.5 and of its mixture: gated delta-rule layers between gated attention."""
+"""Converts the Hugging Face configuration and tensor names of Qwen3.5's text decoder.
+
+Qwen3.5 interleaves gated delta-rule (linear attention) layers with gated full attention. It has a
+dense and a mixture-of-experts variant.
+"""
 
 from typing import Any
 
@@ -37,7 +41,8 @@ _DEFAULTS = {name: getattr(DeltaLayers, own) for own, name in _DELTA.items()} | 
 
 
 def _read(f: Fields) -> dict[str, Any]:
-    # The sections assign angles to time, height and width, which are all equal for a text token.
+    # Multimodal RoPE splits its frequencies among time, height and width. These three positions are
+    # equal for a text token, so the split has no effect.
     for name in (sections := ("mrope_section", "mrope_interleaved")):
         f.take(name, None)
     found = read_silu(f, own=("partial_rotary_factor", *sections)) | read_attention_bias(f)
@@ -115,9 +120,13 @@ def _block(stack: Stack) -> Tensors:
 
 
 def _delta(c: TransformerConfig) -> Tensors:
+    """Returns the tensor layout of a delta-rule layer, which fuses query, key and value."""
     assert c.delta is not None
     sizes, embed, module = c.delta, c.embed_dim, f"{LAYER}linear_attn."
-    heads, into = sizes.value_heads, {"query": sizes.keys, "key": sizes.keys, "value": sizes.values}
+    heads, qkv_sizes = (
+        sizes.value_heads,
+        {"query": sizes.keys, "key": sizes.keys, "value": sizes.values},
+    )
     found: Tensors = {
         **linear(("delta", "strength"), f"{module}in_proj_b", embed, heads),
         **linear(("delta", "decay"), f"{module}in_proj_a", embed, heads),
@@ -129,14 +138,14 @@ def _delta(c: TransformerConfig) -> Tensors:
         **linear(("delta", "output_gate"), f"{module}in_proj_z", embed, sizes.values),
         **linear(("delta", "out"), f"{module}out_proj", sizes.values, embed),
     }
-    for own, outputs in into.items():
-        found |= linear(("delta", own), "", embed, outputs)
+    for name, outputs in qkv_sizes.items():
+        found |= linear(("delta", name), "", embed, outputs)
         # A depthwise convolution is [channels, 1, width].
-        found["delta", f"{own}_filter"] = Stored(
+        found["delta", f"{name}_filter"] = Stored(
             "", (outputs, 1, sizes.convolution), (3, 0, 1), (2, 0)
         )
-    kernels = [("delta", own, "kernel") for own in into]
-    filters = [("delta", f"{own}_filter") for own in into]
+    kernels = [("delta", name, "kernel") for name in qkv_sizes]
+    filters = [("delta", f"{name}_filter") for name in qkv_sizes]
     found = side_by_side(found, f"{module}in_proj_qkv.weight", *kernels)
     return side_by_side(found, f"{module}conv1d.weight", *filters)
 
