@@ -31,18 +31,19 @@ def test_without_options_all_cases_run():
 
 
 def test_a_sample_has_its_share_of_the_tests_whatever_their_order():
-    kept = sample_slow(ALWAYS + SLOW, 0.5, 1, "seed")
+    kept = sample_slow(ALWAYS + SLOW, 0.6, 1, "seed")
     assert kept[:3] == ALWAYS
     assert len(kept[3:]) == len({case.test for case in kept[3:]}) == 3
-    assert sample_slow(SLOW[::-1], 0.5, 1, "seed")[::-1] == kept[3:]
+    assert sample_slow(SLOW[::-1], 0.6, 1, "seed")[::-1] == kept[3:]
 
 
-def test_every_file_keeps_a_slow_test():
-    assert sample_slow(SLOW[:3], 0.01, None, "seed") == SLOW[:3]
+def test_the_only_test_of_a_file_is_drawn_in_its_share_of_the_samples():
+    num_drawn = sum(len(sample_slow(SLOW[:3], 0.25, 1, seed)) for seed in range(400))
+    assert num_drawn == pytest.approx(100, abs=26)  # three standard deviations
 
 
 def test_every_case_is_drawn_and_every_sample_has_one_core_case():
-    samples = [set(sample_slow(SLOW + CORE, 0.3, 1, seed)) for seed in range(100)]
+    samples = [set(sample_slow(SLOW + CORE, 0.4, 1, seed)) for seed in range(100)]
     assert set.union(*samples) == {*SLOW, *CORE}
     assert all(len(sample) == 3 and len(sample & set(CORE)) == 1 for sample in samples)
 

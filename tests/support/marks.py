@@ -70,7 +70,7 @@ def default_seed(root):
 def sample_slow(cases, share, num_cases, seed):
     """Returns a sample of one file's cases, which depends only on their ids and on ``seed``.
 
-    It keeps ``share`` of the slow tests, rounded up, and ``num_cases`` slow cases of each (None:
+    It keeps each slow test with probability ``share``, and ``num_cases`` slow cases of it (None:
     all). In addition, it keeps ``num_cases`` of each test's cases that are marked ``core``, all
     quick cases, and all that are marked ``never_sampled``.
     """
@@ -85,7 +85,9 @@ def sample_slow(cases, share, num_cases, seed):
             tests[case.nodeid.partition("[")[0]].append(case)
         else:
             kept.add(case)
-    drawn = sorted(other_tests, key=rank)[: math.ceil(share * len(other_tests))]
+    # Round at random. Rounding up would always run files with a single test, which is often long.
+    offset = rank(sorted(other_tests))[0] / 256
+    drawn = sorted(other_tests, key=rank)[: math.floor(share * len(other_tests) + offset)]
     for candidates in (*core_tests.values(), *(other_tests[name] for name in drawn)):
         kept.update(sorted(candidates, key=lambda case: rank(case.nodeid))[:num_cases])
     return [case for case in cases if case in kept]
