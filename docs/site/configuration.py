@@ -22,7 +22,7 @@ GUIDES = {
     ),
     "Language models": "text batches adapters pretrained export privacy",
     "Linear models": "linear estimators partition",
-    "Extending jdml": "own-method gradient",
+    "Extending jdml": "own-method gradient compiler-passes",
 }
 COMMANDS = "commands mesh-options method-options configuration"
 

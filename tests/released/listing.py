@@ -66,7 +66,8 @@ def used_names(root):
     patterns = ("*.md", "docs/**/*.md", "experiments/**/*.[pm][yd]", "notebooks/*.ipynb")
     for file in (file for pattern in patterns for file in root.glob(pattern)):
         text = file.read_text("utf-8")
-        yield from re.findall(r"\bjdml(?:\.\w+)+", text)
+        if file.name != "compiler-passes.md":  # it mentions private functions, and says so
+            yield from re.findall(r"\bjdml(?:\.\w+)+", text)
         for module, names in re.findall(r"from (jdml[\w.]*) import (\([^)]*\)|[\w, ]*)", text):
             for name, alias in re.findall(r"(\w+)(?: as (\w+))?", names):
                 yield f"{module}.{name}"
