@@ -3,7 +3,7 @@
 All paths are below ``jdml``.
 """
 
-# Modules. One that was divided has its parts as a tuple.
+# Modules. A module that was split maps to a tuple of the new ones.
 MOVED: dict[str, str | tuple[str, ...]] = {
     "checkpoint": "cli.checkpoint",
     "choose.__main__": "cli.choose",
@@ -15,6 +15,10 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "models.attention.divided": "models.attention.context_parallel",
     "models.pretrained.reading": "models.pretrained.from_hf_config",
     "options": "recipes.options",
+    # Pickles of ``TrainStep.cut`` and ``Pipeline.division`` name these three.
+    "partition.batches": "partition.accumulation",
+    "partition.batches.cut": "partition.accumulation.split",
+    "partition.pipeline.division": "partition.pipeline.layer_assignment",
     "partition.sources.tokens": "partition.tokens",
     "plan.__main__": "cli.plan",
     "plan.any_loss": "plan.traced.case",

@@ -130,8 +130,11 @@ def test_the_parameters_of_a_checkpoint_are_read_and_replaced():
     """Newer versions of JAX make it a high-level primitive."""
     (call,) = traced_equations(jax.checkpoint(jax.lax.sin), X)
     policy = jax.checkpoint_policies.dots_saveable
-    assert equations.name_of(call) in ("remat2", "RematTraced")
-    assert equations.params_of(equations.with_params(call, policy=policy))["policy"] is policy
+    assert equations.get_primitive_name(call) in ("remat2", "RematTraced")
+    assert (
+        equations.get_equation_params(equations.with_params(call, policy=policy))["policy"]
+        is policy
+    )
 
 
 def test_printing_is_an_effect_and_a_collective_is_none():
@@ -176,7 +179,9 @@ def test_rows_of_a_draw_are_those_of_jax():
     draw = functools.partial(jax.random.bits, shape=(4, 3))
     (equation,) = traced_equations(draw, key)
     assert threefry.hashes_indices(key)
-    found = jax.jit(lambda key: threefry.rows_of_draw(equation, key, (4, 3), {0: rows}))(key)
+    found = jax.jit(lambda key: threefry.random_bits_for_rows(equation, key, (4, 3), {0: rows}))(
+        key
+    )
     np.testing.assert_array_equal(found, np.asarray(draw(key))[rows])
 
 

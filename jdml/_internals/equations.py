@@ -2,7 +2,8 @@
 
 JAX represents some operations as high-level primitives: the equation is a ``call_hi_primitive``,
 and the object in its ``_prim`` parameter holds the actual operation and parameters.
-:func:`name_of`, :func:`params_of` and :func:`with_params` handle both kinds of equation.
+:func:`get_primitive_name`, :func:`get_equation_params` and :func:`with_params` handle both kinds of
+equation.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,14 +17,14 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 _HIGH_LEVEL = "call_hi_primitive"
 
 
-def name_of(equation: JaxprEqn) -> str:
+def get_primitive_name(equation: JaxprEqn) -> str:
     """The name of an equation's primitive."""
     if equation.primitive.name == _HIGH_LEVEL:
         return type(equation.params["_prim"]).__name__
     return equation.primitive.name
 
 
-def params_of(equation: JaxprEqn) -> Mapping[str, Any]:
+def get_equation_params(equation: JaxprEqn) -> Mapping[str, Any]:
     """Returns the parameters of an equation, or of the high-level primitive that it calls."""
     if equation.primitive.name == _HIGH_LEVEL:
         return equation.params["_prim"].params
@@ -45,7 +46,7 @@ def has_effects(equation: JaxprEqn) -> bool:
 
 def is_jax_softmax(call: JaxprEqn) -> bool:
     """Whether the equation is ``jax.nn.softmax`` with its custom derivative."""
-    if name_of(call) != "custom_jvp_call":
+    if get_primitive_name(call) != "custom_jvp_call":
         return False
     name, _, place = call.params["jvp_jaxpr_fun"].debug_info.func_src_info.partition(" at ")
     return name == "_softmax_jvp" and Path(place).is_relative_to(Path(jax.__file__).parent)
@@ -104,10 +105,10 @@ def params_of_call(call: JaxprEqn, num_added: int, kept: Sequence[int]) -> dict[
       kept: Indices of the original operands that follow them.
     """
     params, defaults = call.params, {}
-    if name_of(call) == "jit":
+    if get_primitive_name(call) == "jit":
         (plain,) = traced_equations(jax.jit(jax.lax.neg), 0.0)
         defaults = {x: plain.params[x] for x in ("in_shardings", "in_layouts", "donated_invars")}
-    elif name_of(call) == "remat2" and isinstance(params["prevent_cse"], tuple):
+    elif get_primitive_name(call) == "remat2" and isinstance(params["prevent_cse"], tuple):
         defaults = {"prevent_cse": (False,)}
     return {key: x * num_added + tuple(params[key][i] for i in kept) for key, x in defaults.items()}
 

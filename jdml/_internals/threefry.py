@@ -15,7 +15,7 @@ import numpy as np
 from jax.extend.core import JaxprEqn
 from jax.extend.random import threefry2x32_p
 
-from jdml._internals.equations import name_of
+from jdml._internals.equations import get_primitive_name
 
 
 def is_threefry(key: Any) -> bool:
@@ -24,11 +24,11 @@ def is_threefry(key: Any) -> bool:
 
 
 def hashes_indices(key: Any) -> bool:
-    """Whether :func:`rows_of_draw` works for a key or its type."""
+    """Whether :func:`random_bits_for_rows` works for a key or its type."""
     return is_threefry(key) and jax.threefry_partitionable.value
 
 
-def rows_of_draw(
+def random_bits_for_rows(
     equation: JaxprEqn, key: jax.Array, whole: Sequence[int], indices: Mapping[int, jax.Array]
 ) -> jax.Array:
     """Returns selected entries of the result of a random equation.
@@ -58,7 +58,7 @@ def rows_of_draw(
     words = words.reshape(*key.shape, *[1] * len(shape), 2) if key.ndim else words
     high, low = (jnp.broadcast_to(x, (*key.shape, *shape)) for x in (high, low))
     first, second = threefry2x32_p.bind(words[..., 0], words[..., 1], high, low)
-    if name_of(equation) == "random_split":
+    if get_primitive_name(equation) == "random_split":
         return jax.random.wrap_key_data(jnp.stack([first, second], -1), impl="threefry2x32")
     dtype = np.dtype(f"uint{equation.params['bit_width']}")
     if dtype.itemsize == 8:

@@ -26,7 +26,7 @@ from jdml.communicate import Wire, all_gather, exchange_mean, on_shards, reduce_
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.compression import Compression, keeps_errors
 from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape, walk_equations
 
 Flat = dict[str, jax.Array]
@@ -231,7 +231,7 @@ def check_elementwise(inner: optax.GradientTransformationExtraArgs, owned: PyTre
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), owned)
     traced = list(walk_equations(jax.make_jaxpr(update)(shapes)))
     names = {
-        name_of(equation)
+        get_primitive_name(equation)
         for equation in traced
         if get_op_kind(equation) not in _KEEPS_SLICES and any(map(get_shape, equation.invars))
     }

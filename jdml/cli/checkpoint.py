@@ -16,7 +16,7 @@ from jdml.runtime import storage
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.host_arrays import is_key
 from jdml.train import Checkpointer
-from jdml.train.privacy.guarantee import VOID_MESSAGE, is_void
+from jdml.train.privacy.guarantee import VOID_MESSAGE, is_privacy_void
 from jdml.train.saving import orbax, record
 from jdml.train.saving.folder import arrays_path
 from jdml.train.saving.reading import filter_leaves
@@ -190,7 +190,7 @@ def _step(saved: Checkpointer, step: int | None) -> int:
 
 def _note_guarantee(about: record.Json) -> None:
     """Warns if the checkpoint has lost its differential privacy guarantee."""
-    if is_void(about):
+    if is_privacy_void(about):
         print(f"Warning: step {about['step']}: {VOID_MESSAGE}.", file=sys.stderr)
 
 

@@ -23,7 +23,7 @@ from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.precision_sensitivity import find_precision_sensitivity, get_contraction_size
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import (
     AnyJaxpr,
     get_bodies,
@@ -150,7 +150,7 @@ def _find_source_lines(
 
 
 def _has_custom_rules(equation: JaxprEqn) -> bool:
-    return name_of(equation) in _CUSTOM_RULE_CALLS
+    return get_primitive_name(equation) in _CUSTOM_RULE_CALLS
 
 
 def _is_float32_contraction(equation: JaxprEqn) -> bool:

@@ -108,7 +108,7 @@ def align_names(
 _NO_MATCH = object()
 
 
-class NamedLeaf(NamedTuple):
+class AnnotatedLeaf(NamedTuple):
     """A leaf, the names of its dims if it has any, and the source of these names."""
 
     path: str
@@ -238,18 +238,18 @@ def _find_matching_params(state: PyTree, candidates: dict[str, PyTree]) -> str:
     return max(candidates, key=count_matches)
 
 
-def named_leaves(tree: PyTree) -> list[NamedLeaf]:
+def named_leaves(tree: PyTree) -> list[AnnotatedLeaf]:
     """Returns every leaf with its path and names, in the order of ``jax.tree.leaves``."""
-    leaves: list[NamedLeaf] = []
+    leaves: list[AnnotatedLeaf] = []
     for path, node in leaves_with_paths(tree, is_leaf=_is_box):
         if not _is_box(node):
-            leaves.append(NamedLeaf(path, node, None))
+            leaves.append(AnnotatedLeaf(path, node, None))
             continue
         inside = leaves_with_paths(node)
         names = _get_dim_names(node) if len(inside) == 1 else None
         for sub, value in inside:
             where = path if sub == "<root>" else f"{path}/{sub}"
-            leaves.append(NamedLeaf(where, value, names, _get_name_origin(node)))
+            leaves.append(AnnotatedLeaf(where, value, names, _get_name_origin(node)))
     return leaves
 
 
@@ -274,7 +274,7 @@ def _apply_rules(
 
 
 def _leaf_spec(
-    leaf: NamedLeaf, mesh: AnyMesh, rules: Rules, notes: list[Note], module: list[Shape]
+    leaf: AnnotatedLeaf, mesh: AnyMesh, rules: Rules, notes: list[Note], module: list[Shape]
 ) -> P:
     path, value, names, origin = leaf
     shape = get_leaf_shape(value)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from jax.extend.core import JaxprEqn, Literal, Var
 
-from jdml.tracing.primitives import OpKind, get_op_kind, has_effects, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
 from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, is_float, open_jaxpr
 
 EquationT = TypeVar("EquationT", bound=JaxprEqn)
@@ -63,7 +63,7 @@ def find_differentiated_variables(equations: Sequence[JaxprEqn], loss: Var) -> s
     producers = {
         x: equation
         for equation in equations
-        if name_of(equation) != "stop_gradient"
+        if get_primitive_name(equation) != "stop_gradient"
         for x in equation.outvars
     }
     reached, stack = {loss}, [loss]

@@ -30,7 +30,13 @@ from jdml.tracing.batch_splitting.nonlinear_rules import (
 )
 from jdml.tracing.dataflow import NO_LABELS, collect_outputs
 from jdml.tracing.interpret import get_constants, is_plain_call
-from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of, params_of
+from jdml.tracing.primitives import (
+    OpKind,
+    get_equation_params,
+    get_op_kind,
+    get_primitive_name,
+    is_checkpoint,
+)
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, get_shape, open_jaxpr
 
@@ -98,17 +104,21 @@ class FlatProgram:
         """Returns ``(array, index)`` if the variable is ``array[index]``, and otherwise None."""
         if (producer := self.producers.get(variable)) is None:
             return None
-        if name_of(producer) == "unstack" and producer.params["axis"] == 0:
+        if get_primitive_name(producer) == "unstack" and producer.params["axis"] == 0:
             return producer.invars[0], producer.outvars.index(variable)
-        slicing = self.producers.get(producer.invars[0]) if name_of(producer) == "squeeze" else None
-        if slicing is None or name_of(slicing) not in ("slice", "split"):
+        slicing = (
+            self.producers.get(producer.invars[0])
+            if get_primitive_name(producer) == "squeeze"
+            else None
+        )
+        if slicing is None or get_primitive_name(slicing) not in ("slice", "split"):
             return None
         array = slicing.invars[0]
         if get_shape(array)[1:] != get_shape(variable) or tuple(producer.params["dimensions"]) != (
             0,
         ):
             return None
-        if name_of(slicing) == "slice":
+        if get_primitive_name(slicing) == "slice":
             return array, int(slicing.params["start_indices"][0])
         return array, int(sum(slicing.params["sizes"][: slicing.outvars.index(producer.invars[0])]))
 
@@ -155,7 +165,7 @@ class FlatProgram:
                     get_bodies(equation)[0].jaxpr, operands, checkpoint, iteration
                 )
             elif is_checkpoint(equation) and self.has_weight(operands):
-                outermost = checkpoint or CheckpointCall(params_of(equation)["policy"])
+                outermost = checkpoint or CheckpointCall(get_equation_params(equation)["policy"])
                 results = self._inline(
                     get_bodies(equation)[0].jaxpr, operands, outermost, iteration
                 )

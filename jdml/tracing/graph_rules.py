@@ -31,7 +31,13 @@ from jdml.tracing.graph import (
     ScanOp,
     SliceOp,
 )
-from jdml.tracing.primitives import OpKind, get_op_kind, is_full_remat, name_of, params_of
+from jdml.tracing.primitives import (
+    OpKind,
+    get_equation_params,
+    get_op_kind,
+    get_primitive_name,
+    is_full_remat,
+)
 from jdml.tracing.ragged import GROUP, ROW, RaggedMatmul, describe_ragged_matmul
 from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, open_jaxpr
 
@@ -59,7 +65,11 @@ def add_jaxpr(
         operands = [read(variable) for variable in equation.invars]
         results = [graph.new_array(variable.aval) for variable in equation.outvars]
         values.update(zip(equation.outvars, results, strict=True))
-        kind, name, params = get_op_kind(equation), name_of(equation), params_of(equation)
+        kind, name, params = (
+            get_op_kind(equation),
+            get_primitive_name(equation),
+            get_equation_params(equation),
+        )
         node = GraphNode(kind, name, params, operands, results, (*enclosing, equation))
         is_entered = kind is OpKind.SHARD_MAP and graph.enters_shard_maps
         rule = _shard_map_body_rule if is_entered else get_graph_rule(kind, name)

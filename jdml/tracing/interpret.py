@@ -19,7 +19,13 @@ import jax
 from jax.extend import source_info_util
 from jax.extend.core import JaxprEqn, Literal
 
-from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of, params_of
+from jdml.tracing.primitives import (
+    OpKind,
+    get_equation_params,
+    get_op_kind,
+    get_primitive_name,
+    is_checkpoint,
+)
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
@@ -67,7 +73,7 @@ def bind_with_bodies(
     """Evaluates a cond, checkpoint or scan equation, with ``functions`` replacing its bodies."""
     if get_op_kind(equation) is OpKind.COND:
         return jax.lax.switch(operands[0], functions, *operands[1:])
-    (body,), params = functions, params_of(equation)
+    (body,), params = functions, get_equation_params(equation)
     if is_checkpoint(equation):
         prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
         return jax.checkpoint(body, prevent_cse=prevent_cse, policy=params["policy"])(*operands)
@@ -160,10 +166,12 @@ def interpret(
 
 def is_plain_call(equation: JaxprEqn) -> bool:
     """Checks whether an equation is a call that is safe to inline, even under ``jax.grad``."""
-    if name_of(equation) == "jit":  # Inlining would lose explicit input and output shardings.
+    if (
+        get_primitive_name(equation) == "jit"
+    ):  # Inlining would lose explicit input and output shardings.
         shardings = (*equation.params["in_shardings"], *equation.params["out_shardings"])
         return not any(isinstance(x, jax.sharding.Sharding) for x in shardings)
-    return name_of(equation) in ("call", "closed_call", "eval_jaxpr")
+    return get_primitive_name(equation) in ("call", "closed_call", "eval_jaxpr")
 
 
 def trace_replacement(function: Callable[..., Any], equation: JaxprEqn) -> list[JaxprEqn]:

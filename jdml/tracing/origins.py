@@ -19,7 +19,13 @@ from jax.extend.core import JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import interpret
-from jdml.tracing.primitives import CONTROL_FLOW, CUSTOM_DERIVATIVES, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import (
+    CONTROL_FLOW,
+    CUSTOM_DERIVATIVES,
+    OpKind,
+    get_op_kind,
+    get_primitive_name,
+)
 from jdml.tracing.signature import digest_constant, equation_signature
 from jdml.tracing.walk import AnyJaxpr, get_bodies, get_frames, open_jaxpr
 
@@ -42,7 +48,7 @@ def find_dependent_results(
     """
 
     def gradient_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
-        name = name_of(equation)
+        name = get_primitive_name(equation)
         # Do not enter a custom derivative, whose rule may have a gradient where its body has none.
         if get_op_kind(equation) in CONTROL_FLOW and name not in CUSTOM_DERIVATIVES:
             return None
@@ -81,7 +87,7 @@ def find_forwarded_arguments(jaxpr: AnyJaxpr) -> list[int | None]:
             return merge_branches(operands[len(operands) - len(carries) :], carries)
         if kind in CONTROL_FLOW:
             return None
-        if kind is OpKind.ANNOTATION or name_of(equation) in _PASS_THROUGH_PRIMITIVES:
+        if kind is OpKind.ANNOTATION or get_primitive_name(equation) in _PASS_THROUGH_PRIMITIVES:
             return operands[: len(equation.outvars)]
         return [_MARKED] * len(equation.outvars)
 
@@ -130,4 +136,4 @@ def _get_call_site(equation: JaxprEqn) -> Hashable:
     """Returns the primitive's name and the innermost ``(file, line)`` outside of JAX."""
     jax_dir = Path(jax.__file__).parent
     outside = (x for x in get_frames(equation) if not Path(x.file_name).is_relative_to(jax_dir))
-    return name_of(equation), next(((x.file_name, x.line_num) for x in outside), None)
+    return get_primitive_name(equation), next(((x.file_name, x.line_num) for x in outside), None)

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import AnyJaxpr, Atom, get_dtype, get_shape, is_float, open_jaxpr
 
 _MATMUL_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
@@ -83,7 +83,7 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
             labels |= _INTEGERS
         elif (
             kind not in (OpKind.REARRANGE, OpKind.GATHER)
-            and name_of(equation) not in _PRESERVE_VALUES
+            and get_primitive_name(equation) not in _PRESERVE_VALUES
         ):
             labels -= _INTEGERS
         return [labels] * len(equation.outvars)
@@ -96,7 +96,7 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
 
 def get_contraction_size(matmul: JaxprEqn) -> float:
     """Returns the contraction size of a ``dot_general``, or infinity for any other primitive."""
-    if name_of(matmul) != "dot_general":
+    if get_primitive_name(matmul) != "dot_general":
         return math.inf
     (contracted, _), _ = matmul.params["dimension_numbers"]
     return math.prod(get_shape(matmul.invars[0])[dim] for dim in contracted)
@@ -104,7 +104,7 @@ def get_contraction_size(matmul: JaxprEqn) -> float:
 
 def _needs_exact_operands(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a periodic function or a conversion to a wide integer."""
-    name = name_of(equation)
+    name = get_primitive_name(equation)
     if name in _PERIODIC_IF_COMPLEX:
         return jnp.issubdtype(get_dtype(equation.outvars[0]), jnp.complexfloating)
     if name == "convert_element_type":  # For example, the coordinates for sampling an image.
@@ -113,7 +113,7 @@ def _needs_exact_operands(equation: JaxprEqn) -> bool:
 
 
 def _produces_integer_values(equation: JaxprEqn) -> bool:
-    name = name_of(equation)
+    name = get_primitive_name(equation)
     converts = name == "convert_element_type" and _is_wide_integer(equation.invars[0])
     return converts or name == "iota"
 

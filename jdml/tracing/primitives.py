@@ -14,9 +14,9 @@ from collections.abc import Mapping
 import jax
 from jax.extend.core import JaxprEqn
 
+from jdml._internals.equations import get_equation_params as get_equation_params
+from jdml._internals.equations import get_primitive_name as get_primitive_name
 from jdml._internals.equations import has_effects as has_effects
-from jdml._internals.equations import name_of as name_of
-from jdml._internals.equations import params_of as params_of
 
 
 class OpKind(enum.Enum):
@@ -138,23 +138,26 @@ CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
 
 def get_op_kind(equation: JaxprEqn) -> OpKind:
     """Returns the kind of the equation's primitive, or ``UNKNOWN`` if it is not listed."""
-    return PRIMITIVE_KINDS.get(name_of(equation), OpKind.UNKNOWN)
+    return PRIMITIVE_KINDS.get(get_primitive_name(equation), OpKind.UNKNOWN)
 
 
 def is_checkpoint(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a ``jax.checkpoint``, with any policy."""
-    return name_of(equation) in ("remat2", "RematTraced")
+    return get_primitive_name(equation) in ("remat2", "RematTraced")
 
 
 def is_full_remat(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a ``jax.checkpoint`` that saves only its arguments."""
     saves_nothing = (None, jax.checkpoint_policies.nothing_saveable)
-    return is_checkpoint(equation) and params_of(equation)["policy"] in saves_nothing
+    return is_checkpoint(equation) and get_equation_params(equation)["policy"] in saves_nothing
 
 
 def get_named_axes(equation: JaxprEqn) -> set[str]:
     """Returns the axis names of a collective or ``axis_index``; empty for other primitives."""
-    if get_op_kind(equation) is not OpKind.COLLECTIVE and name_of(equation) != "axis_index":
+    if (
+        get_op_kind(equation) is not OpKind.COLLECTIVE
+        and get_primitive_name(equation) != "axis_index"
+    ):
         return set()
     values = [equation.params.get(name) for name in ("axes", "axis_name")]
     named = jax.tree.leaves([list(x) if isinstance(x, frozenset) else x for x in values])

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_shape
 
 RAGGED_DOT, GROUPED_DOT = "ragged_dot_general", "jdml_grouped_dot"
@@ -80,7 +80,7 @@ def describe_ragged_matmul(equation: JaxprEqn) -> RaggedMatmul | None:
     The result is also None if the ragged dim is a batch dim, since there is then no kernel per
     group.
     """
-    if name_of(equation) not in RAGGED_MATMULS:
+    if get_primitive_name(equation) not in RAGGED_MATMULS:
         return None
     indices = equation.params.get("indices") or _parse_dimension_numbers(equation)
     if indices is None:

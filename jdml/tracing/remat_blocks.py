@@ -29,7 +29,13 @@ from typing import Any, NamedTuple
 from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, filter_variables, find_dependents
-from jdml.tracing.primitives import OpKind, get_op_kind, has_effects, is_checkpoint, name_of
+from jdml.tracing.primitives import (
+    OpKind,
+    get_op_kind,
+    get_primitive_name,
+    has_effects,
+    is_checkpoint,
+)
 from jdml.tracing.repeated_layers import compute_live_bytes, find_repeated_layers
 from jdml.tracing.residuals import (
     Residual,
@@ -174,7 +180,7 @@ class _BlockSearch:
             x for equation in jaxpr.eqns if _must_run_once(equation) for x in equation.outvars
         ]
         # A model without a batch may compute its inputs, such as the coordinates of a grid.
-        grids = [x.outvars[0] for x in jaxpr.eqns if name_of(x) == "iota"]
+        grids = [x.outvars[0] for x in jaxpr.eqns if get_primitive_name(x) == "iota"]
         self.from_weights = find_dependents(jaxpr.eqns, [*weights, *pinned])
         self.from_data = find_dependents(jaxpr.eqns, [*data, *pinned, *grids])
         self.activations = self.from_weights & self.from_data
@@ -240,7 +246,7 @@ class _BlockSearch:
         """Checks whether to search inside a call or loop, rather than treat it as a unit."""
         equation = self.jaxpr.eqns[index]
         kind, matmuls = get_op_kind(equation), num_matmuls(equation)
-        is_call = name_of(equation) in ("jit", "call", "closed_call", "eval_jaxpr")
+        is_call = get_primitive_name(equation) in ("jit", "call", "closed_call", "eval_jaxpr")
         if not matmuls or not (is_call or kind in (OpKind.SCAN, OpKind.COND, OpKind.SHARD_MAP)):
             return False
         # The iterations of a chunk loop are not layers, and are already rematerialized.
@@ -287,7 +293,9 @@ def _count_runs(path: Iterable[EnclosingEquation]) -> int:
 def _must_run_once(equation: JaxprEqn) -> bool:
     """Checks whether recomputing would repeat a side effect or a stateful XLA random draw."""
     inner = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
-    return has_effects(equation) or any(name_of(x) == "rng_uniform" for x in (equation, *inner))
+    return has_effects(equation) or any(
+        get_primitive_name(x) == "rng_uniform" for x in (equation, *inner)
+    )
 
 
 def _may_contain_layers(equation: JaxprEqn) -> bool:

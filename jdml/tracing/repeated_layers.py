@@ -17,7 +17,7 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.dataflow import collect_inputs, filter_variables
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.residuals import num_bytes, num_matmuls
 from jdml.tracing.walk import get_shape, get_size
 
@@ -97,7 +97,11 @@ def compute_live_bytes(
 
 
 def _get_shape_signature(equation: JaxprEqn) -> Hashable:
-    return name_of(equation), *map(get_shape, equation.invars), *map(get_shape, equation.outvars)
+    return (
+        get_primitive_name(equation),
+        *map(get_shape, equation.invars),
+        *map(get_shape, equation.outvars),
+    )
 
 
 def _find_longest_repeat(

@@ -23,9 +23,9 @@ from jdml.tracing.primitives import (
     CONTROL_FLOW,
     OpKind,
     get_op_kind,
+    get_primitive_name,
     has_effects,
     is_full_remat,
-    name_of,
 )
 from jdml.tracing.walk import (
     AnyJaxpr,
@@ -127,7 +127,7 @@ def estimate_residuals(
 def _find_equivalent_operand(equation: JaxprEqn, in_scan: bool) -> Any:
     """Returns the operand that shares one residual with the result, as in a reshape, or None."""
     is_view = get_op_kind(equation) in (OpKind.REARRANGE, OpKind.ANNOTATION)
-    is_derived = name_of(equation) in (_AFFINE if in_scan else _AFFINE_OR_CHEAP)
+    is_derived = get_primitive_name(equation) in (_AFFINE if in_scan else _AFFINE_OR_CHEAP)
     if len(equation.outvars) != 1 or not (is_view or is_derived):
         return None
     size = get_size(equation.outvars[0])
@@ -152,7 +152,7 @@ def _get_saved_variables(equation: JaxprEqn) -> list[Var]:
 def _get_activation_factors(equation: JaxprEqn, from_data: set[Var]) -> list[Var]:
     """Returns the data-dependent operands of a ``mul`` or ``div`` of two non-scalar arrays."""
     arrays = [x for x in filter_variables(equation.invars) if get_shape(x)]
-    is_product = name_of(equation) in ("mul", "div") and len(arrays) == 2
+    is_product = get_primitive_name(equation) in ("mul", "div") and len(arrays) == 2
     return [x for x in arrays if is_product and x in from_data]
 
 
@@ -161,7 +161,11 @@ def find_pass_through_results(block: Sequence[JaxprEqn]) -> set[Var]:
     needed: set[Var] = set()
     for equation in reversed(block):
         is_view = get_op_kind(equation) in (OpKind.REARRANGE, OpKind.ANNOTATION)
-        is_linear = is_view or name_of(equation) in ("add", "sub", "convert_element_type")
+        is_linear = is_view or get_primitive_name(equation) in (
+            "add",
+            "sub",
+            "convert_element_type",
+        )
         if not is_linear or not needed.isdisjoint(equation.outvars):
             needed.update(filter_variables(equation.invars))
     return {x for equation in block for x in equation.outvars} - needed
@@ -170,7 +174,7 @@ def find_pass_through_results(block: Sequence[JaxprEqn]) -> set[Var]:
 def _differentiates_bodies(equation: JaxprEqn) -> bool:
     """Checks whether JAX differentiates the nested jaxprs, which then determine the residuals."""
     kind = get_op_kind(equation)
-    is_custom = name_of(equation) == "custom_vjp_call"
+    is_custom = get_primitive_name(equation) == "custom_vjp_call"
     return kind in CONTROL_FLOW and kind is not OpKind.WHILE and not is_custom
 
 

@@ -26,10 +26,10 @@ from jdml.tracing.dataflow import EquationT, collect_outputs
 from jdml.tracing.primitives import (
     CUSTOM_DERIVATIVES,
     OpKind,
+    get_equation_params,
     get_op_kind,
+    get_primitive_name,
     is_checkpoint,
-    name_of,
-    params_of,
 )
 from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_dtype, get_shape, open_jaxpr
 
@@ -42,7 +42,7 @@ def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hasha
       with_gradient: Whether custom derivative rules must match too. The rules are traced, because
         they can close over different constants even if the forward passes are equal.
     """
-    name, types = name_of(equation), tuple(map(get_shape_and_dtype, equation.invars))
+    name, types = get_primitive_name(equation), tuple(map(get_shape_and_dtype, equation.invars))
     if name in CUSTOM_DERIVATIVES and with_gradient:
         if (derivative := trace_custom_derivative(equation)) is None:
             return _Same(equation)
@@ -56,7 +56,7 @@ def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hasha
         return name, _jaxpr_signature(get_bodies(equation)[0].jaxpr, with_gradient)
     params = (
         (key, _parameter_signature(x, with_gradient))
-        for key, x in sorted(params_of(equation).items())
+        for key, x in sorted(get_equation_params(equation).items())
     )
     # Include the primitive itself, because two primitives can have the same name.
     return name, equation.primitive, _get_threefry_setting(equation), types, *params
@@ -101,9 +101,11 @@ def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
 
     def describe(equation: JaxprEqn) -> Hashable:
         inner = {x.name for x in get_bodies(equation)}
-        params = [(name, x) for name, x in params_of(equation).items() if name not in inner]
+        params = [
+            (name, x) for name, x in get_equation_params(equation).items() if name not in inner
+        ]
         body_digests = [digest_jaxpr(x.jaxpr) for x in get_bodies(equation)]
-        return name_of(equation), _get_threefry_setting(equation), *params, *body_digests
+        return get_primitive_name(equation), _get_threefry_setting(equation), *params, *body_digests
 
     def digest_jaxpr(jaxpr: AnyJaxpr) -> str:
         if id(jaxpr) not in cache:  # Identical layers share their jaxprs.

@@ -21,7 +21,7 @@ from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
 from jdml._typing import PyTree
 from jdml.tracing.custom_derivatives import trace_custom_derivative
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.signature import digest_constant, fingerprint
 from jdml.tracing.walk import walk_equations
 
@@ -158,7 +158,9 @@ def _has_user_derivative(equation: JaxprEqn) -> bool:
     Such a rule is Python code that runs only under ``grad``. It may close over tracers of the
     original call, or read a setting that was only active then. A replay provides neither.
     """
-    return name_of(equation) in CUSTOM_DERIVATIVES and not is_jaxs_own_derivative(equation)
+    return get_primitive_name(equation) in CUSTOM_DERIVATIVES and not is_jaxs_own_derivative(
+        equation
+    )
 
 
 def _has_mesh_in_types(equation: JaxprEqn) -> bool:

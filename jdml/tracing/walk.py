@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import with_params
-from jdml.tracing.primitives import params_of
+from jdml.tracing.primitives import get_equation_params
 
 Atom = Var | Literal
 """An operand of an equation."""
@@ -45,7 +45,7 @@ class EquationBody(NamedTuple):
 def get_bodies(equation: JaxprEqn) -> list[EquationBody]:
     """Returns the jaxprs in an equation's parameters."""
     bodies = []
-    for name, value in params_of(equation).items():
+    for name, value in get_equation_params(equation).items():
         if hasattr(value, "eqns"):
             bodies.append(EquationBody(name, None, value))
         elif isinstance(value, tuple):
@@ -128,7 +128,7 @@ def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
     """Returns a copy of the equation with ``body.jaxpr`` at ``body.name`` and ``body.branch``."""
     value: AnyJaxpr | tuple[AnyJaxpr, ...] = body.jaxpr
     if body.branch is not None:
-        old = params_of(equation)[body.name]
+        old = get_equation_params(equation)[body.name]
         branches = [body.jaxpr if i == body.branch else x for i, x in enumerate(old)]
         value = old._make(branches) if hasattr(old, "_make") else tuple(branches)
     return with_params(equation, **{body.name: value})

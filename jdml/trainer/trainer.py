@@ -589,7 +589,7 @@ class Trainer:
             target,
             options,
             stage_layers=task.stage_layers,
-            is_void=self._state.held.is_privacy_void,
+            is_privacy_void=self._state.held.is_privacy_void,
             log=self._state.log,
         )
 

@@ -86,6 +86,12 @@ def test_what_never_existed_is_missing():
         ("train.data.batches", "text", "Batches"),
         ("train.estimators.regression", "estimators", "Ridge"),
         ("train.estimators.svm", "estimators", "LinearSVC"),
+        ("models.attention.divided", "models.attention", "divided_attention"),
+        ("partition.batches.cut", "partition.accumulation.split", "CutReport"),
+        ("partition.pipeline.division", "partition.pipeline.layer_assignment", "LayerAssignment"),
+        ("rewrite.pieces.cut", "rewrite", "in_pieces"),
+        ("sharding.fit", "sharding.divisibility", "Note"),
+        ("train.kinds", "train", "decay_mask"),
     ],
 )
 def test_a_pickle_finds_its_class_in_a_moved_package_without_a_warning(old, new, name):

@@ -11,7 +11,7 @@ from flax import linen
 from benchmarks.zoo import ZOO
 from jdml.rewrite import fuse_attention
 from jdml.rewrite.attention.fuse import replace_cudnn_calls
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_bodies, get_shape, walk_equations
 from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
 from tests.support.random_weights import normal
@@ -139,7 +139,7 @@ def overlapping_query_blocks(monkeypatch):
 def kernels_in(jaxpr):
     """The masks of each kernel, in words."""
     found = []
-    for equation in (x for x in walk_equations(jaxpr) if name_of(x) == "jdml_kernel"):
+    for equation in (x for x in walk_equations(jaxpr) if get_primitive_name(x) == "jdml_kernel"):
         kernel, masks = (
             equation.params["kernel"],
             equation.params["tree"].unflatten(equation.invars)[1],

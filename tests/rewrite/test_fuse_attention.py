@@ -11,7 +11,7 @@ from flax import linen, nnx
 
 from jdml.rewrite import explain_attention, fuse_attention
 from jdml.rewrite.attention.report import FusionObstacle
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations
 from tests.support.random_weights import normal
 
@@ -31,7 +31,10 @@ def loss_of(attend):
 
 
 def num_kernels(function, *args):
-    return sum(name_of(x) == "jdml_kernel" for x in walk_equations(jax.make_jaxpr(function)(*args)))
+    return sum(
+        get_primitive_name(x) == "jdml_kernel"
+        for x in walk_equations(jax.make_jaxpr(function)(*args))
+    )
 
 
 def assert_same(loss, *args):
@@ -246,7 +249,7 @@ def test_no_operand_loses_precision(weights, wanted):
         return textbook(q.astype("f4"), k.astype("f4"), v, weights=lambda x: x.astype(weights))
 
     jaxpr = jax.make_jaxpr(fuse_attention(loss_of(attend)))(X.astype(jnp.bfloat16))
-    (kernel,) = (x for x in walk_equations(jaxpr) if name_of(x) == "jdml_kernel")
+    (kernel,) = (x for x in walk_equations(jaxpr) if get_primitive_name(x) == "jdml_kernel")
     assert {x.aval.dtype.name for x in kernel.invars} == {wanted}
 
 
@@ -314,5 +317,5 @@ def test_a_large_mask_is_checked_in_all_its_parts(monkeypatch, hidden_key, is_ca
         return jax.nn.dot_product_attention(x, x, x, mask=mask)
 
     jaxpr = jax.make_jaxpr(fuse_attention(attend))(jax.ShapeDtypeStruct((2, 17, 2, 4), "float32"))
-    (kernel,) = (x for x in walk_equations(jaxpr) if name_of(x) == "jdml_kernel")
+    (kernel,) = (x for x in walk_equations(jaxpr) if get_primitive_name(x) == "jdml_kernel")
     assert len(kernel.invars) == (3 if is_causal else 4)

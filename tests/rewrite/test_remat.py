@@ -14,7 +14,7 @@ from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
 from jdml.rewrite import fuse_attention, remat_blocks, remat_options
 from jdml.sharding import collectives, infer_specs, jit_step, make_mesh, scan_layers
-from jdml.tracing.primitives import is_checkpoint, name_of
+from jdml.tracing.primitives import get_primitive_name, is_checkpoint
 from jdml.tracing.walk import walk_equations
 from jdml.train import PoissonSample, Privacy, make_step, with_count
 from tests.rewrite.programs import draw
@@ -116,7 +116,10 @@ def test_dots_runs_no_convolution_and_no_fused_attention_again():
     def counts(function):
         gradient = jax.make_jaxpr(jax.grad(function, has_aux=True))
         names = list(
-            map(name_of, walk_equations(gradient(weights(3, 3, 8, 8), weights(1, 4096, 8))))
+            map(
+                get_primitive_name,
+                walk_equations(gradient(weights(3, 3, 8, 8), weights(1, 4096, 8))),
+            )
         )
         return np.array([names.count("conv_general_dilated"), names.count("jdml_kernel")])
 

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.remat_blocks import find_blocks
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.walk import get_shape
@@ -83,7 +83,7 @@ def test_a_weight_is_cast_in_its_block_and_a_shared_mask_is_not_recomputed():
         return loop(layers[1:], x, call=lambda weights, x, _: mask * layer(weights, x))
 
     block = blocks_of(model, [layer_weights()] * 24)[5]
-    casts = [x for x in block.equations if name_of(x) == "convert_element_type"]
+    casts = [x for x in block.equations if get_primitive_name(x) == "convert_element_type"]
     assert sum(len(get_shape(x.outvars[0])) == 2 for x in casts) == 5
     assert "tril" not in [x.params.get("name") for x in block.equations]
 

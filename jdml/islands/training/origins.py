@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 
 _COPIES = {
     "broadcast_in_dim",
@@ -55,7 +55,7 @@ def _rule(equation: JaxprEqn, operands: list[Labels]) -> Sequence[Labels] | None
         kind is OpKind.SHARD_MAP and not any(map(any, equation.params["in_specs"]))
     ):
         return None
-    if name_of(equation) in _COPIES and len(operands) == len(results):
+    if get_primitive_name(equation) in _COPIES and len(operands) == len(results):
         return [
             labels | (NO_LABELS if _keeps_elements(x.aval, y.aval) else _CHANGED)
             for labels, x, y in zip(operands, equation.invars, results, strict=True)

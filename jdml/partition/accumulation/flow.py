@@ -21,7 +21,7 @@ from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
 from jdml.tracing.dataflow import find_dependents, find_needed_equations
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import is_plain_call
-from jdml.tracing.primitives import is_checkpoint, name_of
+from jdml.tracing.primitives import get_primitive_name, is_checkpoint
 from jdml.tracing.walk import AnyJaxpr, get_shape, is_float
 
 
@@ -102,6 +102,8 @@ class BatchFlow:
         """
         sizes = {get_shape(x)[split_dim.dim] for x, split_dim in self.batch_inputs.items()}
         weight_shapes = set(map(get_shape, self.weights))
-        draws = (x.outvars[0] for x in self.program.equations if name_of(x) == "random_bits")
+        draws = (
+            x.outvars[0] for x in self.program.equations if get_primitive_name(x) == "random_bits"
+        )
         shapes = {x: get_shape(x) for x in draws if get_shape(x) not in weight_shapes}
         return [x for x, shape in shapes.items() if len(shape) > 1 and shape[0] in sizes]

@@ -36,7 +36,7 @@ from jdml.tracing.dataflow import (
     filter_variables,
     find_needed_equations,
 )
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.residuals import num_bytes, num_matmuls
 from jdml.tracing.walk import describe_location, get_shape
 
@@ -270,4 +270,4 @@ def find_cheapest_split(flow: BatchFlow) -> LossSplit:
 
 def _describe_equation(path: Sequence[JaxprEqn]) -> str:
     """Returns "the <primitive> at <file:line>" for the innermost of a path of nested equations."""
-    return f"the {name_of(path[-1])} at {describe_location(*path)}"
+    return f"the {get_primitive_name(path[-1])} at {describe_location(*path)}"

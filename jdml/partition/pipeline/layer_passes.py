@@ -33,7 +33,7 @@ from jdml._typing import PyTree
 from jdml.tracing.dataflow import collect_inputs, find_dependents, find_needed_equations
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import Environment, is_plain_call, read_values, run_equations
-from jdml.tracing.primitives import is_checkpoint, name_of
+from jdml.tracing.primitives import get_primitive_name, is_checkpoint
 from jdml.tracing.walk import get_dtype, get_shape, is_float
 
 Leaves = list[Any]
@@ -182,7 +182,9 @@ def _eval_equations(
 
 
 def _should_inline(equation: JaxprEqn) -> bool:
-    return name_of(equation) == "jit" or is_plain_call(equation) or is_checkpoint(equation)
+    return (
+        get_primitive_name(equation) == "jit" or is_plain_call(equation) or is_checkpoint(equation)
+    )
 
 
 def _to_shape_dtype(variable: Var) -> jax.ShapeDtypeStruct:

@@ -15,7 +15,13 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
 
 from jdml._internals.equations import files_of_derivative
 from jdml.models.experts import products
-from jdml.tracing.primitives import CONTROL_FLOW, CUSTOM_DERIVATIVES, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import (
+    CONTROL_FLOW,
+    CUSTOM_DERIVATIVES,
+    OpKind,
+    get_op_kind,
+    get_primitive_name,
+)
 from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import describe_location, is_user_file, walk_equation_paths, walk_equations
 
@@ -66,7 +72,7 @@ def find_unknown_operation(
 
 def _find_first_unknown(jaxpr: ClosedJaxpr) -> str:
     for path in walk_equation_paths(jaxpr):
-        name = name_of(path[-1])
+        name = get_primitive_name(path[-1])
         is_known = get_op_kind(path[-1]) in _KNOWN_KINDS or name in _KNOWN_NAMES
         # jdml's decoder calls ragged_dot only on TPUs, and with each device's local rows.
         if not is_known and products.__file__ not in _get_derivative_files(path):
@@ -77,5 +83,5 @@ def _find_first_unknown(jaxpr: ClosedJaxpr) -> str:
 
 def _get_derivative_files(eqns: Iterable[JaxprEqn]) -> set[str]:
     """Returns the files that define the custom derivatives among these equations."""
-    calls = (x for x in eqns if name_of(x) in CUSTOM_DERIVATIVES)
+    calls = (x for x in eqns if get_primitive_name(x) in CUSTOM_DERIVATIVES)
     return {file for call in calls for file in files_of_derivative(call)}

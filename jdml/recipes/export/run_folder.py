@@ -27,7 +27,7 @@ from jdml.recipes.resolve.run_metadata import first_method_in, saved_options
 from jdml.runtime.storage import scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
-from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_void
+from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_privacy_void
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.method_results import find_saved_result_paths
 from jdml.weight_files.folder import GENERATION, TEMPLATE
@@ -52,7 +52,7 @@ class Checkpoint(NamedTuple):
         privacy = self.config.get("privacy")
         # A script that continued the run has voided the guarantee, although the copied
         # configuration still lists it.
-        if is_void(self.about):
+        if is_privacy_void(self.about):
             privacy = {FORMAT: VOID_MESSAGE}
         elif privacy:
             privacy = of_island(self.config.get("island", {}).get("name"), privacy)

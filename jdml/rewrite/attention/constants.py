@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape
 
 
@@ -126,7 +126,7 @@ def _evaluate_compact(constant: SymbolicArray, known: dict[SymbolicArray, jax.Ar
         return known[constant]
     equation, operands = constant.equation, [_evaluate_compact(x, known) for x in constant.operands]
     assert equation is not None  # Leaves are already in ``known``.
-    name, shape = name_of(equation), get_shape(equation.outvars[constant.index])
+    name, shape = get_primitive_name(equation), get_shape(equation.outvars[constant.index])
     params: Any = {key: None if "sharding" in key else x for key, x in equation.params.items()}
     bind = functools.partial(equation.primitive.bind, **params)
     if name == "iota":

@@ -32,7 +32,7 @@ from jdml.rewrite.attention.report import CannotFuseError, FusionObstacle, requi
 from jdml.rewrite.attention.scores import ScoreOp
 from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.interpret import evaluate, trace_replacement
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_bodies, get_dtype, get_shape, get_size
 
 # Labels for the dims of the scores. _GROUP counts the query heads that share a key/value head.
@@ -43,12 +43,12 @@ _POSITIONS_FIRST = 0
 
 def is_cudnn_attention(equation: JaxprEqn) -> bool:
     """Checks whether the equation is the forward pass of cuDNN attention."""
-    return name_of(equation) == "dot_product_attention_fwd_wrapper"
+    return get_primitive_name(equation) == "dot_product_attention_fwd_wrapper"
 
 
 def unwrap_cudnn_vjp(call: JaxprEqn) -> JaxprEqn | None:
     """Converts JAX's ``custom_vjp`` around cuDNN to a ``jit``. Returns None for other calls."""
-    if name_of(call) != "custom_vjp_call" or not any(
+    if get_primitive_name(call) != "custom_vjp_call" or not any(
         map(is_cudnn_attention, get_bodies(call)[0].jaxpr.eqns)
     ):
         return None

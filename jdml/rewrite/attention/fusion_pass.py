@@ -50,7 +50,7 @@ from jdml.rewrite.attention.symbolic_arrays import (
 from jdml.sharding.auto.sequence_dims import QUERY_BLOCKS_SCOPE
 from jdml.tracing.dataflow import collect_inputs, remove_dead_code
 from jdml.tracing.interpret import get_constants, is_plain_call
-from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
 from jdml.tracing.signature import program_signature
 from jdml.tracing.walk import (
     AnyJaxpr,
@@ -160,7 +160,7 @@ class _FusionPass:
         for equation in jaxpr.eqns:
             operands = list(map(read, equation.invars))
             results: Sequence[VariableInfo] = ()
-            is_matmul = name_of(equation) == "dot_general"
+            is_matmul = get_primitive_name(equation) == "dot_general"
             if QUERY_BLOCKS_SCOPE in get_name_stack(equation):
                 pass  # This is jdml's blockwise attention, which already stores no scores.
             elif get_op_kind(equation) in (OpKind.CALL, OpKind.SCAN, OpKind.COND):
@@ -307,7 +307,7 @@ def _is_transparent(call: JaxprEqn) -> bool:
     """Checks whether differentiating the call is equivalent to differentiating its body."""
     if is_jax_softmax(call):  # Its custom derivative equals the true derivative.
         return True
-    return name_of(call) == "jit" or is_plain_call(call) or is_checkpoint(call)
+    return get_primitive_name(call) == "jit" or is_plain_call(call) or is_checkpoint(call)
 
 
 def _reject_reused_scores(

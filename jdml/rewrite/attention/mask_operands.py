@@ -19,7 +19,7 @@ from jax.extend.core import JaxprEqn, Literal, Var
 from jdml._internals.equations import params_of_call, params_of_scan, traced_equations
 from jdml.rewrite.attention.report import FusionObstacle, require
 from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
@@ -89,7 +89,7 @@ def can_add_operands(call: JaxprEqn) -> bool:
     Calls that take a ``jax.Ref`` are excluded, because their effects refer to it by position.
     """
     are_arrays = all(isinstance(x.aval, jax.core.ShapedArray) for x in call.invars)
-    return are_arrays and name_of(call) in ("jit", "remat2", "scan", "cond")
+    return are_arrays and get_primitive_name(call) in ("jit", "remat2", "scan", "cond")
 
 
 def replace_body_arguments(jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[int]) -> JaxprT:
@@ -103,7 +103,7 @@ def replace_call_operands(
     call: JaxprEqn, new_bodies: Sequence[AnyJaxpr], added: Sequence[Atom], kept: Sequence[int]
 ) -> JaxprEqn:
     """Returns the call with bodies from :func:`replace_body_arguments` and matching operands."""
-    name = name_of(call)
+    name = get_primitive_name(call)
     start = 1 if name == "cond" else 0  # The first operand of a cond selects the branch.
     operands = [*call.invars[:start], *added, *(call.invars[start + i] for i in kept)]
     if name == "scan":

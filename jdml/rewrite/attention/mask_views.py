@@ -25,7 +25,7 @@ import numpy as np
 from jdml.rewrite.attention.constants import ConstantEvaluator
 from jdml.rewrite.attention.dim_labels import DimLabels, flatten_labels, reshape_labels
 from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 
 NUMPY_OPERATIONS: dict[str, Callable[..., Any]] = {
     "add": np.add, "sub": np.subtract, "mul": np.multiply, "neg": np.negative,
@@ -63,7 +63,7 @@ class MaskViewFactory:
         """Returns the operand's labels if ``array`` only rearranges its operand, or else None."""
         if array.equation is None:
             return None
-        name, params = name_of(array.equation), array.equation.params
+        name, params = get_primitive_name(array.equation), array.equation.params
         if name == "broadcast_in_dim":
             return tuple(dims[i] for i in params["broadcast_dimensions"])
         if name == "transpose":
@@ -84,7 +84,7 @@ class MaskView:
     @property
     def name(self) -> str | None:
         """The name of the primitive that computes the array, or None for a leaf."""
-        return None if self.array.equation is None else name_of(self.array.equation)
+        return None if self.array.equation is None else get_primitive_name(self.array.equation)
 
     @property
     def dtype(self) -> Any:

@@ -25,7 +25,7 @@ from jdml.rewrite.attention.replacement import AttentionMatch, FusedAttentionSpe
 from jdml.rewrite.attention.report import CannotFuseError, FusionObstacle, require
 from jdml.rewrite.attention.scores import TrackedScores
 from jdml.rewrite.attention.unfused_fallback import UnfusedFallback
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom, get_aval, get_dtype, get_shape, get_size
 
 
@@ -189,7 +189,7 @@ def _find_lossless_dtype(variable: Atom, producers: Mapping[Atom, JaxprEqn]) -> 
     """Returns the 16-bit dtype that the variable was upcast from, or else its current dtype."""
     dtype, equation = get_dtype(variable), producers.get(variable)
     while equation is not None and len(equation.invars) == 1:
-        name, (source,) = name_of(equation), equation.invars
+        name, (source,) = get_primitive_name(equation), equation.invars
         only_rearranges = get_op_kind(equation) is OpKind.REARRANGE and get_dtype(source) == dtype
         if name == "convert_element_type" and get_dtype(source) in (jnp.bfloat16, jnp.float16):
             return get_dtype(source) if dtype.itemsize > 2 else dtype

@@ -25,7 +25,7 @@ from jax.extend.core import JaxprEqn
 from jdml.rewrite.attention.dim_labels import DimLabels, reshape_labels
 from jdml.rewrite.attention.report import FusionObstacle
 from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_aval, get_dtype, get_shape
 
 
@@ -120,7 +120,7 @@ def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | No
 
     Each operand is a ``TrackedScores`` (at least one must be), a ``SymbolicArray`` or None.
     """
-    name, kind, params = name_of(equation), get_op_kind(equation), equation.params
+    name, kind, params = get_primitive_name(equation), get_op_kind(equation), equation.params
     scores = max((x for x in operands if isinstance(x, TrackedScores)), key=lambda x: x.stage)
     if len(equation.outvars) != 1:
         return None
@@ -149,7 +149,7 @@ def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | No
 def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedScores:
     axes, shape = equation.params["axes"], get_shape(equation.invars[0])
     labels = {label for i in axes for label in scores.dims[i]}
-    is_max = name_of(equation) == "reduce_max"
+    is_max = get_primitive_name(equation) == "reduce_max"
     is_expected = scores.stage is (SoftmaxStage.LOGITS if is_max else SoftmaxStage.EXPONENTIALS)
     reduces_broadcast = math.prod(shape[i] for i in axes) != math.prod(
         scores.sizes[x] for x in labels
@@ -166,7 +166,7 @@ def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedSc
 def _propagate_elementwise(
     equation: JaxprEqn, operands: Sequence[Any], scores: TrackedScores
 ) -> TrackedScores:
-    name, stage, result = name_of(equation), scores.stage, get_aval(equation.outvars[0])
+    name, stage, result = get_primitive_name(equation), scores.stage, get_aval(equation.outvars[0])
     if len(scores.dims) != result.ndim:  # The tracked operand is a scalar that is being broadcast.
         return scores.replace(dims=((),) * result.ndim).with_obstacle(FusionObstacle.OTHER)
     others = [x for x in operands if x is not scores]

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn
 
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import is_float
 
 _PURE_KINDS = (
@@ -80,7 +80,7 @@ class SymbolicArrayFactory:
         """Returns a node per result, or an empty list if the equation cannot be replayed safely."""
         kind, avals = get_op_kind(equation), [x.aval for x in equation.outvars]
         is_annotation = kind is OpKind.ANNOTATION and len(operands) == len(avals)
-        is_pure = kind in _PURE_KINDS or is_annotation or name_of(equation) == "iota"
+        is_pure = kind in _PURE_KINDS or is_annotation or get_primitive_name(equation) == "iota"
         if not is_pure or None in operands or not all(map(_is_numeric_array, avals)):
             return []
         key = (equation.primitive, *equation.params.items(), *operands)

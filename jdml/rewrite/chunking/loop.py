@@ -20,7 +20,7 @@ from jax.extend.core import JaxprEqn, Var
 
 from jdml.rewrite.chunking.chunked_region import Arrays, ChunkedRegion, SliceEvaluator
 from jdml.tracing.batch_splitting.forms import ChunkForm, PartialReduction, SplitDim
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.remat_blocks import CHUNK_LOOP_SCOPE
 from jdml.tracing.walk import get_dtype, get_size
 
@@ -51,7 +51,10 @@ def find_uncombinable_output(chunked: ChunkedRegion) -> JaxprEqn | None:
             is_split = isinstance(form, SplitDim)
             if not is_split and 2 * chunked.num_slices * get_size(x) > get_size(region.array):
                 return equation
-            if _needs_tie_count(x, form) and name_of(equation) not in ("reduce_max", "reduce_min"):
+            if _needs_tie_count(x, form) and get_primitive_name(equation) not in (
+                "reduce_max",
+                "reduce_min",
+            ):
                 return equation
     return None
 

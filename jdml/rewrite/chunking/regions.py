@@ -26,7 +26,7 @@ from jdml.tracing.dataflow import (
     find_dependents,
     find_needed_equations,
 )
-from jdml.tracing.primitives import has_effects, name_of
+from jdml.tracing.primitives import get_primitive_name, has_effects
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.walk import get_aval, get_shape, get_size
 
@@ -41,7 +41,7 @@ def get_matmul_input_sizes(
     return {
         equation: min(sizes)
         for equation in equations
-        if name_of(equation) == "dot_general"
+        if get_primitive_name(equation) == "dot_general"
         and (sizes := [get_size(x) for x in filter_variables(equation.invars) if x in data])
     }
 
@@ -133,7 +133,9 @@ class HugeArrayRegion:
         """
         size = get_shape(self.array)[dim]
         for equation in reversed(find_needed_equations(self._all_equations, [self.array])):
-            if name_of(equation) == "reshape" and get_shape(equation.outvars[0])[:1] == (size,):
+            if get_primitive_name(equation) == "reshape" and get_shape(equation.outvars[0])[:1] == (
+                size,
+            ):
                 input_shape = get_shape(equation.invars[0])
                 if (
                     len(input_shape) > 1

@@ -22,7 +22,7 @@ from jdml.rewrite.chunking.regions import HugeArrayRegion
 from jdml.tracing.batch_splitting.forms import ChunkForm, SplitDim
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
 from jdml.tracing.dataflow import find_needed_equations
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_aval, get_shape
 
 
@@ -58,7 +58,9 @@ def hoist_slice(
     ):
         return False
     # Replace identical slices together, so that a loss and an accuracy still share one matmul.
-    slices = (x for x in region.equations if name_of(x) == "slice" and x.invars[0] is operand)
+    slices = (
+        x for x in region.equations if get_primitive_name(x) == "slice" and x.invars[0] is operand
+    )
     outputs = [x.outvars[0] for x in slices if x.params == params]
     if program.find_reordered_effect(outputs) is not None:
         return False

@@ -23,7 +23,7 @@ from jdml.rewrite.chunking.regions import HUGE_RATIO, HugeArrayRegion, get_matmu
 from jdml.rewrite.chunking.slice_hoisting import hoist_slice
 from jdml.sharding.layer_scan import is_scan_overridden
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import describe_location, get_dtype, get_shape, get_size, open_jaxpr
 
 _ORDINARY_SIZE_RATIO = 4
@@ -155,7 +155,9 @@ def _chunk_region(
         return ChunkingSite(name, 1, "an array of its size is returned, or passed to a callback")
     if (effect := program.find_reordered_effect(region.outputs)) is not None:
         return ChunkingSite(
-            name, 1, f"the {name_of(effect)} at {describe_location(effect)} would run too late"
+            name,
+            1,
+            f"the {get_primitive_name(effect)} at {describe_location(effect)} would run too late",
         )
     data = program.find_data_dependents()
     index_evaluator = IndexEvaluator(program.equations, program.constants)
@@ -171,11 +173,13 @@ def _chunk_region(
             program.replace(region.outputs, loop, loop.inputs, like=region.matmuls[0])
             return ChunkingSite(name, loop.num_chunks)
         form = chunked.analysis.get_form(obstacle.invars[0])
-        if name_of(obstacle) == "slice" and hoist_slice(program, region, dim, obstacle, form):
+        if get_primitive_name(obstacle) == "slice" and hoist_slice(
+            program, region, dim, obstacle, form
+        ):
             return None
         obstacles.append(obstacle)
     # Report the obstacle of the dim that got furthest.
     last = max(obstacles, key=region.equations.index, default=region.matmuls[0])
     return ChunkingSite(
-        name, 1, f"the {name_of(last)} at {describe_location(last)} needs all its rows"
+        name, 1, f"the {get_primitive_name(last)} at {describe_location(last)} needs all its rows"
     )

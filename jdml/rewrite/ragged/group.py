@@ -24,7 +24,7 @@ from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.rewrite.ragged.primitive import grouped_dot
 from jdml.sharding.platforms import first_device
 from jdml.tracing.interpret import trace_replacement
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.ragged import RAGGED_DOT, describe_ragged_matmul
 from jdml.tracing.walk import (
     AnyJaxpr,
@@ -114,12 +114,12 @@ def find_ragged_dots(jaxpr: AnyJaxpr) -> Iterator[RaggedDotSite]:
 
 def _is_nonempty_ragged_dot(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a JAX ragged matmul without empty operands."""
-    return name_of(equation) == RAGGED_DOT and all(map(get_size, equation.invars))
+    return get_primitive_name(equation) == RAGGED_DOT and all(map(get_size, equation.invars))
 
 
 def _has_custom_rules(equation: JaxprEqn) -> bool:
     """Checks whether ``jax.grad`` or ``jax.vmap`` would use a custom rule instead of the body."""
-    return name_of(equation) in (*CUSTOM_DERIVATIVES, "custom_vmap_call")
+    return get_primitive_name(equation) in (*CUSTOM_DERIVATIVES, "custom_vmap_call")
 
 
 def _find_obstacle(equation: JaxprEqn) -> str:

@@ -48,7 +48,7 @@ from jdml.tracing.dataflow import (
     propagate_labels,
 )
 from jdml.tracing.interpret import Environment, read_values, run_equations
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.signature import is_prng_key
 from jdml.tracing.walk import describe_location, get_shape
@@ -164,7 +164,9 @@ class GlobalBatchSplit:
         known = (
             path for path in paths if get_op_kind(path[-1]) not in (OpKind.OPAQUE, OpKind.UNKNOWN)
         )
-        return [x for path in known for x in path[:-1] if name_of(x) in CUSTOM_DERIVATIVES]
+        return [
+            x for path in known for x in path[:-1] if get_primitive_name(x) in CUSTOM_DERIVATIVES
+        ]
 
     def _compute_cotangents(self, values: Environment) -> list[jax.Array]:
         """Returns the gradient of the loss with respect to each differentiated body output."""

@@ -25,7 +25,7 @@ from jax.extend.core import Var
 from jdml.rewrite.stages.similar_layers import find_similar_layers
 from jdml.tracing.dataflow import collect_outputs, find_needed_equations
 from jdml.tracing.flat_program import FlatInstruction, FlatProgram
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.repeated_layers import find_repeated_layers
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.signature import get_shape_and_dtype, is_prng_key
@@ -165,7 +165,9 @@ def _keep_stacks_with_unshared_weights(
 
 def _are_aligned(stack: StackInstructions) -> bool:
     """Checks whether all layers have the same primitives in the same order, as in most scans."""
-    return len({tuple((name_of(x), len(x.invars)) for x in layer) for layer in stack}) == 1
+    return (
+        len({tuple((get_primitive_name(x), len(x.invars)) for x in layer) for layer in stack}) == 1
+    )
 
 
 def _hoist_per_layer_slices(stack: StackInstructions) -> list[FlatInstruction]:
@@ -177,7 +179,9 @@ def _hoist_per_layer_slices(stack: StackInstructions) -> list[FlatInstruction]:
         return []
     hoisted: list[FlatInstruction] = []
     for peers in list(zip(*stack, strict=True)):
-        is_slice = name_of(peers[0]) == "slice" and len({x.invars[0] for x in peers}) == 1
+        is_slice = (
+            get_primitive_name(peers[0]) == "slice" and len({x.invars[0] for x in peers}) == 1
+        )
         if is_slice and len({tuple(x.params["start_indices"]) for x in peers}) > 1:
             hoisted += peers
             for layer, instruction in zip(stack, peers, strict=True):

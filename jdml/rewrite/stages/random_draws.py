@@ -21,11 +21,11 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jdml._internals.threefry import hashes_indices, rows_of_draw
+from jdml._internals.threefry import hashes_indices, random_bits_for_rows
 from jdml.tracing.batch_splitting.random_ops import DRAW_PRIMITIVES
 from jdml.tracing.dataflow import Labels, propagate_labels
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
-from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
 from jdml.tracing.walk import (
     AnyJaxpr,
     get_bodies,
@@ -44,7 +44,9 @@ Shapes = list[tuple[int, ...]]
 def get_draw_shapes(jaxpr: AnyJaxpr) -> Shapes:
     """Returns the shape of every random draw, including those in nested jaxprs."""
     return [
-        tuple(x.params["shape"]) for x in walk_equations(jaxpr) if name_of(x) in DRAW_PRIMITIVES
+        tuple(x.params["shape"])
+        for x in walk_equations(jaxpr)
+        if get_primitive_name(x) in DRAW_PRIMITIVES
     ]
 
 
@@ -61,7 +63,7 @@ def check_folded_keys(
         folds = []
 
         def rule(equation: JaxprEqn, operands: list[Labels]) -> None:
-            if name_of(equation) == "random_fold_in" and not any(operands):
+            if get_primitive_name(equation) == "random_fold_in" and not any(operands):
                 folds.append(equation)
 
         propagate_labels(jaxpr, [frozenset({"samples"} if x else ()) for x in is_sample], rule)
@@ -102,7 +104,7 @@ def slice_global_draws(
 
     def mark_draw(equation: JaxprEqn) -> list[JaxprEqn]:
         if (
-            name_of(equation) in DRAW_PRIMITIVES
+            get_primitive_name(equation) in DRAW_PRIMITIVES
             and (global_shape := next(remaining)) != equation.params["shape"]
         ):
             return [equation.replace(params=equation.params | {_GLOBAL_SHAPE_PARAM: global_shape})]
@@ -129,13 +131,14 @@ def _evaluate_with_sliced_draws(
         functions = [
             functools.partial(_evaluate_with_sliced_draws, body, positions) for body in inner
         ]
-        if name_of(equation) in ("jit", "call", "closed_call", "eval_jaxpr"):
+        if get_primitive_name(equation) in ("jit", "call", "closed_call", "eval_jaxpr"):
             return functions[0](*operands)
         if is_checkpoint(equation) or get_op_kind(equation) in (OpKind.COND, OpKind.SCAN):
             return bind_with_bodies(equation, functions, operands)
         raise ValueError(
-            f"pipeline: the {name_of(equation)} at {source_line(equation)} draws random numbers "
-            "for each sample, which a micro-batch cannot repeat there. Draw them before that call."
+            f"pipeline: the {get_primitive_name(equation)} at {source_line(equation)} draws random "
+            "numbers for each sample, which a micro-batch cannot repeat there. Draw them before "
+            "that call."
         )
 
     return evaluate(jaxpr, arguments, rule)
@@ -153,7 +156,7 @@ def _draw_slice(equation: JaxprEqn, key: jax.Array, positions: jax.Array) -> jax
             offsets = jnp.arange(per_example, dtype=positions.dtype)
             indices[dim] = (positions[:, None] * per_example + offsets).ravel()[:size]
     if hashes_indices(key):
-        return rows_of_draw(equation, key, global_shape, indices)
+        return random_bits_for_rows(equation, key, global_shape, indices)
     # Other generators must draw the full array, most of which is then discarded.
     (drawn,) = bind(equation, [key], params | {"shape": global_shape})
     for dim, index in indices.items():

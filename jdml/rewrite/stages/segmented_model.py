@@ -41,7 +41,7 @@ from jdml.tracing.batch_splitting.nonlinear_rules import NonlinearRule
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.dataflow import find_differentiated_variables
 from jdml.tracing.flat_program import FlatInstruction, FlatProgram
-from jdml.tracing.primitives import OpKind, get_op_kind, has_effects, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
 from jdml.tracing.signature import digest_constant, get_shape_and_dtype
 from jdml.tracing.walk import get_aval, get_shape, get_size, source_line
 
@@ -220,8 +220,9 @@ class SegmentedModel:
         self._leaf_indices = {x: index for index, x in enumerate(program.inputs[:num_params])}
         if effect := next(filter(has_effects, program.instructions), None):
             raise ValueError(
-                f"pipeline: the {name_of(effect)} at {source_line(effect)} has a side effect, "
-                "which a stage cannot have. Remove it, and return what you want to see as a metric."
+                f"pipeline: the {get_primitive_name(effect)} at {source_line(effect)} has a side "
+                "effect, which a stage cannot have. Remove it, and return what you want to see as "
+                "a metric."
             )
         if not (assigned := find_layers(program)):
             raise NoLayersError(
@@ -358,7 +359,7 @@ class SegmentedModel:
         producer, order = self.program.producers.get(variable), range(get_aval(variable).ndim)
         if indexing := self.program.match_indexing(variable):
             source, order = indexing[0], range(1, get_aval(variable).ndim + 1)
-        elif producer is not None and name_of(producer) == "transpose":
+        elif producer is not None and get_primitive_name(producer) == "transpose":
             source, order = producer.invars[0], producer.params["permutation"]
         elif producer is not None and (
             candidates := self._find_same_shape_weights(variable, producer)

@@ -21,7 +21,7 @@ import itertools
 from collections.abc import Hashable, Iterator, Sequence
 
 from jdml.tracing.flat_program import FlatInstruction, FlatProgram
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.repeated_layers import RepeatedLayers, compute_live_bytes
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.walk import (
@@ -110,7 +110,7 @@ def _get_call_site(instruction: FlatInstruction, with_lines: bool = True) -> Has
     """Returns a key made of the primitive, the user's call stack, and the operand shapes."""
     frames = get_frames(instruction) if with_lines else ()
     call_stack = tuple((x.file_name, x.line_num) for x in frames if is_user_file(x.file_name))
-    return name_of(instruction), call_stack, *map(get_shape, instruction.invars)
+    return get_primitive_name(instruction), call_stack, *map(get_shape, instruction.invars)
 
 
 def _find_longest_repeat(sites: Sequence[Hashable], start_before: int = 0) -> RepeatedLayers | None:

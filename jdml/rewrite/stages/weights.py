@@ -29,7 +29,7 @@ from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import axes_to_entry
 from jdml.tracing.interpret import Environment, bind
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.signature import equation_signature, is_prng_key
 
 
@@ -170,7 +170,9 @@ class StageWeightLayout:
     def _stack_column(self, column: Sequence[Any], values: Environment) -> jax.Array:
         """Returns the column's values as one array of shape ``[layers, ...]``."""
         producers = list(filter(None, map(self._model.program.producers.get, column)))
-        folds = [equation_signature(x) for x in producers if name_of(x) == "random_fold_in"]
+        folds = [
+            equation_signature(x) for x in producers if get_primitive_name(x) == "random_fold_in"
+        ]
         if len(folds) < len(column) or len(set(folds)) > 1:
             arrays = [jnp.asarray(values[x], x.aval.dtype) for x in column]
             # Without the barrier, the GPU compiler spends minutes fusing the hashes of all keys.

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from jdml.sharding.kernel_exchange import is_sequence_sharded
 from jdml.sharding.xla_workarounds.contractions import describe_convolution
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
-from jdml.tracing.primitives import OpKind, params_of
+from jdml.tracing.primitives import OpKind, get_equation_params
 from jdml.tracing.walk import get_name_stack
 
 SEQ = "seq"
@@ -122,7 +122,7 @@ class SequenceDims:
                     yield node, array.dims[len(node.params["axes"])]
             elif (
                 node.name == "link"
-                and params_of(node.equations[-1]).get("name") == QUERY_BLOCKS_SCOPE
+                and get_equation_params(node.equations[-1]).get("name") == QUERY_BLOCKS_SCOPE
             ):
                 yield node, node.results[0].dims[-2]
 

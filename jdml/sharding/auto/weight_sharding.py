@@ -55,7 +55,7 @@ not divisible by the axis size.
 """
 
 
-class WeightShard(NamedTuple):
+class TensorParallelShard(NamedTuple):
     """One device's shard of a weight after tensor parallelism, before FSDP.
 
     ``sizes`` is the shard's shape, with 1 for each dim that FSDP must not shard.
@@ -89,7 +89,7 @@ class WeightSharding:
     exchanges: list[ImpliedCollective]
     dim_groups: DimGroups
     sharded_groups: dict[DimId, int]
-    weight_shards: list[WeightShard]
+    weight_shards: list[TensorParallelShard]
     _roles: dict[GraphArray, tuple[str | None, ...]] = dataclasses.field(default_factory=dict)
 
     def get_dim_roles(self, array: GraphArray) -> tuple[str | None, ...]:
@@ -274,7 +274,7 @@ class _TensorParallelSearch:
             axes[best] += ("fsdp",)
         return P(*map(axes_to_entry, axes)) if any(axes) else P()
 
-    def get_weight_shard(self, weight: GraphArray, min_size: int) -> WeightShard:
+    def get_weight_shard(self, weight: GraphArray, min_size: int) -> TensorParallelShard:
         """Returns the shard of ``weight`` that remains after sharding the chosen groups."""
         groups = self.dim_groups.get_groups(weight)
         position = _find_model_dim(groups, self.sharded_groups)
@@ -284,7 +284,9 @@ class _TensorParallelSearch:
             1 if group in self.unsplittable or weight.size < min_size else size
             for group, size in zip(groups, shape, strict=True)
         )
-        return WeightShard(weight.num_bytes / (1 if position is None else self.axis_size), sizes)
+        return TensorParallelShard(
+            weight.num_bytes / (1 if position is None else self.axis_size), sizes
+        )
 
     def is_sharded(self, op: MatmulOp) -> bool:
         """Checks whether one of the chosen groups partitions ``op``."""

@@ -16,7 +16,7 @@ from jdml.sharding.constrain import manual_axes
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.region import varying_axes
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_name_stack
 
 
@@ -63,7 +63,7 @@ def sum_partials(partials: jax.Array, axes: Axes) -> jax.Array:
 
 def is_sum_of_partials(equation: JaxprEqn, axes: Axes) -> bool:
     """Checks whether the equation is a ``reduce_sum`` from :func:`sum_partials` over ``axes``."""
-    is_sum = name_of(equation) == "reduce_sum"
+    is_sum = get_primitive_name(equation) == "reduce_sum"
     return is_sum and _get_sum_scope_name(axes) in get_name_stack(equation)
 
 

@@ -24,7 +24,13 @@ from jdml.tracing.batch_splitting.linear import (
 )
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.tracing.interpret import is_plain_call
-from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_named_axes, get_op_kind, name_of
+from jdml.tracing.primitives import (
+    CONTROL_FLOW,
+    OpKind,
+    get_named_axes,
+    get_op_kind,
+    get_primitive_name,
+)
 from jdml.tracing.walk import get_aval, is_float
 
 _SUPPORTED_ANNOTATIONS = (
@@ -41,7 +47,10 @@ def find_zero_arrays(graph: DataflowGraph) -> set[GraphArray]:
     """Returns the arrays that are known to be all zeros."""
     zeros = {array for array, value in graph.literals.items() if not np.any(value)}
     for node in graph.nodes:
-        if name_of(node.equations[-1]) in ZERO_PRESERVING_PRIMITIVES and node.operands[0] in zeros:
+        if (
+            get_primitive_name(node.equations[-1]) in ZERO_PRESERVING_PRIMITIVES
+            and node.operands[0] in zeros
+        ):
             zeros.add(node.results[0])
     return zeros
 
@@ -75,7 +84,8 @@ def find_partial_operands(
         return ()
     if node.kind is OpKind.ANNOTATION:
         is_supported = (
-            get_op_kind(equation) in CONTROL_FLOW or name_of(equation) in _SUPPORTED_ANNOTATIONS
+            get_op_kind(equation) in CONTROL_FLOW
+            or get_primitive_name(equation) in _SUPPORTED_ANNOTATIONS
         )
         return (0,) if is_supported else ()
     if node.name in ("fft", "jdml_unstack", "reduce_window_sum") or _is_linear_gather(node):
@@ -104,9 +114,9 @@ def _uses_any_axis(node: GraphNode, axes: Axes) -> bool:
     """Checks whether the node shards, varies or communicates over any of the axes."""
     params = node.equations[-1].params
     named = set(get_named_axes(node.equations[-1]))
-    if name_of(node.equations[-1]) == "pvary":
+    if get_primitive_name(node.equations[-1]) == "pvary":
         named.update(params["axes"])
-    elif name_of(node.equations[-1]) == "sharding_constraint":
+    elif get_primitive_name(node.equations[-1]) == "sharding_constraint":
         named.update(_collect_spec_axes(getattr(params["sharding"], "spec", P(axes))))
     # A node at the boundary of a shard_map has a spec.
     named.update(_collect_spec_axes(node.params.get("spec", P())))
@@ -133,7 +143,7 @@ def is_rewritable(node: GraphNode, axes: Axes) -> bool:
             return False
         # The devices of a shard_map may take different branches, and a jit may have shardings.
         may_diverge = bool(manual) and kind in (OpKind.COND, OpKind.WHILE)
-        if may_diverge or (name_of(equation) == "jit" and not is_plain_call(equation)):
+        if may_diverge or (get_primitive_name(equation) == "jit" and not is_plain_call(equation)):
             return False
     return len(manual) in (0, len(axes))
 

@@ -37,7 +37,7 @@ from jdml.sharding.partial_gradients.sources import PartialSumSource
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode, GraphScope
 from jdml.tracing.interpret import bind, evaluate
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import AnyJaxpr, get_bodies, get_scan_counts, open_jaxpr, replace_body
 
 ReduceFn = Callable[[GraphArray, jax.Array, Axes], jax.Array]
@@ -146,7 +146,7 @@ class PartialGradientRewriter:
             partials = self._sources[first].function(*map(reduce_if_partial, operands))
             return [PartialGradient(partials, axes)]
         # A barrier forwards each operand independently, so only some may be partials.
-        if name_of(equation) == "optimization_barrier":
+        if get_primitive_name(equation) == "optimization_barrier":
             result_axes = list(map(self._partial_axes.get, arrays))
             results = bind(equation, list(map(self._convert, result_axes, operands)))
             return list(map(_wrap_partials, result_axes, results))
@@ -164,7 +164,7 @@ class PartialGradientRewriter:
         self, equation: JaxprEqn, operands: list[Any], dims: list[int | None], axes: Axes
     ) -> list[Any]:
         """Applies a linear equation to each partial sum. ``dims`` is vmap's ``in_axes``."""
-        name, params = name_of(equation), equation.params
+        name, params = get_primitive_name(equation), equation.params
         if name == "sharding_constraint":
             return [constrain_partials(operands[0], axes, self._mesh, params["sharding"].spec)]
         # vmap may turn these into a gather and a scatter, which XLA's partitioner handles worse.

@@ -20,7 +20,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.sharding.quantized.marks import find_marks
 from jdml.sharding.xla_workarounds.sharding_estimate import AxesPerDim, ShardingEstimate
 from jdml.tracing.graph import GraphArray, GraphNode
-from jdml.tracing.primitives import OpKind, name_of
+from jdml.tracing.primitives import OpKind, get_primitive_name
 
 Layouts = dict[GraphArray, AxesPerDim]
 
@@ -30,7 +30,7 @@ _Edge = tuple[GraphArray, GraphArray, GraphNode]
 
 def is_constraint(node: GraphNode) -> bool:
     """Checks whether the node is a sharding constraint."""
-    return name_of(node.equations[-1]) == "sharding_constraint"
+    return get_primitive_name(node.equations[-1]) == "sharding_constraint"
 
 
 def find_sharded_dim(layout: AxesPerDim, axis: str) -> int | None:

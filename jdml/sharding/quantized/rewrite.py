@@ -32,7 +32,7 @@ from jdml.sharding.rules import FsdpCodec
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes, ShardingEstimate
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode, GraphScope
 from jdml.tracing.interpret import bind, evaluate, get_constants, is_plain_call
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import AnyJaxpr, EquationBody, JaxprT, get_bodies, open_jaxpr, replace_body
 
 _ELEMENT_PRESERVING_OPS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
@@ -252,7 +252,7 @@ class _GatherRewriter:
                 equation, [gathers[id(x)][1]() if id(x) in gathers else x for x in operands]
             )
         results = bind(equation, operands)
-        preserves_elements = name_of(equation) in _ELEMENT_PRESERVING_OPS
+        preserves_elements = get_primitive_name(equation) in _ELEMENT_PRESERVING_OPS
         if preserves_elements and jnp.issubdtype(result.dtype, jnp.floating):
             # Gather the weight once in its stored form, and replay casts and transposes on the
             # result.

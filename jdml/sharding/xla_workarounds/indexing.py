@@ -18,12 +18,14 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.xla_workarounds.manual_ops import layout_to_spec
 from jdml.sharding.xla_workarounds.sharding_estimate import AxesPerDim
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 
 
 def is_batched_indexing(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a gather or a scatter with batched dims."""
-    is_indexing = name_of(equation) == "gather" or get_op_kind(equation) is OpKind.SCATTER
+    is_indexing = (
+        get_primitive_name(equation) == "gather" or get_op_kind(equation) is OpKind.SCATTER
+    )
     return is_indexing and bool(equation.params["dimension_numbers"].operand_batching_dims)
 
 
@@ -62,7 +64,10 @@ def choose_consistent_specs(
 
 def _find_batched_dims(equation: JaxprEqn, layouts: Sequence[AxesPerDim]) -> list[tuple[int, ...]]:
     """Returns the positions of the batched dims in each input and in the result."""
-    numbers, is_gather = equation.params["dimension_numbers"], name_of(equation) == "gather"
+    numbers, is_gather = (
+        equation.params["dimension_numbers"],
+        get_primitive_name(equation) == "gather",
+    )
     if is_gather:
         in_indices, windows = numbers.start_indices_batching_dims, numbers.offset_dims
     else:

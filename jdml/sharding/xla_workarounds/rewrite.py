@@ -45,7 +45,7 @@ from jdml.sharding.xla_workarounds.manual_ops import (
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes, AxesPerDim, ShardingEstimate
 from jdml.tracing.graph import DataflowGraph, GraphNode
 from jdml.tracing.interpret import trace_replacement
-from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, get_primitive_name
 from jdml.tracing.ragged import GROUPED_DOT, RAGGED_DOT
 from jdml.tracing.trace import rebuild_graph, trace_graph
 from jdml.tracing.walk import get_aval, rewrite_jaxpr, walk_equations
@@ -120,8 +120,8 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
-        names |= {name_of(x) for x in walk_equations(jaxpr) if is_batched_indexing(x)}
-    return names.intersection(map(name_of, walk_equations(jaxpr)))
+        names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_batched_indexing(x)}
+    return names.intersection(map(get_primitive_name, walk_equations(jaxpr)))
 
 
 class _WorkaroundPass:
@@ -264,7 +264,7 @@ def _make_vmappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         params = equation.params
         # JAX can vmap a ragged_dot only if all three operands are mapped along dim 0.
-        is_ragged = name_of(equation) == RAGGED_DOT
+        is_ragged = get_primitive_name(equation) == RAGGED_DOT
         is_grouped_collective = params.get("axis_index_groups") and set(mapped) & get_named_axes(
             equation
         )
@@ -275,7 +275,7 @@ def _make_vmappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr
             return _trace_with_auto_axes(on_each_worker(equation, mesh, mesh.axis_names), equation)
         return [equation]
 
-    return rewrite_jaxpr(jaxpr, replace, skip=lambda x: name_of(x) == "custom_vmap_call")
+    return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_primitive_name(x) == "custom_vmap_call")
 
 
 def _trace_with_auto_axes(function: Replacement, equation: JaxprEqn) -> list[JaxprEqn]:

@@ -30,7 +30,13 @@ from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
 from jdml.tracing.batch_splitting.linear import split_over_partial_sums
 from jdml.tracing.batch_splitting.rules import find_splits
 from jdml.tracing.dataflow import find_dependents
-from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, has_effects, name_of
+from jdml.tracing.primitives import (
+    CONTROL_FLOW,
+    OpKind,
+    get_op_kind,
+    get_primitive_name,
+    has_effects,
+)
 from jdml.tracing.walk import Atom
 
 
@@ -177,7 +183,7 @@ class SplitAnalysis:
             forms = [x or y for x, y in zip(hints[:size], hints[size:], strict=True)]
             # A high-level (hijax) primitive stores its operand types, so it cannot be bound to a
             # chunk. Such an annotation only names its operands, so it is dropped.
-            is_plain = name_of(equation) == equation.primitive.name
+            is_plain = get_primitive_name(equation) == equation.primitive.name
             return make_split(equation, forms * 2, None if is_plain else lambda _, xs: xs)
         try:
             return self.split_bodies(self, equation, hints)
@@ -198,4 +204,4 @@ class SplitAnalysis:
 def _is_compound(equation: JaxprEqn) -> bool:
     """Checks whether the equation's operands can have independent forms, as for a call."""
     kinds = (*CONTROL_FLOW, OpKind.ANNOTATION)
-    return get_op_kind(equation) in kinds or name_of(equation) == "custom_linear_solve"
+    return get_op_kind(equation) in kinds or get_primitive_name(equation) == "custom_linear_solve"

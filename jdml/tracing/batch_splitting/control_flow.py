@@ -36,7 +36,13 @@ from jdml.tracing.batch_splitting.forms import (
 )
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
-from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of, params_of
+from jdml.tracing.primitives import (
+    OpKind,
+    get_equation_params,
+    get_op_kind,
+    get_primitive_name,
+    is_checkpoint,
+)
 from jdml.tracing.walk import get_bodies, get_scan_counts, get_shape, open_jaxpr
 
 
@@ -76,12 +82,14 @@ def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
 
 def _split_call(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
     """Splits a call. A checkpoint is rebuilt around the new body, and other calls are inlined."""
-    params = params_of(equation)
+    params = get_equation_params(equation)
     body = BodySlots(get_bodies(equation)[0].jaxpr, *_get_slots(equation))
     # Inlining would lose the custom rule, which a later vmap over the workers needs.
-    if name_of(equation) == "custom_vmap_call":
+    if get_primitive_name(equation) == "custom_vmap_call":
         raise CannotSplitError
-    if name_of(equation) == "custom_linear_solve":  # Of its four bodies, only `solve` runs.
+    if (
+        get_primitive_name(equation) == "custom_linear_solve"
+    ):  # Of its four bodies, only `solve` runs.
         lengths, slots = params["const_lengths"], body.arguments
         solve_constants = slots[lengths.matvec + lengths.vecmat :][: lengths.solve]
         body = BodySlots(
@@ -203,7 +211,7 @@ def _split_scan_iterations(
     body, (start, num_carries) = open_jaxpr(equation.params["jaxpr"]), get_scan_counts(equation)
     reads = collections.Counter[Var | None](filter_variables(body.outvars))
     reads.update(filter_variables(x for inner in body.eqns for x in inner.invars))
-    additions = [x for x in body.eqns if name_of(x) in ("add", "add_any")]
+    additions = [x for x in body.eqns if get_primitive_name(x) in ("add", "add_any")]
     carry: Var | None
     for carry, next_carry in zip(body.invars[start:], body.outvars[:num_carries], strict=False):
         # Follow the carry through a chain of additions, each of which must be its only use.

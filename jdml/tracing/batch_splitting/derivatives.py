@@ -37,7 +37,7 @@ from jdml.tracing.batch_splitting.forms import (
     SplitDim,
 )
 from jdml.tracing.custom_derivatives import trace_custom_derivative
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.walk import Atom, is_float, open_jaxpr
 
 
@@ -56,9 +56,9 @@ def split_with_derivatives(
         separate rule on the weight (see ``deferred_rules``). The caller must then move that rule
         out of the loop over the chunks.
     """
-    if name_of(equation) == "custom_linear_solve":
+    if get_primitive_name(equation) == "custom_linear_solve":
         raise CannotSplitError
-    if name_of(equation) not in CUSTOM_DERIVATIVES:
+    if get_primitive_name(equation) not in CUSTOM_DERIVATIVES:
         return split_control_flow(outer, equation, hints)
     # The bodies are not differentiated again, so nested custom rules are dropped. This also avoids
     # endless recursion when a rule calls its own function.

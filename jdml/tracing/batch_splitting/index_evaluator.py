@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import Atom, get_dtype, get_shape
 
 
@@ -73,7 +73,7 @@ class IndexEvaluator:
                 [sizes.get(i, 1) for i in range(len(shape))]
             )
 
-        match name_of(equation):
+        match get_primitive_name(equation):
             case "iota":
                 return expand_to_dims(np.arange(shape[params["dimension"]]), [params["dimension"]])
             case "broadcast_in_dim":

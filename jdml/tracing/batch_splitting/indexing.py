@@ -29,7 +29,7 @@ from jdml.tracing.batch_splitting.forms import (
     other_dims,
 )
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_shape
 
 
@@ -61,7 +61,7 @@ def find_splits(
 
     ``position`` counts the operands first, and then the result.
     """
-    name, dims = name_of(equation), _IndexingDims(*equation.params["dimension_numbers"])
+    name, dims = get_primitive_name(equation), _IndexingDims(*equation.params["dimension_numbers"])
     is_gather = name == "gather"
     table_shape, indices_shape = map(get_shape, equation.invars[:2])
     slices_shape = get_shape(equation.outvars[0] if is_gather else equation.invars[2])

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.tracing.batch_splitting.forms import EquationSplit, PartialReduction, make_split
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_dtype
 
 _LINEAR_IN_FIRST_OPERAND = """
@@ -48,7 +48,7 @@ def find_linear_operands(equation: JaxprEqn, sum_positions: Sequence[int]) -> Se
     equation cannot be applied to those partial sums. For example, given ``[0]``, the result is
     ``[0, 1]`` for ``add``, ``[0]`` for ``mul``, and empty for ``exp``.
     """
-    name, positions = name_of(equation), range(len(equation.invars))
+    name, positions = get_primitive_name(equation), range(len(equation.invars))
     linear = (
         sum_positions[:1]
         if name in BILINEAR_PRIMITIVES

@@ -23,7 +23,7 @@ from jdml.tracing.batch_splitting.linear import ZERO_PRESERVING_PRIMITIVES, find
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_through_equation
 from jdml.tracing.interpret import interpret
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.signature import is_prng_key
 from jdml.tracing.walk import get_bodies, get_dtype, is_float
 
@@ -51,7 +51,7 @@ def find_nonlinear_rules(equation: JaxprEqn, operands: Sequence[Labels]) -> list
     visits_by_call: dict[JaxprEqn, list[list[Labels]]] = {}
 
     def record_visit(call: JaxprEqn, labels: list[Labels]) -> list[Labels] | None:
-        if name_of(call) not in CUSTOM_DERIVATIVES:
+        if get_primitive_name(call) not in CUSTOM_DERIVATIVES:
             return None
         visits_by_call.setdefault(call, []).append(labels)
         return [NO_LABELS.union(*labels)] * len(call.outvars)
@@ -124,7 +124,9 @@ def _classify_equation(equation: JaxprEqn, operands: list[_Linearity]) -> list[_
 
 def _classify_simple_equation(equation: JaxprEqn, operands: list[_Linearity]) -> _Linearity:
     if set(operands) <= {_Linearity.ZERO, _Linearity.CONSTANT}:
-        is_zero = name_of(equation) in ZERO_PRESERVING_PRIMITIVES and operands == [_Linearity.ZERO]
+        is_zero = get_primitive_name(equation) in ZERO_PRESERVING_PRIMITIVES and operands == [
+            _Linearity.ZERO
+        ]
         return _Linearity.ZERO if is_zero else _Linearity.CONSTANT
     linear = find_linear_operands(
         equation, [i for i, x in enumerate(operands) if x is _Linearity.LINEAR]
@@ -137,6 +139,7 @@ def _classify_simple_equation(equation: JaxprEqn, operands: list[_Linearity]) ->
     ):
         return _Linearity.OTHER
     is_quantized = (
-        name_of(equation) == "reduce_precision" or get_dtype(equation.outvars[0]).itemsize < 2
+        get_primitive_name(equation) == "reduce_precision"
+        or get_dtype(equation.outvars[0]).itemsize < 2
     )
     return _Linearity.OTHER if is_quantized else _Linearity.LINEAR

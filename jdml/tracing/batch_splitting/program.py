@@ -23,7 +23,7 @@ from jdml.tracing.batch_splitting.forms import (
 from jdml.tracing.batch_splitting.linear import ZERO_PRESERVING_PRIMITIVES
 from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.interpret import bind
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 
 AtomWithForm = tuple[Any, ChunkForm]
 """A variable or literal, paired with a form."""
@@ -114,7 +114,7 @@ class ChunkProgram:
                 operands = [read(*x) for x in get_operand_forms(equation, split)]
                 results = bind(equation, operands) if split is None else split.run(chunk, operands)
             values.update(zip(get_result_forms(equation, split), results, strict=True))
-            preserves_zeros = name_of(equation) in ZERO_PRESERVING_PRIMITIVES
+            preserves_zeros = get_primitive_name(equation) in ZERO_PRESERVING_PRIMITIVES
             if preserves_zeros and all(map(is_zero, equation.invars)):
                 zeros.update(equation.outvars)
         return [read(*x) for x in (*self.outputs, *extra_outputs)]

@@ -16,7 +16,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
-from jdml._internals.threefry import hashes_indices, is_threefry, rows_of_draw
+from jdml._internals.threefry import hashes_indices, is_threefry, random_bits_for_rows
 from jdml.tracing.batch_splitting.forms import (
     BatchChunk,
     EquationSplit,
@@ -24,7 +24,7 @@ from jdml.tracing.batch_splitting.forms import (
     get_atoms,
     make_split,
 )
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.signature import is_prng_key
 from jdml.tracing.walk import get_aval, get_shape
 
@@ -44,7 +44,7 @@ def find_splits(
     equation: JaxprEqn, split_dim: SplitDim, num_chunks: int
 ) -> Iterator[EquationSplit]:
     """Yields the split, if there is one, whose result is split along ``split_dim``."""
-    name, result = name_of(equation), get_aval(equation.outvars[0])
+    name, result = get_primitive_name(equation), get_aval(equation.outvars[0])
 
     def run_iota(chunk: BatchChunk, operands: list[Any]) -> list[Any]:
         return [chunk.global_indices(split_dim, result.shape, result.dtype)]
@@ -55,7 +55,9 @@ def find_splits(
         )
         (key,) = operands
         return [
-            rows_of_draw(equation, key, result.shape[key.ndim :], {split_dim.dim - key.ndim: index})
+            random_bits_for_rows(
+                equation, key, result.shape[key.ndim :], {split_dim.dim - key.ndim: index}
+            )
         ]
 
     if name == "iota":

@@ -33,7 +33,7 @@ from jdml.tracing.batch_splitting.forms import (
     other_dims,
 )
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom, get_aval, get_shape
 
 _PARTIAL_REDUCTIONS = {
@@ -63,7 +63,7 @@ def find_splits(
     ``position`` counts the operands first, and then the results. Control flow is handled by
     ``control_flow`` instead.
     """
-    name, kind = name_of(equation), get_op_kind(equation)
+    name, kind = get_primitive_name(equation), get_op_kind(equation)
     if name == "reshape":
         yield from _find_reshape_splits(equation, position, split_dim, num_chunks)
     elif kind in (OpKind.GATHER, OpKind.SCATTER):
@@ -88,7 +88,7 @@ def _is_aligned_to_period(equation: JaxprEqn, link: DimLink, period: int) -> boo
 
     Otherwise, a slice, pad or concatenation would move elements from one chunk to another.
     """
-    name, params, dim = name_of(equation), equation.params, link[0]
+    name, params, dim = get_primitive_name(equation), equation.params, link[0]
     pairs = zip(get_atoms(equation), link_to_forms(link, 1), strict=True)
     lengths = [get_shape(x)[form.dim] for x, form in pairs if isinstance(form, SplitDim)]
     if name == "slice":
@@ -100,7 +100,7 @@ def _is_aligned_to_period(equation: JaxprEqn, link: DimLink, period: int) -> boo
 
 def _resize_params(equation: JaxprEqn, dim: Any, num_chunks: int) -> dict[str, Any]:
     """Returns the parameters that must shrink when the result is split along ``dim``."""
-    name, params = name_of(equation), equation.params
+    name, params = get_primitive_name(equation), equation.params
     if name == "split" and params["axis"] == dim:
         return {"sizes": tuple(size // num_chunks for size in params["sizes"])}
     if name == "pad":
@@ -163,7 +163,7 @@ def _elementwise_rule(equation: JaxprEqn) -> Iterator[DimLink]:
 def _along_dim_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     """Links the dims that a sort, cumulative operation or FFT does not operate along."""
     params, rank = equation.params, _rank(equation.invars[0])
-    if name_of(equation) == "fft":
+    if get_primitive_name(equation) == "fft":
         return _same_rank_rule(equation, range(rank - len(params["fft_lengths"]), rank))
     mixed = [params[x] % rank for x in ("axis", "dimension", "reduction_dimension") if x in params]
     return _same_rank_rule(equation, mixed or range(rank))
@@ -225,7 +225,7 @@ def _drop_dims_rule(equation: JaxprEqn) -> Iterator[DimLink]:
 
     A reduced dim can be split too if the reduction is listed in ``_PARTIAL_REDUCTIONS``.
     """
-    params, name, operands = equation.params, name_of(equation), equation.invars
+    params, name, operands = equation.params, get_primitive_name(equation), equation.invars
     key = "axes" if "axes" in params else "dimensions"
     dropped = [params["axis"]] if name == "unstack" else params[key]
     for new, old in enumerate(other_dims(_rank(operands[0]), dropped)):

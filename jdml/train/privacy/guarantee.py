@@ -85,6 +85,6 @@ def inherit_guarantee(are_void: bool) -> PrivacyGuarantee:
     return PrivacyGuarantee(True, -1) if are_void else PrivacyGuarantee()
 
 
-def is_void(record: Json) -> bool:
+def is_privacy_void(record: Json) -> bool:
     """Returns whether the weights of a checkpoint have lost their guarantee."""
     return PrivacyGuarantee.from_record(record).is_void(record.get("step", 0))

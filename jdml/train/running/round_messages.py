@@ -61,7 +61,7 @@ class RoundMessages:
     def _should_report_interruption(
         self, option: str, settings: SaveSettings | EvalSettings, number: int
     ) -> bool:
-        is_new = settings.in_round == "say" and option not in self._logged
+        is_new = settings.in_round == "log" and option not in self._logged
         return is_new and self._rounds.ends_are_known and not self._rounds.is_end(number)
 
     def _report_interruption(self, option: str, number: int, cost: str) -> None:

@@ -61,10 +61,10 @@ and return after a signal. All processes must call it equally often.
 
 Resume = Literal["auto", "never", "must"]
 BestMode = Literal["min", "max"]
-MidRoundPolicy = Literal["take", "say", "wait"]
+MidRoundPolicy = Literal["take", "log", "wait"]
 """The handling of a save or evaluation that is due between two exchanges, as in local SGD.
 
-``"take"`` runs it immediately, ``"say"`` also logs its cost, and ``"wait"`` postpones it until the
+``"take"`` runs it immediately, ``"log"`` also logs its cost, and ``"wait"`` postpones it until the
 next exchange, which ends the *round*.
 """
 

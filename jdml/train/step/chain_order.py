@@ -26,7 +26,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, standing_in
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, name_of
+from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom
 
 # The labels of jaxpr variables. Each string only documents what its label means.
@@ -159,7 +159,7 @@ class _GradientFlow:
         return [self._label_outputs(equation, operands)] * len(equation.outvars)
 
     def _label_outputs(self, equation: JaxprEqn, operands: list[Labels]) -> Labels:
-        name, labels = name_of(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
+        name, labels = get_primitive_name(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
         if name == "name" and equation.params["name"].startswith(_MARKER):
             return self._label_method_outputs(
                 int(equation.params["name"].removeprefix(_MARKER)), labels

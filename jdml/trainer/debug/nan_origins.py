@@ -26,7 +26,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
 from jdml.tracing.interpret import bind, interpret
-from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
 from jdml.tracing.walk import get_bodies, get_scan_counts, open_jaxpr, source_line
 
 _BITS = 15
@@ -97,7 +97,7 @@ class NanTracker:
             line = ("" if is_jax_internal else source_line(equation)) or outer
             with equation.ctx.manager:
                 return self._apply(
-                    equation, with_tags(operands, line), NanSite(name_of(equation), line)
+                    equation, with_tags(operands, line), NanSite(get_primitive_name(equation), line)
                 )
 
         return with_tags(interpret(jaxpr, arguments, rule, lambda x: TaggedArray(x, None)), outer)
@@ -178,15 +178,15 @@ def _while(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[T
 def _only_moves_data(equation: JaxprEqn) -> bool:
     """Checks whether an equation only moves or selects elements, and so can be applied to tags."""
     if get_op_kind(equation) is OpKind.REARRANGE:
-        return name_of(equation) != "bitcast_convert_type"
-    return name_of(equation) in ("select_n", "sharding_constraint")
+        return get_primitive_name(equation) != "bitcast_convert_type"
+    return get_primitive_name(equation) in ("select_n", "sharding_constraint")
 
 
 def _propagate_tags(
     equation: JaxprEqn, operands: list[TaggedArray], results: list[Any]
 ) -> list[Any]:
     """Returns, for each output element, the smallest tag of the elements that it depends on."""
-    kind, name, params = get_op_kind(equation), name_of(equation), equation.params
+    kind, name, params = get_op_kind(equation), get_primitive_name(equation), equation.params
     floats = [x.tags for x in operands if x.tags is not None]
     if not floats or not any(map(_is_float, results)):
         return [FINITE] * len(results)

@@ -31,7 +31,7 @@ from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_copy import HostCopy
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
-from jdml.tracing.primitives import OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.offload import HOST
@@ -160,7 +160,7 @@ def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copi
 
 
 def _is_constraint(equation: JaxprEqn) -> bool:
-    return name_of(equation) == "sharding_constraint"
+    return get_primitive_name(equation) == "sharding_constraint"
 
 
 def _without_constraints(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:

@@ -31,7 +31,7 @@ from jdml.sharding.host_arrays import is_key, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.primitives import get_named_axes, name_of
+from jdml.tracing.primitives import get_named_axes, get_primitive_name
 from jdml.tracing.walk import walk_equations
 from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
@@ -326,7 +326,7 @@ def _num_reference_workers(planned: BuiltStep) -> int | None:
     if not planned.task.loss_per_worker:
         return None
     equations = list(walk_equations(planned.task.jaxpr))
-    if any(name_of(equation) == "random_bits" for equation in equations):
+    if any(get_primitive_name(equation) == "random_bits" for equation in equations):
         return planned.mesh.shape[WORKERS]
     return 1 if any(WORKERS in get_named_axes(equation) for equation in equations) else None
 

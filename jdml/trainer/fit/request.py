@@ -121,7 +121,7 @@ class FitRequest:
         can_wait = planner.task.options.privacy is None and self.island is None
         default = "wait" if can_wait and planner.task.behavior.waits_for_round_end else "take"
         return groups | {
-            name: dataclasses.replace(groups[name], in_round="say" if is_given else default)
+            name: dataclasses.replace(groups[name], in_round="log" if is_given else default)
             for name, is_given in (
                 ("evaluation", "eval_every" in self.options),
                 ("saving", "save_every" in self.options),

@@ -19,7 +19,7 @@ from jdml import __version__
 from jdml.plan.step_plan import Decision, RematLevel, StepMemory, StepPlan
 from jdml.runtime.messages import all_gather
 from jdml.sharding.platforms import first_device
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations
 from jdml.train.saving.record import Json
 from jdml.trainer.compilation.step import BuiltStep
@@ -60,7 +60,7 @@ def _summarize_equations(jaxpr: ClosedJaxpr) -> Iterator[Any]:
         operands = [None if isinstance(var, Literal) else var_ids.get(var) for var in x.invars]
         var_ids |= {result: len(var_ids) + i for i, result in enumerate(x.outvars)}
         settings = {name: value for name, value in x.params.items() if not _has_jaxpr(value)}
-        yield name_of(x), settings, operands, [result.aval for result in x.outvars]
+        yield get_primitive_name(x), settings, operands, [result.aval for result in x.outvars]
 
 
 def _has_jaxpr(value: Any) -> bool:

@@ -199,7 +199,9 @@ def from_source(
     digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
     weights = params, loss.initial_state(params, state)
     keeps_some = len(loader.loaded_params) < len(jax.tree.leaves(task.params))
-    guarantee = inherit_guarantee(loader.source.is_void or (held.is_privacy_void and keeps_some))
+    guarantee = inherit_guarantee(
+        loader.source.is_privacy_void or (held.is_privacy_void and keeps_some)
+    )
     lines = list(loader.get_messages())
     if isinstance(held, HeldTrainState):
         lines.append(

@@ -17,7 +17,7 @@ from jax.extend.core import JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.origins import find_forwarded_arguments
-from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, name_of
+from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.signature import is_prng_key
 from jdml.tracing.walk import is_float
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
@@ -72,7 +72,7 @@ def find_state_sync_reason(task: Task) -> SyncReason | None:
 def _affine_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
     """Returns the labels of an equation's outputs, or None for the default propagation."""
     labels, kind = NO_LABELS.union(*operands), get_op_kind(equation)
-    if name_of(equation) == "axis_index":
+    if get_primitive_name(equation) == "axis_index":
         return [_PER_WORKER]
     if not labels >= _AFFINE or _is_affine(equation, operands):
         return None
@@ -85,7 +85,7 @@ def _affine_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | N
 
 def _is_affine(equation: JaxprEqn, operands: list[Labels]) -> bool:
     """Checks whether the result is affine in the operands that differ between workers."""
-    match name_of(equation):
+    match get_primitive_name(equation):
         case "mul":
             return not all(operands)
         case "div":

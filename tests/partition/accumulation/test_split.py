@@ -11,7 +11,7 @@ from jax.extend.random import threefry_2x32
 from jdml.partition.accumulation.flow import BatchFlow
 from jdml.partition.accumulation.loops import run_split_loss
 from jdml.partition.accumulation.split import find_cheapest_split
-from jdml.tracing.batch_splitting.random_ops import rows_of_draw
+from jdml.tracing.batch_splitting.random_ops import random_bits_for_rows
 from tests.partition.accumulation import losses
 from tests.partition.accumulation.losses import AVERAGED, BATCH, ONE_PASS, PARAMS, TWO_PASSES, N
 
@@ -148,7 +148,7 @@ def test_a_draw_of_more_than_32_bits_of_indices():
     key, whole, at = jax.random.key(1), (70_000, 3, 50_001), (69_999, 2, 40_000)
     (draw,) = jax.make_jaxpr(lambda key: jax.random.bits(key, whole))(key).eqns
     indices = {dim: np.uint32([index]) for dim, index in enumerate(at)}
-    found = jax.jit(lambda key: rows_of_draw(draw, key, whole, indices))(key)
+    found = jax.jit(lambda key: random_bits_for_rows(draw, key, whole, indices))(key)
     words = np.uint32(divmod(np.ravel_multi_index(at, whole), 2**32))
     assert found.item() == np.bitwise_xor(*threefry_2x32(jax.random.key_data(key), words))
 

@@ -24,7 +24,7 @@ CASES = {
     "1f1b-1": (1, one_f_one_b(), 4, 4, False),
     "1f1b-4-unequal": (4, one_f_one_b(), 6, (3, 2, 2, 1), False),
     "interleaved-4-remat": (4, interleaved(2), 8, 8, True),
-    # test_blocks.py has other schedules with unequal parts, and test_ends.py ZB-H1 with keys.
+    # test_blocks.py has other schedules with unequal parts, and test_end_params.py ZB-H1 with keys.
 }
 
 

@@ -18,7 +18,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.cli import checkpoint
 from jdml.train import DIVERGED, NotFiniteError, PoissonSampler, make_step, run
-from jdml.train.privacy.guarantee import PrivacyGuarantee, is_void
+from jdml.train.privacy.guarantee import PrivacyGuarantee, is_privacy_void
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.reading import newest_record
 from jdml.weight_files.safetensors import read_metadata
@@ -61,7 +61,7 @@ def test_a_run_that_has_lost_its_privacy_says_so_for_ever(tmp_path, capsys):
         trainer.fit(
             [rows(1)], tmp_path / "new", 1, validation=rows(1), best="val_loss", donate=True
         )
-    assert is_void(newest_record(tmp_path / "new/best"))
+    assert is_privacy_void(newest_record(tmp_path / "new/best"))
     with pytest.warns(UserWarning, match=f"export: .*{VOID}"):
         assert VOID in metadata_of(trainer.export(tmp_path))["jdml.guarantee.1"]
     for source in tmp_path / "new", tmp_path / "model.safetensors":
@@ -94,7 +94,7 @@ def test_only_a_step_without_privacy_voids_the_guarantee(tmp_path):
     made = make_step(lambda w, x, key: (loss_fn(w, x), {}), tx, trainer.mesh)
     with pytest.warns(UserWarning, match=f"run: .*{VOID}"):
         run(made, {"w": jnp.zeros(1)}, [rows(1)], tmp_path / "own", 5)
-    assert is_void(newest_record(tmp_path / "own/checkpoints"))
+    assert is_privacy_void(newest_record(tmp_path / "own/checkpoints"))
 
 
 def test_a_private_run_of_0_5_is_known_by_its_sampler():
@@ -102,7 +102,7 @@ def test_a_private_run_of_0_5_is_known_by_its_sampler():
         {"data": {"step": 4, "num_rows": 32, "sampling_rate": 0.125}}
     )
     entries = json.loads(json.dumps(old.continue_from(4, None).to_record(None)))
-    assert [is_void(entries | {"step": step}) for step in (4, 5)] == [False, True]
+    assert [is_privacy_void(entries | {"step": step}) for step in (4, 5)] == [False, True]
     assert (
         PrivacyGuarantee.from_record({"data": {"step": 4}}).continue_from(4, None).to_record(None)
         == {}

@@ -29,7 +29,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.partition.pipeline.stacked_weights import StackedWeight, stack_p, unstack_p
 from jdml.tracing.interpret import bind, interpret
-from jdml.tracing.primitives import OpKind, get_op_kind, has_effects, name_of
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
 from jdml.tracing.signature import digest_constant, equation_signature
 from jdml.tracing.walk import get_bodies, get_shape
 
@@ -105,7 +105,9 @@ class StackInterpreter:
         slices = [x for x in operands if isinstance(x, LayerSlice)]
         if not slices:
             return self._apply_to_arrays(equation, operands)
-        if name_of(equation) == "sharding_constraint":  # its spec applies only to unstacked layers
+        if (
+            get_primitive_name(equation) == "sharding_constraint"
+        ):  # its spec applies only to unstacked layers
             return operands
         if kind is OpKind.CALL:  # the step has been differentiated, so a call is just its body
             return self.evaluate(get_bodies(equation)[0].jaxpr, operands)

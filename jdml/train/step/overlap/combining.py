@@ -22,7 +22,7 @@ from jax.extend.core import JaxprEqn
 from jdml.sharding.region import varying_axes
 from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.interpret import Environment, bind, read_values, run_equations
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_aval, get_dtype, get_shape, get_size
 
 COMBINE_THRESHOLD_BYTES = 1 << 23
@@ -61,7 +61,7 @@ def run_combined(equations: Sequence[JaxprEqn], values: Environment) -> None:
 
 def _get_group_key(equation: JaxprEqn) -> Hashable:
     """Returns a key that is equal for equations that can be combined, and unique otherwise."""
-    name, params = name_of(equation), equation.params
+    name, params = get_primitive_name(equation), equation.params
     moves_rows = (
         name in _DIM_PARAMS and params["tiled"] and not any(params[x] for x in _DIM_PARAMS[name])
     )
@@ -74,4 +74,4 @@ def _get_group_key(equation: JaxprEqn) -> Hashable:
 
 
 def _num_rows(equation: JaxprEqn) -> int:
-    return get_shape(equation.invars[0])[0] if name_of(equation) in _DIM_PARAMS else 1
+    return get_shape(equation.invars[0])[0] if get_primitive_name(equation) in _DIM_PARAMS else 1

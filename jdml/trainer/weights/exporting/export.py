@@ -41,7 +41,7 @@ def export_weights(
     options: ExportOptions,
     *,
     stage_layers: Sequence[int],
-    is_void: bool,
+    is_privacy_void: bool,
     log: Callable[[str], None],
 ) -> Path:
     """Writes all weights except the random number state, and returns the path of the file.
@@ -53,14 +53,14 @@ def export_weights(
       options: The user's arguments.
       stage_layers: The layer counts for which a user-defined pipeline has arranged the weights, if
         any. They are stored in the metadata as ``jdml.stages.1``.
-      is_void: Whether the weights have lost their differential privacy guarantee. This is marked in
-        the metadata as ``jdml.guarantee.1``.
+      is_privacy_void: Whether the weights have lost their differential privacy guarantee.
+        This is marked in the metadata as ``jdml.guarantee.1``.
       log: Receives messages for the user.
     """
     file = path if path.suffix == ".safetensors" else path / ONE_FILE
     leaves = name_leaves("export", *weights, form.shared)
     metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
-    if is_void:
+    if is_privacy_void:
         metadata[guarantee.FORMAT] = guarantee.VOID_MESSAGE
     is_replaced = run_on_rank0(file.exists)
     if options.like is None:

@@ -98,7 +98,7 @@ class SafetensorsSource(SliceableSource):
             metadata |= safetensors.read_metadata(file)
         self.metadata, self.folder, self.files = metadata, files[0].parent, files
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
-        self.is_void = guarantee.FORMAT in metadata
+        self.is_privacy_void = guarantee.FORMAT in metadata
         self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))
         if metadata.get("version") == own_model.VERSION:
             self.adapters = json.loads(metadata["adapters"])

@@ -123,7 +123,7 @@ def load(
             leaves[index] = _to_uncommitted(x)
     for message in loader.get_messages():
         log(message)
-    inherit_guarantee(loader.source.is_void).warn_if_void("load", 0)
+    inherit_guarantee(loader.source.is_privacy_void).warn_if_void("load", 0)
     return initial.form.merge(*jax.tree.unflatten(structure, leaves))
 
 

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml.sharding.rules import axes_to_entry, entry_to_axes
-from jdml.train.privacy.guarantee import is_void
+from jdml.train.privacy.guarantee import is_privacy_void
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
 from jdml.train.saving.inputs import get_per_worker_paths
@@ -98,7 +98,7 @@ class CheckpointSource(WeightSource):
 
         self.overflowed = set()
         self.adapters = record.get("adapters", {})
-        self.is_void = is_void(record)
+        self.is_privacy_void = is_privacy_void(record)
         self.stage_layers = record.get("stage_layers", ())
         results = find_saved_result_paths(record)
         values = {

@@ -44,7 +44,7 @@ class WeightSource(abc.ABC):
       adapters: The ``rank`` and ``alpha`` of each layer with a LoRA adapter, if they are known.
       stage_layers: The number of layers in each stage (or chunk of a stage), if a user-defined
         pipeline has arranged the weights.
-      is_void: Whether the weights have lost their differential privacy guarantee.
+      is_privacy_void: Whether the weights have lost their differential privacy guarantee.
       notes: Messages for the user, such as that the weights are moving averages.
       overflowed: ``"name (dtype)"`` for each tensor whose conversion overflowed in this process.
     """
@@ -54,7 +54,7 @@ class WeightSource(abc.ABC):
     aliases: Mapping[str, str] = {}
     adapters: Mapping[str, Mapping[str, float]] = {}
     stage_layers: Sequence[int] = ()
-    is_void = False
+    is_privacy_void = False
     notes: Sequence[str] = ()
     overflowed: set[str]
 
