@@ -50,25 +50,27 @@ LIMITS = {"float32": 1e-3, "bfloat16": 0.1, "float16": 0.03}
 
 def checks(devices: Sequence[Any], dtype: Any, folder: Path) -> list[Check]:
     """Returns the step checks and the resume check. ``folder`` holds temporary checkpoints."""
-    parts = math.gcd(len(devices), MOST_PARTS)
-    found = [_step_check(devices, dtype, axis, -1 if axis == "data" else parts) for axis in KINDS]
-    return [*found, _resume_check(_layout(devices, dtype, "fsdp", parts), folder)]
+    num_shards = math.gcd(len(devices), MOST_PARTS)
+    step_checks = [
+        _step_check(devices, dtype, axis, -1 if axis == "data" else num_shards) for axis in KINDS
+    ]
+    return [*step_checks, _resume_check(_layout(devices, dtype, "fsdp", num_shards), folder)]
 
 
 def _layout(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> DeviceLayout:
-    shape = dataclasses.replace(SMALL, dtype=dtype)
+    config = dataclasses.replace(SMALL, dtype=dtype)
     # As in the commands, a pipeline does not support the loss scaling that float16 needs.
     if axis == "stage" and dtype == "float16":
-        shape = SMALL
+        config = SMALL
     if axis == "expert":
         # In 16 bits, some tokens would be routed to different experts than in the reference. Router
         # losses are disabled because, by design, each worker computes them on its local tokens.
-        shape = dataclasses.replace(
+        config = dataclasses.replace(
             SMALL, num_experts=MOST_PARTS, balance_weight=0.0, z_weight=0.0, dtype="float32"
         )
     sizes: dict[str, Any] = {"model": 1, axis: size}
     options = LayoutOptions(mesh=MeshConfig(**sizes))
-    return choose_layout(options, shape, 2 * len(devices), SEQ, devices=devices)
+    return choose_layout(options, config, 2 * len(devices), SEQ, devices=devices)
 
 
 def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Check:
@@ -76,12 +78,12 @@ def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Che
     if size == 1:
         return skipped(name, "needs an even number of devices")
     layout = _layout(devices, dtype, axis, size)
-    shape = layout.work.shape
+    config = layout.work.shape
     # With a rate of 1, the change of the parameters is the gradient.
     tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
     batch = _batch(layout.batch, 0)
     # By default accelerators multiply float32 with fewer bits.
-    precision = "highest" if shape.dtype == "float32" else None
+    precision = "highest" if config.dtype == "float32" else None
 
     def run() -> CheckResult:
         with jax.default_matmul_precision(precision):
@@ -89,11 +91,11 @@ def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Che
             before = process_allgather(trainer.model, tiled=True)
             metrics = trainer.step(batch)
             after = process_allgather(trainer.model, tiled=True)
-        loss, gradient = _on_one_device(shape, layout.batch)
+        loss, gradient = _on_one_device(config, layout.batch)
         errors = {"the loss": abs(float(metrics["loss"]) / loss - 1)}
-        for path, found in leaves_with_paths(jax.tree.map(np.subtract, before, after)):
-            errors[f"the gradient of {path}"] = relative_error(found, gradient[path])
-        return compared({what: (error, LIMITS[shape.dtype]) for what, error in errors.items()})
+        for path, actual in leaves_with_paths(jax.tree.map(np.subtract, before, after)):
+            errors[f"the gradient of {path}"] = relative_error(actual, gradient[path])
+        return compared({what: (error, LIMITS[config.dtype]) for what, error in errors.items()})
 
     def lower() -> jax.stages.Lowered:
         with jax.default_matmul_precision(precision):
@@ -111,16 +113,20 @@ def _resume_check(layout: DeviceLayout, folder: Path) -> Check:
         batches = functools.partial(_batch, layout.batch)
         run_folder = folder / broadcast_from_first(f"resume-{uuid.uuid4().hex[:8]}")
 
-        def trained(name: str, num_steps: int) -> np.ndarray:
+        def train_and_get_change(name: str, num_steps: int) -> np.ndarray:
             trainer = _trainer(layout, tx)
-            first = _flat(trainer.model)
+            initial = _flat(trainer.model)
             return (
-                _flat(trainer.fit(batches, run_folder / name, num_steps, plot=False).params) - first
+                _flat(trainer.fit(batches, run_folder / name, num_steps, plot=False).params)
+                - initial
             )
 
         try:
-            trained("stopped", 2)
-            error = relative_error(trained("stopped", 4), trained("whole", 4))
+            # The second run in the folder "stopped" resumes from step 2.
+            train_and_get_change("stopped", 2)
+            error = relative_error(
+                train_and_get_change("stopped", 4), train_and_get_change("whole", 4)
+            )
         finally:
             if jax.process_index() == 0:
                 remove(run_folder)
@@ -138,17 +144,18 @@ def _new_model(layout: DeviceLayout) -> Transformer:
 def _trainer(layout: DeviceLayout, tx: optax.GradientTransformation) -> Trainer:
     with no_mesh():
         graphdef, state = nnx.split(nnx.eval_shape(lambda: _new_model(layout)))
-    where = specs(state, layout.mesh, layout.rules)
-    model = nnx.merge(graphdef, shard(_drawn(state), layout.mesh, where))
+    param_specs = specs(state, layout.mesh, layout.rules)
+    model = nnx.merge(graphdef, shard(_random_weights(state), layout.mesh, param_specs))
     return layout.trainer(layout.program(model), tx, _batch(layout.batch, 0))
 
 
-def _drawn(shapes: PyTree) -> PyTree:
+def _random_weights(shapes: PyTree) -> PyTree:
     """Returns random weights that are identical on every host and mesh, without compiling."""
     draws = np.random.default_rng(0)
 
     def draw(path: Any, x: Any) -> np.ndarray:
         is_scale = "scale" in jax.tree_util.keystr(path)
+        # Norm scales are centered on 1 (True), and all other weights on 0.
         return is_scale + np.float32(0.1) * draws.standard_normal(x.shape, np.float32)
 
     return jax.tree.map_with_path(draw, shapes)
@@ -173,8 +180,8 @@ def _on_one_device(shape: TransformerConfig, rows: int) -> tuple[float, dict[str
         def loss_fn(params: PyTree, batch: dict[str, jax.Array]) -> jax.Array:
             return training_loss(nnx.merge(graphdef, params), batch["inputs"], batch["targets"])[0]
 
-        params = nnx.to_pure_dict(_drawn(state))
-        found = jax.device_get(jax.jit(jax.value_and_grad(loss_fn))(params, _batch(rows, 0)))
+        params = nnx.to_pure_dict(_random_weights(state))
+        local_result = jax.device_get(jax.jit(jax.value_and_grad(loss_fn))(params, _batch(rows, 0)))
     # Hosts may round differently, and must agree on the status.
-    loss, gradient = broadcast_from_first(found)
+    loss, gradient = broadcast_from_first(local_result)
     return float(loss), dict(leaves_with_paths(gradient))

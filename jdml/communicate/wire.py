@@ -35,6 +35,7 @@ class NewParams:
     """
 
     def __init__(self) -> None:
+        # Maps id(update) to (update, new parameter).
         self._known: dict[int, tuple[jax.Array, jax.Array]] = {}
 
     def note(self, updates: PyTree, params: PyTree) -> None:
@@ -154,16 +155,16 @@ def on_shards(
     """
     if wire is None or not wire.other_axes:
         return exchange(*trees, *extras)
-    table = dict(wire.specs)
+    spec_by_path = dict(wire.specs)
 
     def spec_of(path: tuple[Any, ...], _: Any) -> PartitionSpec:
-        return table.get(path_str(path), PartitionSpec())
+        return spec_by_path.get(path_str(path), PartitionSpec())
 
     specs = tuple(jax.tree_util.tree_map_with_path(spec_of, tree) for tree in trees)
-    whole = [PartitionSpec()] * len(extras)
+    extra_specs = [PartitionSpec()] * len(extras)
     return jax.shard_map(
         exchange,
-        in_specs=(*specs, *whole),
+        in_specs=(*specs, *extra_specs),
         out_specs=(specs[0],) * num_outputs + (PartitionSpec(),) * num_whole,
         axis_names=set(wire.other_axes),
     )(*trees, *extras)
@@ -198,13 +199,13 @@ def claim_equal(x: jax.Array, axis: str | tuple[str, ...]) -> jax.Array:
     return _claim.bind(x, axes=tuple(sorted(varying))) if varying else x
 
 
-def _typed(aval: Any, *, axes: tuple[str, ...]) -> Any:
+def _claim_abstract_eval(aval: Any, *, axes: tuple[str, ...]) -> Any:
     mat = aval.mat
     return aval.update(manual_axis_type=mat.update(varying=mat.varying - set(axes)))
 
 
 _claim = Primitive("claim_equal")
 _claim.def_impl(lambda x, *, axes: x)
-_claim.def_abstract_eval(_typed)
+_claim.def_abstract_eval(_claim_abstract_eval)
 mlir.register_lowering(_claim, lambda ctx, x, *, axes: [x])
 batching.defvectorized(_claim)

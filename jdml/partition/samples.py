@@ -81,6 +81,7 @@ class Sampler:
         self.shuffle = shuffle
         self.step = 0
         self._rows = slice(None) if rows is None else rows
+        # A cache of the most recently used epoch and its permutation.
         self._epoch = -1
         self._order: Indices = np.arange(0, dtype=np.int64)
 

@@ -73,13 +73,13 @@ def flatten(value: Any, name: str = "config") -> dict[str, str]:
 
 def _sources(code: Iterable[str | os.PathLike[str]]) -> dict[str, str]:
     """Hash of each Python file, by its path in the folder or its own name."""
-    found = {}
+    hashes = {}
     for root in map(Path, code):
         files = sorted(root.rglob("*.py")) if root.is_dir() else [root]
         for file in files:
             name = f"{root.name}/{file.relative_to(root)}" if file != root else file.name
-            found[f"code {name}"] = _digest(file.read_bytes())
-    return found
+            hashes[f"code {name}"] = _digest(file.read_bytes())
+    return hashes
 
 
 def fingerprint(config: Any = None, code: Iterable[str | os.PathLike[str]] = ()) -> dict[str, str]:
@@ -90,12 +90,15 @@ def fingerprint(config: Any = None, code: Iterable[str | os.PathLike[str]] = ())
       code: additional Python files or folders, besides this package and the main script.
     """
     script = getattr(sys.modules.get("__main__"), "__file__", None)
-    own = [Path(__file__).parents[1], *([script] if script and os.path.exists(script) else [])]
+    default_paths = [
+        Path(__file__).parents[1],
+        *([script] if script and os.path.exists(script) else []),
+    ]
     table = {"python": platform.python_version()}
     table |= {package: installed_version(package) or "not installed" for package in _PACKAGES}
     table |= {flag: shortened(os.environ.get(flag, "")) for flag in _FLAGS}
     table |= {setting: repr(getattr(jax.config, setting, None)) for setting in _SETTINGS}
-    return table | _sources([*own, *code]) | flatten(config)
+    return table | _sources([*default_paths, *code]) | flatten(config)
 
 
 def summary(table: Mapping[str, str]) -> str:

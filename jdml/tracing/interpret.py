@@ -166,9 +166,8 @@ def interpret(
 
 def is_plain_call(equation: JaxprEqn) -> bool:
     """Checks whether an equation is a call that is safe to inline, even under ``jax.grad``."""
-    if (
-        get_primitive_name(equation) == "jit"
-    ):  # Inlining would lose explicit input and output shardings.
+    if get_primitive_name(equation) == "jit":
+        # Inlining would lose explicit input and output shardings.
         shardings = (*equation.params["in_shardings"], *equation.params["out_shardings"])
         return not any(isinstance(x, jax.sharding.Sharding) for x in shardings)
     return get_primitive_name(equation) in ("call", "closed_call", "eval_jaxpr")

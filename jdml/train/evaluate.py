@@ -144,8 +144,11 @@ class Evaluator:
         self._program, self._prefix = program, prefix
 
     def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, float]:
+        # A result is totals[name] / sum(counts). `counts` has the weight of each batch, and
+        # `totals` the weighted sum of the batch means.
         totals: dict[str, Any] = {}
         counts: list[float] = []
+        # The leaf sizes of batches with neither a count nor one batch size. These get weight 1.
         unweighted_sizes = set()
         is_local = False
         for (means, count), placed in self._program.run(params, batches):
@@ -154,12 +157,13 @@ class Evaluator:
                 # by chance, so they must count once per process.
                 is_local, copies = True, jax.process_count()
                 totals = {name: total * copies for name, total in totals.items()}
-                counts *= copies
+                counts *= copies  # repeats the list
             count = placed.num_examples if count is None else count
             if count is None:
                 unweighted_sizes.add(placed.samples)
             counts.append(1.0 if count is None else float(count))
             for name, value in leaves_with_paths(means):
+                # A batch with a count of 0 may have a NaN mean, which must not enter the sum.
                 batch_mean = np.where(counts[-1] == 0, 0.0, np.asarray(value, np.float64))
                 if name in totals and np.shape(totals[name]) != batch_mean.shape:
                     raise ValueError(
@@ -176,7 +180,7 @@ class Evaluator:
                 f"evaluate: the loss counted nothing in {batches}, so the results are NaN. "
                 "Hold out data with a weight above 0."
             )
-        if unweighted_sizes and len(unweighted_sizes) + (set(counts) != {1.0}) > 1:
+        if unweighted_sizes and (len(unweighted_sizes) > 1 or set(counts) != {1.0}):
             warn_once_per_job(
                 "evaluate: the batches differ in size, but their leaves have different numbers "
                 "of examples, so each such batch gets a weight of 1. Return with_count(metrics, "
@@ -191,7 +195,12 @@ class Evaluator:
 
 
 class BatchProgram:
-    """A function of parameters and a batch, compiled for batches that are sharded over a mesh."""
+    """A function of parameters and a batch, compiled for batches that are sharded over a mesh.
+
+    For each batch, ``run`` pads and places the arrays, checks that all processes have the same
+    program, calls it, and copies its results to the host. Inside ``jit``, the padding is removed
+    before ``_trace_batch`` calls the function.
+    """
 
     _log_message: Callable[[str], object] | None = None
     """Callback for messages about the processes' batches; if None, they go to ``logging``."""
@@ -219,7 +228,9 @@ class BatchProgram:
         self._placer = BatchPlacer(caller, mesh, tuple(batch_axes), host_batch, get_sample_dims)
         self._function, self._mesh, self._rules = function, mesh, rules
         self._sample_dims = sample_dims
+        # Set once tracing on Auto mesh axes has failed; later calls use Explicit axes directly.
         self._needs_explicit = False
+        # The (shapes, samples, variant) keys whose programs the processes have already compared.
         self._compared_programs: set[Hashable] = set()
         self._batch_axes = tuple(batch_axes)
         self._guarded = functools.partial(
@@ -261,6 +272,7 @@ class BatchProgram:
     ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
         """Yields ``(results on the host, placed batch)`` for each global batch."""
         leaves = jax.tree.leaves(params)
+        # The mesh spans several processes, but the parameters exist only in this one.
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
             yield from self._local_program.run(params, batches)
             return

@@ -87,6 +87,12 @@ def remove_padding(batch: PyTree, samples: Sequence[SampleDim | None]) -> PyTree
 def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[HeldOutBatch]:
     """Yields global batches until every process has exhausted its iterator.
 
+    In each iteration, the processes compare their next batches, and one of three cases applies:
+
+    1. Every process has the global batch, which is padded and sharded.
+    2. They have local batches of equal shapes that need no padding, which are joined in place.
+    3. Otherwise, they send their local batches to each other.
+
     Raises:
       ValueError: another process failed to produce a batch, or its batch cannot be concatenated
         with the local one.
@@ -98,12 +104,14 @@ def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[He
         )
     iterator, treedef = iter(batches), None
     while True:
+        # An error is passed to the comparison, so that all processes raise instead of hanging.
         batch, error = None, None
         try:
             batch = copy_buffers(as_arrays(next(iterator, None)))
         except (Exception, SystemExit) as caught:
             error = caught
         treedef = treedef if batch is None else jax.tree.structure(batch)
+        # The result is None if the processes agree, and otherwise has a summary per process.
         summaries = placer.compare(batch, error, always=True)
         if summaries is None and batch is None:
             return
@@ -194,6 +202,7 @@ def _gather_unequal_batches(
             "outline": _serialize_structure(batch),
         }
     headers = all_gather(local_header, f"unequal batches of {placer.caller}")
+    # Group the ranks whose leaves have equal dtypes and shapes, apart from the batch dim.
     groups: dict[str, list[int]] = {}
     for rank, header in enumerate(headers):
         if header is not None:
@@ -212,6 +221,7 @@ def _gather_unequal_batches(
         if treedef is None:
             treedef = _deserialize_structure(placer.caller, first["outline"])
         placed = place_global_batch(placer, jax.tree.unflatten(treedef, leaves))
+        # Find the rank that passed each example, using the first leaf with a batch dim.
         leaf, dim = next((i, dim) for i, dim in enumerate(first["dims"]) if dim is not None)
         owners = np.repeat(ranks, [received[rank][leaf].shape[dim] for rank in ranks])
         yield placed._replace(local_indices=np.flatnonzero(owners == jax.process_index()))

@@ -1,7 +1,8 @@
 """Finds the k elements of largest magnitude in each row, exactly and without sorting.
 
 The top-k and threshold codecs use this module. Selected elements are returned as a packed bit mask,
-or as *places*: bit positions in that mask, which ``BitLayout.elements`` converts to indices.
+or as *places*: bit positions in that mask, which ``BitLayout.elements`` converts to indices. The
+mask is stored as uint32 *words*. An element *reaches* a threshold if it is at least as large.
 
 Magnitudes are compared by the integer value of the bits of ``|x|``. This order also includes
 subnormal numbers, which XLA's float arithmetic treats as zero. Infinity is larger than all finite
@@ -20,11 +21,11 @@ import jax.numpy as jnp
 from jdml.communicate.codecs.bit_words import BitLayout, first, places
 from jdml.sharding.platforms import on_gpus
 
-_TOP = 0x7FFFFFFF
-_SAMPLE = 1 << 16
+_TOP = 0x7FFFFFFF  # all bits except the sign; also the largest int32
+_SAMPLE = 1 << 16  # approximate number of elements per row from which a threshold is estimated
 _RUN = 16  # consecutive elements that are sampled together: one cache line
 _DIGIT = 3  # bits that a pass finds on a GPU; each further bit doubles its comparisons
-Bounds = tuple[jax.Array, jax.Array, jax.Array]
+Bounds = tuple[jax.Array, jax.Array, jax.Array]  # per row: low, high, number of elements >= low
 
 
 def magnitude_bits(x: jax.Array) -> jax.Array:
@@ -75,7 +76,12 @@ def largest_words(rows: jax.Array, layout: BitLayout, k: int) -> jax.Array:
 
 
 def _by_digits(rows: jax.Array, layout: BitLayout, k: int, floor: int) -> jax.Array:
-    """Returns the top-k bit mask by radix selection, starting at the most significant bits."""
+    """Returns the top-k bit mask by radix selection, starting at the most significant bits.
+
+    The k-th largest magnitude is built ``_DIGIT`` bits at a time: each pass adds the largest digit
+    with which k elements still reach the threshold. The mask has all elements above the final
+    threshold, and the first of those equal to it, up to a total of k.
+    """
 
     def bits_with(bound: jax.Array) -> tuple[jax.Array, jax.Array]:
         # The barrier keeps XLA from hoisting the bits out of the loop. They are unsigned because
@@ -88,10 +94,13 @@ def _by_digits(rows: jax.Array, layout: BitLayout, k: int, floor: int) -> jax.Ar
         bits, low = bits_with(bound)
         trials = [low + digit * unit for digit in range(1, 1 << _DIGIT)]
         counts = [jnp.sum(bits >= trial, axis=1, dtype=jnp.int32) for trial in trials]
+        # Counts fall as digits grow, so the number of successful trials is the largest such digit.
         return bound + unit * sum((count >= k).astype(jnp.uint32) for count in counts)
 
-    zero = magnitude_bits(rows[:, 0]).astype(jnp.uint32) & 0  # varies like the rows
-    kth = jax.lax.fori_loop(0, -(-31 // _DIGIT), add_digit, zero)
+    # Computed from data, so that the loop's state varies over the same mesh axes as the rows.
+    zero = magnitude_bits(rows[:, 0]).astype(jnp.uint32) & 0
+    num_passes = (31 + _DIGIT - 1) // _DIGIT  # a magnitude has 31 bits
+    kth = jax.lax.fori_loop(0, num_passes, add_digit, zero)
     bits, bound = bits_with(jnp.maximum(kth, floor))
     above = layout.words(bits > bound)
     return above | first(layout.words(bits == bound), k - _num_set(above))
@@ -103,9 +112,11 @@ def _by_candidates(rows: jax.Array, layout: BitLayout, k: int, floor: int) -> ja
     if 4 * num_candidates > layout.num_places:
         return places(_by_bisection(rows, layout, k, k, floor), k)
     coarse = _by_bisection(rows, layout, k, num_candidates, floor)
-    found = places(coarse, num_candidates)
-    candidates = take(rows, layout.elements(found))
-    return _narrow(magnitude_bits(candidates), found, k, layout.num_places)
+    candidate_places = places(coarse, num_candidates)
+    candidates = take(rows, layout.elements(candidate_places))
+    return _select_from_candidates(
+        magnitude_bits(candidates), candidate_places, k, layout.num_places
+    )
 
 
 def _by_bisection(rows: jax.Array, layout: BitLayout, k: int, limit: int, floor: int) -> jax.Array:
@@ -126,7 +137,7 @@ def _by_bisection(rows: jax.Array, layout: BitLayout, k: int, limit: int, floor:
 
     def search(tried: tuple[jax.Array, jax.Array] | None) -> jax.Array:
         like = magnitude_bits(rows[:, 0])
-        low, high, num_low = _halve(count_from, like, k, limit, floor, tried)
+        low, high, num_low = _bisect(count_from, like, k, limit, floor, tried)
 
         def cut() -> jax.Array:
             """Drops elements that are tied at the threshold, until at most ``limit`` remain."""
@@ -165,21 +176,22 @@ def _sampled_bound(rows: jax.Array, wanted: int, floor: int) -> jax.Array | None
     in_sample = wanted // max(stride, 1)
     if stride < 4 or in_sample < 32:
         return None
-    whole = rows.shape[1] // (stride * _RUN) * stride * _RUN
-    runs = rows[:, :whole].reshape(-1, stride, _RUN)[:, 0]
+    # Sample the first of every `stride` runs of _RUN elements.
+    usable_length = rows.shape[1] // (stride * _RUN) * stride * _RUN
+    runs = rows[:, :usable_length].reshape(-1, stride, _RUN)[:, 0]
     bits = magnitude_bits(runs.reshape(rows.shape[0], -1))
 
-    return _halve_bits(bits, in_sample, in_sample + in_sample // 64, floor)[0]
+    return _bisect_bits(bits, in_sample, in_sample + in_sample // 64, floor)[0]
 
 
-def _halve_bits(bits: jax.Array, k: int, limit: int, floor: int) -> Bounds:
-    """Runs :func:`_halve` on a small array of precomputed magnitude bits."""
-    return _halve(
+def _bisect_bits(bits: jax.Array, k: int, limit: int, floor: int) -> Bounds:
+    """Runs :func:`_bisect` on a small array of precomputed magnitude bits."""
+    return _bisect(
         lambda x: jnp.sum(bits >= x[:, None], axis=1, dtype=jnp.int32), bits[:, 0], k, limit, floor
     )
 
 
-def _halve(
+def _bisect(
     count_from: Callable[[jax.Array], jax.Array],
     like: jax.Array,
     k: int,
@@ -191,7 +203,11 @@ def _halve(
 
     ``count`` is the number of elements that reach ``low``. It is at least k, unless fewer than k
     elements reach ``floor``. It is at most ``limit``, unless ``high`` is ``low + 1`` and fewer than
-    k elements reach ``high``. ``tried`` are thresholds with known counts.
+    k elements reach ``high``.
+
+    ``count_from`` maps a threshold per row to the number of elements that reach it. ``like`` is an
+    int32 ``[num_rows]`` whose values are ignored. ``tried`` is a known ``(thresholds, counts)``,
+    which narrows the first interval.
     """
     # Computed from data, so that the loop's state varies over the same mesh axes as the rows.
     zero = like & 0
@@ -206,8 +222,8 @@ def _halve(
 
     def narrowed(state: Bounds, middle: jax.Array, num: jax.Array) -> Bounds:
         low, high, num_low = state
-        going = unsettled(*state)
-        up, down = going & (num >= k), going & (num < k)
+        is_searching = unsettled(*state)
+        up, down = is_searching & (num >= k), is_searching & (num < k)
         return (
             jnp.where(up, middle, low),
             jnp.where(down, middle, high),
@@ -220,14 +236,15 @@ def _halve(
     return jax.lax.while_loop(lambda s: jnp.any(unsettled(*s)), halve, state)
 
 
-def _narrow(bits: jax.Array, places: jax.Array, k: int, absent: int) -> jax.Array:
+def _select_from_candidates(bits: jax.Array, places: jax.Array, k: int, absent: int) -> jax.Array:
     """Selects the places of the k largest candidates, in order, padded with ``absent``."""
 
-    low, high, num_low = _halve_bits(bits, k, k, 1)
+    low, high, num_low = _bisect_bits(bits, k, k, 1)
     above = bits >= jnp.where(num_low > k, high, low)[:, None]
     equal = (bits >= low[:, None]) & ~above
     missing = k - jnp.sum(above, axis=1, keepdims=True, dtype=jnp.int32)
-    chosen = above | equal & (jnp.cumsum(equal, axis=1, dtype=jnp.int32) <= missing)
+    chosen = above | (equal & (jnp.cumsum(equal, axis=1, dtype=jnp.int32) <= missing))
+    # Move the chosen places to the front. The others get slot k, which the scatter drops.
     slot = jnp.where(chosen, jnp.cumsum(chosen, axis=1, dtype=jnp.int32) - 1, k)
-    rest = jnp.full((bits.shape[0], k), absent, jnp.int32)
-    return jax.vmap(lambda r, s, p: r.at[s].set(p, mode="drop"))(rest, slot, places)
+    padding = jnp.full((bits.shape[0], k), absent, jnp.int32)
+    return jax.vmap(lambda r, s, p: r.at[s].set(p, mode="drop"))(padding, slot, places)

@@ -50,6 +50,7 @@ def lift_for(largest: jax.Array) -> Lift:
         # repeated for each element.
         return 1 / jnp.where(small, jnp.float32(if_small), value)
 
+    # one_over takes the reciprocals of the fields, so infinity gives 0.
     never = float("inf")
     return Lift(
         one_over(2.0**-100, 2.0**100, 1),
@@ -73,8 +74,11 @@ def lift_one(x: jax.Array, by: Lift) -> jax.Array:
 def lower(y: jax.Array, by: Lift) -> jax.Array:
     """``y / factor``; subnormal results are rounded to the nearest multiple of 2^-149."""
     size = jnp.abs(y)
-    one = jnp.float32(2.0**23)  # the last bit of a float of this size has the value 1
-    count = bits_of(size * jnp.float32(2.0**49) + one) - bits_of(one)
+    # Only blocks with the factor 2^100 use the subnormal result, and for them size * 2^49 is that
+    # result in units of 2^-149. Adding 2^23, whose last bit has the value 1, rounds it to an
+    # integer in the low bits. That integer is the bit pattern of the subnormal number.
+    rounding_offset = jnp.float32(2.0**23)
+    count = bits_of(size * jnp.float32(2.0**49) + rounding_offset) - bits_of(rounding_offset)
     subnormal = float_of(count | (bits_of(y) & SIGN))
     return jnp.where(size < by.limit, subnormal, y * by.inverse)
 

@@ -220,13 +220,16 @@ def check_mixes(matrix: Matrix, directed: bool, name: str) -> None:
                     f"{name}: the graph is not strongly connected: {text}. Add a directed edge "
                     "(source, target) in this direction."
                 )
+    # A connected graph still oscillates if its cycle lengths have a common divisor above 1, which
+    # any self-loop rules out. That divisor is the gcd, over all edges, of the detour that the edge
+    # makes compared with a shortest path.
     if num_workers > 1 and not np.any(np.diag(matrix)):
         distance = reachable(matrix, 0)
-        cycle = math.gcd(*(distance[i] + 1 - distance[j] for i, j in np.argwhere(matrix)))
-        if cycle != 1:
+        divisor = math.gcd(*(distance[i] + 1 - distance[j] for i, j in np.argwhere(matrix)))
+        if divisor != 1:
             raise ValueError(
                 f"{name}: mixing does not converge (spectral gap 0), because no worker has a "
-                f"weight for itself and the length of every cycle is a multiple of {cycle}. Give "
+                f"weight for itself and the length of every cycle is a multiple of {divisor}. Give "
                 "every worker a weight for itself."
             )
 

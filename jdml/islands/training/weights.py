@@ -1,7 +1,8 @@
 """Reads an island's trained weights from its devices, and applies global updates to its state.
 
-Islands exchange weights as flat host vectors. When a round arrives, the parameters are either
-*shifted* by the difference of two vectors, or *reset* to the global model.
+An *island* is a group of devices that trains on its own, and merges its progress with other islands
+in *rounds*. Islands exchange weights as flat host vectors. When a round's result arrives, the
+parameters are either *shifted* by the difference of two vectors, or *reset* to the global model.
 """
 
 import collections
@@ -42,10 +43,15 @@ class DeviceWeights:
     the anchor of an inner DiLoCo or the slices of a sharded server, which would otherwise undo it.
     Besides the state, host and devices hold only a bounded chunk of weights (:mod:`.transfer`).
 
+    Tracing the initialization of ``(params, opt_state)`` shows which of its leaves must move:
+    *copies* start equal to a parameter, and *derived* leaves are computed from parameters in
+    another way. Below, ``i`` and ``sources`` index the trained parameters, while ``j`` and
+    ``targets`` index the leaves of ``(params, opt_state)``.
+
     Attributes:
       leaves: ``[path, shape, dtype]`` of each trained leaf.
       frozen: A digest of the frozen weights, if any.
-      transfer: Copies them. At first, process 0 holds all elements of a vector.
+      transfer: Copies weights between devices and vectors. At first, process 0 holds all elements.
 
     Raises:
       ValueError: the optimizer's schedules cannot follow the step number.
@@ -67,6 +73,7 @@ class DeviceWeights:
         self.leaves = describe_leaves(trained)
         layout = FlatLayout([tuple(shape) for _, shape, _ in self.leaves], rule)
         self.transfer = transfer.Transfer(layout, self.mesh, [slice(0, layout.size)])
+        # The shape, dtype and sharding of each trained parameter, without a worker dim.
         self._like = [
             jax.ShapeDtypeStruct(x.shape, stored.dtype, sharding=_for_one_worker(stored, x.ndim))
             for (_, x), stored in zip(named, jax.tree.leaves(abstract.params), strict=True)
@@ -84,7 +91,7 @@ class DeviceWeights:
     def read(self, params: PyTree, into: Vector | None, spans: Spans = None) -> None:
         """Fills a vector with trained parameters; a process without a share passes None.
 
-        Pass ``state.params`` as they are stored; the workers' mean is taken batch by batch.
+        Pass ``state.params`` as they are stored; the workers' mean is taken chunk by chunk.
         """
         leaves = jax.tree.leaves(params)
         call_on_auto_axes(lambda leaves: self.transfer.read(leaves, into, spans), self.mesh, leaves)
@@ -140,6 +147,7 @@ class DeviceWeights:
 
     def _find_dependent_leaves(self) -> None:
         """Finds the stored leaves that begin as copies of a parameter, or are derived from some."""
+        # Maps a parameter's index to the indices of its copies, including the parameter itself.
         self._copies: dict[int, list[int]] = collections.defaultdict(list)
         derived: dict[frozenset[int], list[int]] = collections.defaultdict(list)
         for j, (sources, is_copy) in enumerate(origins(self._initial, self._like)):
@@ -147,6 +155,7 @@ class DeviceWeights:
                 self._copies[min(sources)].append(j)
             elif sources and jnp.issubdtype(self._stored[j].dtype, jnp.floating):
                 derived[sources].append(j)
+        # One (sources, targets, jitted update) per chunk of derived leaves.
         self._derived: list[tuple[list[int], list[int], Any]] = []
         for group in transfer.grouped(
             derived, lambda key: sum(self._like[i].size for i in key), transfer.BATCH
@@ -156,7 +165,11 @@ class DeviceWeights:
             self._derived.append((leaves, targets, self._derived_mover(leaves, targets)))
 
     def _derived_mover(self, sources: list[int], targets: list[int]) -> Any:
-        """Returns a jitted update of derived leaves, such as slices, from their full sources."""
+        """Returns a jitted update of derived leaves, such as slices, from their full sources.
+
+        A reset sets a leaf to ``init(values)``. A shift adds ``init(values) - init(0)``, which is
+        exact if the initialization is affine in the parameters.
+        """
 
         def filled(number: Any) -> list[jax.Array]:
             return [jnp.full(x.shape, number, x.dtype) for x in self._like]

@@ -165,7 +165,8 @@ def flax_attention(
     call = _Call(caller, *promote_dtype((query, key, value), dtype=dtype))
     mask = None if mask is None else jnp.asarray(mask).astype(bool)
     masks = call.masks(mask, key_value_seq_lengths, segment_ids)
-    band, keep = _band(caller, is_causal, local_window_size), None
+    band = _band(caller, is_causal, local_window_size)
+    keep = None  # the dropout mask
     if not deterministic and dropout_rate != 0:
         if not 0 < dropout_rate < 1:
             refuse(caller, "dropout_rate", dropout_rate, "at least 0 and below 1")
@@ -195,14 +196,19 @@ class _Call:
 
     def __init__(self, caller: str, query: jax.Array, key: jax.Array, value: jax.Array) -> None:
         query, key, value = map(jnp.asarray, (query, key, value))
-        fits = query.ndim == key.ndim >= 3 and key.shape[:-1] == value.shape[:-1]
-        fits = fits and query.shape[:-3] == key.shape[:-3] and query.shape[-1] == key.shape[-1]
-        if not fits or query.shape[-2] % key.shape[-2]:
+        shapes_match = (
+            query.ndim == key.ndim and key.ndim >= 3 and key.shape[:-1] == value.shape[:-1]
+        )
+        shapes_match = (
+            shapes_match and query.shape[:-3] == key.shape[:-3] and query.shape[-1] == key.shape[-1]
+        )
+        if not shapes_match or query.shape[-2] % key.shape[-2]:
             raise ValueError(
                 f"{caller}: expected queries [*batch, queries, heads, head_dim], and keys and "
                 "values [*batch, keys, kv_heads, head_dim] with kv_heads a divisor of heads; got "
                 f"{query.shape}, {key.shape} and {value.shape}"
             )
+        # The kinds "biuc" are bool, signed and unsigned integer, and complex.
         if not query.dtype == key.dtype == value.dtype or query.dtype.kind in "biuc":
             raise ValueError(
                 f"{caller}: expected queries, keys and values of one float dtype, got "
@@ -219,6 +225,7 @@ class _Call:
 
     def masks(self, mask: Any, key_lengths: Any, segment_ids: Any) -> Masks:
         """Converts the mask arguments, each of which may be None, to ``Masks``."""
+        # `pairs` has a flag per (query, key), `keys` one per key, and `segments` an id per query.
         pairs, keys, segments = self._like_scores("mask", mask), None, None
         if pairs is not None and pairs.shape[-4:] == (1, 1, 1, self.num_keys):
             pairs, keys = None, pairs  # a key padding mask, which every kernel supports
@@ -257,7 +264,7 @@ class _Call:
         elif not isinstance(scale, numbers.Real):  # an array, which may be trained
             query, scale = (query * scale).astype(query.dtype), 1.0
         is_half = query.dtype.itemsize == 2  # every precision multiplies 16-bit floats exactly
-        default = None if is_half else jax.config.values["jax_default_matmul_precision"]
+        default_precision = None if is_half else jax.config.values["jax_default_matmul_precision"]
         bias, keep = self._like_scores("bias", bias), self._like_scores("dropout", keep)
         is_fused = (
             bias is None
@@ -271,7 +278,9 @@ class _Call:
         def compute(arrays: Any, masks: Masks, bias: Any, keep: Any) -> Any:
             arrays = tuple(self._grouped(x.swapaxes(-3, -2)) for x in arrays)
             if is_fused:
-                return self._ungrouped(attend(Pass(band, float(scale), default), arrays, masks))
+                return self._ungrouped(
+                    attend(Pass(band, float(scale), default_precision), arrays, masks)
+                )
             output, log_sum = attend_in_strips(
                 arrays, masks, band, float(scale), bias=bias, keep=keep, precision=precision
             )
@@ -297,6 +306,7 @@ class _Call:
         if x is None:
             return None
         x, wanted = jnp.asarray(x), self.scores_shape
+        # Give the shape the rank of the scores, by adding or dropping leading dims of size 1.
         shape = ((1,) * len(wanted) + x.shape)[-len(wanted) :]
         pairs = zip(shape, wanted, strict=True)
         if math.prod(shape) != x.size or any(size not in (1, full) for size, full in pairs):

@@ -40,7 +40,11 @@ class Saved(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Implementation(abc.ABC):
-    """Attention with the scores ``scale · q kᵀ``; it pads lengths to a ``multiple``."""
+    """Attention with the scores ``scale · q kᵀ``; it pads lengths to a ``multiple``.
+
+    ``forward`` and ``backward`` pad ``arrays = (query, key, value)``, call the subclass's
+    ``_forward`` or ``_backward``, and slice the padding off the results.
+    """
 
     band: Band
     scale: float
@@ -66,11 +70,13 @@ class Implementation(abc.ABC):
         return [g[:, :, :, : x.shape[3]].astype(x.dtype) for g, x in pairs]
 
     def _rounded_up(self, x: jax.Array) -> jax.Array:
+        """Pads the position dim (dim 3) to the next multiple of ``self.multiple``."""
         return padded(x, x.shape[3] + -x.shape[3] % self.multiple, 3)
 
     def _padded(self, arrays: Arrays, masks: Masks) -> tuple[Arrays, Masks]:
         num_queries, num_keys = (x.shape[3] for x in arrays[:2])
         query, key, value = map(self._rounded_up, arrays)
+        # Padded keys need a mask, unless causality already hides them from every real query.
         hides_padding = self.band.after == 0 and num_queries <= num_keys
         if key.shape[3] > num_keys and masks.keys is None and not hides_padding:
             masks = masks._replace(keys=jnp.ones((1, 1, 1, 1, num_keys), bool))
@@ -185,8 +191,8 @@ class MaskedCudnn(Implementation):
 
     def _backward(self, arrays: Arrays, masks: Masks, saved: Saved) -> Arrays:
         def run(call: _Call) -> Arrays:
-            of_queries = _by_head(*(call.queries.of(x, 3) for x in saved))
-            gradients = call.kernel.backward(*self._inputs(call, arrays, masks), *of_queries)
+            saved_slices = _by_head(*(call.queries.of(x, 3) for x in saved))
+            gradients = call.kernel.backward(*self._inputs(call, arrays, masks), *saved_slices)
             return _by_group(gradients, arrays[0].shape[1])
 
         def add(call: _Call, sums: Any) -> Any:
@@ -199,9 +205,12 @@ class MaskedCudnn(Implementation):
         return self._over_blocks(arrays[0].shape[3], add, zeros)
 
     def _inputs(self, call: _Call, arrays: Arrays, masks: Masks) -> tuple[Arrays, jax.Array]:
+        """Returns one call's slices of query, key and value, and its mask, with ungrouped heads."""
         (query, key, value), (_, rows, columns) = arrays, call
         mask = visible(self.band, masks, rows, columns)
         assert mask is not None
+        # Read the mask as [batch, kv_heads, group, queries, keys]. It keeps a single head if all
+        # heads share it, and is otherwise broadcast to all of them.
         batch, *heads = ((1,) * 5 + mask.shape)[-5:-2]
         heads = [1, 1] if heads == [1, 1] else list(query.shape[1:3])
         (mask,) = _by_head(jnp.broadcast_to(mask, (batch, *heads, rows.size, columns.size)))
@@ -220,6 +229,8 @@ class MaskedCudnn(Implementation):
         """Folds ``add(call, sums)`` over the pairs of tiles that the band touches."""
         size = masked_block(length)
         starts = _touched_blocks(self.band, length, length, size)
+        # Only tiles on the diagonal use the causal kernel. That flag is static, so causal and other
+        # tiles run in separate loops.
         is_causal = (starts[:, 0] == starts[:, 1]) & (self.band.after == 0)
 
         def of_pair(causal: bool, number: jax.Array, sums: Any) -> Any:
@@ -240,18 +251,23 @@ class Splash(Implementation):
         return _by_group(results, arrays[0].shape[1])
 
     def _backward(self, arrays: Arrays, masks: Masks, saved: Saved) -> Arrays:
-        of_query, *others = splash.backward(*self._arguments(arrays, masks), *_by_head(*saved))
-        return _by_group((of_query * self.scale, *others), arrays[0].shape[1])
+        query_gradient, *others = splash.backward(
+            *self._arguments(arrays, masks), *_by_head(*saved)
+        )
+        return _by_group((query_gradient * self.scale, *others), arrays[0].shape[1])
 
     def _arguments(self, arrays: Arrays, masks: Masks) -> tuple[Band, Arrays, Any]:
+        """Returns the band, the arrays with scaled queries, and (query ids, key ids) or None."""
         query, key, value = _by_head(*arrays)
         arrays = (query * self.scale, key, value)
         if masks.segments is None and masks.keys is None:
             return self.band, arrays, None
+        # shape[::2] is (batch, positions).
         query_ids, key_ids = (jnp.zeros(x.shape[::2], jnp.int32) for x in (query, key))
         if masks.segments is not None:
             query_ids = key_ids = query_ids + masks.segments[:, 0, 0, :, 0]
         if masks.keys is not None:
+            # Hide padded keys by giving them a segment id that no query has.
             padding = 1 if masks.segments is None else _unused_number(query_ids)
             key_ids = jnp.where(masks.keys[:, 0, 0, 0], key_ids, padding)
         return self.band, arrays, (query_ids, key_ids)
@@ -293,6 +309,7 @@ class Blocks(Implementation):
         return grads.query, grads.key[:, :, None], grads.value[:, :, None]
 
     def _work(self, arrays: Arrays, masks: Masks) -> tuple[Any, blocks.BlockPairs, blocks.Scores]:
+        """Returns ``(key, value)``, the tile pairs to visit, and the settings of their scores."""
         (query, key, value), size = arrays, self.multiple
         starts = jnp.asarray(_touched_blocks(self.band, query.shape[3], key.shape[3], size))
         pairs = blocks.BlockPairs(len(starts), lambda number: blocks.BlockPair(*starts[number]))

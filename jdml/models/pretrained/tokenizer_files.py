@@ -42,14 +42,15 @@ def read_folder(folder: Any) -> dict[str, Any]:
     model.no_truncation()
     model.no_padding()
     tokens = {name: x for name, x in loaded.special_tokens_map.items() if isinstance(x, str)}
-    named = model.token_to_id(tokens["eos_token"]) if "eos_token" in tokens else None
-    stop = ids_of(generation.get("eos_token_id")) or ids_of(named)
-    stop = stop or ids_of(config.get("eos_token_id"))
+    tokenizer_eos_id = model.token_to_id(tokens["eos_token"]) if "eos_token" in tokens else None
+    # Use the first source that has stop tokens: generation config, tokenizer, model config.
+    stop_ids = ids_of(generation.get("eos_token_id")) or ids_of(tokenizer_eos_id)
+    stop_ids = stop_ids or ids_of(config.get("eos_token_id"))
     for name in ("bos_token", "eos_token"):  # GPT-2 has them in config.json only
         ids = ids_of(config.get(f"{name}_id"))
         if name not in tokens and ids and ids[0] in model.get_added_tokens_decoder():
             tokens[name] = model.id_to_token(ids[0])
-    _check_size(folder, model, stop, config.get("vocab_size"))
+    _check_size(folder, model, stop_ids, config.get("vocab_size"))
     templates = loaded.chat_template
     if not isinstance(templates, dict):
         templates = {"default": templates}
@@ -57,7 +58,7 @@ def read_folder(folder: Any) -> dict[str, Any]:
         "model": model,
         "template": templates.get("default"),
         "tokens": tokens,
-        "stop": stop,
+        "stop": stop_ids,
         "tool_template": templates.get("tool_use"),
         "generation": generation or {k: x for k, x in config.items() if k.endswith("_token_id")},
     }
@@ -79,6 +80,7 @@ def read_template(template: str | os.PathLike[str]) -> str | None:
 
 
 def _load(folder: Any, about: Mapping[str, Any]) -> Any:
+    """Loads the ``transformers`` tokenizer; ``about`` is the parsed tokenizer configuration."""
     # Without a named class, AutoTokenizer would rebuild the tokenizer by the model's family.
     loader = (
         from_transformers("models.auto.tokenization_auto").AutoTokenizer
@@ -92,6 +94,7 @@ def _load(folder: Any, about: Mapping[str, Any]) -> Any:
     }
     with tempfile.TemporaryDirectory(prefix="jdml-") as copy:
         local = os.fspath(folder)
+        # transformers cannot read from a bucket, so the files are copied to the local disk.
         if "://" in local:
             local = copy
             for name in _READ:

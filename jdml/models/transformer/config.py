@@ -28,7 +28,7 @@ Positions = Literal["rotary", "learned"]
 Mlp = Literal["swiglu", "geglu", "gelu"]
 AttentionBias = Literal["none", "qkv", "all"]
 Attention = Literal["auto", "full", "xla", "cudnn", "ring", "ulysses", "gather"]
-DIVIDED = ("ring", "ulysses", "gather")
+DIVIDED = ("ring", "ulysses", "gather")  # the algorithms that support a sharded sequence
 AT_ONCE = ("full", "xla")  # the algorithms that store all scores
 SeqOrder = Literal["contiguous", "zigzag"]
 
@@ -206,6 +206,7 @@ class TransformerConfig:
         check_number("", "init_std", self.init_std, above=0, optional=True)
         if not 0 <= self.dropout < 1:
             raise ValueError(f"dropout must lie in [0, 1), got {self.dropout!r}")
+        # A field annotated with a Literal must have one of the listed values.
         choices = {x.name: get_args(x.type) for x in fields(self) if get_origin(x.type) is Literal}
         choices["attention_bias"] = (None, *get_args(AttentionBias))
         for name, allowed in choices.items():
@@ -330,7 +331,7 @@ class TransformerConfig:
         return self.attention_bias or ("all" if self.bias else "none")
 
     def of_layers(self, name: Literal["window_layers", "rope_layers"]) -> tuple[bool, ...]:
-        """The value of this field for every layer."""
+        """Repeats the pattern in the field ``name`` to give one flag per layer."""
         return _repeated(getattr(self, name), self.num_layers)
 
     @property
@@ -390,9 +391,11 @@ def config_of(values: Mapping[str, Any], kind: Any = TransformerConfig) -> Trans
     hints = get_type_hints(kind)
 
     def converted(name: str, value: Any) -> Any:
-        groups = [x for x in (hints.get(name), *get_args(hints.get(name))) if is_dataclass(x)]
-        if groups and isinstance(value, dict):
-            return config_of(value, groups[0])
+        nested_classes = [
+            x for x in (hints.get(name), *get_args(hints.get(name))) if is_dataclass(x)
+        ]
+        if nested_classes and isinstance(value, dict):
+            return config_of(value, nested_classes[0])
         return tuple(value) if isinstance(value, list) else value
 
     return kind(**{name: converted(name, value) for name, value in values.items()})

@@ -50,9 +50,10 @@ class Sgd(MiniBatchMethod):
         return one_by_one_refusal(problem, "samples")
 
     def check_every(self, problem):
-        return -(-problem.num_samples // self.batch_size)
+        return -(-problem.num_samples // self.batch_size)  # steps per epoch, rounded up
 
     def init(self, problem, params):
+        # The key is a placeholder, which `seeded` replaces.
         return SgdState(
             params, params, self.chain.init(params), jnp.zeros((), jnp.int32), jax.random.key(0)
         )
@@ -66,6 +67,7 @@ class Sgd(MiniBatchMethod):
         if problem.penalty.constraint:
             params = params._replace(w=problem.penalty.project(params.w))
         count = state.num_steps + 1
+        # This running average weights the parameters of step t in proportion to t.
         share = 2 / (count + 1).astype(problem.dtype)
         average = jax.tree.map(lambda a, p: a + share * (p - a), state.average, params)
         return SgdState(params, average, chain, count, state.key)

@@ -9,6 +9,9 @@ the schedule with forward and backward passes; a plain call runs only the forwar
 
 F and B denote a stage's forward and backward operations, and a *tick* is one time step of the
 schedule. The *ends* (``others``) are the parameters outside the layers, such as embedding and head.
+
+A *segment* is a run of consecutive layers on one stage. Each stage holds ``chunks`` segments, which
+is more than one in an interleaved schedule. S is the number of stages, and M that of micro-batches.
 """
 
 import dataclasses
@@ -273,7 +276,7 @@ class Pipeline(StagedLoss):
                 "pipeline: divide_ends does not work with ends_codec, because it gathers exact "
                 "parameters in every step. Leave out one of them."
             )
-        self._get_stack(params)
+        self._get_stack(params)  # raises if there is no stack
         ends = end_params.make_end_specs(
             self._get_end_params(params), self._get_end_params(specs), self.mesh, self.axis
         )
@@ -356,6 +359,10 @@ class Pipeline(StagedLoss):
 
         ``trained`` has a flag for each parameter leaf, or is None for a forward-only run. Leaves
         that are not trained get None as their gradient.
+
+        Each stage gathers the end parameters and runs its operations of the timetable. The loss,
+        the metrics and the ends' gradients are then summed over the stages, while the layers'
+        gradients stay on their stage. Finally, the sums over micro-batches are converted to means.
         """
         backward = trained is not None
         timetable = self.timetable if backward else self._forward_only
@@ -363,6 +370,7 @@ class Pipeline(StagedLoss):
         others = self._get_end_params(params)
 
         def on_stage(table: jax.Array, local: StageInputs) -> Any:
+            # Drop the stage dim (dim 1), which has size 1 inside the shard_map.
             local = local._replace(
                 layers=jax.tree.map(lambda a: a[:, 0], local.layers),
                 others=end_params.all_gather_params(local.others, self.ends, self.mesh, axis),
@@ -425,7 +433,11 @@ class Pipeline(StagedLoss):
     def _run_stage(
         self, local: StageInputs, timetable: Timetable, table: jax.Array, flags: Any
     ) -> Any:
-        """Calls ``StageOperations.run``, with sharding constraints if ``within`` is set."""
+        """Calls ``StageOperations.run``, with sharding constraints if ``within`` is set.
+
+        ``within`` (from ``StagedLoss``) is the sharding of a stage over the other mesh axes.
+        ``flags`` marks the trained leaves of ``(layers, ends)``, or is None for a forward-only run.
+        """
         operations = StageOperations(self.parts, self.kinds, local, timetable, flags, self.remat)
         if self.within is None:
             return operations.run(table, self.axis, self.codec)

@@ -78,11 +78,14 @@ class Checkpoint(NamedTuple):
         stores a separate final model.
         """
         graphdef, state = nnx.split(model)
-        leaves, wanted = dict(leaves_with_paths(state)), {}
+        leaves = dict(leaves_with_paths(state))
+        wanted = {}
+        # Map each parameter's path in the model to the checkpoint path from which it is read.
         results = find_saved_result_paths(self.about)
         sources = {path: results.get(f"params/{path}", f"params/{path}") for path in self.shapes}
         for path, source in sources.items():
             leaf, shape = leaves.get(path), tuple(self.about["leaves"][source]["shape"])
+            # A per-worker parameter is saved with an extra leading worker dim.
             if leaf is None or leaf.shape not in (shape, shape[1:]):
                 raise ValueError(f"{self.saved.folder}: the model has no {path} {list(shape)}.")
             spec = leaf.sharding.spec if leaf.shape == shape else P(None, *leaf.sharding.spec)
@@ -92,7 +95,8 @@ class Checkpoint(NamedTuple):
                 leaf.delete()
         # The copies of all workers may only fit into memory for one parameter at a time.
         per_worker = {path for path, x in wanted.items() if x.ndim > leaves[path].ndim}
-        for paths in [[path] for path in wanted] if per_worker else [list(wanted)]:
+        read_groups = [[path] for path in wanted] if per_worker else [list(wanted)]
+        for paths in read_groups:
             read = self.saved.restore({sources[path]: wanted[path] for path in paths}, self.step)
             for path in paths:
                 x = read.state[sources[path]]
@@ -113,7 +117,7 @@ class Run:
 
     Attributes:
       folder: The folder with ``checkpoints/``.
-      results: The folder with ``model/``: ``--out``, if the run is the method that owns it.
+      results: The folder with ``model/``: ``--out`` for its first method, else ``folder``.
       options: The top-level options in its ``config.yaml``; empty if the file is missing.
       newest: The newest checkpoint.
       others: The folders of the other methods in the same ``--out``.
@@ -156,7 +160,8 @@ class Run:
         """The tokenizer's files with which the run saves its model."""
         if (kept := kept_tokenizer(self.folder)) is not None:
             return kept
-        # Earlier versions did not keep them.
+        # Earlier versions of jdml did not store these files, so they are reconstructed: from the
+        # options if the model has no pretrained origin, else from the saved model or the origin.
         options = self.options
         if model.origin is None:
             if source := options.get("tokenizer") or options.get("published"):

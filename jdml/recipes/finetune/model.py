@@ -71,7 +71,8 @@ def _choose_tokens(job: Job[FinetuneOptions], model: Transformer) -> tuple[int, 
         option = f"--train-tokens {' '.join(map(str, ids))}"
         how = f"to train them, give {option}" if job.extensions else f"chosen: {option}"
         job.console.print(f"The model has not learned the tokens {names}; {how}")
-    # The choice would reveal a private run's data, and differ between islands.
+    # With an extension (privacy or islands), no tokens are chosen: the choice would reveal a
+    # private run's data, and differ between islands.
     return () if job.extensions else ids
 
 

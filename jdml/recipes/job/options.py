@@ -162,8 +162,8 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
 
         Their default values are accepted, because a ``config.yaml`` may have them.
         """
-        found = {} if self.epochs is None else {"steps": "epochs"}
-        return found if self.gpus is None else found | {"simulate": "gpus"}
+        replacements = {} if self.epochs is None else {"steps": "epochs"}
+        return replacements if self.gpus is None else replacements | {"simulate": "gpus"}
 
     def warnings(self) -> Iterator[str]:
         """A line for each option that was given and has no effect."""

@@ -31,13 +31,14 @@ def check_job(job: Job[Any]) -> None:
     )
     patience = job.options.early_stopping
     has_stopped = patience and has_risen(read_metrics(job.folder / "metrics.jsonl"), patience)
-    # A finished run saves the same weights again.
+    # Check that the run may overwrite its saved model. A finished run needs no check, because it
+    # saves the same weights again.
     if saved.latest_step() != job.num_steps and not has_stopped:
         check_results(job.results)
     # The run itself locks its folder only after it has loaded the model.
     if not job.options.is_preview:
-        place = job.folder / "checkpoints"
-        run_on_rank0(lambda: check_free(place / LOCK, f"the run in {place}"))
+        checkpoints = job.folder / "checkpoints"
+        run_on_rank0(lambda: check_free(checkpoints / LOCK, f"the run in {checkpoints}"))
     record = newest_record(job.folder)
     if job.num_steps < (planned := _planned_steps(job)):
         raise ValueError(
@@ -101,5 +102,5 @@ def _warnings(job: Job[Any]) -> Iterator[str]:
 
 
 def _planned_steps(job: Job[Any]) -> int:
-    """The length of the run in the folder."""
+    """Returns the length of the run saved in the job's folder, or else the job's own length."""
     return int((newest_record(job.folder).get("config") or {}).get("steps", job.num_steps))

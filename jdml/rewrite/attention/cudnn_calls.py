@@ -79,7 +79,8 @@ def match_cudnn_call(
     Raises:
       CannotFuseError: The call uses an option that jdml's attention does not support.
     """
-    params, (query, key, value) = equation.params, equation.invars[:3]
+    params = equation.params
+    query, key, value = equation.invars[:3]
     mask_type, window = params["mask_type"].name, params["sliding_window_length"]
     require(not params["dropout_rate"], FusionObstacle.DROPOUT)
     require(get_shape(key) == get_shape(value), FusionObstacle.VALUE_WIDTH)
@@ -93,6 +94,7 @@ def match_cudnn_call(
     )
     require(not has_unsupported_option, FusionObstacle.OTHER)
 
+    # Label the operands' dims. `order` converts to and from [batch, positions, heads, dim].
     order = (0, 1, 2, 3) if params["layout"] == _POSITIONS_FIRST else (0, 2, 1, 3)
     batch_size, num_queries, heads, head_dim = (get_shape(query)[i] for i in order)
     _, num_keys, kv_heads, _ = (get_shape(key)[i] for i in order)
@@ -102,6 +104,7 @@ def match_cudnn_call(
     key_dims: DimLabels = ((_BATCH,), (_KEYS,), (_KV_HEADS,), (HEAD_DIM,))
     query_dims, key_dims = (tuple(dims[i] for i in order) for dims in (query_dims, key_dims))
 
+    # Build the mask from the bias, the causal or window band, and the sequence lengths.
     views, expressions = MaskViewFactory(sizes, constants), MaskExpressionBuilder(layout)
     mask, bias = StructuredMask(), None
     if params["variadic_args"][0]:  # The call has a bias.
@@ -117,7 +120,8 @@ def match_cudnn_call(
     if "PADDING" in mask_type:
         output_mask = length_mask(operands[4], for_queries=True)
         mask = mask._replace(keys=and_masks(mask.keys, length_mask(operands[5], for_queries=False)))
-    dims, scale = (query_dims, key_dims, key_dims, query_dims), float(params["scale"])
+    dims = (query_dims, key_dims, key_dims, query_dims)  # query, key, value, output
+    scale = float(params["scale"])
     attention = FusedAttentionSpec(
         layout, dims, scale, mask, 1.0, get_dtype(query), output_mask=output_mask, bias=bias
     )

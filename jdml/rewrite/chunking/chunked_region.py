@@ -50,6 +50,7 @@ class ChunkedRegion:
     def find_obstacle(self, equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
         """Returns the first equation that a slice cannot compute independently, or None."""
         for equation in equations:
+            # A split computes one slice of an equation from operands in given forms.
             split = self.analysis.splits.get(equation)
             # An operand from inside the region is only available in the form it was produced in.
             mismatched = (

@@ -68,7 +68,9 @@ def _transpose_rule(
     """Computes an operand's cotangent by contracting the other operand with ``cotangent``."""
     is_left = ad.is_undefined_primal(left)
     linear, other = (left, right) if is_left else (right, left)
-    linear_names, other_names = indices[:2] if is_left else indices[1::-1]
+    linear_names, other_names = (
+        (indices.left, indices.right) if is_left else (indices.right, indices.left)
+    )
     params["indices"] = RaggedIndices(other_names, indices.result, linear_names, indices.sizes)
     params["preferred_element_type"] = linear.aval.dtype
     result = grouped_dot(other, ad.instantiate_zeros(cotangent), sizes, **params)
@@ -111,12 +113,14 @@ def _compute_grouped_dot(
     rows are contracted within each group, as in the gradient of the kernels.
     """
     lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
+    # Each role is a tuple of index names; `inputs` and `outputs` are the feature dims.
     batch, rows, inputs, outputs = indices.split_by_role()
     common_dtype = jnp.promote_types(left.dtype, right.dtype)
     operands = [
         (left.astype(common_dtype), indices.left),
         (right.astype(common_dtype), indices.right),
     ]
+    # If an operand has the group dim, it holds the kernels and becomes `other`.
     (x, x_names), (other, other_names) = sorted(operands, key=lambda pair: GROUP in pair[1])
     options: dict[str, Any] = {
         "on": platform,
@@ -152,7 +156,8 @@ def _compute_group_ids(
     ends = jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[..., None]
     groups = jnp.sum(jnp.arange(lengths[ROW], dtype=jnp.int32) >= ends, axis=-2, dtype=jnp.int32)
     names = (*size_names[:-1], ROW)
-    in_order = _merge_dims(groups, names, *((name,) * (name in names) for name in lengths))
+    # Order the dims as in `lengths`. An empty tuple inserts a dim of size 1.
+    in_order = _merge_dims(groups, names, *((name,) if name in names else () for name in lengths))
     return jnp.broadcast_to(in_order, tuple(lengths.values()))
 
 

@@ -60,10 +60,15 @@ class ContractionPartitioning:
             x for x in graph.matmuls if any(map(dim_groups.has_batch_dim, x.arrays))
         ]
         self._unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
+        # The result of the search: the layout of each contraction, and that of each region, keyed
+        # by the dimension group that its activations share.
         self._layouts: dict[GraphArray, BatchAxisLayout] = {}
         self._regions: dict[DimId, BatchAxisLayout] = {}
+        # The candidate layouts of each contraction.
         self._options = {x.result: self._list_layouts(x) for x in self.contractions}
         self._bytes_cache: dict[Hashable, float] = {}
+        # For contractions whose weights are resharded once before a scan ("hoisted"), the number of
+        # iterations that share this resharding.
         self._hoisted_iterations = dict(self._find_hoisted_contractions(graph.scope))
         # Compute layouts of matmul and convolution weights. Lookups are decided last, so that a
         # tied embedding table can reuse the layout of its matmul.
@@ -253,6 +258,7 @@ class ContractionPartitioning:
             and (counts[group] > 1 or op.kind == "lookup")
             and all(self.dim_groups.get_groups(array).count(group) < 2 for array in op.arrays)
         ]
+        # Either all batch axes shard the batch, or the FSDP axes among them shard another group.
         options = [dict.fromkeys(placement.batch_axes, group) for group in batch_groups]
         stationary_layouts = [dict.fromkeys(placement.fsdp_axes, group) for group in other_groups]
         options += [options[0] | layout for layout in stationary_layouts if layout]

@@ -16,6 +16,13 @@ only in that inner trace, and the loop is visible only in the outer trace, so th
 :func:`call_for_partial_gradients` omits the final sum, so that the caller can communicate the
 partials itself. Values are preserved up to rounding, and a reduction that cannot move stays where
 it is.
+
+Each pass works on the traced function's dataflow graph:
+
+1. It finds the *sources*, the sums that can be computed as partials directly.
+2. A ``LinearFlow`` follows them through linear operations, which can run on partials.
+3. A ``ReductionPlan`` says which arrays stay partials, and where they are summed.
+4. ``PartialGradientRewriter`` evaluates the graph according to that plan.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -98,6 +105,7 @@ def expose_partial_gradients(
     sources = _make_sources(
         [x for x in nodes if x.results[0] in wanted], estimate, axes, layout.mesh
     )
+    # No array stays unreduced: each source is summed right away.
     plan = ReductionPlan({}, dict.fromkeys(sources, axes), {})
     return PartialGradientRewriter(graph, plan, sources, layout.mesh).make_jaxpr()
 
@@ -119,17 +127,17 @@ def defer_gradient_reductions(
         hold unsharded gradients accumulate partials.
       deferred_axes: A subset of ``axes`` whose reduction a later pass may postpone further.
     """
-    is_sharded = not set(axes) <= set(layout.replica_axes)
+    shards_weights = not set(axes) <= set(layout.replica_axes)
     # Check the existing graph first, because building a new one is expensive.
-    if not _find_repeated_reductions(graph, axes, is_sharded):
+    if not _find_repeated_reductions(graph, axes, shards_weights):
         return jaxpr
     estimate, mesh = layout.estimate(graph, jaxpr), layout.mesh
     graph = estimate.graph
     sources = _make_sources(
-        _find_repeated_reductions(graph, axes, is_sharded), estimate, axes, mesh
+        _find_repeated_reductions(graph, axes, shards_weights), estimate, axes, mesh
     )
     sources |= find_device_reductions(graph, axes)
-    flow = _make_gradient_flow(graph, axes, sources, allow_stacking=not is_sharded)
+    flow = _make_gradient_flow(graph, axes, sources, allow_stacking=not shards_weights)
     plan = flow.plan_reductions(
         flow.find_cheaper_reductions(), may_convert=lambda x: is_replicated_along(x, estimate, axes)
     )
@@ -212,6 +220,7 @@ def call_for_partial_gradients(
     )
     gradients, *others = traced.rebuild(graph.results)
     selected = select(others)
+    # Leave the gradients unreduced, except for those that are also among the other results.
     wanted = (_collect_arrays(gradients) - _collect_arrays(others)) | _collect_arrays(selected)
     sources = find_device_reductions(graph, axes)
     flow = LinearFlow(graph, axes, sources)

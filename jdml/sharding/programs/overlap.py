@@ -150,6 +150,11 @@ def _find_overlap(
     frame: hlo.CallFrame,
     callers: dict[str, tuple[hlo.CallFrame, hlo.Instruction]],
 ) -> Overlap:
+    """Locates a collective's start and done, and lists the computing instructions between them.
+
+    ``frame`` is the computation that contains the collective. ``callers`` maps a computation's name
+    to the frame and instruction that call it.
+    """
     module = frame.module
     start = frame.look_up(item.name)
     chain_id = get_async_chain_id(start)
@@ -172,7 +177,12 @@ def _find_overlap(
 def _find_done_index(
     module: hlo.HloModule, order: list[hlo.Instruction], first: int, chain_id: str | None
 ) -> int:
-    """Returns the index of the "done" that matches ``order[first]``, or ``first`` if none does."""
+    """Returns the index of the "done" that matches ``order[first]``, or ``first`` if none does.
+
+    Normally the done consumes the start, directly or through "update" instructions. A fused TPU
+    collective is instead repeated in several fusions under one ``chain_id``, and its done is the
+    fusion with a "Done" marker.
+    """
     names = {order[first].name}
     for index, instr in enumerate(order[first + 1 :], first + 1):
         if chain_id is None:

@@ -57,8 +57,8 @@ class ChunkProgram:
             x for equation in splits for x in get_result_forms(equation, splits[equation])
         }
         defined = set(collect_outputs(equations))
-        wanted: set[AtomWithForm] = set()
-        inputs: dict[AtomWithForm, None] = {}
+        wanted: set[AtomWithForm] = set()  # requested values that no step computes yet
+        inputs: dict[AtomWithForm, None] = {}  # an ordered set
 
         def request(x: Any, form: ChunkForm) -> None:
             if isinstance(x, Literal):
@@ -70,7 +70,7 @@ class ChunkProgram:
             elif form is None:
                 wanted.add((x, None))
             else:
-                request(x, None)
+                request(x, None)  # run() extracts the form from the full array
 
         for output in outputs:
             request(*output)
@@ -78,7 +78,8 @@ class ChunkProgram:
         for equation in reversed(equations):
             # An equation runs twice if its results are needed both in chunks and in full.
             for split in (splits[equation], None) if equation in splits else (None,):
-                if not wanted.isdisjoint(results := get_result_forms(equation, split)):
+                results = get_result_forms(equation, split)
+                if not wanted.isdisjoint(results):
                     wanted.difference_update(results)
                     steps.append((equation, split))
                     for operand in get_operand_forms(equation, split):
@@ -92,7 +93,8 @@ class ChunkProgram:
         extra_outputs: Sequence[AtomWithForm] = (),
     ) -> list[Any]:
         """Returns the outputs for one chunk, followed by the intermediates in ``extra_outputs``."""
-        values, zeros = dict(inputs), set()
+        values = dict(inputs)
+        zeros = set()  # the variables that are known to be all zeros
 
         def is_zero(x: Any) -> bool:
             return not np.any(np.asarray(x.val)) if isinstance(x, Literal) else x in zeros

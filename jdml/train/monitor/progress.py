@@ -37,7 +37,11 @@ class ProgressDisplay:
         self._every = max(1, num_steps // LINES_PER_RUN)
         self._num_steps = num_steps
         self._first_step = first_step
+        # _weighted_seconds / _weight is a moving average of the seconds per token or example, and
+        # _speed is its inverse.
         self._speed = self._weight = self._weighted_seconds = 0.0
+        # _updated is the time of the last update. _start_time moves forward past the first step and
+        # periodic evaluations, so that their difference is the time spent on training steps.
         self._start_time = self._updated = time.perf_counter()
         self._eval_every, self._eval_seconds, self._step_seconds = eval_every, 0.0, 0.0
         self._num_evaluations = 0
@@ -88,7 +92,7 @@ class ProgressDisplay:
         prints_line = evaluated is not None or (is_due and self._progress is None)
         if not prints_line and self._progress is None:
             return
-        parts = [f"loss {format_value(row['loss'])}" + " (this process)" * is_local_loss]
+        parts = [f"loss {format_value(row['loss'])}" + (" (this process)" if is_local_loss else "")]
         names = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
         names += [k for k in evaluated or () if isinstance(row[k], int | float)]
         parts += [f"{k} {format_value(row[k])}" for k in names]
@@ -99,6 +103,7 @@ class ProgressDisplay:
             unit = "tokens" if "tokens_per_second" in row else "samples"
             parts.append(f"{self._speed:,.{0 if self._speed >= 10 else 2}f} {unit}/s")
         if "share_of_peak" in row:
+            # Rescale this step's model FLOPs utilization to the smoothed speed.
             parts.append(f"MFU {row['share_of_peak'] * self._speed / speed:.0%}")
         if row["bytes_sent"]:
             parts.append(f"{format_bytes(row['bytes_sent'])} sent")
@@ -113,20 +118,20 @@ class ProgressDisplay:
 
     def _seconds_left(self, step: int, has_evaluated: bool) -> float:
         """Estimates the time left from the mean time of a step and that of the last evaluation."""
-        before, self._updated = self._updated, time.perf_counter()
+        previous_update, self._updated = self._updated, time.perf_counter()
         self._num_evaluations += has_evaluated
         if step <= self._first_step + 1:  # the first step also loads the program
             self._start_time = self._updated
             return 0.0
         if has_evaluated and self._eval_every:
-            seconds = max(self._updated - before - self._step_seconds, 0)
-            self._start_time += seconds
+            eval_seconds = max(self._updated - previous_update - self._step_seconds, 0)
+            self._start_time += eval_seconds
             if self._num_evaluations > 1:  # the first one is compiled, which is not repeated
-                self._eval_seconds = seconds
+                self._eval_seconds = eval_seconds
         self._step_seconds = (self._updated - self._start_time) / (step - self._first_step - 1)
-        steps = self._num_steps - step
-        evaluations = -(-steps // self._eval_every) if self._eval_every else 0
-        return steps * self._step_seconds + evaluations * self._eval_seconds
+        steps_left = self._num_steps - step
+        evaluations_left = -(-steps_left // self._eval_every) if self._eval_every else 0
+        return steps_left * self._step_seconds + evaluations_left * self._eval_seconds
 
     def __exit__(self, *_: object) -> None:
         if self._progress is not None:
@@ -140,11 +145,13 @@ def log_if_slow(log: Callable[[str], object], what: str, seconds: float = 10) ->
 
     def remind() -> None:
         waited = 0.0
+        # Wait `seconds` at first, and then as long again as has already passed.
         while not done.wait(pause := waited or seconds):
             waited += pause
             log(f"still {what}, after {waited:g} s")
 
-    (thread := threading.Thread(target=remind, daemon=True)).start()
+    thread = threading.Thread(target=remind, daemon=True)
+    thread.start()
     try:
         yield
     finally:

@@ -40,8 +40,18 @@ class RunSchedule:
     keep_every: int = 0
 
     def due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> DueActions:
-        """Returns the actions that are due after advancing from step ``before`` to ``number``."""
-        finished, keeps_best = number == self.num_steps, self.evaluation.best is not None
+        """Returns the actions that are due after advancing from step ``before`` to ``number``.
+
+        A run that ends is saved, if it has a checkpointer. For evaluations, the first matching rule
+        applies:
+
+        1. The last step is evaluated.
+        2. After a stop signal (``has_signal``), nothing is evaluated.
+        3. If a hook stops the run, it is evaluated only if it keeps the best parameters.
+        4. Otherwise the interval decides.
+        """
+        finished = number == self.num_steps
+        keeps_best = self.evaluation.best is not None
         end = finished or has_signal or hook_stops
         last_round = self.rounds.last_end_up_to(before)
 
@@ -75,7 +85,8 @@ class RunSchedule:
         # The processes gather their metrics after each group. They synchronize at the end of a
         # round anyway, so a group that contains a round end should stop at one.
         end = self.rounds.last_expected_end(number, end)
-        return max(-(-(end - number) // per_call), 1)
+        num_calls = (end - number + per_call - 1) // per_call  # rounded up
+        return max(num_calls, 1)
 
     def waits_for_round(self, settings: SaveSettings | EvalSettings) -> bool:
         """Returns whether this action waits for a round to end. It does not if none ever will."""
@@ -87,6 +98,7 @@ class RunSchedule:
         """Returns the first step after ``number`` at which this save or evaluation may be due."""
         since = self.rounds.last_end_up_to(number) if self.waits_for_round(settings) else number
         multiple = since + settings.every - (since + _get_offset(settings)) % settings.every
+        # If that multiple has passed, the action is still waiting for its round to end.
         return multiple if multiple > number else self.rounds.next_possible_end(number)
 
 
@@ -106,4 +118,5 @@ def _get_offset(settings: SaveSettings | EvalSettings) -> int:
 
 
 def _crosses_multiple(before: int, number: int, every: int) -> bool:
+    """Checks whether ``(before, number]`` contains a multiple of ``every``; False if that is 0."""
     return every > 0 and number // every > before // every

@@ -133,7 +133,10 @@ class _OsFileLock:
 
 
 def _try_flock(lock: Path) -> int | None:
-    """Acquires the lock and returns its file descriptor; ``None`` if another process has it."""
+    """Acquires the lock and returns its file descriptor; ``None`` if another process has it.
+
+    On a file system without locks, the descriptor is returned although nothing is locked.
+    """
     # The file is opened for reading if possible, because a disk with files open for writing cannot
     # be remounted read-only. But network file systems can only lock files open for writing.
     for access in (os.O_RDONLY, os.O_RDWR):

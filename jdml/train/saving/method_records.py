@@ -83,6 +83,7 @@ def get_subtree(path: str, opt_state: PyTree) -> Any:
     """Returns the subtree of ``opt_state`` at ``path``, which starts with ``"opt_state"``."""
     current, node = "opt_state", opt_state
     while current != path:
+        # Flatten one level only, and descend into the child whose path is a prefix of `path`.
         children = leaves_with_paths(node, lambda x, parent=node: x is not parent)
         candidates = ((f"{current}/{key}".removesuffix("/<root>"), x) for key, x in children)
         current, node = next((p, x) for p, x in candidates if f"{path}/".startswith(f"{p}/"))

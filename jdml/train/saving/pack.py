@@ -2,6 +2,10 @@
 
 This is for states whose structure is not known before they are read. Arrays keep their bits and
 dtype. An array that occurs twice is written once, and both places share one array after reading.
+
+The JSON part is the *outline*. None, bools, ints, strings and finite floats stand for themselves.
+Any other value is a list that starts with its kind, such as ``["tuple", 1, 2]``, ``["dict", [key,
+value], ...]`` or ``["array", dtype, shape, byte offset]``.
 """
 
 import functools
@@ -38,7 +42,10 @@ def pack(value: Any) -> tuple[Any, np.ndarray]:
 
 
 def unpack(outline: Any, data: np.ndarray) -> Any:
-    """Inverts :func:`pack`. Arrays become read-only NumPy arrays, and typed keys stay keys."""
+    """Inverts :func:`pack`. Arrays become read-only NumPy arrays, and typed keys stay keys.
+
+    PyTorch tensors are restored as tensors, which imports ``torch``.
+    """
 
     @functools.cache
     def array_at(name: str, shape: tuple[int, ...], offset: int) -> np.ndarray:
@@ -51,10 +58,12 @@ def unpack(outline: Any, data: np.ndarray) -> Any:
 
 
 class _Packer:
+    """A builder of outlines, which assigns each array an aligned offset in the byte vector."""
+
     def __init__(self) -> None:
-        self.arrays: list[tuple[int, np.ndarray]] = []
+        self.arrays: list[tuple[int, np.ndarray]] = []  # (byte offset, array)
         self.size = 0
-        self._known: dict[int, tuple[Any, list[Any]]] = {}
+        self._known: dict[int, tuple[Any, list[Any]]] = {}  # id(array) -> (array, outline)
 
     def outline(self, value: Any) -> Any:
         if value is None or type(value) in (bool, int, str):
@@ -104,7 +113,8 @@ class _Packer:
 def _unpack_value(array_at: Callable[..., np.ndarray], outline: Any) -> Any:
     if not isinstance(outline, list):
         return outline
-    (kind, *rest), inner = outline, functools.partial(_unpack_value, array_at)
+    kind, *rest = outline
+    inner = functools.partial(_unpack_value, array_at)
     if kind == "float":
         return float.fromhex(rest[0])
     if kind == "dict":

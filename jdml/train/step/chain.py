@@ -108,10 +108,10 @@ class WorkerChain:
             a for a in mesh.axis_names if workers and a not in entry_to_axes(workers)
         )
         trained = filter_trainable(params)
-        value = {} if loss is None else {"value": loss}
+        loss_kwargs = {} if loss is None else {"value": loss}
 
         def chain(wire: Wire) -> tuple[PyTree, PyTree]:
-            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **value)
+            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **loss_kwargs)
 
         make_wire = functools.partial(
             Wire,
@@ -125,14 +125,15 @@ class WorkerChain:
             one_message=self.one_message,
         )
         ignored: frozenset[str] = frozenset()
+        # A chain with optax.masked may discard some gradients. An extra trace finds which ones.
         if skip_ignored and has_masks(opt_state):
             ignored = find_ignored(lambda x: chain(make_wire(probes=x)), dict(self.wire_specs))
         wire = make_wire(ignored=ignored)
         # With workers, find_per_worker_leaves has already traced and checked this call.
         with contextlib.nullcontext() if workers else explain_chain_errors(workers, params):
             updates, new_state = chain(wire)
-        new = wire.new_params.apply(trained, updates)
-        updated = strip_weak_type((merge_trainable(new, params), new_state))
+        new_trained = wire.new_params.apply(trained, updates)
+        updated = strip_weak_type((merge_trainable(new_trained, params), new_state))
         if not workers:
             check_stable((params, opt_state), updated)
         return updated
@@ -183,6 +184,7 @@ class WorkerChain:
         """Finds the worker axes along which at least some parameters stay equal.
 
         Along these axes, gradients are weighted by each worker's example or token count.
+        ``params_flags`` is True for each leaf that differs between workers.
         """
         sizes = {axis: self.region.mesh.shape[axis] for axis in entry_to_axes(self.region.axis)}
         axes = [axis for axis, size in sizes.items() if size > 1]
@@ -197,6 +199,8 @@ class WorkerChain:
                 filter_like_trainable(unwrap_lookahead(flags), unwrap_lookahead(shapes))
             )
 
+        # Keep each axis along which at least one trained leaf does not vary. A leaf stays equal if
+        # it varies along none of those axes.
         flags_by_axis = {axis: flags for axis in axes if not all(flags := varies_along(axis))}
         stays_equal = tuple(not any(flags) for flags in zip(*flags_by_axis.values(), strict=True))
         return LockstepWorkers(tuple(flags_by_axis), stays_equal, sizes)
@@ -252,6 +256,8 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
     one_message = OneMessage() if config.allows_one_message else None
     chain = WorkerChain(config.in_backward, tx, config.region, wire_specs, one_message)
     opt_state, params_flags, opt_flags = chain.find_per_worker_leaves(shapes)
+    # elastic_average may have to take over the Nesterov momentum of the optimizer before it. That
+    # can change the state, so the chain is traced again.
     if may_look_ahead(opt_state, filter_trainable(shapes)):
         chain = dataclasses.replace(chain, after_backward=with_look_ahead(tx))
         opt_state, params_flags, opt_flags = chain.find_per_worker_leaves(shapes)

@@ -62,7 +62,7 @@ class NanSearch:
         program = step.jitted_for(batch).program
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", UserWarning)  # The real step has already warned.
-            loss, gradients, new_state = call_on_auto_axes(
+            loss_tag, gradient_tags, state_tags = call_on_auto_axes(
                 lambda *xs: to_host(self._jitted(program, *xs)),
                 step.mesh,
                 state,
@@ -70,17 +70,17 @@ class NanSearch:
                 step.frozen,
                 explicit=True,
             )
-        if loss != FINITE:
-            return self._report("the loss is not finite", int(loss))
-        path = min(gradients, key=gradients.get)
-        if gradients[path] != FINITE:
+        if loss_tag != FINITE:
+            return self._report("the loss is not finite", int(loss_tag))
+        path = min(gradient_tags, key=gradient_tags.get)
+        if gradient_tags[path] != FINITE:
             return self._report(
                 f"the loss is finite, but the gradient of {path!r} is not",
-                int(gradients[path]),
+                int(gradient_tags[path]),
                 "A derivative can be infinite where its function is finite, as that of sqrt or a "
                 "norm at 0, and jnp.where hides a NaN only from the loss. Make the input safe.",
             )
-        for path, tag in new_state.items():
+        for path, tag in state_tags.items():
             # Only NaNs count, because an infinity in the state may be intentional.
             if self._tracker.sites(int(tag))[0]:
                 return self._report(f"the model's new state {path!r} holds a NaN", int(tag))
@@ -113,6 +113,7 @@ class NanSearch:
         return loss, *(dict(leaves_with_paths(x)) for x in others)
 
     def _report(self, symptom: str, tag: int, hint: str = "") -> NanReport:
+        """Builds the report for a tag, which encodes the origins of a NaN and of an infinity."""
         nan, infinity = self._tracker.sites(tag)
         lines = [f"{symptom}."]
         if infinity is not None:

@@ -62,6 +62,10 @@ class FitRequest:
     def settings(self, state: TrainerState, planner: StepPlanner) -> dict[str, Any]:
         """Returns the keyword arguments for ``run_with_settings``.
 
+        The user's options override the defaults, and are then grouped into settings objects such as
+        ``"saving"`` and ``"evaluation"``, to which the Trainer's own fields are added. With
+        validation data, this also plans the training step, to check that the validation fits.
+
         Raises:
           ValueError: the options do not work together, or the validation does not fit the devices.
         """
@@ -89,7 +93,8 @@ class FitRequest:
             state.log(f"patience= watches {options['best']}; pass best= for another metric")
         if self.length.epochs:
             options["of_step"] = self._step_metrics
-        recheck = evaluations.get_recheck_fn(best) if (best := options.get("best")) else None
+        best = options.get("best")
+        recheck = evaluations.get_recheck_fn(best) if best else None
         groups = group_options("fit", options)
         # A changed epoch length must not move the end of a private run (fixed by its budget) or of
         # an island (fixed by its job).
@@ -114,6 +119,7 @@ class FitRequest:
     def _align_with_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
         """Delays default evaluations and checkpoints until the workers finish their round.
 
+        A *round* is the steps between two exchanges of a method such as local SGD.
         An interval that the user has set is kept, with a message if it falls inside a round.
         """
         # A delayed checkpoint means more repeated steps after a crash, which cost a private run

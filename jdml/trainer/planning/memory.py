@@ -115,7 +115,8 @@ def choose_memory(
     Raises:
       ValueError: the step does not fit under any policy that the user's options allow.
     """
-    task, unknown = baseline.task, find_unestimated_operation(baseline.task)
+    task = baseline.task
+    unestimated_op = find_unestimated_operation(baseline.task)
     state = jax.tree.leaves((baseline.abstract, baseline.step.frozen_shapes))
     state_bytes = count_device_bytes([x for x in state if x.sharding.memory_kind != HOST])
     known_bytes = state_bytes, count_device_bytes(baseline.abstract.params)
@@ -129,21 +130,21 @@ def choose_memory(
     unchunked = get_memory_costs(1)
     default = unchunked.default()
     is_user_policy = task.options.remat != "auto" and default.accumulate == task.accumulate
-    share = 0 if unknown else _trusted_share(task, is_user_policy)
-    is_near_budget = unchunked.estimate(default).size > share * budget.usable
+    trusted_share = 0 if unestimated_op else _trusted_share(task, is_user_policy)
+    is_near_budget = unchunked.estimate(default).size > trusted_share * budget.usable
     # If the user has set remat, a measurement could only lead to chunking. Skip it if nothing can
     # be chunked.
     skips_measuring = (
         is_user_policy
-        and not unknown
+        and not unestimated_op
         and is_near_budget
         and not any(_usable_chunk_counts(costs, layout))
     )
     rules = dataclasses.replace(
-        _SEARCH_RULES, trusted_fraction=math.inf if skips_measuring else share
+        _SEARCH_RULES, trusted_fraction=math.inf if skips_measuring else trusted_share
     )
-    if unknown:
-        log(f"only the compiler knows the memory of the {unknown}")
+    if unestimated_op:
+        log(f"only the compiler knows the memory of the {unestimated_op}")
     log_once = functools.cache(log)
 
     def measure(policy: MemoryPolicy) -> MeasuredMemory:
@@ -152,8 +153,9 @@ def choose_memory(
         built.check_hosts()
         return measure_memory(built.lower, built.mesh, budget.limit, built.step.placer.is_active)
 
-    models = map(get_memory_costs, itertools.chain([1], _usable_chunk_counts(costs, layout)))
-    result = search_memory(models, budget, measure, rules)
+    # The search gets one cost model per number of chunks (`policy.pieces`), built on demand.
+    cost_models = map(get_memory_costs, itertools.chain([1], _usable_chunk_counts(costs, layout)))
+    result = search_memory(cost_models, budget, measure, rules)
     final_costs = get_memory_costs(result.policy.pieces)
     if result.verdict == "too large" and must_fit:
         error = make_step_too_large_error(costs, final_costs, result, budget, advice)
@@ -165,12 +167,15 @@ def choose_memory(
     build(result.policy).check_hosts()
 
     size = result.size if math.isfinite(result.size) else final_costs.estimate(result.policy).size
-    needed = size / share if result.verdict == "trusted" else size
+    # An unmeasured estimate stays valid only for budgets of which it is at most the trusted share.
+    needed = size / trusted_share if result.verdict == "trusted" else size
     # Record the smallest budget for which a restart may reuse this plan. It is capped at the
     # current budget, which a last resort may exceed, because a new search would give the same plan.
     least_budget = float(min(needed, budget.usable))
     basis = _BASIS_BY_VERDICT.get(result.verdict, "compiler")
-    memory = StepMemory(float(size), basis, least_budget, final_costs.case().blocks.count, unknown)
+    memory = StepMemory(
+        float(size), basis, least_budget, final_costs.case().blocks.count, unestimated_op
+    )
     return MemoryChoice(result.policy, memory, costs.chunk_choices.describe(result.policy.pieces))
 
 

@@ -1,4 +1,9 @@
-"""Supervises asynchronous training on Ray, and replaces failed workers and parameter servers."""
+"""Supervises asynchronous training on Ray, and replaces failed workers and parameter servers.
+
+Workers push updates to a parameter server, which may consist of several shards, and pull its
+parameters. Each start of a worker is a new *incarnation* of it. To *evict* a worker is to remove it
+from the server's members, so that the others no longer wait for it.
+"""
 
 import copy
 import dataclasses
@@ -26,7 +31,7 @@ from jdml.communicate.pace.ray_backend.worker_handle import (
 from jdml.communicate.pace.runner import WallEvaluation, WallRun, columns_of
 from jdml.communicate.pace.workers.base import Worker
 
-TICK = 0.05
+TICK = 0.05  # seconds that the supervisor waits between polls, at most
 
 
 class Happening(NamedTuple):
@@ -163,7 +168,18 @@ def run_ray(
 
 @dataclasses.dataclass
 class _Supervisor:
-    """The supervisor of a run, in the process that called :func:`run_ray`."""
+    """The supervisor of a run, in the process that called :func:`run_ray`.
+
+    ``run_ray`` calls ``start``, ``work`` and ``end`` in this order. The last two repeatedly call
+    ``wait``, which polls the servers and workers and handles their failures.
+
+    Attributes:
+      monitors: One per server shard; it takes snapshots and restores the shard after a failure.
+      num_restored: The number of server restores seen so far, for detecting a new one.
+      to_evict: Maps each worker whose eviction the server has not yet confirmed to the reason.
+      began: The origin of ``now``. It is reset after compilation and the first evaluation.
+      impatient: A client of the server that raises instead of waiting for it to come back.
+    """
 
     server: Any
     settings: WorkerSettings
@@ -193,7 +209,8 @@ class _Supervisor:
         return [worker for worker in self.workers if worker.number not in self.policy.gone]
 
     def start(self, states: dict[int, Any], options: Mapping[str, Any], every: float) -> None:
-        """Starts all processes; the run time begins when all have compiled."""
+        """Starts all processes and waits until they are ready; ``every`` is the snapshot period."""
+        # A process that does not answer for this many seconds counts as failed.
         frozen_after = self.server.lease if self.server.lease < math.inf else START_SECONDS
         shards = getattr(self.server, "servers", [self.server])
         options = {"num_cpus": 0, "max_restarts": 0, "max_concurrency": 4, **options}
@@ -212,7 +229,7 @@ class _Supervisor:
         self.began = time.monotonic()
 
     def work(self, seconds: float, every: float, stop: threading.Event | None) -> None:
-        """Supervises the processes until a limit is reached."""
+        """Supervises the processes until a limit is reached; ``every`` is the evaluation period."""
         self.record_evaluation()
         self.began = time.monotonic()
         for worker in self.workers:
@@ -225,25 +242,26 @@ class _Supervisor:
             if any(worker.ended for worker in self.present):
                 return  # the worker has seen the last version
             if self.now >= next_evaluation and self.record_evaluation():
+                # Skip the evaluation times that have already passed.
                 next_evaluation += every * max(1, math.ceil((self.now - next_evaluation) / every))
 
     def end(self, grace_seconds: float) -> RayRun:
         """Stops the workers, waits for them, and returns the result."""
         for worker in self.present:
             worker.stop()
-        last = time.monotonic() + grace_seconds
-        while any(not worker.ended for worker in self.present) and time.monotonic() < last:
+        deadline = time.monotonic() + grace_seconds
+        while any(not worker.ended for worker in self.present) and time.monotonic() < deadline:
             self.wait(ending=True)
         for worker in self.present:
             if not worker.ended:
                 self.leave_out(
                     worker, f"it did not stop within {grace_seconds:g} s of the run's end"
                 )
-        took = self.now
-        while not self.record_evaluation(took) and time.monotonic() < last:
+        wall_seconds = self.now
+        while not self.record_evaluation(wall_seconds) and time.monotonic() < deadline:
             self.wait(ending=True)
         return RayRun(
-            wall_seconds=took,
+            wall_seconds=wall_seconds,
             evaluations=self.evaluations,
             **columns_of({worker.number: worker.tally for worker in self.workers}),
             restarts=dict(self.policy.restarts),
@@ -276,7 +294,7 @@ class _Supervisor:
         self.evict_all()
 
     def handle_failure(self, worker: WorkerHandle, failed: WorkerFailed, ending: bool) -> None:
-        """Restarts a failed worker, or continues without it."""
+        """Restarts a failed worker, continues without it, or raises to end the run."""
         if isinstance(failed.cause, Closed) and ending:
             self.leave_out(worker, str(failed))
             return
@@ -322,6 +340,7 @@ class _Supervisor:
             version, params = self.impatient.version, self.impatient.params
         except Unreachable:
             return False
+        # Unless `at` gives a time, the first evaluation is recorded at time 0.
         now = (self.now if self.workers and self.evaluations else 0.0) if at is None else at
         self.evaluations.append(WallEvaluation(now, version, self.evaluate(params)))
         return True
