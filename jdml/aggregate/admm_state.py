@@ -60,14 +60,16 @@ def resume_admm(
     """
     if has_prox and resume.saved_workers != resume.num_workers:
         resume.say(_line_on_objective(resume.saved_workers, resume.num_workers))
-    saved, before = resume.saved_settings or {}, float(state.rho)
+    saved = resume.saved_settings or {}
+    saved_rho = float(state.rho)
     if rho is not None:
         # An adaptive penalty drifts from its initial value, so only the saved settings show whether
         # the user has changed rho.
-        if not ("rho" in resume.changed_settings if adaptive else np.float32(rho) != before):
+        is_changed = "rho" in resume.changed_settings if adaptive else np.float32(rho) != saved_rho
+        if not is_changed:
             return state
         if "rho" not in resume.changed_settings:  # Otherwise the change was already logged.
-            resume.say(f"consensus_admm resumes with rho={rho:g} instead of {before:g}")
+            resume.say(f"consensus_admm resumes with rho={rho:g} instead of {saved_rho:g}")
         return _with_rho(state, rho)
     chosen = state.chosen
     assert chosen is not None
@@ -76,13 +78,14 @@ def resume_admm(
         chosen = chosen._replace(is_used=jnp.zeros((), bool))
     if not chosen.is_used:
         resume.say(
-            f"consensus_admm keeps rho={before:g} and its old starting point for each round, "
+            f"consensus_admm keeps rho={saved_rho:g} and its old starting point for each round, "
             "because this run was started before jdml chose them automatically; a run in a new "
             "folder gets the new defaults"
         )
         return state._replace(chosen=chosen)
-    if before and saved.get("every", every) != every:
-        return _with_rho(state, before * saved["every"] / every)
+    # If the round length has changed, keep rho * every constant. A rho of 0 is not estimated yet.
+    if saved_rho and saved.get("every", every) != every:
+        return _with_rho(state, saved_rho * saved["every"] / every)
     return state
 
 

@@ -43,12 +43,15 @@ def may_look_ahead(opt_state: PyTree, params: PyTree) -> bool:
     covers all parameters.
     """
 
-    def is_part(node: Any) -> bool:
+    def is_momentum_state(node: Any) -> bool:
         return isinstance(node, optax.TraceState) or "velocity" in getattr(node, "_fields", ())
 
-    parts = [x for x in jax.tree.leaves(opt_state, is_leaf=is_part) if is_part(x)]
-    traces = [jax.tree.structure(x.trace) for x in parts if isinstance(x, optax.TraceState)]
-    elastic = any(hasattr(x, "center") and not jax.tree.leaves(x.velocity) for x in parts)
+    states = [
+        x for x in jax.tree.leaves(opt_state, is_leaf=is_momentum_state) if is_momentum_state(x)
+    ]
+    traces = [jax.tree.structure(x.trace) for x in states if isinstance(x, optax.TraceState)]
+    # The state of elastic_average has a `center`, and an empty `velocity` without momentum.
+    elastic = any(hasattr(x, "center") and not jax.tree.leaves(x.velocity) for x in states)
     return elastic and traces == [jax.tree.structure(params)]
 
 
@@ -99,8 +102,8 @@ def _nesterov_decays(value: Any, seen: set[int]) -> Iterator[float]:
 
 
 def _closure(function: FunctionType) -> dict[str, Any]:
-    found = {}
+    variables = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with contextlib.suppress(ValueError):  # a variable without a value
-            found[name] = cell.cell_contents
-    return found
+            variables[name] = cell.cell_contents
+    return variables

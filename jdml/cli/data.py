@@ -43,18 +43,22 @@ class Prepare(TextOptions):
 
 
 def show(options: Show) -> None:
-    shape = _shape(options)
-    window = max_length = max_length_of(options, shape)
-    is_measured = bool(options.data) and options.long == "refuse"
-    if is_measured:  # Also show and count the documents that training would reject as too long.
+    model_config = _shape(options)
+    window = max_length = max_length_of(options, model_config)
+    includes_too_long = bool(options.data) and options.long == "refuse"
+    if (
+        includes_too_long
+    ):  # Also show and count the documents that training would reject as too long.
         max_length = max(window, MOST_MEASURED)
-        shape = dataclasses.replace(shape, max_seq_len=max_length)
+        model_config = dataclasses.replace(model_config, max_seq_len=max_length)
         options = dataclasses.replace(options, long="cut")
-    with tempfile.TemporaryDirectory(prefix="jdml-") as place:
-        options = dataclasses.replace(options, out=options.out or Path(place))
-        text = tokenize_dataset(options, shape, _log, max_length=max_length)
-        is_counted = is_measured and (not is_unset(options.seq_len) or text.longest > window + 1)
-        seq_len = window if is_counted else None
+    with tempfile.TemporaryDirectory(prefix="jdml-") as temp_dir:
+        options = dataclasses.replace(options, out=options.out or Path(temp_dir))
+        text = tokenize_dataset(options, model_config, _log, max_length=max_length)
+        reports_seq_len = includes_too_long and (
+            not is_unset(options.seq_len) or text.longest > window + 1
+        )
+        seq_len = window if reports_seq_len else None
         parts = (
             show_documents(x, text.tokenizer, options.documents, seq_len=seq_len) for x in text.read
         )
@@ -68,6 +72,7 @@ def prepare(options: Prepare, words: Sequence[str]) -> None:
 
 
 def _shape(options: TextOptions) -> TransformerConfig:
+    """Returns the model's configuration, and restricts JAX to the CPU."""
     require_text("jdml data")
     # A training run may be using this machine's accelerators.
     jax.config.update("jax_platforms", "cpu")

@@ -74,6 +74,7 @@ def balanced_features(nonzeros: npt.ArrayLike, num_workers: int) -> list[Indices
     order = np.argsort(-costs, kind="stable")
     num_nonempty = int(np.count_nonzero(costs))
     owner = np.empty(len(costs), np.int64)
+    # Each entry is (total cost, number of columns, worker).
     load_heap = [(0.0, 0, k) for k in range(num_workers)]
     for column in order[:num_nonempty].tolist():
         load, count, k = load_heap[0]
@@ -187,6 +188,7 @@ def separability(rows: Any, blocks: list[Indices]) -> int:
         )
     row = np.repeat(np.arange(csr.shape[0]), np.diff(csr.indptr))
     is_nonzero = csr.data != 0
+    # Encode each (row, block) pair as one integer, to count the distinct blocks of each row.
     row_block_pairs = np.unique(row[is_nonzero] * len(blocks) + owner[csr.indices[is_nonzero]])
     touched = row_block_pairs // len(blocks)
     return int(np.max(np.bincount(touched, minlength=1)))

@@ -87,7 +87,8 @@ class Layout:
     def layers_of(self, config: "TransformerConfig") -> int:
         """Returns the number of layers per stage, with every chunk padded to the largest."""
         chunks = self.chunks if self.stage > 1 else 1
-        return chunks * -(-config.num_layers // (self.stage * chunks))
+        layers_per_chunk = -(-config.num_layers // (self.stage * chunks))  # rounded up
+        return chunks * layers_per_chunk
 
     @property
     def mesh(self) -> str:
@@ -103,7 +104,7 @@ class Layout:
     @property
     def pipeline(self) -> str:
         """The pipeline as text: ``1f1b, 8 micro-batches, int8 between stages``."""
-        codec = f", {self.pipeline_codec} between stages" * (self.pipeline_codec != "none")
+        codec = f", {self.pipeline_codec} between stages" if self.pipeline_codec != "none" else ""
         return f"{self.schedule}, {self.micro_batches} micro-batches{codec}"
 
     def spans(self, topology: Topology) -> dict[str, tuple[int, int]]:

@@ -59,6 +59,7 @@ def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) ->
     Call it after setting the limits and the scale of the panel.
     """
     figure: Any = panel.get_figure()
+    # The height of a text line as a fraction of the panel: line spacing 1.2, 72 points per inch.
     text_height = 1.2 * size / 72 / (panel.get_position().height * figure.get_figheight())
     low, high = sorted(panel.get_ylim())
 

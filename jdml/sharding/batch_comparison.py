@@ -133,7 +133,9 @@ class BatchComparison:
 
         That function returns each process's upcoming summaries, or None if all are equal.
         """
-        num_used, local, self.unchecked = len(self.unchecked), [*self.unchecked, *upcoming], []
+        num_used = len(self.unchecked)
+        local = [*self.unchecked, *upcoming]
+        self.unchecked = []
         is_unanimous = (
             vote((num_used, local), self._description, not is_early) if votes else lambda: False
         )
@@ -144,7 +146,11 @@ class BatchComparison:
             reports = all_gather((socket.gethostname(), num_used, local), self._description)
             self._host_names = [name for name, _, _ in reports]
             by_process = [[BatchSummary(*x) for x in batches] for _, _, batches in reports]
-            are_in_sync = all(used == num_used < len(batches) for _, used, batches in reports)
+            # The caller judges differences in upcoming batches. Any other difference is an error:
+            # all processes must have used matching batches, and must have an upcoming one.
+            are_in_sync = all(
+                used == num_used and num_used < len(batches) for _, used, batches in reports
+            )
             if not are_in_sync or any(x[:num_used] != local[:num_used] for x in by_process):
                 self._raise_first_mismatch(by_process, num_used, error)
             return [batches[num_used:] for batches in by_process]

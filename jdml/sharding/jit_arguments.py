@@ -115,6 +115,7 @@ def _is_selected(
     num_positional: int,
     parameters: dict[str, int],
 ) -> bool:
+    """Checks whether ``selectors`` has an argument's name or its (possibly negative) position."""
     is_positional = index < num_positional
     positions = (index, index - num_positional) if is_positional else (parameters.get(name),)
     return any(selector in selectors for selector in (name, *positions))
@@ -200,7 +201,8 @@ def find_returned_state(args: tuple[Any, ...], outputs: tuple[Any, ...]) -> dict
         like_first = index == 0 or (
             signature == _get_signature(args[0]) and not hasattr(x, "shape")
         )
-        if signature[1] and matches and (not could_be_batch(x) or (like_first and len(args) > 1)):
+        has_leaves = bool(signature[1])
+        if has_leaves and matches and (not could_be_batch(x) or (like_first and len(args) > 1)):
             positions[index] = matches[0]
     return positions
 

@@ -3,6 +3,10 @@
 Every process assigns all documents to rows by their lengths, and fills only the rows of its own
 devices. The position in the data is therefore the same on all processes, and a run can be resumed
 exactly with another number of processes.
+
+A *row* is one sequence of the batch, with one or more documents. ``parts`` are the datasets that
+are mixed. An ``Entry`` identifies a document and gives its length, without its tokens. A token is
+*counted* if it contributes to the loss.
 """
 
 import datetime
@@ -100,9 +104,12 @@ class PackedBatches(Iterator[Batch]):
         self._is_tight = tight
         self.max_counted = max_counted
         self.seq_len = seq_len
-        self.step, self._version = 0, VERSION
+        self.step = 0
+        self._version = VERSION  # A restored run may keep its older version.
+        # The documents that the last read(positions) looked at, by position.
         self._looked_up: dict[int, Entry] = {}
         self._placement = BatchPlacement(sharding, (batch, seq_len))
+        # The settings that are saved with the state, and must match when it is restored.
         self._about: dict[str, Any] = {
             "seed": seed,
             "batch": batch,
@@ -146,8 +153,9 @@ class PackedBatches(Iterator[Batch]):
             rows = list(itertools.islice(self._iterator, size))
             self.step += 1
         else:
-            entries, most = self._entries_at(positions), self.max_counted or self.seq_len
-            rows = first_rows(entries, size, BINS, self.seq_len, most, self.order().epoch)
+            entries = self._entries_at(positions)
+            max_counted = self.max_counted or self.seq_len
+            rows = first_rows(entries, size, BINS, self.seq_len, max_counted, self.order().epoch)
         return self._batch(rows), [entry.position for row in rows for entry in row]
 
     def _entries_at(self, positions: Iterable[int]) -> Iterator[Entry]:
@@ -177,13 +185,13 @@ class PackedBatches(Iterator[Batch]):
         Counting ends early with the first group of rows by which there are ``enough`` documents.
         """
         rows = self._endless_rows()
-        number = documents = 0
+        rows_seen = documents = 0
         for row in itertools.islice(rows, num_rows):
-            number += 1
+            rows_seen += 1
             documents += len(row)
             if documents >= enough and rows.is_between_groups:
                 break
-        return documents / number
+        return documents / rows_seen
 
     def rows_of_epochs(self, epochs: float) -> int:
         """Returns the number of rows in the first ``epochs`` epochs; exact only with ``tight``."""
@@ -218,38 +226,45 @@ class PackedBatches(Iterator[Batch]):
         if version not in range(1, VERSION + 1):
             raise ValueError(f"the saved state of the data has version {version}; update jdml.")
         saved = {k: x for k, x in state.items() if k not in ("grain", "version", "dates")}
-        if is_tight := saved.get("packing") == TIGHT:  # any other is named as a difference below
+        # check_state reports any other packing as a difference.
+        if is_tight := saved.get("packing") == TIGHT:
             del saved["packing"]
-        parts = _on_dates(self.parts, state.get("dates", ()))
-        here: dict[str, Any] = {**self._about, "documents": self._fingerprints, "step": self.step}
+        parts = _retokenize_with_dates(self.parts, state.get("dates", ()))
+        current: dict[str, Any] = {
+            **self._about,
+            "documents": self._fingerprints,
+            "step": self.step,
+        }
         if version == 1:
-            here["documents"] = [part.in_memory().fingerprint() for part in parts]
+            current["documents"] = [part.in_memory().fingerprint() for part in parts]
         elif parts != self.parts:
-            here["documents"] = [part.fingerprint() for part in parts]
+            current["documents"] = [part.fingerprint() for part in parts]
         # The state counts documents, so it stays valid if a newer jdml tokenizes them differently.
         # A hash cannot distinguish that from different data. So a mismatch is accepted only if a
         # reading rule that applies to these documents has changed since the save. Most rules
         # changed after version 1.
         hashes = saved.get("documents", ())
-        changed = [x for x, a, b in zip(parts, hashes, here["documents"], strict=False) if a != b]
-        is_corrected = (
+        changed = [
+            x for x, a, b in zip(parts, hashes, current["documents"], strict=False) if a != b
+        ]
+        accepts_new_tokens = (
             len(hashes) == len(parts)
             and bool(changed)
             and all(
                 x.summary and (version == 1 or x.summary.has_rule_after(version)) for x in changed
             )
         )
-        if is_corrected:
-            here |= {name: saved.get(name) for name in ("documents", "max_counted")}
+        if accepts_new_tokens:
+            current |= {name: saved.get(name) for name in ("documents", "max_counted")}
         step = check_state(
             saved,
-            here,
+            current,
             hint=(
                 f"This run reads {names}. Resume with the saved values and the same text in the "
                 "same order, or start a new run in another folder."
             ),
         )
-        if is_corrected:
+        if accepts_new_tokens:
             warnings.warn(
                 f"{names}: the tokens differ from those with which an earlier jdml began this run. "
                 "Either the files have changed, or this version reads them differently, for "
@@ -261,11 +276,14 @@ class PackedBatches(Iterator[Batch]):
         if parts != self.parts or is_tight != self._is_tight:
             self._is_tight = is_tight
             self._use(parts)
-        # Tokens that an earlier version has prepared may be prepared again later, by today's rules.
-        self.step, self._version = step, VERSION if is_corrected or version == 1 else version
+        # If the tokens still match, keep the saved version (except 1). They may have been prepared
+        # by that version, and a later resume must accept them being prepared again by newer rules.
+        self.step = step
+        self._version = VERSION if accepts_new_tokens or version == 1 else version
         self._iterator.restore(state["grain"])
 
     def _use(self, parts: list[TokenizedDocuments]) -> None:
+        """Checks that all documents fit in a row, and starts a new iterator over these datasets."""
         for part in parts:
             longest = int(np.max(part.lengths)) - 1
             if longest > self.seq_len:
@@ -286,8 +304,8 @@ class PackedBatches(Iterator[Batch]):
         self._looked_up = {}
 
     def _endless_rows(self) -> FirstFit:
-        about = self._about
-        return self._rows(about["mix"], about["seed"] if about["shuffle"] else None)
+        settings = self._about
+        return self._rows(settings["mix"], settings["seed"] if settings["shuffle"] else None)
 
     def _rows(self, mix: Sequence[float] | None, seed: int | None) -> FirstFit:
         """The rows of all processes: endless with ``mix``, else one epoch."""
@@ -324,15 +342,15 @@ class _Source:
         return Entry(self._part, int(number), int(size), int(self._counted[number]))
 
 
-def _on_dates(
+def _retokenize_with_dates(
     parts: list[TokenizedDocuments], dates: Sequence[str | None]
 ) -> list[TokenizedDocuments]:
-    """The documents with these dates in their templates."""
-    found = list(parts)
+    """Returns the datasets, tokenized again where the chat template wrote a different date."""
+    datasets = list(parts)
     for number, (part, date) in enumerate(zip(parts, dates, strict=False)):
         if date and part.dated and date != part.dated.date.isoformat():
-            found[number] = part.dated.on(datetime.date.fromisoformat(date))
-    return found
+            datasets[number] = part.dated.on(datetime.date.fromisoformat(date))
+    return datasets
 
 
 def fill_rows(
@@ -350,18 +368,18 @@ def fill_rows(
     inputs, targets, segment_ids = np.zeros((3, len(local_rows), placement.shape[1]), np.int32)
     weights = np.zeros(inputs.shape, np.float32)
     # One call per dataset, so that the requests to a bucket run at the same time.
-    samples = [
+    readers = [
         iter(
             documents.read([number for row in local_rows for part, number in row if part == index])
         )
         for index, documents in enumerate(parts)
     ]
-    for place, row in enumerate(local_rows):
+    for row_index, row in enumerate(local_rows):
         start = 0
         for segment, (part, _) in enumerate(row, 1):
-            ids, counts = next(samples[part])
-            span = place, slice(start, start + len(ids) - 1)
-            inputs[span], targets[span], weights[span] = ids[:-1], ids[1:], counts[1:]
+            ids, has_loss = next(readers[part])
+            span = row_index, slice(start, start + len(ids) - 1)
+            inputs[span], targets[span], weights[span] = ids[:-1], ids[1:], has_loss[1:]
             segment_ids[span] = segment
             start += len(ids) - 1
     batch: Batch = dict(inputs=inputs, targets=targets, weights=weights, segment_ids=segment_ids)

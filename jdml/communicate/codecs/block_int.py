@@ -1,4 +1,9 @@
-"""Block-wise integers of 8, 4 or 2 bits: one or two f32 scales per block of elements."""
+"""Block-wise integers of 8, 4 or 2 bits: one or two f32 scales per block of elements.
+
+To avoid f32 underflow and overflow, a block is multiplied by a power of two before it is quantized
+(``lift``), and divided by it after decoding (``lower``). ``over(a, b)`` is ``a / b``, or 0 if b is
+0.
+"""
 
 import dataclasses
 from typing import Any
@@ -64,37 +69,38 @@ class BlockInt(BlockCodes):
         The lowest value is None for symmetric levels.
         """
         if self.scaling == "absmax":
-            by = lift_for(scales["largest"])
-            return by, None, lift_one(scales["largest"], by)
-        by = lift_for(reductions.larger(scales["low"], scales["high"]))
-        return by, lift_one(scales["low"], by), lift_one(scales["high"], by)
+            factor = lift_for(scales["largest"])
+            return factor, None, lift_one(scales["largest"], factor)
+        factor = lift_for(reductions.larger(scales["low"], scales["high"]))
+        return factor, lift_one(scales["low"], factor), lift_one(scales["high"], factor)
 
     def to_codes(self, x: jax.Array, grid: Any, noise: jax.Array | None) -> jax.Array:
-        by, low, high = grid
+        factor, low, high = grid
         if low is None:
-            steps = lift(x, by) * over(self.num_steps, high)
+            steps = lift(x, factor) * over(self.num_steps, high)
         else:
-            steps = (lift(x, by) - low) * over(self.num_steps, high - low)
+            steps = (lift(x, factor) - low) * over(self.num_steps, high - low)
         if noise is not None:
             least = -self.num_steps if low is None else 0
             steps = jnp.clip(steps + noise, least, self.num_steps)
         return round_to_int(steps)
 
     def from_codes(self, codes: jax.Array, grid: Any) -> jax.Array:
-        by, low, high = grid
+        factor, low, high = grid
         if low is None:
-            unused = 8 - self.bits
-            codes = (codes << unused).astype(jnp.int8) >> unused
+            # Sign-extend the codes to 8 bits.
+            unused_bits = 8 - self.bits
+            codes = (codes << unused_bits).astype(jnp.int8) >> unused_bits
         # For each possible number of steps, the last level is exactly 1, so the extreme values of a
         # block are decoded exactly. Blocks with NaN or infinity stay non-finite.
-        part = codes.astype(jnp.float32) * jnp.float32(1 / self.num_steps)
+        fraction = codes.astype(jnp.float32) * jnp.float32(1 / self.num_steps)
         # The maximum has no effect on the values. It keeps XLA from combining the constants of the
         # two multiplications (jax 0.10.2 does), which would add a rounding error to the last level.
         if low is None:
-            return lower(jnp.maximum(part, -1) * high, by)
-        part = jnp.minimum(part, 1)
+            return lower(jnp.maximum(fraction, -1) * high, factor)
+        fraction = jnp.minimum(fraction, 1)
         # The clip prevents an overflow by rounding, since a bound may be the largest f32.
-        return lower(jnp.clip(low * (1 - part) + high * part, low, high), by)
+        return lower(jnp.clip(low * (1 - fraction) + high * fraction, low, high), factor)
 
 
 def int8(block: int = 256, scaling: str = "absmax", rounding: str = "nearest") -> BlockInt:

@@ -29,6 +29,7 @@ def sweeps_apart(job: Job, num_changes: int) -> int:
     is_sharded = job.is_sharded(num_changes)
     replayed = job.merged_bytes if is_sharded else max(num_changes, 1) * job.change_bytes
     # A power of two, so that the due rounds stay the same when an island comes or goes.
+    # The factor 8 is twice the 4 bytes of a float32.
     by_bytes: int = 2 ** round(math.log2(8 * job.rule.num_vectors * job.layout.size / replayed))
     return max(LEAST_SWEEPS, by_bytes)
 
@@ -40,6 +41,10 @@ class ModelArchive:
     the round at which one is due. If none is stored or an island needs one, the working island
     whose name sorts first stores it. Two islands that store a model at once write the same bytes.
 
+    An upload has three phases: :meth:`note` queues a model that is due, :meth:`consider` decides
+    whether to :meth:`begin`, and repeated calls of :meth:`upload` write the model's objects,
+    followed by a marker that it is complete.
+
     Attributes:
       uploading: The model that this island is uploading.
     """
@@ -49,11 +54,12 @@ class ModelArchive:
         self._num_steps = context.num_steps
         self.uploading: GlobalModel | None = None
         self._is_stored = False  # whether the store is known to have a model
-        self._missing: set[int] = set()
+        self._missing: set[int] = set()  # the indices of the objects that remain to be uploaded
+        # The requests for a model that were taken on, as (island, incarnation, earliest round).
         self._served: set[tuple[str, int, int]] = set()
-        self._is_needed = False
-        self._busy_at = -math.inf
-        self._due = collections.deque[GlobalModel](maxlen=1)
+        self._is_needed = False  # whether the current upload answers such a request
+        self._busy_at = -math.inf  # when any island was last seen uploading
+        self._due = collections.deque[GlobalModel](maxlen=1)  # the newest model queued by note()
 
     def note(self, model: GlobalModel, record: Record) -> None:
         """Queues a new global model if this island must store it. ``RoundSync`` calls this."""
@@ -65,21 +71,23 @@ class ModelArchive:
     def consider(self, model: GlobalModel, record: Record, living: Sequence[Heartbeat]) -> None:
         """Starts an upload if it is this island's turn, or abandons one that duplicates another."""
         name, now = self._island.name, self._clock.now()
-        busy = [x.name for x in living if x.archiving]
+        uploaders = [x.name for x in living if x.archiving]
         due = self._due.pop() if self._due else None
         if self.uploading is not None:  # of two islands that upload at once, one gives up
-            first = min([name, *busy]) if self.uploading.round else self._job.spec["creator"]
-            self.uploading = None if first in busy else self.uploading
-        if busy or self.uploading is not None:
+            first = min([name, *uploaders]) if self.uploading.round else self._job.spec["creator"]
+            self.uploading = None if first in uploaders else self.uploading
+        if uploaders or self.uploading is not None:
             self._busy_at = now
             return
-        needs = {(x.name, x.life, x.needs) for x in living if x.needs is not None}
-        needs = {need for need in needs - self._served if need[2] <= model.round}
+        requests = {(x.name, x.life, x.needs) for x in living if x.needs is not None}
+        requests = {request for request in requests - self._served if request[2] <= model.round}
         is_first = all(name < x.name for x in living if x.is_working)
         # The islands that ask for a model may not have seen the last upload yet.
-        self._is_needed = bool(needs) and is_first and now - self._busy_at >= 2 * self._island.beat
+        self._is_needed = (
+            bool(requests) and is_first and now - self._busy_at >= 2 * self._island.beat
+        )
         if self._is_needed:
-            self._served |= needs
+            self._served |= requests
             due = model
         # The store has no model if the job's creator has died before it uploaded the first.
         first = min((x.name for x in record.changes), default=record.author)
@@ -104,13 +112,13 @@ class ModelArchive:
         """Uploads some objects while ``may()``; after the last, removes what is now too old."""
         model, job, holders = self.uploading, self._job, self._job.model_holders()
         assert model is not None
-        turns = collections.Counter[int]()
+        uploads_by_rank = collections.Counter[int]()
 
         def put(index: int) -> None:
             rank, *others = holders[index]
             # A call uploads only a few objects, so that its caller can give the upload up.
-            if may() and turns[rank] < 4 * TRANSFERS:
-                turns[rank] += 1
+            if may() and uploads_by_rank[rank] < 4 * TRANSFERS:
+                uploads_by_rank[rank] += 1
                 rank = 0 if others else rank  # only process 0 can gather from several
                 job.partition.group.call(rank, _put_object, job, model.round, index, model.values)
                 self._missing.remove(index)
@@ -118,8 +126,8 @@ class ModelArchive:
         job.partition.map(put, sorted(self._missing), holder=lambda index: holders[index][0])
         if self._missing:
             return
-        done = {"digest": model.digest, "author": self._island.name, "time": self._clock.wall()}
-        job.store.put(anchor_key(model.round), to_json(done))
+        marker = {"digest": model.digest, "author": self._island.name, "time": self._clock.wall()}
+        job.store.put(anchor_key(model.round), to_json(marker))
         self._is_stored = True
         if not self._island.keep_all:
             self._remove_old()

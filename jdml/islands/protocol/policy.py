@@ -7,6 +7,9 @@ A *change* is an island's weight update, and its *length* the number of local st
 flattened model is split into *parts*. A round updates a range of parts, its *fragment*, and a
 *sweep* of rounds updates every part once. *Mergers* are the islands that each average some parts
 for all others. In a *pooled* job, the steps of the islands that share its corpus add up.
+
+An *island* is an independently running participant in the job. Its *link* is its connection to the
+shared store. In an *automatic* job (``every="auto"``), rounds are as short as the links allow.
 """
 
 import collections
@@ -65,19 +68,23 @@ def next_record(
       num_steps: The job's length.
       others: The living islands, for whose links the next round may be lengthened.
     """
-    parts, is_whole = last.next_parts, last.next_parts == job.parts
+    # 1. Compute the job's progress, in sweeps and in steps.
+    parts = last.next_parts
+    has_all_parts = last.next_parts == job.parts
     sweeps = math.floor(last.sweeps) + parts.stop / len(job.parts)
-    sweeps = math.ceil(last.sweeps) + 1.0 if is_whole else sweeps
-    counted = [_counted(x) if last.rest_of(*x.key) else x for x in changes]
+    sweeps = math.ceil(last.sweeps) + 1.0 if has_all_parts else sweeps
+    # A change can be merged over several rounds, but its steps count only in the first.
+    counted = [_without_counts(x) if last.rest_of(*x.key) else x for x in changes]
     # An island that has been away brings many steps, but they do not put it ahead of the job.
-    ahead = [
+    steps_ahead = [
         min(x.steps, max(x.step - last.step, last.every if new.steps else 0))
         for x, new in zip(changes, counted, strict=True)
     ]
-    steps = min(max(ahead, default=0), num_steps - last.step)
+    leading_steps = min(max(steps_ahead, default=0), num_steps - last.step)
     # Only a round of all parts ends the job, so that no part lacks the last steps.
-    advance = _advance(job, last, counted, ahead, num_steps)
-    step = min(last.step + advance, num_steps - (not is_whole))
+    advance = _advance(job, last, counted, steps_ahead, num_steps)
+    step = min(last.step + advance, num_steps if has_all_parts else num_steps - 1)
+    # 2. Record the data that was read, and update each change's weight multiplier (`worth`).
     reports = [x.report for x in counted if x.report]
     readings = division.after_round(last.readings, last.round + 1, last.step, reports)
     changes = [
@@ -86,25 +93,28 @@ def next_record(
         )
         for x in changes
     ]
-    # The merged change has the steps that the leading island has taken in one sweep.
-    staggered = [x for x in changes if not is_whole or x.length != x.steps]
-    length = max(1, steps * is_whole, *(x.length / _age(x, last.sweeps) for x in staggered))
+    # 3. Clip and weight the changes. The length of the merged change is the number of steps that
+    # the leading island has taken in one sweep.
+    staggered = [x for x in changes if not has_all_parts or x.length != x.steps]
+    full_round_steps = leading_steps if has_all_parts else 0
+    length = max(1, full_round_steps, *(x.length / _age(x, last.sweeps) for x in staggered))
     # An extension raises the learning rate from the old schedule's end, so old norms are invalid.
     is_extended = num_steps != (last.num_steps or job.spec["num_steps"])
     norms = last.norms if last.norms and not is_extended else [0.0] * len(job.parts)
     clips = [_clip(x, changes, norms, length, len(last.changes)) for x in changes]
     weights = merge_weights(changes, last.sweeps, length)
-    weighed = [
+    weighted = [
         dataclasses.replace(new, worth=x.worth, report=None, weight=weight, clip=clip)
         for x, new, weight, clip in zip(changes, counted, weights, clips, strict=True)
     ]
-    rate, momentum = _outer_settings(job, last, weighed, length, sweeps)
+    # 4. Choose the outer optimizer's settings, the mergers and the next round.
+    rate, momentum = _outer_settings(job, last, weighted, length, sweeps)
     is_sharded = job.is_sharded(len(changes), len(parts))
     record = Record(
         round=last.round + 1,
         author="",
         time=0.0,
-        changes=tuple(weighed),
+        changes=tuple(weighted),
         bytes=sum(job.layout.part_bytes(part) for x in changes for part in x.numbers),
         step=step,
         num_steps=num_steps,
@@ -114,14 +124,14 @@ def next_record(
         readings=readings,
         fragment=last.next_fragment,
         sweeps=sweeps,
-        norms=_usual_norms(weighed, norms),
+        norms=_usual_norms(weighted, norms),
     )
-    return _with_next_round(job, record, steps, step - last.step, others)
+    return _with_next_round(job, record, leading_steps, step - last.step, others)
 
 
-def _counted(change: PseudoGradient) -> PseudoGradient:
+def _without_counts(change: PseudoGradient) -> PseudoGradient:
     """Zeroes the steps and tokens of a partly merged change, which an earlier round has counted."""
-    pooled = change.pooled_steps and 0
+    pooled = None if change.pooled_steps is None else 0
     return dataclasses.replace(change, steps=0, tokens=0, pooled_steps=pooled, report=None)
 
 
@@ -137,38 +147,41 @@ def _with_next_round(
 
     In this round, the leading island took ``steps`` steps, and the job advanced by ``advance``.
     """
-    parts, left = _next_parts(job, record), record.num_steps - record.step
+    parts = _next_parts(job, record)
+    steps_left = record.num_steps - record.step
     every = max(math.ceil(_sweep_length(job, record, others) * job.share(parts)), job.least_every)
     # Islands wait for the last round, so a short one at the end would only double that wait.
-    if job.is_automatic and "pooled" not in job.spec and left < 2 * steps:
-        every = max(every, left)
+    if job.is_automatic and "pooled" not in job.spec and steps_left < 2 * steps:
+        every = max(every, steps_left)
     if advance > steps:  # In a pooled job, a full round could overshoot the end.
-        every = min(every, max(math.ceil(left * steps / advance), MOMENTUM_FROM))
-    if left <= max(every, advance):
+        every = min(every, max(math.ceil(steps_left * steps / advance), MOMENTUM_FROM))
+    if steps_left <= max(every, advance):
         parts = job.parts
     return dataclasses.replace(record, every=every, next_fragment=(parts.start, parts.stop))
 
 
 def _next_parts(job: Job, record: Record) -> range:
     """Returns the next fragment: small enough to arrive soon, large enough to amortize latency."""
-    total, start = len(job.parts), record.parts.stop % len(job.parts)
+    total = len(job.parts)
+    start = record.parts.stop % len(job.parts)
     if not job.is_automatic:
         return job.parts
-    if record.leader is None:  # nothing new is known
+    if record.leader is None:  # No step time is known, so keep the fragment's size.
         return range(start, min(start + len(record.parts), total))
-    shortest = max(
+    min_seconds = max(
         # Islands act between steps, so transfers that end just after one would waste the next.
         (job.least_every + 0.4) * record.leader.step_seconds,
         LATENCIES * statistics.median_high(x.latency for x in record.changes),
         NOTICEABLE,
     )
-    sweep = statistics.median_low(map(_link_seconds, record.changes))
-    size = math.ceil(total * shortest / max(sweep, shortest))
+    sweep_seconds = statistics.median_low(map(_link_seconds, record.changes))
+    size = math.ceil(total * min_seconds / max(sweep_seconds, min_seconds))
     # All wait for the merger with the most parts, so each gets the same number. A fragment with
     # fewer parts than islands grows for that only where a sharded merge saves many bytes.
-    count = len(record.changes)
-    if job.is_sharded(count if size >= count else count - 1):
-        size = count * math.ceil(size / count)
+    num_islands = len(record.changes)
+    if job.is_sharded(num_islands if size >= num_islands else num_islands - 1):
+        size = num_islands * math.ceil(size / num_islands)
+    # A remainder of less than half a fragment is included in this one.
     return range(start, start + size if start + 1.5 * size <= total else total)
 
 
@@ -180,15 +193,15 @@ def _outer_settings(
     if rate is not None and momentum is not None:
         return rate, momentum
     # The job's end may cut a round short, which must not get the high rate of short sweeps.
-    every = max(length, last.every, statistics.median_low([x.length for x in changes] or [1]))
+    sweep_steps = max(length, last.every, statistics.median_low([x.length for x in changes] or [1]))
     # A user-defined momentum must not be combined with that high rate either.
-    every = max(every, BLEND[1]) if momentum else every
+    sweep_steps = max(sweep_steps, BLEND[1]) if momentum else sweep_steps
     delay = statistics.median_high([x.delay for x in changes] or [0])
     workers, rounds = effective_workers(changes), math.ceil(sweeps)
-    usual_rate = _blended(lambda n: outer_settings(workers, n, rounds, delay)[0], every)
-    usual_momentum = _blended(lambda n: outer_settings(workers, n, rounds, delay)[1], every)
-    usual_rate *= _evenness(changes, length)
-    return rate or usual_rate, usual_momentum if momentum is None else momentum
+    default_rate = _blended(lambda n: outer_settings(workers, n, rounds, delay)[0], sweep_steps)
+    default_momentum = _blended(lambda n: outer_settings(workers, n, rounds, delay)[1], sweep_steps)
+    default_rate *= _evenness(changes, length)
+    return rate or default_rate, default_momentum if momentum is None else momentum
 
 
 def _evenness(changes: Sequence[PseudoGradient], length: float) -> float:
@@ -284,7 +297,7 @@ def effective_workers(changes: Sequence[PseudoGradient]) -> float:
 
 
 def _usual_norms(changes: Sequence[PseudoGradient], before: Sequence[float]) -> list[float]:
-    """``Record.norms`` after a round with these changes."""
+    """Returns each part's median clipped norm per step; parts without a change keep ``before``."""
     seen = collections.defaultdict(list)
     for x in changes:
         factor = x.clip / x.length
@@ -306,9 +319,13 @@ def _clip(
     ``votes`` times.
     """
     # A norm grows at most in proportion to the steps.
-    usual = [(x.norm or 0.0) * max(1, change.length / x.length) for x in changes]
-    earlier = math.hypot(*(norms[part] for part in change.numbers)) * max(change.length, length)
-    limit = CLIP * statistics.median_high([x for x in usual + [earlier] * votes if x] or [0.0])
+    peer_norms = [(x.norm or 0.0) * max(1, change.length / x.length) for x in changes]
+    previous_norm = math.hypot(*(norms[part] for part in change.numbers)) * max(
+        change.length, length
+    )
+    limit = CLIP * statistics.median_high(
+        [x for x in peer_norms + [previous_norm] * votes if x] or [0.0]
+    )
     return limit / change.norm if change.norm and change.norm > limit else 1.0
 
 
@@ -318,28 +335,33 @@ def _link_seconds(x: PseudoGradient | Heartbeat) -> float:
 
 def _mergers(changes: Sequence[PseudoGradient], round: int) -> tuple[str, ...]:
     """Chooses the mergers, without late islands and slow links: all wait for the slowest one."""
-    most = max(NOTICEABLE, SLOW_LINK * statistics.median_low(map(_link_seconds, changes)))
-    prompt = [x for x in changes if x.round == round and _link_seconds(x) <= most]
-    return tuple(x.name for x in prompt or changes)
+    max_seconds = max(NOTICEABLE, SLOW_LINK * statistics.median_low(map(_link_seconds, changes)))
+    eligible = [x for x in changes if x.round == round and _link_seconds(x) <= max_seconds]
+    return tuple(x.name for x in eligible or changes)
 
 
 def _sweep_length(job: Job, record: Record, others: Sequence[Heartbeat]) -> int:
-    """Returns the steps per sweep: enough for slow links to keep up, if that does little harm."""
+    """Returns the steps per sweep: enough for slow links to keep up, if that does little harm.
+
+    Each island that has a slow link or is catching up asks for a length, up to a common limit. The
+    longest request wins. Seconds are converted to steps at the pace of the fastest island, the
+    leader.
+    """
     leader, least = record.leader, job.least_every
     if leader is None:
         return least
-    best = min(map(_link_seconds, record.changes))
+    best_seconds = min(map(_link_seconds, record.changes))
     natural = float(least)  # the length without any slow link
     if job.is_automatic:
         least = max(least, leader.least_steps)
-        natural = max(least, best / leader.step_seconds)
-    slow = max(NOTICEABLE, SLOW_LINK * best)
+        natural = max(least, best_seconds / leader.step_seconds)
+    slow_seconds = max(NOTICEABLE, SLOW_LINK * best_seconds)
     # Longer sweeps cost a single island nothing, but the harm grows with the number of islands. So
     # one fast island allows four times the natural length, and many allow little extra.
-    num_fast = sum(_link_seconds(x) <= slow for x in record.changes)
+    num_fast = sum(_link_seconds(x) <= slow_seconds for x in record.changes)
     longest = max(natural * (1 + 3 / num_fast), LONGEST_STRETCH / num_fast**2)
     longest = min(longest, record.num_steps / 2)  # the slow island's work needs a later round
-    wanted = [float(least)]
+    requests = [float(least)]
     links: list[PseudoGradient | Heartbeat] = [*record.changes, *others]
     for x in links:
         fetch_steps = x.fetch_seconds / leader.step_seconds
@@ -349,7 +371,7 @@ def _sweep_length(job: Job, record: Record, others: Sequence[Heartbeat]) -> int:
         if isinstance(x, Heartbeat) and x.is_behind:
             # If it replays two sweeps in the time of one, it catches up without help.
             if 2 * fetch_steps > natural and (job.is_automatic or x.fetch_seconds > NOTICEABLE):
-                wanted.append(min(longest, CATCH_UP * fetch_steps))
-        elif _link_seconds(x) > slow or (job.is_automatic and falls_behind):
-            wanted.append(min(longest, LINK_MARGIN * _link_seconds(x) / leader.step_seconds))
-    return math.ceil(max(wanted))
+                requests.append(min(longest, CATCH_UP * fetch_steps))
+        elif _link_seconds(x) > slow_seconds or (job.is_automatic and falls_behind):
+            requests.append(min(longest, LINK_MARGIN * _link_seconds(x) / leader.step_seconds))
+    return math.ceil(max(requests))

@@ -54,28 +54,29 @@ def splash_attention(
       block: largest number of positions in a tile, see ``block_sizes``.
     """
     check_arrays(query, key, value)
-    here = region("splash_attention")
+    mesh_region = region("splash_attention")
     spec, key_spec = P(), P()
-    if here is not None:
-        spec, key_spec, _ = specs_of(here, query, key, "contiguous")
-    selection = Selection.of(here, key.shape[1], spec, key_spec)
+    if mesh_region is not None:
+        spec, key_spec, _ = specs_of(mesh_region, query, key, "contiguous")
+    kv_head_selection = Selection.of(mesh_region, key.shape[1], spec, key_spec)
     segments = () if segment_ids is None else (segment_ids,)
 
     def on_device(
         query: jax.Array, key: jax.Array, value: jax.Array, *segments: jax.Array
     ) -> jax.Array:
+        # Band(before, after) counts the keys that a query sees on each side; None is unlimited.
         band = Band(None, 0 if causal else None) if window is None else Band(window - 1, 0)
         options = {"attn_logits_soft_cap": softcap, "residual_checkpoint_name": KEPT}
         attend = _kernel(band, query, key, block, interpret=interpret, **options)
         query = query * query.shape[-1] ** -0.5
-        arrays = (query, selection.take(key), selection.take(value))
+        arrays = (query, kv_head_selection.take(key), kv_head_selection.take(value))
         return jax.vmap(attend)(
             *arrays, *(splash_module().SegmentIds(ids, ids) for ids in segments)
         )
 
-    if here is not None:
+    if mesh_region is not None:
         specs = (spec, key_spec, key_spec, *(P(spec[0]) for _ in segments))
-        on_device = here.run(on_device, specs, spec)
+        on_device = mesh_region.run(on_device, specs, spec)
     return on_device(query, key, value, *segments)
 
 
@@ -121,7 +122,8 @@ def block_sizes(seq: int, largest: int, window: int | None) -> dict[str, Any]:
     them one kernel computes all gradients, in five matmuls instead of seven. It writes a copy of
     the queries' gradient for each tile of keys, and visits the tiles outside a window too.
     """
-    block = math.gcd(seq, 1 << (max(largest, 128).bit_length() - 1))
+    max_block = 1 << (max(largest, 128).bit_length() - 1)  # rounded down to a power of two
+    block = math.gcd(seq, max_block)
     tile = min(block, _TILE)
     sizes = dict.fromkeys(("block_q", "block_kv", "block_q_dkv", "block_kv_dkv"), block)
     sizes |= {"block_kv_compute": tile, "block_kv_dkv_compute": tile}

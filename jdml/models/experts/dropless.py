@@ -98,10 +98,11 @@ def evaluate_dropless(
             rounds = _PairRounds(layout, *rows_of_round(*shape), on)
         plan: Any = rounds.plan(choices)
         # Casting the operands here makes sums over other axes run once instead of in every round.
-        operands = _alike((tokens, weights, local))
+        operands = _unify_tree_axes((tokens, weights, local))
         first = rounds.run(0, plan, *operands)
         return first if rounds.number == 1 else first + _later_rounds(rounds, plan, *operands)
 
+    # The out-of-range expert index E marks a choice that is not computed.
     experts = routing.experts if kept is None else jnp.where(kept, routing.experts, num_experts)
     return layout.run(on_device, kernels, x, experts, routing.weights)
 
@@ -118,10 +119,11 @@ def rows_of_round(
       num_parts: n, the number of devices over which the experts are sharded.
       slack: as in ``evaluate_dropless``.
     """
-    most = num_tokens * min(num_choices, num_experts // num_parts)
-    share = math.ceil(slack * num_tokens * num_choices / num_parts)
-    rows = min(most, -(-share // 8) * 8)
-    return rows, -(-most // rows)
+    worst_case_rows = num_tokens * min(num_choices, num_experts // num_parts)
+    wanted_slots = math.ceil(slack * num_tokens * num_choices / num_parts)
+    aligned = -(-wanted_slots // 8) * 8  # rounded up to a multiple of 8
+    rows = min(worst_case_rows, aligned)
+    return rows, -(-worst_case_rows // rows)
 
 
 def _mlp(x: jax.Array, experts: jax.Array, kernels: Kernels, on: str) -> jax.Array:
@@ -136,11 +138,11 @@ def _mlp(x: jax.Array, experts: jax.Array, kernels: Kernels, on: str) -> jax.Arr
     places, sizes = grouped(experts, num_experts, block)
     rows = spread(x, places)
 
-    def into(kernel: jax.Array) -> jax.Array:
+    def project(kernel: jax.Array) -> jax.Array:
         return checkpoint_name(product(rows, kernel, sizes, block), "experts.product")
 
-    up = into(kernels.up)
-    gate = None if kernels.gate is None else into(kernels.gate)
+    up = project(kernels.up)
+    gate = None if kernels.gate is None else project(kernels.gate)
     return collect(product(kernels.activation(gate, up), kernels.down, sizes, block), places)
 
 
@@ -177,12 +179,12 @@ class _PairRounds:
         flat, layout = choices.ravel(), self.layout
         counts = group_sizes(flat, layout.num_experts).reshape(layout.num_parts, -1)
         rank = sorted_ranks(flat)
-        of_part = jnp.sum(counts, axis=1)
-        part = flat // counts.shape[1]
-        number = rank - (jnp.cumsum(of_part) - of_part)[part]
+        rows_per_device = jnp.sum(counts, axis=1)
+        device = flat // counts.shape[1]
+        number = rank - (jnp.cumsum(rows_per_device) - rows_per_device)[device]
         ends = jnp.cumsum(counts, axis=1)
         return _Destinations(
-            part.reshape(choices.shape), number.reshape(choices.shape), ends - counts, ends
+            device.reshape(choices.shape), number.reshape(choices.shape), ends - counts, ends
         )
 
     def needed(self, destinations: _Destinations) -> jax.Array:
@@ -201,13 +203,16 @@ class _PairRounds:
 
         For the first round, ``turn`` is the Python int 0.
         """
-        size, (axes, parts) = self.size, (self.layout.axes, self.layout.num_parts)
+        size = self.size
+        axes, num_devices = self.layout.axes, self.layout.num_parts
         first = turn * size  # the number of the round's first choice
-        place = destinations.number - first
-        is_sent = (place >= 0) & (place < size) & (destinations.part < parts)
-        target = jnp.where(is_sent, destinations.part * size + place, parts * size)
-        places = places_of(target, parts * size)
-        # The number of rows for each expert, which the receiving device needs to sort them.
+        slot = destinations.number - first
+        # 1. Give each of this round's choices a slot in the send buffer. All other choices get an
+        # out-of-range slot, and are left out.
+        is_sent = (slot >= 0) & (slot < size) & (destinations.part < num_devices)
+        target = jnp.where(is_sent, destinations.part * size + slot, num_devices * size)
+        places = places_of(target, num_devices * size)
+        # 2. Send the rows, and their number for each expert, [devices, experts per device].
         sent = jnp.clip(destinations.ends - first, 0, size) - jnp.clip(
             destinations.begins - first, 0, size
         )
@@ -215,18 +220,21 @@ class _PairRounds:
         sizes = jnp.sum(sent, axis=1), jnp.sum(received, axis=1)
         rows = exchange(axes, self.on, spread(tokens, places), *sizes)
         rows = checkpoint_name(rows, "experts.exchanged")
-        passed = jnp.arange(size)[None, :, None] >= jnp.cumsum(received, axis=1)[:, None, :]
-        experts = jnp.sum(passed, axis=2, dtype=jnp.int32)  # E for empty places
-        done = _mlp(rows, experts.reshape(-1, 1), kernels, self.on)
-        done = exchange(axes, self.on, done.reshape(rows.shape), *sizes[::-1])
-        done = checkpoint_name(done, "experts.exchanged")
-        return weighted(collect(done, places), weights)
+        # 3. Apply the local experts. Each sender's rows are sorted by expert, so a slot's expert is
+        # the number of groups that end at or before it. That is out of range for empty slots.
+        is_past_expert = jnp.arange(size)[None, :, None] >= jnp.cumsum(received, axis=1)[:, None, :]
+        experts = jnp.sum(is_past_expert, axis=2, dtype=jnp.int32)
+        outputs = _mlp(rows, experts.reshape(-1, 1), kernels, self.on)
+        # 4. Send the outputs back, and combine them with the router's weights.
+        outputs = exchange(axes, self.on, outputs.reshape(rows.shape), *sizes[::-1])
+        outputs = checkpoint_name(outputs, "experts.exchanged")
+        return weighted(collect(outputs, places), weights)
 
 
 Rounds = _PairRounds | PlacedRounds
 
 
-def _alike(trees: PyTree) -> PyTree:
+def _unify_tree_axes(trees: PyTree) -> PyTree:
     """Casts all leaves so that they vary over the same mesh axes."""
     leaves, treedef = jax.tree.flatten(trees)
     return jax.tree.unflatten(treedef, unify_varying_axes(*leaves))
@@ -237,7 +245,7 @@ def _later_rounds(rounds: Rounds, plan: Any, *operands: Any) -> jax.Array:
     """The sum over all rounds after the first; most batches need none of them."""
 
     def run(plan: Any, *operands: Any) -> jax.Array:
-        operands = _alike(operands)
+        operands = _unify_tree_axes(operands)
         like = operands[0].astype(jnp.float32)
         return _sum_of_needed(rounds, plan, lambda turn: rounds.run(turn, plan, *operands), like)
 
@@ -246,7 +254,7 @@ def _later_rounds(rounds: Rounds, plan: Any, *operands: Any) -> jax.Array:
 
 def _later_rounds_backward(rounds: Rounds, kept: Any, gradient: jax.Array) -> Any:
     def run(gradient: jax.Array, plan: Any, *operands: Any) -> Any:
-        gradient, operands = _alike((gradient, operands))
+        gradient, operands = _unify_tree_axes((gradient, operands))
 
         def of_round(turn: jax.Array) -> Any:
             return jax.vjp(functools.partial(rounds.run, turn, plan), *operands)[1](gradient)
@@ -279,20 +287,20 @@ def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> Py
     def add(turn: jax.Array, so_far: PyTree) -> PyTree:
         return jax.tree.map(lambda a, b: a + b.astype(a.dtype), so_far, of_round(turn))
 
-    def maybe(carry: PyTree, turn: jax.Array) -> tuple[PyTree, None]:
+    def add_if_needed(carry: PyTree, turn: jax.Array) -> tuple[PyTree, None]:
         with jax.named_scope("branch.experts_overflow"):
             return jax.lax.cond(turn < needed, add, lambda _, x: x, turn, carry), None
 
-    def in_turn() -> PyTree:
-        total = jax.lax.scan(maybe, zeros(jnp.float32), jnp.arange(1, rounds.number))[0]
+    def sum_rounds() -> PyTree:
+        total = jax.lax.scan(add_if_needed, zeros(jnp.float32), jnp.arange(1, rounds.number))[0]
         return jax.tree.map(lambda total, x: total.astype(x.dtype), total, like)
 
     if not isinstance(rounds, PlacedRounds):
-        return in_turn()
+        return sum_rounds()
     # On GPUs every conditional synchronizes with the host. With this outer one, a batch that needs
     # no further round synchronizes only once.
     with jax.named_scope("branch.experts_overflow"):
-        return jax.lax.cond(needed > 1, in_turn, zeros)
+        return jax.lax.cond(needed > 1, sum_rounds, zeros)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0, 1))
@@ -317,9 +325,9 @@ def exchange(
             return jax.lax.all_to_all(rows, axes, 0, 0, tiled=True)
         size = rows.shape[0] // sent.shape[0]
         starts = jnp.arange(sent.shape[0], dtype=jnp.int32) * size
-        mine = jnp.full_like(starts, size) * jax.lax.axis_index(axes)
+        output_starts = jnp.full_like(starts, size) * jax.lax.axis_index(axes)
         rows, empty, *offsets = unify_varying_axes(
-            rows, jnp.zeros_like(rows), starts, sent, mine, received
+            rows, jnp.zeros_like(rows), starts, sent, output_starts, received
         )
         axis = axes if len(axes) > 1 else axes[0]
         return jax.lax.ragged_all_to_all(rows, empty, *offsets, axis_name=axis)

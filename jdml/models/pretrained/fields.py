@@ -64,7 +64,7 @@ class Fields:
         """Checks that a field has a value that the decoder supports.
 
         Raises:
-          ValueError: the field exists, and its value is not in ``allowed``.
+          ValueError: the field exists, and its value is neither ``default`` nor in ``allowed``.
         """
         found = self.take(name, default)
         if found != default and found not in allowed:
@@ -78,7 +78,7 @@ class Fields:
         )
 
     def left(self) -> list[str]:
-        """The fields with a value that have not been read."""
+        """Returns the names of the unread fields, except those that are None, False, 0 or empty."""
         return [name for name in sorted(self._left) if self._raw[name]]
 
     def finish(self, ignore: tuple[str, ...]) -> None:

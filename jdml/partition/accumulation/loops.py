@@ -92,6 +92,8 @@ def _run_loop(
 ) -> Environment:
     """Scans ``body`` over the micro-batches, and returns its outputs for the full batch."""
     flow, count = split.flow, split.flow.num_micro_batches
+    # The body's inputs and outputs are (variable, form) pairs. `sliced` are the scan's inputs,
+    # `stacked` its per-example outputs, and `carried` the outputs in its carry.
     sliced, stacked = filter_split_arrays(body.inputs), filter_split_arrays(body.outputs)
     carried = [(x, form) for x, form in body.outputs if not isinstance(form, SplitDim)]
 
@@ -137,4 +139,5 @@ def _accumulate(total: jax.Array, x: Any, form: ChunkForm, index: jax.Array) -> 
     if form is PartialReduction.SUM:
         return total + jnp.asarray(x, total.dtype)
     extreme = jnp.maximum if form is PartialReduction.MAX else jnp.minimum
+    # The carry starts at zero, which is not neutral for a maximum or minimum.
     return jnp.where(index == 0, x, extreme(total, x))

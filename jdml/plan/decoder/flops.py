@@ -54,15 +54,17 @@ class ChipFlops:
 def predict_flops(step: ChipStep) -> ChipFlops:
     """Returns one chip's matmul FLOPs per step, excluding padding and elementwise operations."""
     config, layout, tokens, seq = step.config, step.layout, step.tokens, step.seq
+    # Count one average layer first. The return statement multiplies by the number of layers, and
+    # divides by the tensor-parallel degree.
     weight_flops, not_recomputed = _count_weight_flops(config, seq)
-    if (
-        count_kv_shards(config, layout.model) < layout.model
-    ):  # every chip computes all keys and values
+    if count_kv_shards(config, layout.model) < layout.model:
+        # Every chip computes all keys and values.
         weight_flops += (
             (layout.model - 1) * 4 * config.embed_dim * mean_head_dim(config, times_kv_heads=True)
         )
     adapted = adapt_config(config, layout)
-    pairs = count_attention_pairs(config, layout, seq) * step.batch / layout.samples
+    num_batch_shards = layout.samples
+    pairs = count_attention_pairs(config, layout, seq) * step.batch / num_batch_shards
     scores = pairs * config.num_heads * mean_head_dim(config)
     stores_scores = adapted.attention in AT_ONCE
     forward = tokens * weight_flops + 4 * scores
@@ -82,6 +84,7 @@ def predict_flops(step: ChipStep) -> ChipFlops:
     if width := config.parts.layer_embed_dim:
         forward += 2 * tokens * config.embed_dim * width
         backward += 4 * tokens * config.embed_dim * width
+    # The head takes one forward and two backward matmuls, plus one if the logits are recomputed.
     head = (3 if step.num_pieces is None else 4) * 2 * step.head * tokens
     return ChipFlops(
         step.layers * forward / layout.model, step.layers * backward / layout.model, head
@@ -108,9 +111,8 @@ def _count_weight_flops(config: TransformerConfig, seq: int) -> tuple[float, flo
 
     kernels = sum_sizes("mlp/gate", "mlp/up", "mlp/down")
     active_experts = expert_rows_per_token(config, seq)
-    return 2 * (
-        dense + sum_sizes("mlp/router") + active_experts * kernels / config.num_experts
-    ), not_recomputed
+    active_weights = dense + sum_sizes("mlp/router") + active_experts * kernels / config.num_experts
+    return 2 * active_weights, not_recomputed
 
 
 def expert_rows_per_token(config: TransformerConfig, seq: int) -> float:
@@ -137,16 +139,18 @@ def count_attention_pairs(config: TransformerConfig, layout: Layout, seq: int) -
         return length * seq
     zigzag = adapted.seq_order == "zigzag" and num_shards > 1
     size = adapted.attention_block
-    if adapted.attention in DIVIDED:
+    if adapted.attention in DIVIDED:  # the algorithms that shard the sequence
         size = block_size(length // (2 if zigzag else 1), size)
 
     def count_causal_pairs(positions: int) -> int:
+        # Count the lower triangle, with the blocks on the diagonal in full.
         return positions * (positions + size) // 2
 
     if adapted.attention == "ulysses":
         return count_causal_pairs(seq) / num_shards
     if not zigzag:
         return count_causal_pairs(length) + (num_shards - 1) * length**2
+    # In zigzag order, each chip holds one early and one late chunk of the sequence.
     chunk = length // 2
     if adapted.attention == "ring":
         return count_causal_pairs(length) + 2 * (num_shards - 1) * chunk**2

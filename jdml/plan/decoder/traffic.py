@@ -28,6 +28,11 @@ compute dtype of w bytes:
 
 The compiler for GPUs has fewer exceptions: it gathers every weight twice, always reduce-scatters
 without a ring, and exchanges the embedding's gradient in f32.
+
+In the code, ``step.width`` is w, ``step.parts(axes)`` is the number of chips along some axes, and
+``step.shares`` has the chip's shard of each parameter. A shard is ``stacked`` if it belongs to the
+layers. The arguments of ``Transfer`` are a label, the mesh axis, the bytes per step, whether the
+transfer overlaps with matmuls, and its executions per step.
 """
 
 from jdml.plan.decoder.activation_traffic import (
@@ -71,8 +76,8 @@ def predict_traffic(step: ChipStep) -> tuple[Transfer, ...]:
 
 def _predict_weight_traffic(step: ChipStep, axes: tuple[str, ...]) -> list[Transfer]:
     """Predicts the all-gathers of weights over ``axes``, and the reductions of their gradients."""
-    size, itemsize, topology = step.parts(axes), step.width, step.topology
-    scatters = step.returns_scattered(axes)
+    num_chips, itemsize, topology = step.parts(axes), step.width, step.topology
+    scatters_by_default = step.returns_scattered(axes)
     layer_bytes = gradient_bytes = table_bytes = 0.0
     for shard in step.shares:
         if shard.gathered_over != axes or shard.path.endswith("scale"):
@@ -81,27 +86,33 @@ def _predict_weight_traffic(step: ChipStep, axes: tuple[str, ...]) -> list[Trans
             continue  # _predict_table_traffic counts this weight.
         payload = itemsize * shard.elements
         if shard.stacked:
-            layer_bytes += all_gather_bytes(size, payload) * _num_gathers(shard, step)
+            layer_bytes += all_gather_bytes(num_chips, payload) * _num_gathers(shard, step)
         else:
-            table_bytes += all_gather_bytes(size, payload)
+            table_bytes += all_gather_bytes(num_chips, payload)
             if step.replicating_axes:
                 continue  # _predict_table_traffic counts the sum of its gradient.
         grad_itemsize = step.head_gradient_width if shard.path.startswith("head") else itemsize
-        scattered = scatters or (shard.stacked and size <= MAX_RING_CHIPS)
+        scattered = scatters_by_default or (shard.stacked and num_chips <= MAX_RING_CHIPS)
         if (
             topology.num_slices > 1
-            and size > MAX_RING_CHIPS
+            and num_chips > MAX_RING_CHIPS
             and shard.path.endswith(OUTPUT_KERNELS)
         ):
             scattered = False
-        sent = all_reduce_bytes(size, grad_itemsize * shard.elements * size) * (
+        sent = all_reduce_bytes(num_chips, grad_itemsize * shard.elements * num_chips) * (
             0.5 if scattered else 1
         )
-        if topology.is_tpu and shard.stacked and scattered and size > 2:
+        if topology.is_tpu and shard.stacked and scattered and num_chips > 2:
             # A ring that overlaps with the matmul takes one extra hop. A ring around one of two
             # torus dims takes two.
-            extra_hops = 0 if scatters and "model" not in shard.axes else 1 if scatters else 2
-            sent *= (size - 1 + extra_hops) / (size - 1)
+            extra_hops = (
+                0
+                if scatters_by_default and "model" not in shard.axes
+                else 1
+                if scatters_by_default
+                else 2
+            )
+            sent *= (num_chips - 1 + extra_hops) / (num_chips - 1)
         gradient_bytes += sent
     axis, runs = "+".join(axes), step.layout.micro_batches
     return [
@@ -118,19 +129,27 @@ def _predict_table_traffic(step: ChipStep) -> list[Transfer]:
     if it is gathered at once, and otherwise only the chip's shard.
     """
     config, layout, transfers = step.config, step.layout, []
-    axis, size = "+".join(step.table_axes), step.parts(step.table_axes)
+    axis, num_chips = "+".join(step.table_axes), step.parts(step.table_axes)
     if chunks := step.num_pieces:
-        head, runs = config.embed_dim * config.vocab_size / layout.model, layout.micro_batches
+        head_elements, runs = (
+            config.embed_dim * config.vocab_size / layout.model,
+            layout.micro_batches,
+        )
         # A single chunk is gathered only once. TPUs all-reduce the gradient of a large one.
         reduce_factor = (
-            2 if step.topology.is_tpu and 4 * head / chunks > MAX_REDUCE_SCATTER_BYTES else 1
+            2
+            if step.topology.is_tpu and 4 * head_elements / chunks > MAX_REDUCE_SCATTER_BYTES
+            else 1
         )
+        # Each element is gathered once or twice, and its f32 gradient (4 bytes) is reduced.
         sent = runs * all_gather_bytes(
-            size, (min(chunks, 2) * step.width + 4 * reduce_factor) * head / size
+            num_chips, (min(chunks, 2) * step.width + 4 * reduce_factor) * head_elements / num_chips
         )
         transfers.append(Transfer("head, a piece at a time", axis, sent, False, 3 * chunks * runs))
     if step.exchanges_rows:  # token ids and rows forward, and gradients backward
-        sent = all_gather_bytes(size, step.tokens * (4 + 2 * config.embed_dim * step.width / size))
+        sent = all_gather_bytes(
+            num_chips, step.tokens * (4 + 2 * config.embed_dim * step.width / num_chips)
+        )
         transfers.append(Transfer("rows of the embedding", axis, sent, False, 3))
     replicating = step.replicating_axes
     if not replicating or layout.stage > 1:

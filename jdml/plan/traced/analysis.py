@@ -94,7 +94,8 @@ class LossAnalysis:
         # for partly recomputed scans, which copy the shards.
         has_scans = any(group.iterations > 1 for group in blocks.groups)
         fsdp = layout.fsdp if has_scans else min(layout.fsdp, 2)
-        key = blocks, layout.samples * micro_batches, fsdp, layout.model, layout.seq
+        num_batch_splits = layout.samples * micro_batches  # batch shards × micro-batches
+        key = blocks, num_batch_splits, fsdp, layout.model, layout.seq
         if key not in self._activations:
             positions = self.positions(layout.seq) if layout.seq > 1 else None
             self._activations[key] = ActivationMemory(

@@ -23,17 +23,20 @@ from jdml.trainer.trainer import describe_new_exchange
 
 
 def evaluate(job: Job[Any], trainer: Trainer) -> dict[str, float]:
-    """Returns ``val_loss``, or ``train_loss`` without validation data, on fixed batches."""
+    """Returns ``val_loss``, or ``train_loss`` without validation data, on fixed batches.
+
+    With several validation datasets, the result also has ``val_loss/<name>`` for each.
+    """
     data = job.data
-    rows = job.layout.eval_batch
+    batch_size = job.layout.eval_batch
     sharding = job.layout.data_sharding
-    most = job.options.eval_batches * job.options.accumulate
-    metrics = trainer.evaluate(data.eval_batches(rows, sharding).one_epoch(most))
+    max_batches = job.options.eval_batches * job.options.accumulate
+    metrics = trainer.evaluate(data.eval_batches(batch_size, sharding).one_epoch(max_batches))
     if isinstance(data, TokenizedDataset) and len(data.held_out) > 1:
         names = [os.path.basename(x.name) for x in data.held_out]
-        for part, short in zip(data.held_out, names, strict=True):
-            batches = data.eval_batches(rows, sharding, only=part).one_epoch(most)
-            name = short if names.count(short) == 1 else part.name
+        for dataset, basename in zip(data.held_out, names, strict=True):
+            batches = data.eval_batches(batch_size, sharding, only=dataset).one_epoch(max_batches)
+            name = basename if names.count(basename) == 1 else dataset.name
             metrics[f"loss/{name}"] = trainer.evaluate(batches)["loss"]
     return {_prefix(job) + name: x for name, x in metrics.items()}
 
@@ -63,7 +66,7 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
     for line in [] if resumed_at else describe_new_exchange(trainer):
         job.console.print(line)
 
-    def describe_folder() -> None:
+    def save_run_metadata() -> None:
         keep_tokenizer(job.folder, job.files)
         if jax.process_index() == 0:
             for folder in {job.folder, job.results}:
@@ -80,7 +83,7 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
             eval_every=options.eval_every or 0,
             best="val_loss" if options.best else None,
             stop_when=functools.partial(has_risen, patience=patience) if patience else None,
-            on_start=describe_folder,
+            on_start=save_run_metadata,
             donate=True,
             plot=False,  # the report has the plot
             **job.saving() | _monitoring(job),
@@ -92,13 +95,14 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
         line = f"Stopped and saved in {options.out}; run the same command again to continue."
         job.console.print(line)
         raise StoppedError(line)
-    # The log may have no evaluation of this step, or one of other validation data.
+    # If no new step was taken, evaluate again: the log may have no evaluation of this step, or one
+    # on different validation data.
     if result.step <= resumed_at:
         return result, result.rows[-1] | evaluate(job, trainer) | {"step": result.step}
-    row = next(row for row in reversed(result.rows) if row["step"] == result.step)
-    if f"{_prefix(job)}loss" not in row:  # a spent privacy budget has ended the run
-        row |= evaluate(job, trainer)
-    return result, row | {"bytes_sent": result.rows[-1]["bytes_sent"]}
+    record = next(record for record in reversed(result.rows) if record["step"] == result.step)
+    if f"{_prefix(job)}loss" not in record:  # a spent privacy budget has ended the run
+        record |= evaluate(job, trainer)
+    return result, record | {"bytes_sent": result.rows[-1]["bytes_sent"]}
 
 
 def _advice_after_nan(job: Job[Any]) -> str:
@@ -115,15 +119,15 @@ def _monitoring(job: Job[Any]) -> RunKeywords:
     """Returns the ``fit`` keywords for logging, trackers and profiling."""
     layout = job.layout
     peak = peak_flops(job.layout)
-    work = flops_per_token(job.model_config, layout.seq_len, bool(layout.work.adapters))
+    token_flops = flops_per_token(job.model_config, layout.seq_len, bool(layout.work.adapters))
     schedule = jax.jit(jax.vmap(learning_rate(job.options.schedule, job.num_steps)))
     rates = np.asarray(schedule(np.arange(job.num_steps)))
 
     def of_step(step: int) -> dict[str, float]:
-        row = {"learning_rate": float(rates[step - 1])}
+        record = {"learning_rate": float(rates[step - 1])}
         if job.takes_every_step:
-            row["epoch"] = round(step * min(job.passes) / job.num_steps, 6)
-        return row
+            record["epoch"] = round(step * min(job.passes) / job.num_steps, 6)
+        return record
 
     return RunKeywords(
         of_step=of_step,
@@ -131,6 +135,6 @@ def _monitoring(job: Job[Any]) -> RunKeywords:
         console=job.console,
         trackers=job.options.trackers(job.folder, job.name),
         profile=job.options.profile,
-        peak_tokens_per_second=peak and peak / work,
+        peak_tokens_per_second=peak and peak / token_flops,
         counted_axes=[axis for axis in ("stage", "fsdp") if getattr(layout.sizes, axis) > 1],
     )

@@ -37,6 +37,7 @@ def find_band(condition: MaskCondition, layout: AttentionLayout) -> tuple[Band, 
     distances = view.factory.constants.summarize(
         _measure_key_distances, view.array, *static_args, num_chunks=num_chunks
     )
+    # Each has one distance per chunk: to the farthest visible key, or to the nearest hidden one.
     before, hidden_before, after, hidden_after = zip(*distances, strict=True)
     band = Band(
         None if max(before) == num_queries - 1 else max(before),

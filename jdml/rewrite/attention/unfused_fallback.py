@@ -192,6 +192,7 @@ class _KernelWithFallback:
         self, inputs: MaskInputs, query: jax.Array, key: jax.Array, value: jax.Array
     ) -> jax.Array:
         """Computes attention for one block of queries with the model's original operations."""
+        # Dims: g = query heads that share a key head, t = queries, s = keys, d = head dim.
         key, value = key[..., 0, :, :], value[..., 0, :, :]
         with jax.default_matmul_precision(self.fused.precision):
             x = jnp.einsum("...gtd,...sd->...gts", query, key, preferred_element_type=jnp.float32)

@@ -119,9 +119,11 @@ def _chunk_all_regions(root: EditableJaxpr, count: int) -> Iterator[ChunkingSite
     ]
     ordinary_size = _ORDINARY_SIZE_RATIO * statistics.median_low(input_sizes or [0])
     matmuls = (x for program in root.walk() for x in _find_huge_matmuls(program, ordinary_size))
+    # The largest array gets `count` chunks, which sets the chunk size for all arrays.
     chunk_size = math.ceil(max((get_size(x.outvars[0]) for x in matmuls), default=0) / count)
     for program in root.walk():
         tried: set[JaxprEqn] = set()
+        # Each rewrite changes the program, so search again after every region.
         while remaining := [
             x for x in _find_huge_matmuls(program, max(ordinary_size, chunk_size)) if x not in tried
         ]:
@@ -162,6 +164,7 @@ def _chunk_region(
     data = program.find_data_dependents()
     index_evaluator = IndexEvaluator(program.equations, program.constants)
     obstacles = []
+    # Use the best dim that has no obstacle, which is an equation that prevents chunking.
     for dim in region.rank_dims(data, target_chunks):
         num_slices, slices_per_chunk = choose_slice_count(
             region.get_split_length(dim, target_chunks), target_chunks

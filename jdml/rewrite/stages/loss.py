@@ -5,6 +5,10 @@ warn about problems. It returns a :class:`LayerPipeline`, which is called like t
 Each call splits the traced loss into layers and runs them with ``jdml.partition.pipeline``. The
 results are either averaged over the micro-batches, or exactly those of the global batch
 (``GlobalBatchSplit``).
+
+For exact results, ``GlobalBatchSplit`` extracts the per-example *body* of the loss, and only that
+body runs in the pipeline. If the loss cannot be split in this way, ``obstacle`` gives the reason,
+and the pipeline falls back to averaging.
 """
 
 import contextlib
@@ -344,6 +348,7 @@ class LayerPipeline(StagedLoss):
             stages, where the mesh context differs.
         """
         model = SegmentedModel(call, self.micro_batches, reference)
+        # The final 0 is the batch dim of `positions`, which is appended to the batch below.
         functions = StageFunctions(
             model, split_again, [*(x for x in call.sample_dims if x is not None), 0]
         )
@@ -372,6 +377,8 @@ class LayerPipeline(StagedLoss):
             values,
         )
 
+        # Run the pipeline. `positions` is split like the data, so that each micro-batch knows its
+        # place in the global batch.
         leaves = zip(jax.tree.leaves(call.batch), call.sample_dims, strict=True)
         samples = [jnp.moveaxis(x, dim, 0) for x, dim in leaves if dim is not None]
         positions = jnp.arange(call.num_positions(self.micro_batches), dtype=jnp.uint32)
@@ -382,6 +389,8 @@ class LayerPipeline(StagedLoss):
         inputs = values | {x: jax.lax.stop_gradient(values[x]) for x in metric_only}
         loss, metrics = pipe(layout.make_pipeline_params(inputs), [*samples, positions], call.key)
 
+        # Reassemble the outputs of the original loss. The pipeline's metrics are keyed by output
+        # index, and the first averaged output is the loss.
         means, count = split_count(metrics)
         outputs = {i: values[x] for i, x in outside.items()} | {int(i): x for i, x in means.items()}
         outputs[next(iter(model.averaged_outputs))] = loss
@@ -428,7 +437,8 @@ def with_model_state(loss_fn: Callable[..., Any], has_state: bool) -> Callable[.
     """Adapts a ``make_step`` loss to always take and return a model state, which may be None."""
 
     def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: Any) -> Any:
-        results = loss_fn(params, *[model_state] * has_state, batch, key)
+        states = [model_state] if has_state else []
+        results = loss_fn(params, *states, batch, key)
         if not isinstance(results, tuple) or len(results) != 2:
             raise ValueError("pipeline: loss_fn must return a pair, such as: return loss, {}")
         return results if has_state else (results[0], (results[1], None))

@@ -210,6 +210,7 @@ class SegmentedModel:
         num_params, num_states, num_keys = (
             len(jax.tree.leaves(x)) for x in (call.params, call.model_state, call.key)
         )
+        # The flat inputs are, in order: parameters, state, batch, key and the index array.
         is_sample = [False] * (num_params + num_states)
         is_sample += [dim is not None for dim in call.sample_dims] + [False] * num_keys + [True]
         is_weight = [index < num_params for index in range(len(is_sample))]
@@ -273,27 +274,36 @@ class SegmentedModel:
                 (get_shape_and_dtype(x), *(self.program.match_indexing(x) or ())[:1])
                 for x in weights
             )
+            # A variant without weights forms a separate group.
             groups[weight_types or indices[0]].append(indices)
         return list(map(self._make_group, groups.values()))
 
     def _make_group(self, identical_layers: list[list[int]]) -> LayerGroup:
         """Builds a group from lists of identical layers. Their n-th weights form one column."""
+        # Maps a column's key to {layer index: variable}. A weight's key is its position among the
+        # layer's weights, so variants share its column. Any other input gets a key that is unique
+        # to its variant.
         columns: dict[Hashable, dict[int, Any]] = {}
         variants = []
         for members in identical_layers:
             variant = LayerVariant({i: self.layers[i] for i in members}, {})
             weight_counter = itertools.count()
-            for xs in zip(*(layer.inputs for layer in variant.layers.values()), strict=True):
-                if not self._is_constant(xs):
+            for variables in zip(*(layer.inputs for layer in variant.layers.values()), strict=True):
+                if not self._is_constant(variables):
                     column_key = (
-                        next(weight_counter) if self._is_weight(xs[0]) else (members[0], xs[0])
+                        next(weight_counter)
+                        if self._is_weight(variables[0])
+                        else (members[0], variables[0])
                     )
-                    columns.setdefault(column_key, {}).update(zip(members, xs, strict=True))
-                    variant.inputs[xs[0]] = list(columns).index(column_key)
+                    columns.setdefault(column_key, {}).update(zip(members, variables, strict=True))
+                    variant.inputs[variables[0]] = list(columns).index(column_key)
             variants.append(variant)
         indices = sorted(index for members in identical_layers for index in members)
         # A layer that lacks an input gets another layer's input as an unused placeholder.
-        filled = [tuple(xs.get(i, xs[min(xs)]) for i in indices) for xs in columns.values()]
+        filled = [
+            tuple(variables.get(i, variables[min(variables)]) for i in indices)
+            for variables in columns.values()
+        ]
         return LayerGroup(indices, filled, variants)
 
     def _is_weight(self, variable: Var) -> bool:
@@ -356,6 +366,7 @@ class SegmentedModel:
             return ParameterOrigin(
                 self._leaf_indices[variable], tuple(range(get_aval(variable).ndim))
             )
+        # Go back one operation, to `source`. Dim i of the variable is dim order[i] of the source.
         producer, order = self.program.producers.get(variable), range(get_aval(variable).ndim)
         if indexing := self.program.match_indexing(variable):
             source, order = indexing[0], range(1, get_aval(variable).ndim + 1)
@@ -395,6 +406,7 @@ class SegmentedModel:
                 if origins := list(filter(None, map(self.find_origin, column))):
                     in_layers.update(x.leaf for x in origins)
                     stored += layers_per_stage * column[0].aval.size
+        # Count a parameter in full if no layer uses it, or if the first or last segment does.
         in_layers -= {x.leaf for x in map(self.find_origin, self.end_inputs) if x}
         stored += sum(
             get_size(x) for x, leaf in self._leaf_indices.items() if leaf not in in_layers

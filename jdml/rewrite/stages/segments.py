@@ -1,6 +1,6 @@
 """Builds the runnable segments of a pipelined model, and groups the layers that are identical.
 
-A *segment* is the code before the layers, one layer, or the code after the layers. ``layers``
+A *segment* is the code before the layers, one layer, or the code after the layers. ``find_layers``
 assigns each segment the instructions (jaxpr equations) that compute its activations. This module
 adds the instructions that these depend on, such as mask construction.
 
@@ -113,12 +113,13 @@ def build_segments(
             producer = program.producers.get(x)
             if x in known:
                 continue
-            if owners.get(x, index) < index:
+            if owners.get(x, index) < index:  # An earlier segment computes x.
                 segment.reads.append(x)
             elif x in inputs and x not in owners:
                 segment.inputs.append(x)
             elif producer is not None:
                 if missing := [y for y in producer.invars if y not in known]:
+                    # Visit the missing operands first, and then x again.
                     pending += [(y, checkpoint) for y in (x, *reversed(missing))]
                     continue
                 segment.instructions[producer] = checkpoint
@@ -138,6 +139,8 @@ def _find_precomputed_inputs(
     precomputed |= {x for x in from_arguments if get_size(x) == 1}
     precomputed -= program.from_batch
 
+    # Find the indices of the segments that need each variable, directly or through unassigned
+    # instructions.
     readers: dict[Var, set[int]] = collections.defaultdict(set)
     owners = {instruction: i for i, segment in enumerate(assigned) for instruction in segment}
     for instruction in reversed(program.instructions):

@@ -93,6 +93,7 @@ def _quantize_reductions(
     # The gradients of vectors, such as biases, come from a reduce_sum and are not quantized.
     nodes = (x for x in find_batch_reductions(graph) if x.name != "reduce_sum")
     sums = ((x.results[0], make_partial_sum_source(x, estimate, mesh)) for x in nodes)
+    # The sources are the sums over the batch that would communicate over the codec's axis.
     sources = {array: x for array, x in sums if x is not None and codec.axis in x.axes}
     # Codecs do not support complex numbers.
     sendable = {x for x in layouts if jnp.issubdtype(x.dtype, jnp.floating)}
@@ -105,6 +106,7 @@ def _quantize_reductions(
         """
         return node.name in (*_ELEMENT_PRESERVING_OPS, "add_any", "link", "carry")
 
+    # Decide where to reduce the partial gradients, separately for each set of mesh axes.
     plan = ReductionPlan({}, {}, {})
     for axes in dict.fromkeys(x.axes for x in sources.values()):
         flow = LinearFlow(
@@ -140,6 +142,7 @@ class _GatherPlan:
         self._estimate, self._axis, graph = estimate, axis, estimate.graph
         self.weights, _ = find_fsdp_layouts(estimate, axis)
         operands = (x for matmul in graph.matmuls for x in matmul.operands.values())
+        # The weight operands of matmuls, and the arrays from which they are computed.
         self._contracted = graph.find_dependencies(filter(graph.is_weight, operands))
 
         self.nodes: dict[_EquationPath, list[GraphNode]] = collections.defaultdict(list)
@@ -167,7 +170,13 @@ class _GatherPlan:
 
 
 class _GatherRewriter:
-    """An interpreter that inserts quantized gathers, and records their arrays in ``gathered``."""
+    """An interpreter that inserts quantized gathers, and records their arrays in ``gathered``.
+
+    Equations normally receive sharded weights. Each such value also has a lazy gather in
+    ``gathers``, which is emitted only when an equation needs the full weight, and is then reused.
+    In the methods, ``scope`` is the part of the dataflow graph for the current jaxpr, and ``path``
+    identifies the enclosing equations.
+    """
 
     def __init__(self, plan: _GatherPlan, codec: FsdpCodec, mesh: Mesh) -> None:
         self._plan, self._codec, self._mesh = plan, codec, mesh

@@ -38,7 +38,7 @@ class SkipCounter:
 
     Args:
       name: The prefix of messages.
-      step: The run's step.
+      step: The run's step function.
       earlier: The records so far, so that resuming does not change the step at which a run fails.
     """
 

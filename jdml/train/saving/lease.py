@@ -39,8 +39,8 @@ class BucketLease:
         self._files, self._name = file_system(path)
         self._id = uuid.uuid4().hex
         self._owner = ""
-        self._count = 0
-        self._stopped = threading.Event()
+        self._count = 0  # the number of writes, which makes every renewal differ
+        self._stopped = threading.Event()  # set by close() or after a takeover
         self._thread = threading.Thread(target=self._renew, name="jdml lease", daemon=True)
 
     def acquire(self, owner: str) -> str | None:
@@ -63,7 +63,7 @@ class BucketLease:
 
     @property
     def lost(self) -> bool:
-        """Whether another process has taken the lease over, because this one was suspended."""
+        """Whether another process has taken the lease over; also True after :meth:`close`."""
         return self._stopped.is_set()
 
     def close(self) -> None:
@@ -99,17 +99,18 @@ class BucketLease:
                 self._files.rm_file(self._name)
 
     def _is_abandoned(self, contents: str) -> bool:
+        """Checks whether the owner has died or released the lease; may wait ``WATCH_SECONDS``."""
         owner, _, process, *_ = [*contents.splitlines(), "", ""]
         pid, _, namespace = process.partition(" ")
         if (owner, process) in _dead_owners or (pid.isdecimal() and has_ended(int(pid), namespace)):
             return True
         _log.warning("waiting %g s to see whether %s still runs", WATCH_SECONDS, owner)
-        until = time.monotonic() + WATCH_SECONDS
-        while time.monotonic() < until:
+        deadline = time.monotonic() + WATCH_SECONDS
+        while time.monotonic() < deadline:
             time.sleep(min(2.0, WATCH_SECONDS))
-            now = self._read()
-            if now != contents:
-                return not now
+            latest = self._read()
+            if latest != contents:
+                return not latest  # A removed lease is free, and a rewritten one is in use.
         _dead_owners.add((owner, process))
         return True
 

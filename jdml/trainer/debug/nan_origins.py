@@ -30,8 +30,8 @@ from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_
 from jdml.tracing.walk import get_bodies, get_scan_counts, open_jaxpr, source_line
 
 _BITS = 15
-_NO_SITE = (1 << _BITS) - 1
-_NO_NAN = _NO_SITE << _BITS
+_NO_SITE = (1 << _BITS) - 1  # The id for "none", and the mask of a tag's low bits.
+_NO_NAN = _NO_SITE << _BITS  # A tag has a NaN site exactly if it is smaller than this.
 FINITE = np.int32(_NO_NAN | _NO_SITE)
 """The tag of a finite element, which is larger than all other tags."""
 
@@ -116,6 +116,7 @@ class NanTracker:
         if kind in (OpKind.SCAN, OpKind.WHILE):
             return (_scan if kind is OpKind.SCAN else _while)(equation, operands, run)
         results = bind(equation, [x.value for x in operands])
+        # Move the tags like the data. Untagged operands, such as indices, keep their values.
         if _only_moves_data(equation) and all(map(_is_float, results)):
             tags = [x.value if x.tags is None else x.tags for x in operands]
             return list(map(TaggedArray, results, bind(equation, tags)))
@@ -125,6 +126,11 @@ class NanTracker:
 
 @jax.jit
 def _compute_tags(x: jax.Array, inherited: jax.Array, site: jax.Array) -> jax.Array:
+    """Returns the tags of ``x``, given the tags that it inherits from the operands.
+
+    A NaN keeps an inherited NaN site, and an infinity keeps an inherited infinity site. If there is
+    none, ``site`` is blamed.
+    """
     infinity = inherited & _NO_SITE
     nan_tags = jnp.where(inherited < _NO_NAN, inherited, site << _BITS | infinity)
     infinity_tags = _NO_NAN | jnp.where(infinity == _NO_SITE, site, infinity)

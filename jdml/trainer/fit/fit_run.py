@@ -87,6 +87,11 @@ class FitRun:
         return inherit_guarantee(held.is_privacy_void), 0
 
     def _run(self, batches: Any) -> RunResult:
+        """Runs the training loop, which calls ``begin`` to get its initial or restored state.
+
+        The setting ``between`` is a hook that runs between steps. It is wrapped to average the
+        workers' models (with automatic local steps), and to enforce the privacy budget.
+        """
         step_fns = self._state.step_fns(
             self._planner, reuse_current=self._state.belongs_to(self._folder)
         )

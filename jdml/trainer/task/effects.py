@@ -103,25 +103,30 @@ def find_effects(
       ValueError: the loss changes the shape of the state, or returns modified parameters.
       TracedConstantError: a tracer has leaked, so the model must be created eagerly.
     """
-    (params, state), observer = shapes, _LossObserver(call, structure)
+    params, state = shapes
+    observer = _LossObserver(call, structure)
     trace = observer.trace(params, state, batch, axis_names)
     # Widening can cascade: a leaf that becomes a float in the first step may turn another leaf into
     # a float in the second.
     while (wider := _widen_dtypes(state, trace.results[1])) is not None:
-        trace = observer.trace(params, state := wider, batch, axis_names)
+        state = wider
+        trace = observer.trace(params, state, batch, axis_names)
     paths = [path for path, _ in leaves_with_paths(params)]
     initial_leaves = jax.tree.leaves(shapes)
+    # Build one flag for each input of the jaxpr.
     is_trained = [path in trained for path in paths] + [False] * (len(initial_leaves) - len(paths))
     # The moving average is the last argument, and also depends on the trained weights.
     average_flags = is_trained if call.takes_average else []
     num_others = len(trace.jaxpr.in_avals) - len(is_trained) - len(average_flags)
     is_trained = [*is_trained, *[False] * num_others, *average_flags]
-    # The jaxpr returns the parameters and the state in the order in which it takes them.
+    # The jaxpr returns the parameters and the state in the order in which it takes them, so
+    # origins[i] == i means that array i is unchanged.
     origins = find_forwarded_arguments(trace.jaxpr)
     from_weights = find_dependent_results(trace.jaxpr, is_trained)
     state_leaves = list(enumerate(leaves_with_paths(state), len(paths)))
     changed = [(i, path, x) for i, (path, x) in state_leaves if origins[i] != i]
     metrics = leaves_with_paths(split_count(trace.results[3])[0])
+    loss_index = len(initial_leaves)  # The loss follows the parameters and the state.
     return LossEffects(
         state=state,
         widened=tuple(path for i, (path, x) in state_leaves if x.dtype != initial_leaves[i].dtype),
@@ -130,7 +135,7 @@ def find_effects(
         written=tuple(path for i, path in enumerate(paths) if origins[i] != i),
         lost_changes=tuple(observer.lost_changes),
         has_gradient=find_dependent_results(trace.jaxpr, is_trained, with_gradient=True)[
-            len(initial_leaves)
+            loss_index
         ],
         count_metrics=tuple(path for path, x in metrics if _may_be_count(x)),
         trace=trace,
@@ -174,7 +179,8 @@ class _LossObserver:
         self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
     ) -> CachedTrace:
         """Traces the loss for these shapes; see ``LossEffects.trace``."""
-        self.lost_changes, call = [], self._call
+        self.lost_changes = []
+        call = self._call
         step: Any = jax.ShapeDtypeStruct((), jnp.int32) if call.takes_step else None
         extras = LossExtras(step, (params, state) if call.takes_average else None)
         arguments = params, state, batch, jax.eval_shape(jax.random.key, 0), extras

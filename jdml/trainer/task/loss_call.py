@@ -69,6 +69,8 @@ class LossCall:
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
         parameters = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in parameters if x.name in _MODES]
+        # A required third parameter gets the key by position, unless it is a mode or an extra.
+        # Otherwise, the key is passed by name to the parameters in _KEY_NAMES.
         self._positional_key = (
             parameters[0].name if parameters and _takes_key_by_position(parameters[0]) else None
         )
@@ -129,9 +131,8 @@ class LossCall:
     def _arguments(self, key: Any, training: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Returns the ``(args, kwargs)`` that pass the random key and the training flag."""
         modes = {name: _MODES[name] == training for name in self._modes}
-        return (key,) if self._positional_key else (), modes | dict.fromkeys(
-            self._keyword_keys, key
-        )
+        args = (key,) if self._positional_key else ()
+        return args, modes | dict.fromkeys(self._keyword_keys, key)
 
 
 def allow_missing_rules() -> contextlib.AbstractContextManager[None]:

@@ -62,7 +62,9 @@ def create_arrays(
     ``specs`` maps each output's path to its spec, in the order of the jaxpr's outputs.
     """
     results = dict(zip(specs, open_jaxpr(jaxpr).outvars, strict=True))
-    values, rest, arrays = get_constants(jaxpr), _Initializer(jaxpr.eqns, results), {}
+    values = get_constants(jaxpr)
+    rest = _Initializer(jaxpr.eqns, results)  # the weights that remain to be created
+    arrays = {}
     key_equations, groups = _find_repeated_initializers(rest, specs)
     if groups and not jaxpr.effects and not is_explicit_mesh_set():
         run_equations(key_equations, values)

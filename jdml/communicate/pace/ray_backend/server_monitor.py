@@ -19,11 +19,13 @@ POLL_SECONDS = 0.1
 
 @dataclasses.dataclass
 class ServerMonitor:
-    """Monitors one server; no method blocks.
+    """Monitors one server through regular calls of :meth:`poll`.
 
     A server that does not answer for ``frozen_after`` seconds is killed. Ray restarts a lost or
     killed server, and this class restores its last snapshot. Updates since the snapshot are lost,
     and all workers must register again.
+
+    Pings and periodic snapshots do not block. The constructor and a restore wait for the server.
 
     Attributes:
       server: The client of the server.
@@ -40,13 +42,15 @@ class ServerMonitor:
 
     def __post_init__(self) -> None:
         self._ray = import_ray()
-        self.version = 0
+        self.version = 0  # the server's answer to the last successful ping
         self.lost = False
         self.num_restored = 0
+        # The latest snapshot, and the server's (node id, PID).
         self._state, self._place = self.server.snapshot(), self.server.place()
         now = time.monotonic()
         self._next_snapshot, self._next_ping = now + self.every, now
-        self._asked = math.inf
+        self._asked = math.inf  # when the last ping was sent
+        # The Ray references of the requests in flight, or None.
         self._ping: Any = None
         self._snapshot: Any = None
 
@@ -82,6 +86,7 @@ class ServerMonitor:
         return max(self.frozen_after, START_SECONDS) if self.lost else self.frozen_after
 
     def _take_answer(self, ping: Any) -> None:
+        """Handles a finished ping. A restarted server raises ``NotRestored``, and is restored."""
         errors = self._ray.exceptions
         try:
             self.version = self._ray.get(ping, timeout=self.server.call_seconds)

@@ -44,7 +44,7 @@ def read_gemma(f: Fields) -> dict[str, Any]:
     )
 
 
-def _read_both(f: Fields) -> dict[str, Any]:
+def _read_gemma2_and_3(f: Fields) -> dict[str, Any]:
     """Reads the fields that Gemma 2 and 3 share."""
     f.only("use_bidirectional_attention", False)
     return read_gemma(f) | {
@@ -55,24 +55,24 @@ def _read_both(f: Fields) -> dict[str, Any]:
 
 
 def _read_gemma2(f: Fields) -> dict[str, Any]:
-    found = _read_both(f)
+    config = _read_gemma2_and_3(f)
     size = f.take("sliding_window")
     f.take("sliding_window_size", None)  # an earlier name, which ``transformers`` does not read
-    return found | read_windows(f, size, found["num_layers"], lambda n: n % 2 == 0)
+    return config | read_windows(f, size, config["num_layers"], lambda n: n % 2 == 0)
 
 
 def _read_gemma3(f: Fields) -> dict[str, Any]:
-    found = _read_both(f)
+    config = _read_gemma2_and_3(f)
     every = f.take("sliding_window_pattern", None) or f.take("_sliding_window_pattern", None) or 6
     windows = read_windows(
-        f, f.take("sliding_window"), found["num_layers"], lambda n: (n + 1) % every != 0
+        f, f.take("sliding_window"), config["num_layers"], lambda n: (n + 1) % every != 0
     )
-    return found | windows | {"query_key_norm": True}
+    return config | windows | {"query_key_norm": True}
 
 
 def _write_gemma2(c: TransformerConfig) -> dict[str, Any]:
     scalar = c.head_dim if c.attention_scale is None else c.attention_scale**-2
-    whole = round(scalar)
+    rounded = round(scalar)
     return (
         write_silu(c)
         | write_windows(c)
@@ -80,7 +80,7 @@ def _write_gemma2(c: TransformerConfig) -> dict[str, Any]:
             "sliding_window": c.window or c.max_seq_len,
             "hidden_act": "gelu_pytorch_tanh",
             "hidden_activation": "gelu_pytorch_tanh",
-            "query_pre_attn_scalar": whole if abs(whole - scalar) < 1e-6 * scalar else scalar,
+            "query_pre_attn_scalar": rounded if abs(rounded - scalar) < 1e-6 * scalar else scalar,
             "attn_logit_softcapping": c.attention_softcap,
             "final_logit_softcapping": c.logit_softcap,
         }

@@ -147,9 +147,8 @@ def _export_like(
     remedy = "Load the source in a wider dtype, and export like that."
     warn_of_overflow("export", run_on_rank0(lambda: sorted(export.overflowed)), remedy)
     summary = f"exported {export.formatted_count} to {file}, like {source.description}"
-    summary += ", with the adapters merged" * merges + f"; copied {', '.join(copied)}" * bool(
-        copied
-    )
+    summary += ", with the adapters merged" if merges else ""
+    summary += f"; copied {', '.join(copied)}" if copied else ""
     return [summary, *messages]
 
 

@@ -156,9 +156,8 @@ class TensorMatch:
             for kind, names in mismatches.items()
         ]
         if mismatches.keys() & {"missing", "unused", "misshapen"}:
-            from jdml.trainer.weights.proposal.advice import (
-                format_advice,  # which imports SciPy's solvers
-            )
+            # Imported lazily, because it imports SciPy's solvers.
+            from jdml.trainer.weights.proposal.advice import format_advice
 
             # Do not list all tensors if only a few are unmatched on one side, as for a new head.
             counts = [len(self._mismatches[kind]) for kind in ("missing", "unused")]

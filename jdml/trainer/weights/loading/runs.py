@@ -100,6 +100,8 @@ class CheckpointSource(WeightSource):
         self.adapters = record.get("adapters", {})
         self.is_privacy_void = is_privacy_void(record)
         self.stage_layers = record.get("stage_layers", ())
+        # `values` and `averages` map weight names to checkpoint paths. If a distributed method
+        # keeps the trained model in its optimizer state, that copy replaces the parameters.
         results = find_saved_result_paths(record)
         values = {
             name: results.get(path, path) for name, path in self._get_paths_under("params").items()
@@ -114,9 +116,8 @@ class CheckpointSource(WeightSource):
             # If the loss takes `step`, the model's state is nested next to the step number.
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
             values, averages = values | self._get_paths_under(state), {}
-        if not self._get_paths_under(
-            "params"
-        ):  # a state that the user has saved with a Checkpointer
+        # A tree that the user has saved with a Checkpointer may have no "params". Use all of it.
+        if not self._get_paths_under("params"):
             values = {names.get(path, path): path for path in self._get_weight_paths()}
         if ema is False:
             averages = {}
@@ -136,14 +137,17 @@ class CheckpointSource(WeightSource):
             name: _WeightPaths(path, averages.get(name)) for name, path in values.items()
         }
 
-        inputs, self.tensors = run_record.get("inputs", {}), {}
+        # List frozen weights by digest first; those with stored values are overwritten below.
+        inputs = run_record.get("inputs", {})
+        self.tensors = {}
         for path, (shape, _) in inputs.get("frozen_sums", {}).items():
             digest = inputs["frozen"][path]
             self.tensors[self._get_name(path, "params")] = TensorInfo(tuple(shape), None, digest)
         for name, path in values.items():
             shape = self._leaf_types[path]["shape"]
             dtype = jnp.dtype(self._leaf_types[path]["dtype"])
-            self.tensors[name] = TensorInfo(tuple(shape[path in self._per_worker :]), dtype)
+            num_worker_dims = 1 if path in self._per_worker else 0
+            self.tensors[name] = TensorInfo(tuple(shape[num_worker_dims:]), dtype)
 
     def _get_weight_paths(self) -> list[str]:
         """Returns the paths of all arrays except random keys."""
@@ -241,6 +245,8 @@ def _update_average(
 def _get_stored_sharding(request: TensorRequest) -> NamedSharding:
     """Returns the requested sharding in terms of the stored dims, before reshape and transpose."""
     sharding: Any = request.target.sharding
+    # One stored dim may merge several dims of the model's array, and then gets the axes of them
+    # all. `places` gives each model dim's index among the unmerged stored dims.
     entries = dict(zip(request.stored.places, sharding.spec, strict=False))
     spec, start = [], 0
     for dim in request.stored.dims:
@@ -255,7 +261,8 @@ def _get_stored_sharding(request: TensorRequest) -> NamedSharding:
 def _group_requests(requests: Sequence[TensorRequest]) -> Iterator[Sequence[TensorRequest]]:
     """Yields consecutive groups of requests, each of which is read at once."""
     sizes = [math.prod(x.target.shape) * x.target.dtype.itemsize for x in requests]
-    group_bytes, start, total = max(_MIN_READ_BYTES, sum(sizes) // _MAX_READS), 0, 0
+    group_bytes = max(_MIN_READ_BYTES, sum(sizes) // _MAX_READS)
+    start, total = 0, 0
     for stop, size in enumerate(sizes, 1):
         total += size
         if total >= group_bytes or stop == len(sizes):
