@@ -7,6 +7,8 @@ There are two routes with the same result. On the route ``"outputs"`` the inputs
 workers, each worker applies its own model, and the mean of the outputs returns to the owner of the
 inputs. On the route ``"parameters"`` the models are passed around a ring, and each worker applies
 all of them to its own inputs. By default the route with fewer bytes is used, computed from shapes.
+
+In shapes, m is the number of batches, and b the number of examples per worker in one batch.
 """
 
 import contextlib
@@ -125,19 +127,24 @@ class Relabel:
             outputs have an unsupported shape or dtype.
         """
         self._check_params(params)
-        shape = self._check_inputs(params, inputs)
-        others, num_batches = self.num_workers - 1, len(inputs)
-        size = num_batches * math.prod(shape.shape)
-        values = 4 * size
+        abstract_output = self._check_inputs(params, inputs)
+        num_peers, num_batches = self.num_workers - 1, len(inputs)
+        size = num_batches * math.prod(abstract_output.shape)
+        output_bytes = 4 * size
         if self.codec is not None:
-            values = self.codec.payload_bytes(self.codec.padded_length(size))
+            output_bytes = self.codec.payload_bytes(self.codec.padded_length(size))
         # Inputs are counted in full, because they are not sharded over other axes when sent.
-        asked = num_batches * sum(_nbytes(x) for x in jax.tree.leaves(inputs[0]))
-        asked = 0 if self.common_inputs else asked // self.num_workers
-        model = sum(_nbytes(x, x.sharding.shard_shape(x.shape)) for x in jax.tree.leaves(params))
-        outputs, parameters = others * (asked + values), others * model
+        input_bytes = num_batches * sum(_nbytes(x) for x in jax.tree.leaves(inputs[0]))
+        input_bytes = 0 if self.common_inputs else input_bytes // self.num_workers
+        model_bytes = sum(
+            _nbytes(x, x.sharding.shard_shape(x.shape)) for x in jax.tree.leaves(params)
+        )
+        outputs, parameters = num_peers * (input_bytes + output_bytes), num_peers * model_bytes
         if self.share == "inputs":
-            outputs, parameters = outputs + others * values, parameters + others * (asked + values)
+            outputs, parameters = (
+                outputs + num_peers * output_bytes,
+                parameters + num_peers * (input_bytes + output_bytes),
+            )
         cheaper: Route = "outputs" if outputs <= parameters else "parameters"
         return RelabelTraffic(cheaper if self.route == "auto" else self.route, outputs, parameters)
 
@@ -162,12 +169,12 @@ class Relabel:
             raise ValueError(
                 "distill_ensemble: there are no batches to relabel; pass at least one."
             )
-        one = _shapes(inputs[0])
+        first_shapes = _shapes(inputs[0])
         for number, batch in enumerate(inputs):
-            if _shapes(batch) != one:
+            if _shapes(batch) != first_shapes:
                 raise ValueError(
                     f"distill_ensemble: the inputs of batch {number} are {_shapes(batch)}, those "
-                    f"of batch 0 {one}; all batches of a round must have the same shapes."
+                    f"of batch 0 {first_shapes}; all batches of a round must have the same shapes."
                 )
         for path, x in leaves_with_paths(inputs[0]):
             if not x.ndim or not x.shape[0] or x.shape[0] % self.num_workers:
@@ -177,21 +184,21 @@ class Relabel:
                     f"{self.workers!r}."
                 )
             spec = getattr(getattr(x, "sharding", None), "spec", P())
-            of_dim_0 = set(entry_to_axes(next(iter(spec), None)))
-            if self.common_inputs and of_dim_0 & set(entry_to_axes(self.workers)):
+            batch_axes = set(entry_to_axes(next(iter(spec), None)))
+            if self.common_inputs and batch_axes & set(entry_to_axes(self.workers)):
                 raise ValueError(
                     f"distill_ensemble(common_inputs=True): inputs leaf {path!r} is sharded over "
                     f"the workers ({spec}). Replicate it (PartitionSpec()), or leave out "
                     "common_inputs."
                 )
         model = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), params)
-        part = jax.tree.map(
+        shard = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct((x.shape[0] // self.num_workers, *x.shape[1:]), x.dtype),
             inputs[0],
         )
         with self._rules_context():
-            shape = jax.eval_shape(lambda p, x: self.apply_fn(p, x, None), model, part)
-        samples = jax.tree.leaves(part)[0].shape[0]
+            shape = jax.eval_shape(lambda p, x: self.apply_fn(p, x, None), model, shard)
+        samples = jax.tree.leaves(shard)[0].shape[0]
         if not hasattr(shape, "shape") or shape.shape[:1] != (samples,):
             raise ValueError(
                 f"distill_ensemble: apply_fn returned {shape} for {samples} samples; expected one "
@@ -218,7 +225,7 @@ class Relabel:
     @cached_property
     def _outputs(self) -> Any:
         ask = self._over_workers(lambda params, x: self.apply_fn(params, x, None))
-        return jax.jit(lambda params, inputs: ask(params, self._for_each(inputs)))
+        return jax.jit(lambda params, inputs: ask(params, self._copy_to_workers(inputs)))
 
     def _program(
         self,
@@ -228,50 +235,66 @@ class Relabel:
         specs: tuple[P, ...],
         route: Route,
     ) -> tuple[PyTree, PyTree, jax.Array]:
-        workers, stacked = self.workers, jax.tree.map(self.stack, *batches)
-        each, all_inputs = P(workers), None
+        """Computes the three results of a call; ``specs`` has the spec of each parameter leaf.
+
+        1. Places the inputs ``[K, m, b, ...]``: sharded by worker, and also replicated if needed.
+        2. Computes the mean output of all models for each worker's inputs, by the given route.
+        3. With ``share="inputs"``, all-gathers the resulting targets.
+        """
+        workers = self.workers
+        stacked = jax.tree.map(self.stack, *batches)
+        per_worker = P(workers)
+        all_inputs = None
         if self.common_inputs:
             all_inputs = self.place(stacked, P())
             # A sharding constraint would need an extra gather.
             local_inputs = self._on_leaves(
-                lambda x: jax.lax.dynamic_index_in_dim(x, jax.lax.axis_index(workers)), P(), each
+                lambda x: jax.lax.dynamic_index_in_dim(x, jax.lax.axis_index(workers)),
+                P(),
+                per_worker,
             )(all_inputs)
         else:
-            local_inputs = self.place(stacked, each)
+            local_inputs = self.place(stacked, per_worker)
             if route == "outputs" or self.share == "inputs":  # inputs may have any dtype
                 all_inputs = self._on_leaves(
-                    lambda x: jax.lax.all_gather(x, workers, tiled=True, to="invarying"), each, P()
+                    lambda x: jax.lax.all_gather(x, workers, tiled=True, to="invarying"),
+                    per_worker,
+                    P(),
                 )(local_inputs)
         if route == "outputs":
-            outputs = self._over_workers(self._ask_all)(params, self._for_each(all_inputs))
+            outputs = self._over_workers(self._predict_all)(
+                params, self._copy_to_workers(all_inputs)
+            )
             # Averages [model, owner, m, b, ...] over the models; each owner gets its shard.
             mean = self._on_leaves(
-                lambda x, key: reduce_scatter_mean(x[0], workers, self.codec, key=key), each, each
+                lambda x, key: reduce_scatter_mean(x[0], workers, self.codec, key=key),
+                per_worker,
+                per_worker,
             )(outputs, key)
         else:
-            mean = self._ask_in_turn(params, local_inputs, specs)
-        answers = ensemble_output(mean, self.of)
+            mean = self._predict_in_ring(params, local_inputs, specs)
+        targets = ensemble_output(mean, self.of)
         if self.share == "own":
-            return local_inputs, None, answers
+            return local_inputs, None, targets
         gather = self._on_leaves(
-            lambda x, key: all_gather(x, workers, self.codec, key=key_of(key, 1)), each, P()
+            lambda x, key: all_gather(x, workers, self.codec, key=key_of(key, 1)), per_worker, P()
         )
-        return local_inputs, all_inputs, gather(answers, key)
+        return local_inputs, all_inputs, gather(targets, key)
 
-    def _ask(self, params: PyTree, inputs: PyTree) -> jax.Array:
+    def _predict(self, params: PyTree, inputs: PyTree) -> jax.Array:
         """Outputs of one model for batches ``[m, b, ...]``, f32; processes one batch at a time."""
         return jax.lax.map(
             lambda x: model_output(self.apply_fn(params, x, None), self.of).astype(jnp.float32),
             inputs,
         )
 
-    def _ask_all(self, params: PyTree, inputs: PyTree) -> jax.Array:
-        """Applies :meth:`_ask` to the batches of all workers, ``[K, m, b, ...]``."""
-        return jax.lax.map(lambda x: self._ask(params, x), inputs)
+    def _predict_all(self, params: PyTree, inputs: PyTree) -> jax.Array:
+        """Applies :meth:`_predict` to the batches of all workers, ``[K, m, b, ...]``."""
+        return jax.lax.map(lambda x: self._predict(params, x), inputs)
 
-    def _ask_in_turn(self, params: PyTree, own: PyTree, specs: tuple[P, ...]) -> jax.Array:
+    def _predict_in_ring(self, params: PyTree, own: PyTree, specs: tuple[P, ...]) -> jax.Array:
         """Mean output of all models for each worker's own batches; models pass around a ring."""
-        ask = self._over_workers(self._ask)
+        ask = self._over_workers(self._predict)
         leaves, treedef = jax.tree.flatten(params)
         ring = [(k, (k + 1) % self.num_workers) for k in range(self.num_workers)]
 
@@ -300,7 +323,7 @@ class Relabel:
         run = jax.shard_map(on_device, mesh=self.mesh, in_specs=(before, P()), out_specs=after)
         return lambda tree, *replicated: run(tree, replicated)
 
-    def _for_each(self, tree: PyTree) -> PyTree:
+    def _copy_to_workers(self, tree: PyTree) -> PyTree:
         """Adds a worker dim to replicated values, so that each worker has its own copy.
 
         If only one argument of a mapped function had a worker dim, XLA's partitioner would shard

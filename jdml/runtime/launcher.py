@@ -57,8 +57,9 @@ def child() -> None:
             names["__file__"] = str(script)
             exec(compile(script.read_bytes(), str(script), "exec"), names)
     except SystemExit as leaving:
-        failed = 0 if leaving.code is None else 1
-        note_failure(leaving.code & 0xFF if isinstance(leaving.code, int) else failed)
+        # As in Python: None gives 0, an int its low byte, and anything else 1.
+        default_code = 0 if leaving.code is None else 1
+        note_failure(leaving.code & 0xFF if isinstance(leaving.code, int) else default_code)
         raise
     except KeyboardInterrupt:  # the launcher has forwarded the signal and printed a message
         if os.environ.get("JDML_TRACEBACK"):
@@ -90,15 +91,17 @@ def run(
       special one (``jdml.train.STOPPED``), otherwise 130 or 143.
     """
     least = num_processes if min_processes is None else min_processes
-    for left in range(restarts, -1, -1):
+    for restarts_left in range(restarts, -1, -1):
         job = num_processes, devices_per_process, gpu, port or _free_port()
         environments = [_environment(rank, *job) for rank in range(num_processes)]
         code, stopped = _run_once(command, environments, grace)
-        if code in (0, 2, _STOPPED, DIVERGED) or stopped or not left:
+        if code in (0, 2, _STOPPED, DIVERGED) or stopped or not restarts_left:
             break
+        # Drop one process, unless the count is already at or below the minimum.
         num_processes = max(num_processes - 1, min(num_processes, least))
         _say(
-            f"starting again with {_processes(num_processes)}; {counted(left - 1, 'more restart')}"
+            f"starting again with {_processes(num_processes)}; "
+            f"{counted(restarts_left - 1, 'more restart')}"
         )
     return code
 
@@ -204,6 +207,7 @@ def _wait(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace:
                 _wait_for_all(started, stopped, grace)
                 return code
             how = f"exited with code {code}"
+            # Popen reports a death by signal N as -N, and shells as 128 + N.
             if code < 0:
                 how, code = f"was ended by {signal.Signals(-code).name}", 128 - code
             _say(f"process {rank} {how}; ending the others")
@@ -230,14 +234,16 @@ def _wait_for_all(
     started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace: float
 ) -> None:
     """Waits until all processes have ended, the time is up, or another signal arrives."""
-    deadline, known = time.monotonic() + grace, len(stopped)
-    lost = False
-    while time.monotonic() < deadline and len(stopped) == known:
+    deadline, num_signals = time.monotonic() + grace, len(stopped)
+    has_failed = False
+    while time.monotonic() < deadline and len(stopped) == num_signals:
         codes = [process.poll() for process in started]
         if None not in codes:
             return
-        if not lost and any(code not in (None, 0, _STOPPED) for code in codes):
-            lost = True  # a process ended without saving, and the others cannot save without it
+        if not has_failed and any(code not in (None, 0, _STOPPED) for code in codes):
+            has_failed = (
+                True  # a process ended without saving, and the others cannot save without it
+            )
             deadline = min(deadline, time.monotonic() + _GRACE_SECONDS)
         time.sleep(0.02)
 

@@ -144,6 +144,7 @@ def try_layouts(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> Any:
         except Exception as error:  # JAX's errors for layouts have no common class
             errors.append(error)
     # A layout that does not divide the batch was only a guess, and would hide the real error.
+    # False sorts first, so this raises the first error of another kind, if there is one.
     raise min(errors, key=Failure.INDIVISIBLE.matches)
 
 

@@ -81,6 +81,7 @@ def make_mesh(
             _arrange_devices(slice_shape, block)
             for block in _split_into_slices(devices, num_slices)
         ]
+        # Lay out the slices in a grid of the dcn sizes, and join their device grids into one.
         outer = np.empty(num_slices, dtype=object)
         outer[:] = blocks
         grid = np.block(outer.reshape(list(slices_per_axis.values())).tolist())
@@ -158,6 +159,7 @@ def _split_into_slices(devices: list[Any], num_slices: int) -> list[list[Any]]:
     else:
         groups, exact = processes, False
     sizes = {len(group) for group in groups.values()}
+    # A requested slice must be exactly one TPU slice. Other groups may be combined, but not split.
     fits = sizes == {per_slice} if exact else not any(per_slice % size for size in sizes)
     if len(groups) > 1 and not fits:
         counts = {index: len(group) for index, group in groups.items()}

@@ -161,27 +161,30 @@ def prepare_documents(
     title, root = name or documents.name, as_path(os.path.expanduser(folder))
     _check_outside(root, documents.source)
     keeps_spaces = documents.keeps_spaces or preferred_rules <= _VERSION_WITH_SPACES
-    rules = _VERSION_WITH_SPACES if keeps_spaces else TOKENIZATION_VERSION
+    version = _VERSION_WITH_SPACES if keeps_spaces else TOKENIZATION_VERSION
 
-    def prepared(tokenizer: Any, dated: TemplateDate | None) -> PreparedDocuments:
+    def open_or_write(tokenizer: Any, dated: TemplateDate | None) -> PreparedDocuments:
         reader = dataclasses.replace(documents, keeps_spaces=keeps_spaces)
         key = [tokenizing.JOB_SIZE, SHARD_TOKENS, reader.stamp(), reader.summary.to_json()]
         key += [tokenizer.fingerprint(), seq_len, long, vocab_size]
-        current_folder = (scratch or root) / _subfolder(rules, key)
-        places = (
-            root / _subfolder(min(preferred_rules, rules), key),
+        current_folder = (scratch or root) / _subfolder(version, key)
+        # Use the first complete cache: of the preferred version, of the version that would be
+        # written, or in the scratch folder.
+        candidates = (
+            root / _subfolder(min(preferred_rules, version), key),
             root / current_folder.name,
             current_folder,
         )
-        place = next((x for x in places if shards.read_record(x, shards.INDEX)), None)
-        if place is None:
+        cache_folder = next((x for x in candidates if shards.read_record(x, shards.INDEX)), None)
+        if cache_folder is None:
             windows = Windows(seq_len, long, vocab_size, max_seq_len)
-            _write(reader, tokenizer, windows, place := current_folder, title, processes, progress)
-        return dataclasses.replace(open_prepared(place), name=title, dated=dated)
+            cache_folder = current_folder
+            _write(reader, tokenizer, windows, cache_folder, title, processes, progress)
+        return dataclasses.replace(open_prepared(cache_folder), name=title, dated=dated)
 
-    found = with_template_date(tokenizer, prepared)
-    found.summary.warn(title)
-    return found
+    result = with_template_date(tokenizer, open_or_write)
+    result.summary.warn(title)
+    return result
 
 
 def open_prepared(folder: str | os.PathLike[str]) -> PreparedDocuments:
@@ -211,6 +214,7 @@ def _subfolder(rules: int, key: list[Any]) -> str:
 
 
 def _check_outside(folder: Path, source: Any) -> None:
+    """Raises ``ValueError`` if ``folder`` is inside ``source``, unless within a hidden folder."""
     if not isinstance(source, (str, os.PathLike)):
         return
     inner, outer = (
@@ -233,7 +237,13 @@ def _write(
     processes: int | None,
     progress: Callable[[str], object] | None,
 ) -> None:
-    """Writes the shards that are missing, and then the index."""
+    """Writes the shards that are missing, and then the index.
+
+    ``tokenize`` processes the text in batches called *jobs*, and ``windows`` turns each job's
+    result into a *chunk* of documents. Chunks are buffered until they fill a shard. Each shard's
+    record stores the number of finished jobs and the state of ``windows``, so that an interrupted
+    call can resume from the last record.
+    """
     records: list[dict[str, Any]] = []
     while (record := shards.read_record(folder, f"{len(records):05}.json")) is not None:
         records.append(record)
@@ -250,24 +260,28 @@ def _write(
     def write_shard() -> None:
         state = {"jobs": num_jobs, "tokens": num_tokens, "seen": windows.num_seen}
         rest = windows.rest.tolist() if windows.num_seen else []
-        more = {"rest": rest, "has_piece": windows.has_piece, "summary": windows.summary.to_json()}
-        records.append(shards.write_shard(folder, len(records), chunks, state | more))
+        window_state = {
+            "rest": rest,
+            "has_piece": windows.has_piece,
+            "summary": windows.summary.to_json(),
+        }
+        records.append(shards.write_shard(folder, len(records), chunks, state | window_state))
         chunks.clear()
 
-    num_written, reported = num_tokens, time.monotonic()
+    num_written, last_report_time = num_tokens, time.monotonic()
     results = tokenize(
         documents.stream, tokenizer, first_job=num_jobs, processes=processes, enough=windows.enough
     )
-    for chunk, where in windows.chunks(results):
+    for chunk, last_document in windows.chunks(results):
         num_jobs, num_tokens = num_jobs + 1, num_tokens + chunk.tokens.size
         if chunk.tokens.size:
             chunks.append(chunk)
         if num_tokens - num_written >= SHARD_TOKENS:
             write_shard()
             num_written = num_tokens
-        if progress is not None and time.monotonic() - reported > _SECONDS_BETWEEN_REPORTS:
-            progress(f"{name}: {num_tokens:,} tokens prepared, up to {where}")
-            reported = time.monotonic()
+        if progress is not None and time.monotonic() - last_report_time > _SECONDS_BETWEEN_REPORTS:
+            progress(f"{name}: {num_tokens:,} tokens prepared, up to {last_document}")
+            last_report_time = time.monotonic()
     if chunks:
         write_shard()
     windows.summary.update(documents.summary)

@@ -99,6 +99,7 @@ def _parse_dimension_numbers(equation: JaxprEqn) -> RaggedIndices | None:
         return None
     left_dims, right_dims, sizes_dims = (range(len(get_shape(x))) for x in equation.invars)
     left = tuple(ROW if dim == ragged else f"left {dim}" for dim in left_dims)
+    # A right dim that is contracted or batched takes the name of its left partner.
     pairs = zip((*contracted[0], *batched[0]), (*contracted[1], *batched[1]), strict=True)
     shared = {other: left[dim] for dim, other in pairs}
     shared |= dict.fromkeys(numbers.rhs_group_dimensions, GROUP)
@@ -106,6 +107,7 @@ def _parse_dimension_numbers(equation: JaxprEqn) -> RaggedIndices | None:
     batch, free = [left[dim] for dim in batched[0]], [x for x in left if x not in right]
     result = (*batch, *free, *(right[dim] for dim in right_dims if dim not in shared))
     row_indices = free
+    # Contracting the ragged dim, as in the kernels' gradient, gives one result per group.
     if ragged in contracted[0]:
         result, row_indices = (GROUP, *result), [left[dim] for dim in contracted[0]]
     # The group sizes are either 1-D, or also have the batch dims and the dims before the ragged

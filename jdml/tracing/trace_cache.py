@@ -48,10 +48,12 @@ class CachedTrace:
     ) -> None:
         self._function, self._arguments = function, arguments
         self._axes = [(name, 1) for name in axis_names]
-        self._derivative_digests: list[str] | None = None
+        self._derivative_digests: list[str] | None = None  # None until refresh()
         self._trace()
 
     def _trace(self) -> None:
+        """Traces the function, and stores its jaxpr, cache key and constant results (by index)."""
+
         @functools.wraps(self._function)  # Lets JAX's errors name the function's arguments.
         def call_and_record_key(*tracers: PyTree) -> PyTree:
             self._key = _make_cache_key(tracers)

@@ -12,6 +12,8 @@ from jdml.communicate.codecs.reductions import SIGN, bits_of, float_of
 
 
 class _Fp8Format(NamedTuple):
+    """The number of mantissa bits, the exponent bias, and the largest finite value."""
+
     mantissa: int
     bias: int
     largest: float
@@ -43,6 +45,7 @@ class Fp8(PartsOfLargest):
         mantissa, bias, _ = _FORMATS[self.format]
         bits = bits_of(x)
         magnitude = bits & ~SIGN
+        # float32 has 23 mantissa bits and an exponent bias of 127.
         dropped = 23 - mantissa
         # Round to nearest, ties to even: add half a unit of the last remaining bit, minus one bit
         # if the last remaining bit is 0.
@@ -53,13 +56,14 @@ class Fp8(PartsOfLargest):
         offset = jnp.float32(2.0 ** (1 - bias - mantissa + 23))
         subnormal = bits_of(jnp.abs(x) + offset) - bits_of(offset)
         code = jnp.where(jnp.abs(x) < 2.0 ** (1 - bias), subnormal, normal)
-        return code | ((bits >> 24) & 0x80)
+        return code | ((bits >> 24) & 0x80)  # The sign moves from bit 31 to bit 7.
 
     def part(self, codes: jax.Array) -> jax.Array:
         """Decodes FP8 bit patterns to fractions of the block's absolute maximum, in [-1, 1]."""
         mantissa, bias, largest = _FORMATS[self.format]
         code = codes.astype(jnp.int32)
         magnitude = code & 0x7F
+        # Shift the exponent and mantissa to their float32 positions, and correct the bias.
         normal = float_of((magnitude << (23 - mantissa)) + ((127 - bias) << 23))
         subnormal = magnitude.astype(jnp.float32) * jnp.float32(2.0 ** (1 - bias - mantissa))
         value = jnp.where(magnitude < 1 << mantissa, subnormal, normal) * jnp.float32(1 / largest)

@@ -81,7 +81,8 @@ def sum_scattered(rows: jax.Array, axis: Axis) -> jax.Array:
 
 def in_chunks(vector: jax.Array, num_chunks: int, codec: Codec) -> jax.Array:
     """Splits a vector into rows ``[num_chunks, length, ...]``, padded with zeros for the codec."""
-    fill = num_chunks * codec.padded_length(-(-len(vector) // num_chunks)) - len(vector)
+    chunk_length = -(-len(vector) // num_chunks)  # rounded up
+    fill = num_chunks * codec.padded_length(chunk_length) - len(vector)
     if fill:
         vector = jnp.concatenate([vector, jnp.zeros((fill, *vector.shape[1:]), vector.dtype)])
     return vector.reshape(num_chunks, -1, *vector.shape[1:])
@@ -113,6 +114,7 @@ def decoded(codec: Codec, payload: Payload, length: int) -> jax.Array:
 def sum_decoded(codec: Codec, payload: Payload, length: int, divisor: int = 1) -> jax.Array:
     """The sum of the decoded rows, divided by ``divisor``, f32 ``[length]``; saves memory."""
     inner = codec.codec if isinstance(codec, InTiles) else codec
+    # Use the codec's decode_sum if it overrides the default. Otherwise decode one row at a time.
     if type(inner).decode_sum is not Codec.decode_sum:
         return codec.decode_sum(payload, length, divisor)
 

@@ -1,9 +1,14 @@
 """Reads a job of islands from its store, and replays its rounds. It needs no model code.
 
+*Islands* are groups of devices that train one model, and communicate through a shared store.
+
 In each round, islands upload *changes* (compressed weight updates), and a *record* lists the
 accepted ones. Any global model can be rebuilt by replaying rounds on an earlier snapshot, called an
 *anchor*. The flattened weights are split into *parts* of one store object each, and a round updates
 a range of parts, its *fragment*. :mod:`.keys` lists all objects.
+
+An *offer* announces a fully uploaded change. A *life* is one launch of an island. The *merged
+change* is the mean of a round's changes, and the *outer step* applies it to the global model.
 """
 
 import contextlib
@@ -65,11 +70,12 @@ class Job:
     Attributes:
       store: The store.
       spec: The contents of ``run.json``.
-      rule: The job's rule.
-      layout: The places of the weights in a vector.
+      rule: The compression of changes, and the outer learning rate and momentum.
+      layout: The positions of the weights in a flat vector.
+      parts: The indices of all parts.
       scratch: The allocator of this process's file-backed vectors.
       partition: Allocates the vectors, and shards the parts across an island's processes.
-      model_ranges: The elements that each object of a stored model holds.
+      model_ranges: For each object of a stored model, its ``(vector index, slice)`` pairs.
       change_bytes: The size of a change.
       merged_bytes: The size of a merged change.
 
@@ -97,7 +103,9 @@ class Job:
         )
         self.change_bytes = self.layout.num_bytes(self.rule.format)
         self.merged_bytes = self.layout.num_bytes(self.rule.merged)
-        self._checksums: dict[str, Mapping[int, str]] = {}  # of the last model, by its digest
+        # {model digest: {part: checksum}} for the last model only, so that a round hashes just the
+        # parts that it changes.
+        self._checksums: dict[str, Mapping[int, str]] = {}
 
     @classmethod
     def open(
@@ -140,8 +148,8 @@ class Job:
 
     def expected_rounds(self, last: Record) -> int:
         """The number of rounds in the job, if those after ``last`` have the usual length."""
-        usual = last.step / last.round if self.is_automatic and last.step else last.every
-        return last.round + math.ceil((self.num_steps - last.step) / usual)
+        round_steps = last.step / last.round if self.is_automatic and last.step else last.every
+        return last.round + math.ceil((self.num_steps - last.step) / round_steps)
 
     def is_sharded(self, num_changes: int, num_parts: float = math.inf) -> bool:
         """Checks whether a sharded merge moves fewer bytes than every island merging everything.
@@ -165,12 +173,14 @@ class Job:
         """:meth:`record` in one request, without the digest. Round 0 is the job's start."""
         if round:
             return read(self.store, keys.record_key(round), self.parse_record)
-        spec, total = self.spec, len(self.parts)
+        spec, num_parts = self.spec, len(self.parts)
         # Nobody knows the links yet, so a job of many parts begins with a small fragment.
-        is_staggered = self.is_automatic and total > _FIRST_FRAGMENTS
-        first = 0, total // _FIRST_FRAGMENTS if is_staggered else total
+        is_staggered = self.is_automatic and num_parts > _FIRST_FRAGMENTS
+        first_fragment = (0, (num_parts // _FIRST_FRAGMENTS if is_staggered else num_parts))
         start = Record(0, spec["creator"], spec["time"], spec["digest"], every=self.least_every)
-        return dataclasses.replace(start, format=spec["digest_format"], next_fragment=first)
+        return dataclasses.replace(
+            start, format=spec["digest_format"], next_fragment=first_fragment
+        )
 
     def parse_record(self, fields: dict[str, Any]) -> Record:
         """The record of a JSON object in any format."""
@@ -409,15 +419,19 @@ class Job:
         """
         rate, momentum = self.rule.rate or 1.0, self.rule.momentum or 0.0
         whole = 0, len(self.parts)
-        usual = Record(
+        default_record = Record(
             anchor.round + 1, "", 0.0, format=1, rate=rate, momentum=momentum, fragment=whole
         )
-        record = dataclasses.replace(self.read_record(usual.round) or usual, changes=tuple(changes))
-        given = {
+        record = dataclasses.replace(
+            self.read_record(default_record.round) or default_record, changes=tuple(changes)
+        )
+        parts_by_change = {
             x.key: dict(zip(x.numbers, data, strict=True))
             for x, data in zip(changes, parts, strict=True)
         }
-        return self._apply(anchor, record, lambda x, part: given[x.key][part], reads_merged=False)
+        return self._apply(
+            anchor, record, lambda x, part: parts_by_change[x.key][part], reads_merged=False
+        )
 
     def replay(self, anchor: GlobalModel, record: Record) -> GlobalModel:
         """The global model after the next round; the caller compares its digest.
@@ -434,6 +448,11 @@ class Job:
         change_part: Callable[[PseudoGradient, int], bytes],
         reads_merged: bool,
     ) -> GlobalModel:
+        """Returns the model after applying one round to ``anchor``, part by part.
+
+        ``change_part(change, part)`` supplies the changes' bytes. If the round's merge was sharded
+        and ``reads_merged`` is True, stored merged parts are preferred to merging again.
+        """
         step = self.outer_step(anchor, record)
 
         def apply(part: int) -> str:
@@ -451,6 +470,9 @@ class Job:
     def newest(self, round: int | None = None) -> GlobalModel:
         """The global model after the last committed round, or after the given one.
 
+        Loads the latest anchor up to that round, and replays the rounds after it. If that meets a
+        damaged object, it tries again from the next older anchor.
+
         Raises:
           ValueError: no model is stored yet, or the store does not have that round.
           DamagedError: no stored model leads to it. The message names the last intact round.
@@ -458,23 +480,29 @@ class Job:
         if round is not None and self.read_record(round) is None:
             raise ValueError(f"{self.store.name} has no round {round}; give an earlier one.")
         next_record = self.record_unless_lost if round is None else self.committed
-        damage, sound = [], []
-        for first in reversed([r for r in self.numbers("anchors") if round is None or r <= round]):
-            if self.store.get_lenient(keys.anchor_key(first)) is None:  # is being uploaded
+        errors, intact_rounds = [], []
+        for anchor_round in reversed(
+            [r for r in self.numbers("anchors") if round is None or r <= round]
+        ):
+            if self.store.get_lenient(keys.anchor_key(anchor_round)) is None:  # is being uploaded
                 continue
             try:
-                model = self.load(first)
+                model = self.load(anchor_round)
                 while model.round != round:
-                    sound.append(model.round)
+                    intact_rounds.append(model.round)
                     if (record := next_record(model.round + 1)) is None:
                         break
                     model = replay_checked(self, model, record)
                 return model
             except DamagedError as error:  # an older model may still lead there
-                damage.append(error)
-        if damage:
-            way = f"; --round {max(sound)} gives the last intact model" if sound else ""
-            raise type(damage[0])(f"{damage[0]}{way}")
+                errors.append(error)
+        if errors:
+            hint = (
+                f"; --round {max(intact_rounds)} gives the last intact model"
+                if intact_rounds
+                else ""
+            )
+            raise type(errors[0])(f"{errors[0]}{hint}")
         why = "yet; the islands upload one as they train"
         if round is not None and (stored := self.anchors()):
             why = f"up to round {round}; give round {stored[0]} or a later one"
@@ -492,6 +520,7 @@ class Job:
         return data
 
     def _checked(self, key: str, stored: bytes) -> bytes:
+        """Verifies and strips the checksum that :func:`with_checksum` appended."""
         data = stored[:-_CHECKSUM_BYTES]
         if digest_of([key.encode(), data]).encode() != stored[-_CHECKSUM_BYTES:]:
             raise self._damaged(key, "checksum")

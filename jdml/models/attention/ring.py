@@ -58,25 +58,31 @@ class Ring(ShardedAttention):
         self, query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Residuals:
         """See ``ShardedAttention``."""
-        queries, last = grouped(query, key.shape[1]), self.axis_size - 1
+        queries, last_round = grouped(query, key.shape[1]), self.axis_size - 1
 
-        def round_of(number: Any, carry: Any) -> Any:
+        def run_round(number: Any, carry: Any) -> Any:
             summed, held = carry
             arriving = self._send(held)
             return self.attend_round(number, summed, queries, held, limits), arriving
 
         held = jnp.stack([key, value])
-        arriving = self._send(held) if last else held
+        arriving = self._send(held) if last_round else held
         summed = self.attend_round(0, SoftmaxSums.initial(queries), queries, held, limits)
-        if last:
-            summed, held = jax.lax.fori_loop(1, last, round_of, (summed, arriving))
-            summed = self.attend_round(last, summed, queries, held, limits)
+        if last_round:
+            summed, held = jax.lax.fori_loop(1, last_round, run_round, (summed, arriving))
+            summed = self.attend_round(last_round, summed, queries, held, limits)
         return Residuals(query, key, value, *summed.finish(query.dtype))
 
     def backward(self, kept: Residuals, gradient: jax.Array, limits: Limits) -> Arrays:
-        """See ``ShardedAttention``."""
+        """Returns the gradients of the local query, key and value.
+
+        Rounds run in the order 1, …, K − 1, 0. ``held`` has the stacked keys and values of a round,
+        and ``d_to_send`` their gradient, summed over the devices that they have visited. Rounds 1
+        and K − 1 are outside the loop: the former receives no gradient, and the latter passes no
+        keys on.
+        """
         query, key, value = kept[:3]
-        last, saved = self.axis_size - 1, self.for_backward(kept, gradient)
+        last_round, saved = self.axis_size - 1, self.for_backward(kept, gradient)
         zeros = Gradients.zeros(grouped(query, key.shape[1]), key)
 
         def add(number: Any, d_query: jax.Array, held: jax.Array) -> Any:
@@ -85,27 +91,27 @@ class Ring(ShardedAttention):
             d_query, *d_held = self.gradients_of_round(number, start, saved, held, limits)
             return d_query, jnp.stack(d_held)
 
-        def round_of(number: Any, carry: Any) -> Any:
-            d_query, held, in_flight = carry
-            arriving, so_far = self._send(held), self._send(in_flight)
+        def run_round(number: Any, carry: Any) -> Any:
+            d_query, held, d_to_send = carry
+            arriving, d_received = self._send(held), self._send(d_to_send)
             d_query, d_held = add(number, d_query, held)
-            return d_query, arriving, so_far + d_held
+            return d_query, arriving, d_received + d_held
 
         local_kv, d_query, d_remote = jnp.stack([key, value]), zeros.query, None
-        if last:
+        if last_round:
             # The gradient of a key starts at the first device that receives the key, and needs K −
             # 1 hops to return.
-            first = self._send(local_kv)
-            held = self._send(first) if last > 1 else first
-            d_query, in_flight = add(1, d_query, first)
-            if last > 1:
-                d_query, held, in_flight = jax.lax.fori_loop(
-                    2, last, round_of, (d_query, held, in_flight)
+            first_kv = self._send(local_kv)
+            held = self._send(first_kv) if last_round > 1 else first_kv
+            d_query, d_to_send = add(1, d_query, first_kv)
+            if last_round > 1:
+                d_query, held, d_to_send = jax.lax.fori_loop(
+                    2, last_round, run_round, (d_query, held, d_to_send)
                 )
-                so_far = self._send(in_flight)
-                d_query, d_held = add(last, d_query, held)
-                in_flight = so_far + d_held
-            d_remote = self._send(in_flight)
+                d_received = self._send(d_to_send)
+                d_query, d_held = add(last_round, d_query, held)
+                d_to_send = d_received + d_held
+            d_remote = self._send(d_to_send)
         # The device's own keys are processed last, while their gradients are being returned.
         d_query, d_local = add(0, d_query, local_kv)
         d_local = d_local if d_remote is None else d_remote + d_local
@@ -154,13 +160,15 @@ class Ring(ShardedAttention):
             return BlockPairs(jnp.where(is_earlier, count, 0), pair)
         chunk = length // 2
         square = all_pairs(chunk, chunk, size)
-        at = jnp.where(is_earlier, 0, chunk)
+        # The second matmul is early × early for an earlier device's keys, and else late × late.
+        diagonal_start = jnp.where(is_earlier, 0, chunk)
 
         def pair_of_halves(number: Any) -> BlockPair:
             queries, keys = square.pair(number % square.count)
             is_common = number < square.count  # late queries, early keys
             return BlockPair(
-                queries + jnp.where(is_common, chunk, at), keys + jnp.where(is_common, 0, at)
+                queries + jnp.where(is_common, chunk, diagonal_start),
+                keys + jnp.where(is_common, 0, diagonal_start),
             )
 
         return BlockPairs(2 * square.count, pair_of_halves)

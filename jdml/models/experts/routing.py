@@ -83,6 +83,7 @@ def route(logits: jax.Array, num_choices: int, order: Order = "top_k_then_softma
     if softmax_of_chosen:
         weights = jax.nn.softmax(weights, axis=-1)
     elif order == "top_k_then_softmax":
+        # k = 1: the value is 1, and the gradient is that of the expert's probability.
         weights = 1 + (weights - jax.lax.stop_gradient(weights))
     return Routing(experts, weights, logits)
 
@@ -93,13 +94,14 @@ def _largest(logits: jax.Array, number: int) -> jax.Array:
     It takes one maximum after the other, because XLA's partitioner would gather the operand of
     ``top_k`` from all devices.
     """
+    # Reserve -inf for experts that are already selected, so that none is selected twice.
     rest = jnp.maximum(jax.lax.stop_gradient(logits), jnp.finfo(jnp.float32).min)
-    found = []
+    indices = []
     for _ in range(number):
         best = jnp.argmax(rest, axis=-1).astype(jnp.int32)
-        found.append(best)
+        indices.append(best)
         rest = jnp.where(best[..., None] == jnp.arange(logits.shape[-1]), -jnp.inf, rest)
-    return jnp.stack(found, axis=-1)
+    return jnp.stack(indices, axis=-1)
 
 
 def load_balance_loss(routing: Routing, counted: jax.Array | None = None) -> jax.Array:

@@ -90,12 +90,12 @@ class Divided:
         blocks = jax.tree.map(lambda x: x.reshape(num_blocks, *x.shape[2:]), self.blocks)
         if self.mesh is None:
             if num_blocks == 1:
-                return _put_in_front(f(*_first((blocks, *parts)), *shared))
+                return _add_leading_dim(f(*_first((blocks, *parts)), *shared))
             # ``map`` instead of ``vmap`` keeps the loops and branches in f efficient.
             return jax.lax.map(lambda own: f(*own, *shared), (blocks, *parts))
 
         def local(own: Any, shared: Any) -> Any:
-            return _put_in_front(f(*_first(own), *shared))
+            return _add_leading_dim(f(*_first(own), *shared))
 
         spec = P(self.axes[0] or self.axes[1])
         on_mesh = jax.shard_map(
@@ -110,14 +110,14 @@ class Divided:
     def in_order(self, w: jax.Array) -> np.ndarray:
         """Converts weights to the original columns of X, ``[d]`` or ``[d, outputs]``."""
         columns = np.asarray(self.columns).ravel()
-        found = np.asarray(w)[columns >= 0]
-        return found[np.argsort(columns[columns >= 0])]
+        unpadded = np.asarray(w)[columns >= 0]
+        return unpadded[np.argsort(columns[columns >= 0])]
 
     def _sum(self, f: Callable[..., jax.Array], over: int, *args: jax.Array) -> jax.Array:
-        """Sums ``f(block, part)`` over one dim of the grid; ``args`` are split along this dim.
+        """Sums ``f(block, *shards)`` over grid dim ``over``: 0 for samples, 1 for features.
 
-        The other dim of the grid is merged with the first dim of the results. It does not exist for
-        a Gram matrix of data partitioned by sample.
+        Each of ``args`` is split into one shard per block along that dim. The sums, one for each
+        position on the other grid dim, are concatenated along their first dim.
         """
         shards = [v.reshape(self.grid[over], -1, *v.shape[1:]) for v in args]
         if self.mesh is None:
@@ -146,7 +146,7 @@ def _first(tree: Any) -> Any:
     return jax.tree.map(lambda x: x[0], tree)
 
 
-def _put_in_front(tree: Any) -> Any:
+def _add_leading_dim(tree: Any) -> Any:
     return jax.tree.map(lambda x: x[None], tree)
 
 

@@ -5,7 +5,8 @@ Each loss is a frozen object with elementwise methods that work under ``jit``. L
 
     max_α  D(α) = -(1/n) Σ_i φ*(-α_i) - (λ/2) |w(α)|²,   w(α) = (1/λn) Σ_i α_i x_i,
 
-where ``φ*(u) = sup_a (u a - φ(a))`` and ``y`` is fixed.
+where ``φ*(u) = sup_a (u a - φ(a))`` and ``y`` is fixed. There is one dual variable ``α_i`` for
+each of the n examples, and λ is the strength of the L2 penalty.
 
 References: Shalev-Shwartz & Zhang, "Stochastic Dual Coordinate Ascent Methods for Regularized Loss
 Minimization", JMLR 2013; McCullagh & Nelder, "Generalized Linear Models", 1989 (Poisson).
@@ -162,10 +163,10 @@ class _Margin(Loss):
     """Base class of losses that only depend on ``ya``, with ``y`` in {-1, +1}."""
 
     def check_labels(self, y):
-        found = np.unique(_numbers(self.name, y))
-        if not np.isin(found, (-1, 1)).all():
+        labels = np.unique(_numbers(self.name, y))
+        if not np.isin(labels, (-1, 1)).all():
             raise ValueError(
-                f"{self.name}(): labels {abridged(found, 5, spec='g')}; expected -1 and +1. "
+                f"{self.name}(): labels {abridged(labels, 5, spec='g')}; expected -1 and +1. "
                 "Convert two classes with np.where(y == positive, 1, -1); for more than two, use "
                 "multinomial()."
             )
@@ -280,10 +281,10 @@ class Poisson(Loss):
         return jnp.exp(margin)
 
     def check_labels(self, y):
-        found = _numbers(self.name, y)
-        if (found < 0).any():
+        labels = _numbers(self.name, y)
+        if (labels < 0).any():
             raise ValueError(
-                f"poisson(): the smallest label is {found.min():g}; expected counts >= 0."
+                f"poisson(): the smallest label is {labels.min():g}; expected counts >= 0."
             )
 
 
@@ -299,13 +300,13 @@ class Multinomial(Loss):
         return self.num_classes
 
     def value(self, margin, y):
-        own = jnp.take_along_axis(margin, y[..., None], axis=-1)[..., 0]
-        top, powers = _powers(margin)
-        return jnp.log(jnp.sum(powers, axis=-1)) + (top[..., 0] - own)
+        label_margin = jnp.take_along_axis(margin, y[..., None], axis=-1)[..., 0]
+        max_margin, powers = _powers(margin)
+        return jnp.log(jnp.sum(powers, axis=-1)) + (max_margin[..., 0] - label_margin)
 
     def derivative(self, margin, y):
-        own = jax.nn.one_hot(y, self.num_classes, dtype=margin.dtype)
-        return _softmax(margin) - own
+        one_hot = jax.nn.one_hot(y, self.num_classes, dtype=margin.dtype)
+        return _softmax(margin) - one_hot
 
     def curvature(self, margin, y):
         """``diag(p) - p pᵀ``, ``[n, classes, classes]``."""
@@ -317,12 +318,12 @@ class Multinomial(Loss):
         return p * (change - jnp.sum(p * change, axis=-1, keepdims=True))
 
     def check_labels(self, y):
-        found = np.unique(_numbers(self.name, y))
-        if not (np.isin(found, np.arange(self.num_classes))).all():
+        labels = np.unique(_numbers(self.name, y))
+        if not (np.isin(labels, np.arange(self.num_classes))).all():
             raise ValueError(
-                f"multinomial({self.num_classes}): labels {abridged(found, 5, spec='g')}; expected "
-                f"the integers 0 to {self.num_classes - 1}. Convert other labels with np.unique(y, "
-                "return_inverse=True)[1]."
+                f"multinomial({self.num_classes}): labels {abridged(labels, 5, spec='g')}; "
+                f"expected the integers 0 to {self.num_classes - 1}. Convert other labels with "
+                "np.unique(y, return_inverse=True)[1]."
             )
 
 
@@ -395,13 +396,14 @@ def _softmax(margin: jax.Array) -> jax.Array:
 
 
 def _numbers(name: str, y: npt.ArrayLike) -> np.ndarray:
-    found = np.asarray(y)
-    if found.dtype.kind not in "biuf":
-        raise ValueError(f"{name}(): labels of type {found.dtype}; expected numbers.")
-    bad = np.flatnonzero(~np.isfinite(found))
+    """Returns the labels as an array; raises ``ValueError`` unless they are finite numbers."""
+    labels = np.asarray(y)
+    if labels.dtype.kind not in "biuf":
+        raise ValueError(f"{name}(): labels of type {labels.dtype}; expected numbers.")
+    bad = np.flatnonzero(~np.isfinite(labels))
     if bad.size:
         raise ValueError(f"{name}(): the labels of rows {abridged(bad, 5)} are not finite.")
-    return found
+    return labels
 
 
 def _within(b: jax.Array, top: float) -> tuple[jax.Array, jax.Array]:

@@ -6,8 +6,8 @@ takes about 5 ns per element. In this format, rows with similar numbers of non-z
 of each of its rows. A matrix-vector product accumulates eight lines at a time, for all rows at
 once. This takes 1 ns per element in f64 on two cores, as in SciPy.
 
-The non-zeros are also stored row after row, for access to single samples. Since the matrix is
-packed by rows and by columns, each non-zero is stored four times.
+The non-zeros are also stored row after row, for access to single samples. A ``Packed`` thus
+holds each non-zero twice, and packing both a matrix and its transpose stores it four times.
 """
 
 import dataclasses
@@ -50,7 +50,7 @@ def same(w: jax.Array) -> jax.Array:
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Packed:
-    """Packed sparse rows.
+    """The n rows of a sparse matrix. In the methods, ``number`` is the index i of a row ``x_i``.
 
     Attributes:
       columns: int32 ``[nnz + width]``, the columns of all non-zeros, row after row. Zeros at the
@@ -107,8 +107,10 @@ class Packed:
                 values[e] * f(*(element(v, columns[e]) for v in vectors))
                 for e in range(values.shape[0])
             ]
+            # Sum pairwise; an odd term at the end is carried over to the next level.
             while len(terms) > 1:
-                terms = [*map(jnp.add, terms[::2], terms[1::2]), *terms[len(terms) & ~1 :]]
+                num_paired = len(terms) - len(terms) % 2
+                terms = [*map(jnp.add, terms[::2], terms[1::2]), *terms[num_paired:]]
             return total + terms[0]
 
         return self._along(number, 4, add, jnp.zeros((), vectors[0].dtype))
@@ -154,30 +156,31 @@ class Packed:
     def _along(
         self, number: jax.Array, few: int, add: Callable[..., jax.Array], first: jax.Array
     ) -> jax.Array:
-        """Loops over a row, calling ``add(columns, values, ·)`` for ``few`` elements at a time.
+        """Folds ``carry = add(columns, values, carry)`` over a row, starting from ``first``.
 
-        Elements past the end of the row are 0. Indices are unsigned, because XLA compares each
-        signed index with 0.
+        Each call gets up to ``few`` elements. A loop handles the full chunks, and one more call the
+        remainder, with values of 0 past the end of the row. Indices are unsigned, because XLA
+        compares each signed index with 0.
         """
         few = min(few, self.width)
         if few == 0:
             return first
         start, count = self._start(number), element(self.counts, jnp.uint32(number))
 
-        def read(part: jax.Array) -> tuple[Any, jax.Array]:
-            at = (start + (part * few).astype(start.dtype),)
+        def read(chunk: jax.Array) -> tuple[Any, jax.Array]:
+            at = (start + (chunk * few).astype(start.dtype),)
             columns = None
             if self.columns is not None:
                 columns = jax.lax.dynamic_slice(self.columns, at, (few,)).astype(jnp.uint32)
             return columns, jax.lax.dynamic_slice(self.values, at, (few,))
 
         count = count.astype(jnp.uint32)
-        full = count // few
+        num_full_chunks = count // few
         result = jax.lax.fori_loop(
-            jnp.uint32(0), full, lambda part, so_far: add(*read(part), so_far), first
+            jnp.uint32(0), num_full_chunks, lambda chunk, carry: add(*read(chunk), carry), first
         )
-        columns, values = read(full)
-        within = jnp.arange(few, dtype=jnp.uint32) < count - full * few
+        columns, values = read(num_full_chunks)
+        within = jnp.arange(few, dtype=jnp.uint32) < count - num_full_chunks * few
         return add(columns, jnp.where(within, values, 0), result)
 
 
@@ -209,12 +212,13 @@ def gather(w: jax.Array, places: jax.Array) -> jax.Array:
 def pack_alike(matrices: Sequence[scipy.sparse.csr_array]) -> Packed:
     """Packs several matrices with common group sizes; the leaves are stacked along a new dim."""
     counts = np.stack([np.diff(matrix.indptr) for matrix in matrices]).astype(np.int64)
-    widths, most = group_width(counts), max(1, int(np.max(counts)))
+    widths, max_count = group_width(counts), max(1, int(np.max(counts)))
+    # Maps each group's width to the most rows that any matrix has in that group.
     sizes = {int(width): int((widths == width).sum(axis=1).max()) for width in np.unique(widths)}
     nnz = max(matrix.nnz for matrix in matrices)
     packed = [
-        _with_groups(row_after_row(matrix, most, nnz), own, sizes)
-        for matrix, own in zip(matrices, widths, strict=True)
+        _with_groups(row_after_row(matrix, max_count, nnz), row_widths, sizes)
+        for matrix, row_widths in zip(matrices, widths, strict=True)
     ]
     return jax.tree.map(lambda *leaves: np.stack(leaves), *packed)
 
@@ -268,25 +272,25 @@ def _group(rows: Packed, members: np.ndarray, width: int, size: int) -> tuple[An
     """``(columns, values)`` of the group of these rows, both ``[width, size]``."""
     columns, values, fill = rows.columns, rows.values, (0, size - len(members))
     starts, counts = (np.pad(x[members], fill).astype(np.intp) for x in (rows.starts, rows.counts))
-    zero = len(values) - rows.width  # the index of a zero after the last row
+    zero_index = len(values) - rows.width  # the index of a zero after the last row
     shape = (width, size)
-    of_group = aligned_zeros(shape, columns.dtype), aligned_zeros(shape, values.dtype)
-    some = max(1, AT_A_TIME // size)
-    for first in range(0, width, some):
-        lines = np.arange(first, min(first + some, width))[:, None]
-        at = starts + lines
-        np.copyto(at, zero, where=lines >= counts)
-        for source, found in zip((columns, values), of_group, strict=True):
+    group = aligned_zeros(shape, columns.dtype), aligned_zeros(shape, values.dtype)
+    lines_per_pass = max(1, AT_A_TIME // size)
+    for first in range(0, width, lines_per_pass):
+        lines = np.arange(first, min(first + lines_per_pass, width))[:, None]
+        indices = starts + lines
+        np.copyto(indices, zero_index, where=lines >= counts)
+        for source, target in zip((columns, values), group, strict=True):
             # All indices are in range; mode "clip" makes NumPy write directly to ``out``.
-            np.take(source, at, out=found[first : first + some], mode="clip")
-    return of_group
+            np.take(source, indices, out=target[first : first + lines_per_pass], mode="clip")
+    return group
 
 
 def _with_zeros(v: np.ndarray, number: int, dtype: Any) -> np.ndarray:
     """A copy of ``v`` with ``number`` zeros appended."""
-    found = aligned_zeros((len(v) + number,), dtype)
-    found[: len(v)] = v
-    return found
+    padded = aligned_zeros((len(v) + number,), dtype)
+    padded[: len(v)] = v
+    return padded
 
 
 def _group_product(columns: jax.Array, values: jax.Array, w: jax.Array) -> jax.Array:
@@ -299,11 +303,11 @@ def _group_product(columns: jax.Array, values: jax.Array, w: jax.Array) -> jax.A
     if rows < FEW_ROWS:
         return total + jnp.sum(gather(w, columns) * values, axis=0)
 
-    def some(i: jax.Array, total: jax.Array) -> jax.Array:
+    def add_next_lines(i: jax.Array, total: jax.Array) -> jax.Array:
         take = functools.partial(jax.lax.dynamic_slice_in_dim, start_index=i * LINES)
         return _add_lines(total, take(columns, slice_size=LINES), take(values, slice_size=LINES), w)
 
-    return jax.lax.fori_loop(0, width // LINES, some, total)
+    return jax.lax.fori_loop(0, width // LINES, add_next_lines, total)
 
 
 def _add_lines(total: jax.Array, columns: jax.Array, values: jax.Array, w: jax.Array) -> jax.Array:

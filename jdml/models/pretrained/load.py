@@ -98,6 +98,7 @@ def load_pretrained(
     checkpoint = _open(path)
     family, config = _configuration(checkpoint, ignore, changes)
     fused = config.num_experts is not None and checkpoint.shape(FUSED_EXPERTS) is not None
+    # Maps each parameter's path in the model to its tensor names and shape in the files.
     stored = FAMILIES[family].tensors(config, fused)
     if media := _check_tensors(checkpoint, stored, FAMILIES[family].unused(config)):
         warn_once_per_job(
@@ -106,22 +107,23 @@ def load_pretrained(
         )
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")
-    for where, entry in with_progress_bar(stored.items(), "loading weights"):
-        parameter = at_path(model, where)
+    for param_path, entry in with_progress_bar(stored.items(), "loading weights"):
+        parameter = at_path(model, param_path)
         if isinstance(parameter, Quantised):
             read_quantized(checkpoint, entry, parameter)
         else:
             with nnx.use_eager_sharding(False):
                 parameter.set_value(read_parameter(checkpoint, entry, parameter.get_value()))
-    text = checkpoint.config.get("text_config", {})
-    ids = {name: checkpoint.config.get(name, text.get(name)) for name in _TOKENS}
-    out = stored[*config.stacks[0].path, config.stacks[0].mixer, "out", "kernel"]
+    text_config = checkpoint.config.get("text_config", {})
+    token_ids = {name: checkpoint.config.get(name, text_config.get(name)) for name in _TOKENS}
+    # One layer's output projection represents the dtype of the whole checkpoint.
+    out_kernel = stored[*config.stacks[0].path, config.stacks[0].mixer, "out", "kernel"]
     model.origin = Origin(
         family,
         os.path.abspath(path) if os.path.exists(path) else str(path),  # survives a chdir
-        tuple((name, tuple(x) if isinstance(x, list) else x) for name, x in ids.items()),
+        tuple((name, tuple(x) if isinstance(x, list) else x) for name, x in token_ids.items()),
         hub,
-        dtype=checkpoint.dtype(out.name_at((0,))),
+        dtype=checkpoint.dtype(out_kernel.name_at((0,))),
         part="language_model" if "text_config" in checkpoint.config else None,
         fused_experts=fused,
     )
@@ -145,6 +147,7 @@ def pretrained_config(
 def _configuration(
     checkpoint: Checkpoint, ignore: tuple[str, ...], changes: dict[str, Any]
 ) -> tuple[str, TransformerConfig]:
+    """Returns the family's name and the config, untied if the files hold a separate head."""
     family, config = read_config(checkpoint.config, checkpoint.where, ignore)
     table = FAMILIES[family].tensors(config)["embed", "embedding"].name
     if config.tie_embeddings and _has_own_head(checkpoint, table):

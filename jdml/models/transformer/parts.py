@@ -79,6 +79,7 @@ class _Stream(NamedTuple):
 
     @classmethod
     def of(cls, x: Any) -> "_Stream":
+        """Rebuilds the stream from its compact form :attr:`x`, which the pipeline passes on."""
         return cls(*x) if isinstance(x, tuple) else cls(x)
 
     @property
@@ -147,6 +148,7 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
             decoder, hidden, routers, targets, weights, _segments_of(batch), batch.get("places")
         )
 
+    # One (layer function, layer indices, name) for each stack.
     blocks = tuple(
         (
             functools.partial(_layer, block_of(model.layers, stack), stack),
@@ -155,10 +157,10 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         )
         for stack in c.stacks
     )
-    forms = set(zip(c.has_window, c.of_layers("rope_layers"), strict=True))
+    layer_variants = set(zip(c.has_window, c.of_layers("rope_layers"), strict=True))
     # A plain block function does not receive the layer index, which is needed if windows, rotary
     # angles or token embeddings differ between layers.
-    are_equal = len(blocks) == len(forms) == 1 and not c.parts.layer_embed_dim
+    are_equal = len(blocks) == len(layer_variants) == 1 and not c.parts.layer_embed_dim
     return PipelineParts(first, blocks[0][0] if are_equal else blocks, last)
 
 
@@ -176,14 +178,20 @@ def _layer(
 
     def apply(params: PyTree, hidden: jax.Array, embedding: Any, borrowed: Any) -> Any:
         segment_ids = _segments_of(batch)
-        places = places_in_texts(c, hidden.shape[1], 0, segment_ids)
-        tables, forms = forms_of_layers(c, places)
-        form = jax.tree.map(lambda of_layers: of_layers[number], forms)
-        table = jax.tree.map(lambda t: t[form.angles], tables) if tables else table_of(c, places)
+        positions = places_in_texts(c, hidden.shape[1], 0, segment_ids)
+        # Select this layer's window size and rotary table. If all layers are equal, both results
+        # are None, and tree.map passes None through.
+        rotary_tables, all_settings = forms_of_layers(c, positions)
+        settings = jax.tree.map(lambda of_layers: of_layers[number], all_settings)
+        rotary = (
+            jax.tree.map(lambda t: t[settings.angles], rotary_tables)
+            if rotary_tables
+            else table_of(c, positions)
+        )
         cache = jax.tree.map(functools.partial(_by_head, c), borrowed)
         hidden, cache, balance = nnx.merge(nnx.graphdef(block), params).run(
-            *(hidden, table, key, cache),
-            window=form and form.window,
+            *(hidden, rotary, key, cache),
+            window=settings and settings.window,
             segment_ids=segment_ids,
             embedding=embedding,
         )
@@ -208,7 +216,8 @@ def _gathered(params: PyTree, module: nnx.Module) -> PyTree:
     """Under tensor parallelism, gathers the matrices that it does not shard, such as adapters.
 
     Otherwise XLA would compute the FSDP shards of their gradients along the unused axis, and then
-    move them with a collective-permute. In a pipeline that waits for all stages and deadlocks.
+    move them with a collective-permute. That collective waits for all stages, so a pipeline would
+    deadlock.
     """
     if count_activation_shards("heads") == 1:
         return params
@@ -249,7 +258,7 @@ def _segments_of(batch: PyTree) -> jax.Array | None:
 def _undivided(x: jax.Array) -> jax.Array:
     """Replicates the sequence dim of [batch, seq] or [batch, seq, embed].
 
-    XLA shifts a sharded dim with a collective-permute. In a pipeline that waits for all stages and
-    deadlocks.
+    XLA shifts a sharded dim with a collective-permute. That collective waits for all stages, so a
+    pipeline would deadlock.
     """
     return constrain(x, *("batch", None, "embed")[: x.ndim])

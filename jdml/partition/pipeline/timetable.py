@@ -26,7 +26,7 @@ BRANCHES: tuple[OpKind | None, ...] = (None, "F", "B", "W")
 COLUMNS = (
     "branch",
     "micro_batch",
-    "chunk",
+    "chunk",  # index among the stage's segments: segment = chunk * num_stages + stage
     "is_first",  # 1 on the model's first segment, where F starts with the function `first`
     "is_last",  # 1 on the model's last segment, where B starts with `last`, which gives the loss
     "input",  # slot from which F reads its input
@@ -85,12 +85,14 @@ def make_timetable(orders: StageOrders) -> Timetable:
     columns = {name: np.zeros((ticks, num_stages), np.int32) for name in COLUMNS}
     for name in ("input_arrives", "gradient_arrives", "output_stays"):
         columns[name][:] = -1
+    # 1. Map each (kind, micro-batch, segment) to its tick.
     op_ticks = {
         (p.op.kind, p.op.micro_batch, p.op.chunk * num_stages + stage): int(p.start)
         for stage, row in enumerate(placed)
         for p in row
     }
 
+    # 2. Find the first and last tick in which each buffered value is live, and give it a slot.
     lifetimes: dict[str, dict[BufferItem, tuple[int, int]]] = {
         name: {} for name in ("input", "kept", "kept_for_w", "crossing", "gradient")
     }
@@ -106,6 +108,7 @@ def make_timetable(orders: StageOrders) -> Timetable:
             lifetimes["crossing"][m, segment] = (op_ticks["B", m, segment], tick)
     slots = {name: _assign_slots(spans, num_stages) for name, spans in lifetimes.items()}
 
+    # 3. Fill in each operation's entries, and the slot in which the receiver stores its message.
     for (kind, m, segment), tick in op_ticks.items():
         chunk, stage = divmod(segment, num_stages)
         row = {"branch": BRANCHES.index(kind), "micro_batch": m, "chunk": chunk}
@@ -155,7 +158,7 @@ class SendRoute(NamedTuple):
     def count_sends(self, stage: int) -> list[int]:
         """Returns, for each permutation, the number of ticks in which ``stage`` sends with it."""
         return [
-            int(np.sum(self.index_by_tick == index)) * (stage in dict(pairs))
+            int(np.sum(self.index_by_tick == index)) * (1 if stage in dict(pairs) else 0)
             for index, pairs in enumerate(self.permutations)
         ]
 
@@ -169,6 +172,7 @@ def make_routes(timetable: Timetable) -> list[SendRoute]:
         return frozenset(((s - step) % num_stages, s) for s in range(num_stages) if slots[s] >= 0)
 
     ring = [(s, (s + 1) % num_stages) for s in range(num_stages)]
+    # The even swap pairs stages (0, 1), (2, 3), …, and the odd swap (1, 2), (3, 4), ….
     swaps = {
         name: {pair for s, t in edges for pair in ((s, t), (t, s))}
         for name, edges in (("even swap", ring[:-1:2]), ("odd swap", ring[1::2]))
@@ -177,6 +181,8 @@ def make_routes(timetable: Timetable) -> list[SendRoute]:
     for tick in range(timetable.ticks):
         forward = find_pairs(columns["input_arrives"][tick], 1)
         back = find_pairs(columns["gradient_arrives"][tick], -1)
+        # By default, activations go first and gradients second. The gradients move to the first
+        # phase if there are no activations, or if one swap carries both.
         first, second = ("forward", forward), ("back", back)
         swap = next((name for name, pairs in swaps.items() if forward | back <= pairs), None)
         if not forward:

@@ -52,6 +52,7 @@ class StreamBatches:
         self.stream, self.batch, self.seed = stream, int(batch), int(seed)
         self.shuffle_chunks = int(shuffle_chunks)
         self.step = 0
+        # The remaining batches of the current epoch; None until next() builds them from self.step.
         self._coming: Iterator[Examples] | None = None
 
     @property
@@ -105,6 +106,7 @@ class StreamBatches:
         sizes = np.diff(self.stream.starts)
         groups = np.split(order, np.arange(self.shuffle_chunks, len(order), self.shuffle_chunks))
         ends = np.cumsum([sizes[group].sum() for group in groups])
+        # Find the group that holds the next row, and the number of its rows already used.
         rows_consumed = first * self.batch
         start = int(np.searchsorted(ends, rows_consumed, side="right"))
         skip = rows_consumed - (int(ends[start - 1]) if start else 0)
@@ -150,6 +152,7 @@ def _iterate_shuffled(
     collection.
     """
     chunks = read_ahead(stream, np.concatenate(groups[start:]).tolist())
+    # The rows collected for the next batch, which may span several groups.
     pending: list[Examples] = []
     for group_index in range(start, len(groups)):
         examples = _concatenate_examples([Examples(*next(chunks)[:2]) for _ in groups[group_index]])

@@ -55,16 +55,16 @@ def fastest_mesh(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> 
 
     possible = _possible(work, len(devices))
     with_samples = [x for x in possible if estimate(work, x, devices).samples <= room.usable]
-    models = (PredictedMeshes(meshes, predict) for meshes in (with_samples, possible))
-    found = search_mesh(models, MeshPreference())
-    if found.best is None:
-        least = found.smallest
+    cost_models = (PredictedMeshes(meshes, predict) for meshes in (with_samples, possible))
+    result = search_mesh(cost_models, MeshPreference())
+    if result.best is None:
+        least = result.smallest
         raise NoMeshFitsError(
             f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.layout.mesh} needs the "
             f"least, {format_bytes(least.memory.total)} of a device's {format_bytes(room.usable)}; "
             f"{remedy(work, least.layout, devices, room)}."
         )
-    return found.best.layout
+    return result.best.layout
 
 
 def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> MemoryEstimate:
@@ -86,17 +86,20 @@ def _training_memory(work: Workload, step: ChipStep) -> plan.Memory:
 
 def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: MemoryBudget) -> str:
     """Returns advice for an error message: the options that would reduce memory further."""
-    options, rows = work.options, work.batch // multiple_of(sizes, work.options)
+    options = work.options
+    # The largest factor by which --accumulate can still grow.
+    max_split = work.batch // multiple_of(sizes, work.options)
     # The sum of the micro-batches' gradients can take more memory than their activations save.
-    finest = dataclasses.replace(options, accumulate=rows * options.accumulate)
-    now, least = (
-        estimate(dataclasses.replace(work, options=one), sizes, devices).training
-        for one in (options, finest)
+    finest = dataclasses.replace(options, accumulate=max_split * options.accumulate)
+    current_bytes, finest_bytes = (
+        estimate(dataclasses.replace(work, options=variant), sizes, devices).training
+        for variant in (options, finest)
     )
+    # Maps each suggestion to whether it applies.
     helps: dict[str, object] = {
-        "a larger --accumulate": least < now,
+        "a larger --accumulate": finest_bytes < current_bytes,
         f"--{options.remat_option} full": work.shape.recomputes != "full",
-        "a smaller --batch": rows > 1 and least >= now,
+        "a smaller --batch": max_split > 1 and finest_bytes >= current_bytes,
         "a smaller --seq-len": True,
     }
     memory = _training_memory(work, _micro_step(work, sizes, devices))
@@ -107,7 +110,7 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Mem
         "--frozen-dtype nf4": work.adapters and work.frozen_dtype != "nf4",
         f"--mesh.fsdp {sizes.data * sizes.fsdp}": sizes.data > 1,
     }
-    return f"use {', '.join(name for name, does in helps.items() if does)}, or more devices"
+    return f"use {', '.join(name for name, applies in helps.items() if applies)}, or more devices"
 
 
 def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:

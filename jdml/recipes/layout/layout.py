@@ -62,7 +62,8 @@ class DeviceLayout:
     Attributes:
       mesh: Has the axes data, fsdp and model, and any other axis whose size exceeds 1.
       sizes: The sizes of all axes, and the pipeline's schedule and micro-batches.
-      work: The model and batch to shard, with the options that chose the layout.
+      work: The model and batch to shard, with the options that chose the layout. ``work.shape`` is
+        the model's config.
       changes: Model config overrides that the mesh requires. They do not affect results.
       step_rules: The sharding rules for training steps and evaluation, without a codec.
       memory_budget: The memory available on one device.
@@ -161,7 +162,9 @@ class DeviceLayout:
             return rules
         if has_equal_stages(self.work.shape, self.sizes):
             return rules.replace(layers="stage")
-        embed = "stage" if self.options.zero else ("fsdp", "stage")  # see training.py
+        # Unequal stages cannot be shards of the layer dim, so the stage axis shards the weights'
+        # embed dim instead, as in FSDP (see training.py).
+        embed = "stage" if self.options.zero else ("fsdp", "stage")
         return rules.replace(embed=embed).for_activations(embed=None)
 
     @property
@@ -194,16 +197,17 @@ class DeviceLayout:
             sizes.pipeline: sizes.stage > 1,
             f"{self.changes.get('attention')} attention": sizes.seq > 1,
             f"FSDP in {self.options.fsdp_codec}": self.options.fsdp_codec != "none",
-            f"remat {self.changes.get('remat')}, to re-gather weights in the backward pass": "remat"
-            in self.changes,
+            f"remat {self.changes.get('remat')}, to re-gather weights in the backward pass": (
+                "remat" in self.changes
+            ),
             f"ZeRO-{self.options.zero}": self.options.zero > 0,
             "chosen by the planner": self.options.mesh.auto,
         }
-        said = "; ".join(note for note, holds in notes.items() if holds)
+        details = "; ".join(note for note, holds in notes.items() if holds)
         axes = " × ".join(f"{axis}={size}" for axis, size in self.mesh.shape.items())
         kind = f"{self.platform} device{'s' * (devices.size > 1)}"
         text = f"{devices.size} {kind} as {axes}"
-        return f"{text} ({said})" if said else text
+        return f"{text} ({details})" if details else text
 
     def shapes_of(self, batch: PyTree, rows: int | None = None) -> PyTree:
         """Returns an abstract, sharded ``batch`` of ``rows`` examples (default: one step's)."""
@@ -320,17 +324,17 @@ def choose_layout(
     devices = list(devices or jax.devices())
     slices = num_slices(options.mesh, devices)
     work = Workload(options, shape, batch, seq_len, adapters, frozen_dtype, slices)
-    room = get_memory_budget(devices, options.mesh.memory)
+    budget = get_memory_budget(devices, options.mesh.memory)
     if options.mesh.auto:
-        sizes = fastest_mesh(work, devices, room)
+        sizes = fastest_mesh(work, devices, budget)
     else:
         sizes = sizes_of(options, len(devices), shape)
     if reason := work.refusal(sizes):
         raise ValueError(reason)
     if not options.mesh.auto:
         sizes = with_micro_batches(sizes, options, batch)
-    crossing = "stage" if sizes.data % slices else "data"
-    mesh = make_mesh(sizes.sizes, dcn={crossing: slices}, devices=devices)
+    cross_slice_axis = "stage" if sizes.data % slices else "data"
+    mesh = make_mesh(sizes.sizes, dcn={cross_slice_axis: slices}, devices=devices)
     rules = make_decoder_rules(shape, sizes)
     # Otherwise weights would be sent uncompressed over the expert axis.
     if options.fsdp_codec != "none":
@@ -339,7 +343,7 @@ def choose_layout(
         rules = rules.replace(embed=None)
     if shape.vocab_size % sizes.model:
         rules = rules.replace(vocab=None)
-    return DeviceLayout(mesh, sizes, work, work.changes(sizes), rules, room)
+    return DeviceLayout(mesh, sizes, work, work.changes(sizes), rules, budget)
 
 
 def peak_flops(layout: DeviceLayout) -> float | None:
@@ -358,13 +362,15 @@ def flops_per_token(shape: TransformerConfig, seq_len: int, adapters: bool) -> f
     Reference: Chowdhery et al., "PaLM: Scaling Language Modeling with Pathways", 2022, appendix B
     (model FLOPs utilization).
     """
-    looked_up = 0 if shape.tie_embeddings else shape.vocab_size
-    looked_up += shape.max_seq_len if shape.positions == "learned" else 0
-    weights = shape.num_active_params - looked_up * shape.embed_dim
+    # Embedding lookups cost no FLOPs. A tied table still counts, because it is also the head.
+    embedding_rows = 0 if shape.tie_embeddings else shape.vocab_size
+    embedding_rows += shape.max_seq_len if shape.positions == "learned" else 0
+    weights = shape.num_active_params - embedding_rows * shape.embed_dim
     weights -= shape.vocab_size * shape.num_layers * (shape.parts.layer_embed_dim or 0)
 
     def keys_per_query(has_window: bool) -> float:
         reach = min(shape.window or seq_len, seq_len) if has_window else seq_len
+        # Under a causal mask, this is the mean of min(i, reach) over positions i = 1 … seq_len.
         return reach - reach * (reach - 1) / (2 * seq_len) if shape.causal else seq_len
 
     scores = sum(

@@ -20,7 +20,8 @@ _MARKS = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
-# Quoted text, or the spacing at either end of a line, after a key or an item, or before a comment.
+# Three alternatives: (1) a quoted string, captured so that it stays unchanged; (2) blanks at the
+# start of a line or after ':', ',' or '-'; (3) blanks before a comment or the end of a line.
 _SPACING = re.compile(
     r"""(?<![^\s\[{,:])("[^"\n]*"|'[^'\n]*')|(?<![^\n:,-])[ \t\xa0]+"""
     r"|(?<![ \t\xa0])[ \t\xa0]+(?=#|$)",
@@ -58,8 +59,9 @@ def read(path: Path) -> Any:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         raise ValueError(f"{path}:{line}: {error.problem}; write the values out.") from None
     except yaml.MarkedYAMLError as error:
-        begun = error.context_mark and "scanning" in error.context
-        line = (error.context_mark if begun else error.problem_mark).line + 1
+        # For an error inside a token, such as an unclosed quote, report where the token starts.
+        is_in_token = error.context_mark and "scanning" in error.context
+        line = (error.context_mark if is_in_token else error.problem_mark).line + 1
         raise ValueError(
             f"{path}:{line}: not YAML ({error.problem}); expected lines such as steps: 100, with "
             "the same spaces or tabs before those of a group, and single quotes around odd text."
@@ -76,6 +78,7 @@ def _with_spaces(found: re.Match[str]) -> str:
 
 def _decoded(data: bytes, path: Path) -> str:
     encoding = "utf-8-sig"
+    # Without a byte order mark, UTF-16 shows in the zero byte of a leading ASCII character.
     if b"\0" in data[:2]:
         encoding = "utf-16-le" if data[0] else "utf-16-be"
     encoding = next((name for marks, name in _MARKS if data.startswith(marks)), encoding)
@@ -101,6 +104,7 @@ def text_of(node: Any, *, is_path: bool) -> str:
     text = _unescaped(node, is_path)
     is_in_file = node.start_mark is not None
     if is_path and is_in_file and not os.path.exists(text):
+        # Matches a drive letter, or the two backslashes of a network path.
         if os.name != "nt" and re.match(r"[A-Za-z]:[\\/]|\\\\", text):
             raise ValueError(f"{text} is a Windows path; give the path on this machine.")
         text = os.path.expanduser(os.path.expandvars(text.replace("\\", "/")))

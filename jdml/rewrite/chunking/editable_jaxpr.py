@@ -42,6 +42,7 @@ class EditableJaxpr:
         self.equations, self.constants, self.outputs = flat.equations, flat.constants, flat.outputs
         self._inputs, self._data, self._has_replaced = flat.inputs, data, False
         from_data = self.find_data_dependents()
+        # Maps each editable scan, cond or checkpoint equation to its bodies.
         self._inner = {
             x: [
                 EditableJaxpr(body.jaxpr, find_body_arguments(x, body.jaxpr, from_data))

@@ -52,6 +52,7 @@ def _frame_flops(frame: CallFrame) -> int:
 
 
 def _parse_shape(type_text: str) -> Dims:
+    """Returns the shape of the first array in an HLO type, such as (8, 4) for ``f32[8,4]``."""
     match = re.search(r"[a-z]\w*\[([\d,]*)\]", type_text)
     assert match is not None
     return tuple(int(d) for d in re.findall(r"\d+", match[1]))
@@ -67,12 +68,15 @@ def _dot_flops(frame: CallFrame, instr: Instruction) -> int:
 
 def _convolution_flops(frame: CallFrame, instr: Instruction) -> int:
     """Counts FLOPs as XLA's cost analysis does, without multiplications by padding."""
+    # In dim_labels=b01f_01io->b01f, groups 1 to 3 label the dims of the image, kernel and output: b
+    # is the batch, f the features, i and o the input and output features, and digits are spatial.
     labels = re.search(r"dim_labels=(\w+)_(\w+)->(\w+)", instr.attributes)
     assert labels is not None
     image, kernel = (_parse_shape(frame.look_up(name).type) for name in instr.operands)
     output = _parse_shape(instr.type)
     products = kernel[labels[2].index("i")]
     products *= output[labels[3].index("b")] * output[labels[3].index("f")]
+    # In window={size=3x3 pad=1_1x1_1}, "x" separates the spatial dims.
     window = re.search(r"window=\{([^}]*)\}", instr.attributes)
     options = dict(o.split("=") for o in window[1].split()) if window else {}
     for dim in range(len(output) - 2):
@@ -87,6 +91,7 @@ def _convolution_flops(frame: CallFrame, instr: Instruction) -> int:
         kernel_dilation = int(option("rhs_dilate", "1"))
         length = (image[labels[1].index(label)] - 1) * input_dilation + 1
         starts = np.arange(output[labels[3].index(label)]) * stride - low_padding
+        # Count the (output, kernel position) pairs that read neither padding nor a dilation hole.
         taps = 0
         for tap in range(size):
             positions = starts + tap * kernel_dilation

@@ -28,6 +28,10 @@ class _CodecCosts(ReshardCosts):
     def compute_bytes(
         self, array: GraphArray, split: BatchAxisLayout, dividing: Iterable[str]
     ) -> ReshardBytes:
+        """Returns the bytes sent to reshard ``array`` from its default layout to ``split``.
+
+        A layout's keys are the mesh axes that shard the array, so dropping a key is an all-gather.
+        """
         placement, axis = self.placement, self.request.codec.axis
         is_gathered = axis in placement.get_default_layout(array) and axis not in split
         if not (is_gathered and placement.is_weight_like(array)):

@@ -47,7 +47,10 @@ class ConvSpatialDim(NamedTuple):
         return is_aligned and not self.splits_output
 
     def can_split(self, num_shards: int) -> bool:
-        """Checks that the dim splits evenly, and that halos come only from adjacent shards."""
+        """Checks that the dim splits evenly, and that halos come only from adjacent shards.
+
+        A *halo* is the input that a shard's windows read beyond the shard's boundary.
+        """
         if (
             self.input % num_shards
             or (self.output if self.splits_output else self.kernel) % num_shards
@@ -55,7 +58,11 @@ class ConvSpatialDim(NamedTuple):
             return False
         halos, padding = self.compute_halos(num_shards)
         # XLA's simplifier mistakes such a window for an encoded batch dim, and aborts.
-        if padding == (0, 0) and self._local_kernel_size(num_shards) == self.input_dilation > 1:
+        if (
+            padding == (0, 0)
+            and self._local_kernel_size(num_shards) == self.input_dilation
+            and self.input_dilation > 1
+        ):
             return False
         return max(halos) <= self.input // num_shards
 
@@ -161,6 +168,8 @@ def describe_convolution(node: GraphNode) -> EinsumContraction:
         steps = [params[name][i] for name in ("window_strides", "lhs_dilation", "rhs_dilation")]
         spatial_dim = ConvSpatialDim._make([*sizes, *steps, before])
         spatial_dims.append(spatial_dim)
+        # The kernel or the output gets index i if it is split along with the input. The input gets
+        # it in either case.
         is_split = (spatial_dim.splits_kernel, spatial_dim.splits_output)
         for names, has_index in zip(named, (any(is_split), *is_split), strict=True):
             names.append(i if has_index else None)
@@ -180,7 +189,9 @@ def partition_contraction(
     Each mesh axis goes to the index that it already shards in the most arrays, with ties broken by
     array size. ``sizes`` gives the size of each mesh axis.
     """
+    # Maps (mesh axis, index) to the sizes of the arrays in which that axis shards that index.
     votes: dict[tuple[str, EinsumIndex], list[int]] = collections.defaultdict(list)
+    # Maps an index to its mesh axes in each array, largest array first.
     orders: dict[EinsumIndex, list[Axes]] = collections.defaultdict(list)
     arrays = zip(contraction.arrays, contraction.indices, layouts, strict=True)
     for array, indices, layout in sorted(arrays, key=lambda x: -x[0].size):
@@ -219,6 +230,7 @@ def is_safe_for_xla(
     is_resharded = []
     for layout, target in zip(layouts, contraction.layouts(partitioning), strict=True):
         differing = [wanted for x, wanted in zip(layout, target, strict=True) if x != wanted]
+        # A dim may differ only if its target is (), which means unsharded.
         if any(differing):
             return False
         is_resharded.append(bool(differing))

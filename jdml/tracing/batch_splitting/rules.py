@@ -8,7 +8,8 @@ split, None if every chunk needs the full array, or a ``PartialReduction``. For 
     [1, 0, PartialReduction.SUM]   # Split the contracted dim; each chunk gives a partial sum.
 
 Chunks are interleaved: index i belongs to chunk ``i // stride % num_chunks``. The assignment
-repeats with the *period* ``stride * num_chunks``.
+repeats with the *period* ``stride * num_chunks``. A link's *forms* are its entries with each dim
+replaced by ``SplitDim(dim, stride)``.
 
 A primitive without a rule is never split. To add one, extend ``_RULES_BY_NAME``, and also
 ``_SHAPE_PARAMS`` if its parameters contain sizes. Unlike in ``jdml.tracing.graph_rules``, a wrong
@@ -122,6 +123,7 @@ def _find_reshape_splits(
     of a single dim.
     """
     old, new = map(get_shape, get_atoms(equation))
+    # For each side, the dims from major to minor. A reshape may transpose its operand first.
     orders = [list(equation.params["dimensions"] or range(len(old))), list(range(len(new)))]
 
     def get_element_stride(side: int, dim: int) -> int:
@@ -146,7 +148,10 @@ def _rank(atom: Atom) -> int:
 
 
 def _same_rank_rule(equation: JaxprEqn, mixed: Sequence[int] = ()) -> Iterator[DimLink]:
-    """Links each dim that is not in ``mixed``, if all non-scalar arrays have the same rank."""
+    """Links each dim that is not in ``mixed``, if all non-scalar arrays have the same rank.
+
+    ``mixed`` lists the dims along which the operation combines or reorders elements.
+    """
     ranks = list(map(_rank, get_atoms(equation)))
     if set(ranks) <= {0, ranks[-1]}:
         for dim in other_dims(ranks[-1], mixed):
@@ -156,6 +161,7 @@ def _same_rank_rule(equation: JaxprEqn, mixed: Sequence[int] = ()) -> Iterator[D
 def _elementwise_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     """Links every dim. Operands that are broadcast along the dim stay unsplit."""
     shapes = list(map(get_shape, get_atoms(equation)))
+    # _same_rank_rule yields one link per dim, or none if the ranks differ.
     for dim, _ in enumerate(_same_rank_rule(equation)):
         yield [dim if shape and shape[dim] != 1 else None for shape in shapes]
 
@@ -191,6 +197,7 @@ def _pad_rule(equation: JaxprEqn) -> Iterator[DimLink]:
 
 def _dynamic_slice_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     """Links the dims that the slice covers completely, where the start index is clamped to 0."""
+    # For each dim, its sizes in all arrays. The filter drops the scalar start indices.
     sizes = zip(*filter(None, map(get_shape, get_atoms(equation))), strict=True)
     return _same_rank_rule(equation, [dim for dim, x in enumerate(sizes) if len(set(x)) > 1])
 
@@ -203,7 +210,8 @@ def _collective_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     params = equation.params
     if params.get("tiled", True) and all(isinstance(x, str) for x in params.get("axes", ())):
         # If an all-to-all splits and concatenates the same dim, the shapes do not reveal the block
-        # size, so the alignment cannot be checked.
+        # size, so the alignment cannot be checked. The two defaults differ so that the set is empty
+        # for other collectives.
         both = {params.get("split_axis", -2)} & {params.get("concat_axis", -1)}
         yield from _same_rank_rule(equation, list(both))
 
@@ -257,6 +265,7 @@ def _dot_rule(equation: JaxprEqn) -> Iterator[DimLink]:
 
 
 def _convolution_rule(equation: JaxprEqn) -> Iterator[DimLink]:
+    # Each starts with the (batch, feature) dims; for the kernel, (output, input feature).
     image, kernel, result = equation.params["dimension_numbers"]
     if equation.params["batch_group_count"] == 1:
         yield [image[0], None, result[0]]

@@ -59,6 +59,9 @@ class ScriptChanges:
         if reason := inputs.describe_trainable_mismatch(metadata):
             raise CheckpointMismatch(reason)
         self._metadata, self._wanted, self._inputs = metadata, wanted, inputs
+        # match.sources maps current paths to saved leaves, and match.initial lists the paths to
+        # initialize. match.pairs relates current methods to saved ones, and match.moments describes
+        # the optimizer moments to transfer, if any.
         self._match = match = StateMatch(metadata, wanted, inputs.step, policy)
         restored = drop_paths(wanted, match.initial)
         extra_sources = match.moments.extra_sources if match.moments else {}
@@ -74,6 +77,9 @@ class ScriptChanges:
 
     def apply(self, arrays: Arrays, name: str, log: Callable[[str], None]) -> Arrays:
         """Returns the full state by path, given the converted arrays, and reports each change.
+
+        In order, it initializes new leaves, rescales a transferred second moment, runs each
+        method's ``convert``, and applies the hyperparameters that the script has changed.
 
         Changes that may harm the run are warnings, in which ``name`` describes the checkpoint. The
         others are passed to ``log``.
@@ -176,6 +182,7 @@ class ScriptChanges:
         changed = call_on_auto_axes(
             convert, mesh, get_subtree(prefix, state.opt_state), state.params, explicit=True
         )
+        # A state that is a single array has the path "<root>".
         return self._place({f"{prefix}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
 
 

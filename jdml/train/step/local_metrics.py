@@ -58,6 +58,7 @@ def mean_over_workers(
     flags = {name: unweighted_flags[name] for name in unweighted}
     with np.errstate(all="ignore"):  # a loss may be infinite
         if counts is not None:  # as in multiply_by_weight, a count of 0 turns even NaN into 0
+            # Transposing puts the step and worker dims last, where the counts broadcast.
             weights = counts.T
             weighted = jax.tree.map(
                 lambda x: np.where(weights == 0, 0, _to_float(x).T * weights).T, weighted
@@ -84,6 +85,7 @@ def _sum_over_workers(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> tuple[Py
     leaves, treedef = jax.tree.flatten(jax.tree.map(_to_float, tree))
     if not spans_processes(mesh, workers):
         return jax.tree.unflatten(treedef, [x.sum(axis=1) for x in leaves]), 0
+    # Pack all leaves into one [workers, n] array, gather it, sum it on the host, and unpack it.
     rows = [x.swapaxes(0, 1).reshape(x.shape[1], -1) for x in leaves]
     joined, sharding = np.concatenate(rows, axis=1), NamedSharding(mesh, PartitionSpec(workers))
     program, sent = _compile_all_gather(joined.shape, joined.dtype, sharding)

@@ -76,7 +76,7 @@ class RoundingTolerances:
     def __init__(self, errors: dict[str, float], minimum: float) -> None:
         self.errors, self.limits = dict(errors), dict.fromkeys(errors, minimum)
         self._minimum = minimum
-        self._zeros: set[str] = set()
+        self._zeros: set[str] = set()  # names of arrays that are zero except for rounding
 
     @property
     def are_exceeded(self) -> bool:
@@ -96,7 +96,7 @@ class RoundingTolerances:
           probe_distances: The probe's absolute distances from the reference.
           step_distances: The absolute distances of the Trainer's step from the reference.
         """
-        for name in step_distances.keys() & probe_distances.keys() - self._zeros:
+        for name in step_distances.keys() & (probe_distances.keys() - self._zeros):
             size, noise = probe_distances[name]
             if size <= self._minimum and size < _MARGIN * noise:
                 self._zeros.add(name)
@@ -142,4 +142,5 @@ def _perturb_array(x: jax.Array, epsilon: float, seed: np.uint32) -> jax.Array:
     # A hash of the value compiles faster than a random generator, and keeps equal weights equal.
     wide = x.astype(jnp.float32)
     bits = mix_bits(jax.lax.bitcast_convert_type(wide, jnp.uint32) ^ mix_bits(jnp.asarray(seed)))
+    # bits / 2**31 - 1 maps the hash uniformly to [-1, 1].
     return (wide * (1 + epsilon * (bits.astype(jnp.float32) / 2.0**31 - 1))).astype(x.dtype)

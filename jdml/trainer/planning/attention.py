@@ -50,6 +50,7 @@ def with_shardable_cudnn(
     Raises:
       ValueError: a call cannot be replaced, and JAX cannot partition it in this mesh's pipeline.
     """
+    # min_length is None if the user has turned fusion off.
     min_length, report, _ = fusion.value
     axes = {axis for axis, size in (mesh.shape if mesh else {}).items() if size > 1}
     unreplaced = [x for x in report.kept if x.calls_cudnn]

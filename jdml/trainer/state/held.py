@@ -58,7 +58,11 @@ class HeldWeights:
         guarantee: PrivacyGuarantee | None = None,
         step_number: int = 0,
     ) -> None:
+        # Creates the weights on demand. None if they cannot be recreated, because they were passed
+        # in directly or the user's device arrays have been released.
         self._initial = weights if isinstance(weights, InitialWeights) else None
+        # The weights on the mesh; None until they are created. offload() resets this to None if
+        # _initial can recreate them, and otherwise leaves host copies (or deleted arrays) in it.
         self._placed = None if isinstance(weights, InitialWeights) else weights
         self.planner, self.loaded_frozen = planner, loaded_frozen or {}
         self.guarantee, self.step_number = guarantee or PrivacyGuarantee(), step_number
@@ -144,7 +148,8 @@ class HeldTrainState:
         self.loaded_frozen = loaded_frozen
         self.guarantee = guarantee.continue_from(live.number, planner.task.options.privacy)
         self.skip_monitor = SkippedStepMonitor(live.step)
-        self._is_on_host = False
+        self._is_on_host = False  # True from offload() until the next live()
+        # True from share_weights() until for_training() copies the weights that the caller holds.
         self._is_shared = False
 
     @property
@@ -189,7 +194,8 @@ class HeldTrainState:
     def live(self) -> LiveState:
         """Returns the state, after moving it back to the devices if it was offloaded."""
         if self._is_on_host:
-            self._live.arrays, self._is_on_host = restore_to_devices(self._live.arrays), False
+            self._live.arrays = restore_to_devices(self._live.arrays)
+            self._is_on_host = False
         return self._live
 
     def check_not_lost(self) -> None:
@@ -236,13 +242,13 @@ class HeldTrainState:
         """Takes a step for ``Trainer.step``, and returns the metrics averaged over all workers."""
         live = self.for_training(history)
 
-        def advance_position() -> None:
+        def advance_data() -> None:
             live.position = _PositionAfterSteps(live.position)
 
-        live.for_step()
+        live.for_step()  # Stacks the state's layers, if the step runs faster that way.
         with live.step.placer.allow_waiting():  # Averaging the metrics synchronizes the workers.
             placed = live.step.place(batch)
-        metrics = live.advance(live.step.on_global_batch, placed, advance_position)
+        metrics = live.advance(live.step.on_global_batch, placed, advance_data)
         if self.planner.task.has_auto_local_steps:
             metrics = self._means.metrics(metrics)
         elif live.step.local_steps:
@@ -257,7 +263,8 @@ class HeldTrainState:
     def offload(self) -> None:
         """Moves the state to the host; frozen weights are not part of it."""
         if not self.is_lost:
-            self._live.arrays, self._is_on_host = offload_to_host(self._live.arrays), True
+            self._live.arrays = offload_to_host(self._live.arrays)
+            self._is_on_host = True
 
 
 def _delete_array(x: Any) -> Any:

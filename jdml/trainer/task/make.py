@@ -4,6 +4,13 @@ A task is the user's program as pure functions and shapes. Tracing validates the
 which parameters are trained, which state the loss updates, and whether the Optax chain communicates
 between workers (the positions on the ``data`` axis). The Trainer's constructor calls
 :func:`make_task`; the other public functions adapt or describe an existing task.
+
+Three overlapping sets of parameters appear below:
+
+- ``frozen``: the paths that the optimizer must not update, as selected by ``frozen=``.
+- ``optimized``: the floating-point parameters that are not frozen. The optimizer sees only these.
+- ``trained``: the parameters in the training state: all that are not frozen, and frozen ones that
+  the loss overwrites.
 """
 
 import dataclasses
@@ -84,13 +91,20 @@ def _trace_task(
     reader: BatchReader,
     options: TrainerOptions,
 ) -> Task:
+    """Selects the parameters to optimize, inspects the optimizer, and then traces the loss.
+
+    The optimizer comes first, because it determines whether the loss may use the worker axis.
+    ``shapes`` is the abstract ``(params, state)``.
+    """
     params, state = shapes
-    call, unfrozen = LossCall(loss_fn, structure), params
+    call = LossCall(loss_fn, structure)
+    unfrozen = params
     if options.frozen is not None:
         warn_of_tied_weights(options.frozen, params, structure.shared)
         unfrozen = split_frozen(params, options.frozen, "Trainer").trained(params)
     check_weights(unfrozen)
-    frozen, optimized = _leaf_paths(params) - _leaf_paths(unfrozen), filter_trainable(unfrozen)
+    frozen = _leaf_paths(params) - _leaf_paths(unfrozen)
+    optimized = filter_trainable(unfrozen)
 
     paths = options.optimizer_paths
     path_styles: list[PathStyle] = ["full", "short"] if paths == "auto" else [paths]
@@ -212,7 +226,9 @@ def _make_model_loss(
     options: TrainerOptions,
     behavior: TrainerBehavior,
 ) -> ModelLoss:
-    written, is_private, average = effects.written, options.privacy is not None, None
+    written = effects.written
+    is_private = options.privacy is not None
+    average = None
     if is_private:
         _warn_of_dropped_writes(
             written, "a private step changes weights only by their noisy gradient"

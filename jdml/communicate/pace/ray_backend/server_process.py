@@ -40,6 +40,9 @@ class ServerProcess:
     The actor rejects all calls until it receives the initial parameters or, after a restart, a
     saved state. After a restart all workers must register again, because their pushes since the
     saved state are lost.
+
+    An *incarnation* numbers the successive registrations of one worker. A *parcel* holds the
+    content of a pull or push, and its size in bytes.
     """
 
     def __init__(
@@ -51,14 +54,18 @@ class ServerProcess:
         self._format = params_format
         self._server_arguments = (rule, num_workers, options)
         self._server: Server | None = None
+        # Maps (worker, incarnation) to the token of its registration, to recognize a retry.
         self._registered: dict[tuple[int, int], str] = {}
+        # Maps a worker to its incarnation in the restored state. Only newer ones are accepted.
         self._fenced: dict[int, int] = {}
-        self._publishing = threading.Lock()
+        self._publishing = threading.Lock()  # guards updates of _published
         self._here = machine(self.place()[0])
         self._shared_memory, self._reader = SharedMemory(self._here), PayloadReader(self._here)
-        # Where the last published version is stored, for readers on this machine and on others.
+        # The last published parcel, and {reader is on this machine: stored copy}. Each copy is a
+        # tuple whose first item is the reference that readers get.
         self._published: tuple[Parcel | None, dict[bool, Any]] = (None, {})
-        self._last_read = -1
+        self._last_read = -1  # the version that the latest pull returned
+        # Stores a new version in the background, before a worker pulls it.
         self._ahead = ThreadPoolExecutor(1, thread_name_prefix="publishing")
 
     def begin(self, leaves: Leaves) -> None:
@@ -132,6 +139,7 @@ class ServerProcess:
         return ack
 
     def _publish(self, server: Server) -> None:
+        """Stores the newest version for the kinds of readers (local, remote) of the last one."""
         parcel = server.published().parcel
         for near in tuple(self._published[1]):
             self._shared(parcel, near)
@@ -211,6 +219,7 @@ def _keep_freed_memory() -> None:
     library = ctypes.CDLL(None)
     if not hasattr(library, "mallopt"):
         return
+    # M_ARENA_MAX, M_MMAP_MAX and M_TRIM_THRESHOLD from glibc's malloc.h.
     arena_max, mmap_max, trim_threshold = -8, -4, -1
     library.mallopt(arena_max, 1)
     library.mallopt(mmap_max, 0)

@@ -1,6 +1,9 @@
 """Converts the Hugging Face configuration and tensor names of Gemma 4's text decoder.
 
 The variant Gemma 4 Unified has neither experts nor per-layer embeddings.
+
+The ``_read`` functions turn the fields of ``config.json`` into arguments of ``TransformerConfig``,
+and the ``_write`` functions do the reverse.
 """
 
 import dataclasses
@@ -48,19 +51,21 @@ _DEFAULTS = {
 
 def _read_unified(f: Fields) -> dict[str, Any]:
     f.only("use_bidirectional_attention", "vision", False)  # text is causal with these
-    found = read_gemma(f)
+    config = read_gemma(f)
     f.take("vocab_size_per_layer_input", None)  # it has no effect without embeddings per layer
-    layers = found["num_layers"]
-    found |= read_windows(f, f.take("sliding_window"), layers, lambda n: n % 6 != 5)
+    layers = config["num_layers"]
+    # By default, every sixth layer has full attention, and the others a sliding window.
+    config |= read_windows(f, f.take("sliding_window"), layers, lambda n: n % 6 != 5)
     # ``transformers`` always uses full attention in the last layer, regardless of the file.
-    found["window_layers"] = (*found.get("window_layers", (False,) * layers)[:-1], False)
-    shared, factor = f.take("num_kv_shared_layers", 0), 1 + f.take("use_double_wide_mlp", False)
-    return found | {
+    config["window_layers"] = (*config.get("window_layers", (False,) * layers)[:-1], False)
+    num_shared_layers = f.take("num_kv_shared_layers", 0)
+    mlp_factor = 1 + f.take("use_double_wide_mlp", False)  # 2 if set, else 1
+    return config | {
         "query_key_norm": True,
         "attention_scale": 1.0,
         "parts": BlockParts(value_norm=True, output_scale=True),
-        "global_heads": _global_heads(f, found),
-        "shared_keys": SharedKeys(shared, factor) if shared else None,
+        "global_heads": _global_heads(f, config),
+        "shared_keys": SharedKeys(num_shared_layers, mlp_factor) if num_shared_layers else None,
     }
 
 
@@ -88,24 +93,24 @@ def _global_heads(f: Fields, found: dict[str, Any]) -> GlobalHeads:
 
 
 def _read(f: Fields) -> dict[str, Any]:
-    found = _read_unified(f)
+    config = _read_unified(f)
     width, rows = f.take("hidden_size_per_layer_input"), f.take("vocab_size_per_layer_input")
-    if width and rows != found["vocab_size"]:
-        f.refuse("vocab_size_per_layer_input", rows, f"vocab_size={found['vocab_size']}")
-    parts = dataclasses.replace(found["parts"], layer_embed_dim=width or None)
-    names = {
+    if width and rows != config["vocab_size"]:
+        f.refuse("vocab_size_per_layer_input", rows, f"vocab_size={config['vocab_size']}")
+    parts = dataclasses.replace(config["parts"], layer_embed_dim=width or None)
+    expert_fields = {
         "num_experts": "num_experts",
         "experts_per_token": "top_k_experts",
         "mlp_dim": "moe_intermediate_size",
     }
     if not f.take("enable_moe_block", False):
-        for name in names.values():
+        for name in expert_fields.values():
             f.take(name, None)
-        return found | {"parts": parts}
-    parts = dataclasses.replace(parts, dense_mlp_dim=found["mlp_dim"])
+        return config | {"parts": parts}
+    parts = dataclasses.replace(parts, dense_mlp_dim=config["mlp_dim"])
     # ``transformers`` trains this family without losses for the routers.
-    found |= {"parts": parts, "balance_weight": 0.0, "z_weight": 0.0}
-    return found | {field: f.take(name) for field, name in names.items()}
+    config |= {"parts": parts, "balance_weight": 0.0, "z_weight": 0.0}
+    return config | {field: f.take(name) for field, name in expert_fields.items()}
 
 
 def _write_unified(c: TransformerConfig) -> dict[str, Any]:
@@ -149,19 +154,20 @@ def _write(c: TransformerConfig) -> dict[str, Any]:
 
 
 def _block(stack: Stack) -> Tensors:
+    """Maps parameter paths to stored tensors, for a stack of identically shaped layers."""
     c, embed = stack.config, stack.config.embed_dim
-    found = (
+    tensors = (
         norms(c) | attention(stack) | {("output", "scale"): Stored(f"{LAYER}layer_scalar", (1,))}
     )
     if width := c.parts.layer_embed_dim:
-        found |= linear(("embedded", "into"), f"{LAYER}per_layer_input_gate", embed, width)
-        found |= linear(("embedded", "back"), f"{LAYER}per_layer_projection", width, embed)
-        found |= norm(("embedded", "norm"), f"{LAYER}post_per_layer_input_norm", embed)
+        tensors |= linear(("embedded", "into"), f"{LAYER}per_layer_input_gate", embed, width)
+        tensors |= linear(("embedded", "back"), f"{LAYER}per_layer_projection", width, embed)
+        tensors |= norm(("embedded", "norm"), f"{LAYER}post_per_layer_input_norm", embed)
     if c.num_experts is None:
-        return found | mlp(c)
+        return tensors | mlp(c)
     # In a layer with experts, the usual pre-MLP norm applies only to the dense MLP.
-    found["mlp", "shared_norm", "scale"] = found.pop(("mlp_norm", "scale"))
-    return found | {
+    tensors["mlp", "shared_norm", "scale"] = tensors.pop(("mlp_norm", "scale"))
+    return tensors | {
         **mlp(c, ("mlp", "shared"), width=c.parts.dense_mlp_dim or 0),
         **fused_experts(c, "experts"),
         **norm(("mlp", "shared_post_norm"), f"{LAYER}post_feedforward_layernorm_1", embed),
@@ -174,6 +180,7 @@ def _block(stack: Stack) -> Tensors:
 
 
 def _ends(c: TransformerConfig) -> Tensors:
+    """Maps the paths of the parameters outside the layers to stored tensors."""
     if not (width := c.parts.layer_embed_dim):
         return ends(c)
     size, root = c.num_layers * width, "layer_embed"

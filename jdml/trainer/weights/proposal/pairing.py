@@ -87,23 +87,22 @@ def pair_tensors(
                 pairs[name] = TensorPair(name, new.tensors[role], alternative, is_by_size)
                 taken.add(new.tensors[role])
 
+    # A given pair also pairs the other tensors of its two modules, such as their biases.
     owners = {name: module for module in model_modules for name in module.tensors.values()}
     for module in source_modules:
         for name in given.keys() & module.tensors.values():
             add(module, owners[given[name]])
+    # Each iteration regroups the unpaired modules, and pairs the largest families that match.
     while True:
         source_modules = [x for x in source_modules if pairs.keys().isdisjoint(x.tensors.values())]
         model_modules = [x for x in model_modules if taken.isdisjoint(x.tensors.values())]
-        if (
-            candidates := next(_find_candidates(source_modules, model_modules, source, model), None)
-        ) is None:
+        candidates = next(_find_candidates(source_modules, model_modules, source, model), None)
+        if candidates is None:
             return list(pairs.values())
-        words = (
-            list(map(source_analyzer.get_features, candidates.source_families)),
-            list(map(model_analyzer.get_features, candidates.model_families)),
-        )
-        for row, column, alternative in _assign(candidates, *words):
-            has_no_word = words[0][row].distinctive.isdisjoint(words[1][column].distinctive)
+        source_words = list(map(source_analyzer.get_features, candidates.source_families))
+        model_words = list(map(model_analyzer.get_features, candidates.model_families))
+        for row, column, alternative in _assign(candidates, source_words, model_words):
+            has_no_word = source_words[row].distinctive.isdisjoint(model_words[column].distinctive)
             for old, new in zip(
                 candidates.source_families[row], candidates.model_families[column], strict=True
             ):
@@ -121,7 +120,10 @@ def _find_candidates(
     source: TensorTypes,
     model: TensorTypes,
 ) -> Iterator[_CandidateFamilies]:
-    """Yields the families that match any on the other side, grouped by size, largest first."""
+    """Yields the families that match any on the other side, grouped by size, largest first.
+
+    A size with more than ``_MAX_CANDIDATES`` possible pairs is skipped.
+    """
     by_size: dict[int, tuple[list[ModuleFamily], list[ModuleFamily]]] = collections.defaultdict(
         lambda: ([], [])
     )
@@ -210,10 +212,12 @@ def _assign(
     best = _solve_assignment(scores + fits * _TIE_BREAK_WEIGHT * tie_breaks)
     total = sum(scores[pair] for pair in best.items())
     for row, column in best.items():
+        # Detect a tie by solving again without this pair, ignoring the tie-breakers.
         without_pair = scores.copy()
         without_pair[row, column] = 0
         runner_up, alternative = _solve_assignment(without_pair), None
         if sum(scores[pair] for pair in runner_up.items()) == total:
+            # Name the source that takes this pair's target, or else this source's new target.
             competitors = [
                 candidates.source_families[x] for x, y in runner_up.items() if y == column
             ]
