@@ -55,6 +55,7 @@ def is_jax_softmax(call: JaxprEqn) -> bool:
 def files_of_derivative(call: JaxprEqn) -> list[str]:
     """The files that define the function and the rules of a custom derivative."""
     infos = (getattr(getattr(x, "jaxpr", x), "debug_info", None) for x in call.params.values())
+    # func_src_info has the form "NAME at FILE:LINE".
     return [x.func_src_info.partition(" at ")[2].rpartition(":")[0] for x in infos if x]
 
 
@@ -110,6 +111,7 @@ def params_of_call(call: JaxprEqn, num_added: int, kept: Sequence[int]) -> dict[
         defaults = {x: plain.params[x] for x in ("in_shardings", "in_layouts", "donated_invars")}
     elif get_primitive_name(call) == "remat2" and isinstance(params["prevent_cse"], tuple):
         defaults = {"prevent_cse": (False,)}
+    # Each default is a tuple of one entry, which is repeated for the new operands.
     return {key: x * num_added + tuple(params[key][i] for i in kept) for key, x in defaults.items()}
 
 

@@ -67,12 +67,12 @@ def checks(devices: Sequence[Any]) -> list[Check]:
                 devices=devices,
                 console=Console(quiet=True),
             )
-            found = trainer.verify(images)
-        names = {path: f"the gradient of {path}" for path in found.errors}
-        errors = (found.other_errors | found.errors).items()
+            verification = trainer.verify(images)
+        names = {path: f"the gradient of {path}" for path in verification.errors}
+        errors = (verification.other_errors | verification.errors).items()
         # Where rounding could hide an error, the comparison is inconclusive, so the strictest
         # tolerance applies.
-        limits = found.tolerances | dict.fromkeys(found.undecided, min_tolerance(0))
+        limits = verification.tolerances | dict.fromkeys(verification.undecided, min_tolerance(0))
         return compared({names.get(x, x): (error, limits[x]) for x, error in errors})
 
     remedy = "Give Trainer mesh={'data': -1}, and call its verify() with your own model."

@@ -122,6 +122,8 @@ class ConvNet(nnx.Module):
     def __init__(self, config: ConvNetConfig, *, rngs: nnx.Rngs):
         self.config = config
         channels = (config.channels, *config.widths)
+        # The logical names of the image's channels, each convolution's output, and the hidden
+        # layer.
         names = (None, *("embed" if i % 2 == 0 else "mlp" for i in range(len(channels))))
         self.convolutions = nnx.List(
             Convolution(a, b, (names[i], names[i + 1]), 1 if i == 0 else 2, rngs.params())

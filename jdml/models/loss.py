@@ -116,6 +116,8 @@ def loss_of_hidden(
     weights = jnp.ones(positions, jnp.float32) if mask is None else mask.astype(jnp.float32)
     count = weights.size if mask is None else jnp.maximum(jnp.sum(weights), 1e-8)
     seq = positions[1]
+    # First path: gather a sharded head in slices of the vocabulary. This is skipped if the loss is
+    # not chunked, or if the full head fits in memory.
     stored_head = model.stored_head() if hasattr(model, "stored_head") else None
     if stored_head is not None:
         stored, limit = stored_head
@@ -130,6 +132,7 @@ def loss_of_hidden(
                 losses = sharded_head_losses(stored, hidden, targets, sharding)
                 return jnp.sum(jnp.where(weights > 0, losses * weights, 0.0)) / count
 
+    # Second path: use the full head, and loop over chunks of positions.
     def total(kernel: jax.Array, hidden: jax.Array, targets: jax.Array, weights: jax.Array) -> Any:
         loss = token_losses(model.logits(hidden, kernel), targets)
         return jnp.sum(jnp.where(weights > 0, loss * weights, 0.0))
@@ -145,6 +148,7 @@ def loss_of_hidden(
             return total(kernel, *arrays)
         if not is_on_one_cpu() or current_context("next_token_loss").mesh is None:
             return sum_of_parts(total, kernel, tuple(_chunks(x, chunks) for x in arrays))
+        # On one CPU, move the masked positions to the end, and skip chunks that have no others.
         parts = _weighted_first(arrays, chunks)
         needed = None if mask is None else _in_any_example((parts[-1] > 0).any(axis=(1, 2)))
         if hasattr(model, "head") and model.head is None:  # tied to the embedding
@@ -197,7 +201,7 @@ def _num_chunks(size: int | None, positions: tuple[int, ...], vocab: int, pieces
     if platform() != "gpu":
         return num_chunks(seq, vocab)
 
-    def parts(name: Any) -> int:
+    def num_shards(name: Any) -> int:
         mesh = current_context("next_token_loss").mesh if has_rules else None
         if mesh is None:
             return 1
@@ -205,9 +209,11 @@ def _num_chunks(size: int | None, positions: tuple[int, ...], vocab: int, pieces
             mesh.shape[axis] for axis in set(get_activation_axes(name)) - manual_axes()
         )
 
-    of_batch, of_seq, of_vocab = map(parts, (*POSITIONS, "vocab"))
-    logits = -(-batch * seq * vocab // (of_batch * of_seq * of_vocab * pieces))
-    return num_chunks(seq, vocab, logits, of_seq)
+    batch_shards, seq_shards, vocab_shards = map(num_shards, (*POSITIONS, "vocab"))
+    logits_per_device = -(
+        -batch * seq * vocab // (batch_shards * seq_shards * vocab_shards * pieces)
+    )
+    return num_chunks(seq, vocab, logits_per_device, seq_shards)
 
 
 @jax.custom_jvp
@@ -236,6 +242,7 @@ def _token_losses_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array
 
 
 def _losses(logits: jax.Array, targets: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Returns the losses, the logits' log-sum-exp, and the one-hot mask of the targets."""
     vocab = logits.shape[-1]
     is_target = jnp.arange(vocab) == targets[..., None]
     log_sum = jax.nn.logsumexp(logits, axis=-1)
@@ -272,11 +279,12 @@ def num_chunks(seq: int, vocab: int, on_gpu: int | None = None, seq_parts: int =
     if on_gpu is None:
         return -(-seq // CHUNK_SIZE)
     local_seq = -(-seq // seq_parts)
-    least = min(-(-4 * on_gpu // LOGIT_BYTES), local_seq)
+    chunks_to_fit = -(-4 * on_gpu // LOGIT_BYTES)  # 4 bytes per logit; rounded up.
+    min_chunks = min(chunks_to_fit, local_seq)
     if seq % CHUNK_SIZE:
-        return least
+        return min_chunks
     # Use a divisor, because padding a sharded sequence would move positions between devices.
-    return next(number for number in range(least, local_seq + 1) if local_seq % number == 0)
+    return next(number for number in range(min_chunks, local_seq + 1) if local_seq % number == 0)
 
 
 def sum_of_parts(
@@ -301,6 +309,7 @@ def sum_of_parts(
     """
     # Trace f to find the arrays that it closes over; a custom_jvp must receive them as arguments.
     traced = jax.make_jaxpr(f)(shared, *(x[0] for x in parts))
+    # The first num_shared arrays are the same for all chunks; the rest have a leading chunk dim.
     arrays = unify_varying_axes(shared, *traced.consts, *parts)
     num_shared = len(arrays) - len(parts)
 
@@ -319,7 +328,9 @@ def sum_of_parts(
         return _scan_needed(add, [], zero(arrays), arrays[num_shared:], needed)[0]
 
     def with_change(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
+        """The JVP rule: sums the gradients of shared arrays, and stacks those of chunks."""
         (arrays, needed), in_tangents = primals, tangents[0]
+        # The indices of the arrays that are being differentiated.
         active = [
             i for i, tangent in enumerate(in_tangents) if not isinstance(tangent, SymbolicZero)
         ]
@@ -345,6 +356,7 @@ def sum_of_parts(
         loop = jax.checkpoint(functools.partial(_scan_needed, add, active_parts))
         zeros = [_wide(jnp.zeros_like(arrays[i])) for i in active[:num_active_shared]]
         (result, grads), part_grads = loop((zero(arrays), zeros), arrays[num_shared:], needed)
+        # The output tangent is the sum of the inner products <gradient, input tangent>.
         tangent = jnp.zeros(())
         for i, grad in zip(active, [*grads, *part_grads], strict=True):
             tangent += jnp.sum((grad * in_tangents[i].astype(grad.dtype)).astype(tangent.dtype))

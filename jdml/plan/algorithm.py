@@ -43,7 +43,8 @@ class Algorithm:
     def kept_copies(self) -> int:
         """Number of f32 copies of a worker's parameters that the exchange stores between steps."""
         feedback = self.codec is not None
-        return int(feedback) + 2 * self.outer
+        # Error feedback stores a residual; DiLoCo stores the last shared model and a momentum.
+        return int(feedback) + (2 if self.outer else 0)
 
     def chain(self, inner: optax.GradientTransformation) -> optax.GradientTransformation:
         """Returns the Optax chain, with ``inner`` as the optimizer of each worker."""
@@ -75,6 +76,7 @@ def parse_algorithm(text: str) -> Algorithm:
     Raises:
       ValueError: the text is none of these.
     """
+    # NAME or NAME:EVERY.
     match = re.fullmatch(r"(\w+?)(?::(\d+))?", text)
     name, every = (match[1], match[2]) if match else (text, None)
     if name in ("local_sgd", "diloco") and every and int(every) > 0:

@@ -91,13 +91,17 @@ class _Folder:
 
     def refusal(self, value: Path) -> str | None:
         if storage.scheme_of(value):
-            return _why_not(value)
-        there = value.expanduser().absolute()
-        while not there.exists():
-            there = there.parent
-        if not there.is_dir():
-            return f"{value} is not a folder: {there} is a file."
-        return None if os.access(there, os.W_OK) else f"{value}: {there} is not writable."
+            return _bucket_write_error(value)
+        nearest_existing = value.expanduser().absolute()
+        while not nearest_existing.exists():
+            nearest_existing = nearest_existing.parent
+        if not nearest_existing.is_dir():
+            return f"{value} is not a folder: {nearest_existing} is a file."
+        return (
+            None
+            if os.access(nearest_existing, os.W_OK)
+            else f"{value}: {nearest_existing} is not writable."
+        )
 
 
 class _NewFile:
@@ -105,7 +109,7 @@ class _NewFile:
 
     def refusal(self, value: Path) -> str | None:
         if storage.scheme_of(value):
-            return _why_not(value.parent)
+            return _bucket_write_error(value.parent)
         folder = value.expanduser().absolute().parent
         if value.is_dir():
             return f"{value} is a folder; expected the name of a file."
@@ -114,7 +118,7 @@ class _NewFile:
         return None if os.access(folder, os.W_OK) else f"{value}: {folder} is not writable."
 
 
-def _why_not(folder: Path) -> str | None:
+def _bucket_write_error(folder: Path) -> str | None:
     """The reason why a bucket's folder is not writable, or None."""
     try:
         storage.check_writable(folder)
@@ -124,6 +128,7 @@ def _why_not(folder: Path) -> str | None:
 
 
 Count = Annotated[int, Within(least=1)]
+# "None" means a count of 0 here, not the value None.
 CountOrNone = Annotated[int, Within(least=0)]
 Positive = Annotated[float, Within(above=0)]
 NotNegative = Annotated[float, Within(least=0)]
@@ -169,6 +174,7 @@ def check(options: Any, prefix: str = "--") -> None:
 
 
 def _check(name: str, value: Any, rules: tuple[Any, ...]) -> None:
+    """Checks a value against rules, whose ``refusal`` returns an error message or None."""
     if isinstance(value, tuple):
         if rules and not value:
             raise ValueError(f"{name} is empty; give at least one.")
@@ -217,6 +223,8 @@ def parse(
 
 
 def _subcommand(kinds: list[Any], name: str | None, default: Any, prog: str) -> Any:
+    """Returns the options class that the first argument, ``name``, selects; exits for help."""
+    # A class named FineTune becomes the subcommand fine-tune.
     named = {re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", x.__name__).lower(): x for x in kinds}
     if name in ("-h", "--help"):
         rows = "".join(f"\n  {word:<11} {usage.summary(kind)}" for word, kind in named.items())
@@ -237,7 +245,12 @@ def _parsed(
     files_of: Any,
     amend: Callable[..., Overrides],
 ) -> Any:
-    """Parses the arguments ``words`` and any config files into the dataclass ``kind``."""
+    """Parses the arguments ``words`` and any config files into the dataclass ``kind``.
+
+    The command line overrides the config files, a later file overrides an earlier one, and all
+    override ``default``. Options are keyed by their field paths, such as ``("schedule", "peak")``.
+    If tyro has to read the command line, ``amend`` is not applied.
+    """
     if dataclasses.is_dataclass(default):
         kind = type(default)  # a subclass has further options
     known = fields.options_of(kind) if dataclasses.is_dataclass(kind) else {}
@@ -259,12 +272,12 @@ def _parsed(
             given = amend(merged(given, command_line.read(words, known)))
         print(usage.help_text(kind, default, given, prog, topics[0]))
         raise SystemExit(0)
-    typed = command_line.read(words, known)
+    from_command_line = command_line.read(words, known)
     # A command-line option also overrides its alternative in a file, as --epochs overrides steps.
-    for forms in getattr(kind, "alternatives", ()):
-        if any((name,) in typed for name in forms):
-            given = {key: entry for key, entry in given.items() if key[0] not in forms}
-    return created(kind, default, amend(merged(given, typed)))
+    for exclusive_names in getattr(kind, "alternatives", ()):
+        if any((name,) in from_command_line for name in exclusive_names):
+            given = {key: entry for key, entry in given.items() if key[0] not in exclusive_names}
+    return created(kind, default, amend(merged(given, from_command_line)))
 
 
 def run(
@@ -306,12 +319,12 @@ def run(
         with_traceback = os.environ.get("JDML_TRACEBACK")
         if not hasattr(error, "exit_status") and (with_traceback or not can_be_corrected):
             raise
-        text = traceback.format_exc() if with_traceback else _line_of(error)
+        text = traceback.format_exc() if with_traceback else _error_message(error)
         print(printable(text), file=sys.stderr)
         _leave(getattr(error, "exit_status", USAGE_ERROR if isinstance(error, ValueError) else 1))
 
 
-def _line_of(error: Exception) -> str:
+def _error_message(error: Exception) -> str:
     """The message of an error, without the "[Errno 2]" that Python puts before an ``OSError``'s."""
     if not isinstance(error, OSError) or not error.strerror:
         return str(error)

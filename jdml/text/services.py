@@ -26,10 +26,12 @@ _MEDIA = ("image", "video", "document", "inlineData", "inline_data", "fileData",
 def openai_messages(given: Mapping[str, Any]) -> list[dict[str, Any]]:
     """The messages for one entry of a conversation; each result of a tool becomes a message."""
     message = {str(name).lower(): x for name, x in given.items()}
-    for asked, answer in PAIRS:
-        if message.keys() == {asked, answer}:
-            turns = {"user": message[asked], "assistant": message[answer]}
+    # An entry with just a question and its answer becomes two messages.
+    for question, answer in PAIRS:
+        if message.keys() == {question, answer}:
+            turns = {"user": message[question], "assistant": message[answer]}
             return [{"role": role, "content": text} for role, text in turns.items()]
+    # Normalize the field names to role and content.
     if "author" in message and not message.keys() & {"role", "from"}:
         message["role"] = message.pop("author")
     if "parts" in message and not message.keys() & {"content", "value"}:
@@ -39,6 +41,7 @@ def openai_messages(given: Mapping[str, Any]) -> list[dict[str, Any]]:
         return [message]  # the result of a tool may be any list
     if not isinstance(message.get("content"), list):
         return [message]
+    # Separate tool calls and tool results from the ordinary content.
     parts, calls, results = [], [], []
     for part in map(_typed, message["content"]):
         kind = _field(part, "type")
@@ -48,8 +51,8 @@ def openai_messages(given: Mapping[str, Any]) -> list[dict[str, Any]]:
         elif kind in _RESULTS:
             content = _field(part, "content", "response") or ""
             content = list(map(_typed, content)) if isinstance(content, list) else content
-            about = _given(name=part.get("name"), tool_call_id=_field(part, *_IDS))
-            results.append({"role": "tool", "content": content, **about})
+            call_fields = _given(name=part.get("name"), tool_call_id=_field(part, *_IDS))
+            results.append({"role": "tool", "content": content, **call_fields})
         else:
             parts.append(part)
     if results and not parts and not calls:
@@ -90,4 +93,5 @@ def _field(value: Any, *names: str) -> Any:
 
 
 def _given(**fields: Any) -> dict[str, Any]:
+    """Returns the fields that are not None."""
     return {name: x for name, x in fields.items() if x is not None}

@@ -55,9 +55,9 @@ def read_header(path: Any) -> dict[str, Entry]:
     Raises:
       ValueError: the file has another format, or is truncated.
     """
-    header, length, size = _header(path)
+    header, header_length, size = _header(path)
     header.pop("__metadata__", None)
-    found, end = {}, 0
+    entries, end = {}, 0
     for name, entry in header.items():
         if not _is_entry(entry):
             raise ValueError(
@@ -71,14 +71,14 @@ def read_header(path: Any) -> dict[str, Entry]:
                 f"{path}: its header gives {name} {stop - begin:,} bytes, which does not match "
                 f"{entry['dtype']} {entry['shape']}: the file is damaged; copy it again"
             )
-        found[name] = Entry(entry["dtype"], tuple(entry["shape"]), 8 + length + begin)
-        end = max(end, 8 + length + stop)
+        entries[name] = Entry(entry["dtype"], tuple(entry["shape"]), 8 + header_length + begin)
+        end = max(end, 8 + header_length + stop)
     if size < end:
         raise ValueError(
             f"{path}: the file is incomplete: it has {size:,} of the {end:,} bytes that its header "
             "lists; copy it again"
         )
-    return found
+    return entries
 
 
 def read_metadata(path: Any) -> dict[str, str]:
@@ -161,20 +161,20 @@ def read_slice(
     out = np.empty(tuple(part.stop - part.start for part in index), dtype)
     if not out.size:
         return out
-    # Dims from ``split`` on are read completely. Together with the dim before they form contiguous
-    # runs.
+    # Find the longest contiguous runs of elements: a run spans the trailing dims that are read
+    # completely, and one more dim. In the end, the dims before ``split`` enumerate the runs.
     split = len(shape)
     while split and index[split - 1] == slice(0, shape[split - 1]):
         split -= 1
     split = max(split - 1, 0)
-    run = math.prod(out.shape[split:])
-    if run * dtype.itemsize < _RUN and split:
+    run_length = math.prod(out.shape[split:])
+    if run_length * dtype.itemsize < _RUN and split:
         return _from_blocks(file, entry, shape, index, out)
     strides = [math.prod(shape[dim + 1 :]) for dim in range(len(shape))]
-    flat = out.reshape(-1, run)
+    flat = out.reshape(-1, run_length)
     first = sum(part.start * stride for part, stride in zip(index, strides, strict=True))
-    for row, place in enumerate(np.ndindex(*out.shape[:split])):
-        offset = first + sum(n * stride for n, stride in zip(place, strides, strict=False))
+    for row, run_index in enumerate(np.ndindex(*out.shape[:split])):
+        offset = first + sum(n * stride for n, stride in zip(run_index, strides, strict=False))
         _fill(file, entry.start + offset * dtype.itemsize, flat[row])
     return out
 
@@ -183,14 +183,14 @@ def _from_blocks(
     file: BinaryIO, entry: Entry, shape: tuple[int, ...], index: tuple[slice, ...], out: np.ndarray
 ) -> np.ndarray:
     """Reads whole rows of the first dim in blocks, and extracts the required parts."""
-    row = math.prod(shape[1:])
-    rows = max(1, _BLOCK // (row * out.itemsize))
-    for at in range(index[0].start, index[0].stop, rows):
-        number = min(rows, index[0].stop - at)
-        block = np.empty((number, *shape[1:]), out.dtype)
-        _fill(file, entry.start + at * row * out.itemsize, block.reshape(-1))
-        begin = at - index[0].start
-        out[begin : begin + number] = block[:, *index[1:]]
+    row_size = math.prod(shape[1:])
+    rows_per_block = max(1, _BLOCK // (row_size * out.itemsize))
+    for first_row in range(index[0].start, index[0].stop, rows_per_block):
+        num_rows = min(rows_per_block, index[0].stop - first_row)
+        block = np.empty((num_rows, *shape[1:]), out.dtype)
+        _fill(file, entry.start + first_row * row_size * out.itemsize, block.reshape(-1))
+        begin = first_row - index[0].start
+        out[begin : begin + num_rows] = block[:, *index[1:]]
     return out
 
 

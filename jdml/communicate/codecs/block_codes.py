@@ -9,6 +9,9 @@ Padding to whole blocks enlarges the payload of a small model. 28,768 elements a
 are rows of 3,596; with blocks of 512 and two codes per byte, they would be padded to 4,096, a
 seventh more. :class:`ShortRows` instead splits such a row into runs of equal length. Each run is
 padded with zeros only for encoding, and the codes of these zeros are not sent.
+
+``lift`` multiplies a block by a power of two, so that f32 arithmetic on it neither underflows nor
+overflows, and ``lower`` undoes this. ``over(a, b)`` is ``a / b``, or 0 where b is 0.
 """
 
 import abc
@@ -108,6 +111,8 @@ class BlockCodes(Codec):
             codes, top = kernel.encode_blocks(blocks, self.width, self._codes_of)
             return {"codes": codes, **self.of_largest(top)}
         scales = self.measure(blocks)
+        # Split the values and their grids into runs, quantize each run to a plane of codes, and
+        # pack the planes into bytes.
         lines = rows.reshape(rows.shape[0], -1, self.block // self.lines_per_block)
         runs = cut((lines, self._grid_of_lines(scales)), 8 // self.width)
         noise: Sequence[jax.Array | None] = [None] * len(runs)
@@ -190,17 +195,17 @@ class PartsOfLargest(BlockCodes):
         return {"largest": largest(blocks)}
 
     def grid(self, scales: dict[str, jax.Array]) -> tuple[Lift, jax.Array]:
-        by = lift_for(scales["largest"])
-        return by, lift_one(scales["largest"], by)
+        scaling = lift_for(scales["largest"])
+        return scaling, lift_one(scales["largest"], scaling)
 
     def to_codes(self, x: jax.Array, grid: Grid, noise: jax.Array | None) -> jax.Array:
-        by, top = grid
-        return self.round(lift(x, by) * over(self.top, top), noise)
+        scaling, scaled_max = grid
+        return self.round(lift(x, scaling) * over(self.top, scaled_max), noise)
 
     def from_codes(self, codes: jax.Array, grid: Grid) -> jax.Array:
-        by, top = grid
+        scaling, scaled_max = grid
         # Blocks with NaN or infinity stay not finite: 0 × NaN and 0 × ∞ are NaN.
-        return lower(self.part(codes) * top, by)
+        return lower(self.part(codes) * scaled_max, scaling)
 
 
 def check_block(name: str, block: Any, multiple_of: int = 1) -> None:
@@ -239,17 +244,18 @@ class ShortRows(BlockCodes):
         return length + fill if fill <= self.most_fill * length else length
 
     def payload_bytes(self, length: int) -> int:
-        run = length // self._num_runs
-        num_blocks = self._num_runs * -(-run // self.block)
-        return run + self.scale_bytes * num_blocks
+        run_length = length // self._num_runs
+        num_blocks = self._num_runs * -(-run_length // self.block)
+        return run_length + self.scale_bytes * num_blocks
 
     def encode_rows(self, rows: jax.Array, key: jax.Array | None = None) -> dict[str, jax.Array]:
         num_rows, length = rows.shape
         if length % self.granularity == 0:
             return super().encode_rows(rows, key)
-        runs, run = rows.reshape(num_rows, self._num_runs, -1), length // self._num_runs
+        runs = rows.reshape(num_rows, self._num_runs, -1)
+        run_length = length // self._num_runs
         payload = super().encode_rows(self._whole_blocks(runs).reshape(num_rows, -1), key)
-        return payload | {"codes": payload["codes"].reshape(num_rows, -1)[:, :run]}
+        return payload | {"codes": payload["codes"].reshape(num_rows, -1)[:, :run_length]}
 
     def decode_rows(self, payload: dict[str, jax.Array], length: int) -> jax.Array:
         if length % self.granularity == 0:
@@ -299,13 +305,14 @@ def uniform(key: jax.Array, shape: tuple[int, ...], num_runs: int = 1) -> list[j
     """
     words = jax.random.bits(key, (2,), jnp.uint32)
     num_rows, length, block = shape
-    run = (num_rows, length // num_runs, block)
-    row, index, element = (jax.lax.broadcasted_iota(jnp.uint32, run, d) for d in range(3))
+    run_shape = (num_rows, length // num_runs, block)
+    row, index, element = (jax.lax.broadcasted_iota(jnp.uint32, run_shape, d) for d in range(3))
     runs = []
     for k in range(num_runs):
-        start = row * jnp.uint32(length) + jnp.uint32(k * run[1])
+        start = row * jnp.uint32(length) + jnp.uint32(k * run_shape[1])
         position = (start + index) * jnp.uint32(block) + element
         bits = mix_bits(mix_bits(position ^ words[0]) ^ words[1])
+        # Use the top 24 bits, which f32 represents exactly.
         runs.append((bits >> 8).astype(jnp.int32).astype(jnp.float32) * jnp.float32(2.0**-24) - 0.5)
     return runs
 

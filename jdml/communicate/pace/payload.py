@@ -161,7 +161,8 @@ def _decoded(content: tuple[Any, ...], codec: Codec) -> tuple[jax.Array, ...]:
 class UpdateEncoder:
     """Encodes a worker's updates; with error feedback it stores the compression error.
 
-    ``p = u + e``; ``C(p)`` is sent; ``e <- p - C(p)``, finite values only.
+    That error, ``residual``, is added to the next update before it is encoded. Non-finite elements
+    of the error are replaced by zeros.
     """
 
     def __init__(self, fmt: Format, seed: int, worker: int) -> None:

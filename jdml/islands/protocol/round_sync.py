@@ -4,6 +4,10 @@
 next round's record, or commits the round itself, applies the weight updates (*changes*) that the
 record lists, and compares the model's digest with that of the other islands. A round may cover only
 a *fragment* of the model; a *sweep* of rounds covers all of it.
+
+An *island* is a group of devices that trains on its own, and communicates with other islands
+through a shared store. Its *offer* is the change that it has announced. The *open* round is the one
+after the last applied round, and an *anchor* is a stored snapshot of the global model.
 """
 
 import math
@@ -61,7 +65,9 @@ class RoundSync:
     ) -> None:
         self._job, self._island, self._clock = context.job, context.island, context.clock
         self._context, self._sender, self._on_model = context, sender, on_model
-        self.peers, self.is_loading, self._busy_since = Peers(context), False, math.inf
+        self.peers = Peers(context)
+        self.is_loading = False
+        self._busy_since = math.inf  # The start of the running sync() call; inf between calls.
         self.current: CommittedModel | None = None
         self.needs: tuple[int, str] | None = None
         self.round, self.fetch_seconds, self.falls_behind = 0, 0.0, ""
@@ -70,16 +76,20 @@ class RoundSync:
         self._rounds_behind = 0  # rounds in a row that were committed before it asked for them
         self._lag = math.inf, 0  # a time at which it was catching up, and by how many rounds
         start = self._job.committed(0)
+        # The newest model that this island has. It becomes self.current once the island has caught
+        # up.
         self._applied = None if first is None else CommittedModel(first, start)
         self._open(start)
 
     def _open(self, last: Record) -> None:
         """Begins the round after ``last``."""
+        # The fraction of the model that this round covers.
         self._share = self._job.share(last.next_parts)
         self._inbox = Inbox(self._context, self._sender.sent_parts)
         self.committer = RoundCommitter(self._context, self.peers, self._inbox, last)
-        self._merge: RoundMerge | None = None
-        self._failures, self._opened = 0, self._clock.now()
+        self._merge: RoundMerge | None = None  # Set once the round's record is known.
+        self._failures = 0  # Failed attempts to apply this round.
+        self._opened = self._clock.now()
         # The time of the next poll, and the offer for which it was chosen.
         self._poll: tuple[float, Offer | None] = -math.inf, None
 
@@ -121,6 +131,12 @@ class RoundSync:
             self._busy_since = math.inf
 
     def _sync(self) -> float:
+        """Advances as far as possible through these steps; returns the seconds to wait.
+
+        1. Load a stored model, on the first call or if ``needs`` is set.
+        2. Read or commit the record of the open round.
+        3. Apply the round's changes, which may take several calls, and open the next round.
+        """
         if not self._has_tried_loading or self.needs:
             if loaded := self._load(self._applied.model.round if self._applied else -1):
                 self._rounds_behind += 1  # further rounds have been committed during the download
@@ -159,16 +175,18 @@ class RoundSync:
         return None
 
     def _next_record(self, applied: CommittedModel) -> Record | None:
-        """Polls for the next record, and commits it if this island may."""
-        last, own, now = applied.record, self._sender.offer, self._clock.now()
-        if own is not None and last.outcome(own.change) is not None:
-            own = None
-        if now < self._poll[0] and own is self._poll[1]:
+        """Reads or commits the next record; returns None to wait for the next poll."""
+        last, pending_offer, now = applied.record, self._sender.offer, self._clock.now()
+        if pending_offer is not None and last.outcome(pending_offer.change) is not None:
+            pending_offer = None
+        if now < self._poll[0] and pending_offer is self._poll[1]:
             return None
         is_finished = last.step >= self._context.num_steps
         if not is_finished and (record := self._job.read_record(last.round + 1)):
-            self._rounds_behind += self._poll[0] == -math.inf  # if this was the first poll
+            is_first_poll = self._poll[0] == -math.inf
+            self._rounds_behind += 1 if is_first_poll else 0
             return record
+        # There is no newer round, so the island has caught up.
         self._rounds_behind, self._lag, self.falls_behind = 0, (math.inf, 0), ""
         self._publish(applied)
         # Among the last round's islands, the first by name stores a model for islands that need
@@ -177,15 +195,17 @@ class RoundSync:
         is_first = self._island.name == min((x.name for x in last.changes), default=None)
         if is_first or (is_finished and not self._job.anchors()):
             self.peers.refresh(now - max(self._island.beat, self.round_seconds / 2))
-        if not is_finished and (record := self.committer.attempt(own, self.round_seconds)):
+        if not is_finished and (
+            record := self.committer.attempt(pending_offer, self.round_seconds)
+        ):
             return record
-        if own is not None:
-            pause = self._pause(own.time)
+        if pending_offer is not None:
+            pause = self._pause(pending_offer.time)
         else:  # the round ends without this island only if something is wrong
             pause = max(
                 self.round_seconds / 3, min((now - self._opened) / 3, self._island.beat), 0.1
             )
-        self._poll = self._clock.now() + pause, own
+        self._poll = self._clock.now() + pause, pending_offer
         return None
 
     def _pause(self, since: float) -> float:
@@ -199,6 +219,7 @@ class RoundSync:
         return max(SHORTEST_PAUSE, of_transfers, self.round_seconds / 30, backing_off)
 
     def _apply(self, merge: RoundMerge) -> float:
+        """Advances the merge, and adopts its result if intact; returns the seconds to wait."""
         record, store = merge.record, self._job.store
         # With fewer parts than changes, a merger downloads more than one change's bytes.
         load = max(1.0, len(record.changes) / len(record.parts))
@@ -226,15 +247,17 @@ class RoundSync:
 
     def _measure_lag(self) -> None:
         """Checks whether the island is catching up; the others lengthen rounds if they can."""
-        now, (then, before) = self._clock.now(), self._lag
+        now = self._clock.now()
+        previous_time, previous_lag = self._lag
         # Two measurements are some replayed rounds apart, so that a gain can show.
-        if 0 <= now - then < max(self._island.grace / 2, 4 * self.fetch_seconds):
+        if 0 <= now - previous_time < max(self._island.grace / 2, 4 * self.fetch_seconds):
             return
         self.peers.refresh(now - self._island.beat)
         lag = max((x.round for x in self.peers.all()), default=0) - self.round
-        self._lag, was_logged = (now, lag), bool(self.falls_behind)
+        self._lag = now, lag
+        was_logged = bool(self.falls_behind)
         self.falls_behind = ""
-        if then < now and lag >= max(before, 2):
+        if previous_time < now and lag >= max(previous_lag, 2):
             seconds = self._share * self.fetch_seconds
             self.falls_behind = (
                 f"it needs {seconds:.2g} s to fetch a round, and is {lag} rounds behind"

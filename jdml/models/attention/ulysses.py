@@ -54,6 +54,7 @@ class Ulysses(InPieces):
         """See ``ShardedAttention``."""
         query, key, value, output, log_sum = kept
         d_output = self._to_heads(gradient)
+        # slope() is sum(output * gradient) for each query and head, called D in FlashAttention.
         slopes = self._to_heads(slope(output, gradient)[..., None])[..., 0]
         groups = (grouped(x, self._kv_heads(key)) for x in (query, d_output, log_sum, slopes))
         d_query, d_key, d_value = self.gradients(Saved(*groups), key, value, limits)
@@ -86,20 +87,24 @@ class Ulysses(InPieces):
 
     def meeting(self) -> ChunkPairs:
         """Lists the key chunks to which each query chunk of the full sequence attends."""
+        # A device holds one chunk of the sequence, or two in zig-zag order. places maps a chunk's
+        # index in the text to its index after the all-to-all.
         places = chunk_places(self.axis_size, self.order)
         n = len(places)
         if not self.causal:
             return ChunkPairs(NO_PAIRS, blocks.all_pairs(n, n, 1))
         # Without its diagonal, the triangle of n chunks is that of n − 1, one row further down.
-        below = blocks.causal_pairs(n - 1, 1)
+        below_diagonal = blocks.causal_pairs(n - 1, 1)
 
         def earlier(i: Any) -> BlockPair:
-            query, key = below.pair(i)
+            query, key = below_diagonal.pair(i)
             return BlockPair(jnp.asarray(places)[query + 1], jnp.asarray(places)[key])
 
-        chunks = n // self.axis_size
-        diagonal = BlockPairs(self.axis_size, lambda i: BlockPair(i * chunks, i * chunks))
-        return ChunkPairs(diagonal, BlockPairs(below.count, earlier))
+        chunks_per_device = n // self.axis_size
+        diagonal = BlockPairs(
+            self.axis_size, lambda i: BlockPair(i * chunks_per_device, i * chunks_per_device)
+        )
+        return ChunkPairs(diagonal, BlockPairs(below_diagonal.count, earlier))
 
     def check(self, heads: int, length: int) -> None:
         """See ``ShardedAttention``."""

@@ -97,6 +97,7 @@ def _name(c: Config, layer: int) -> str:
 
 
 def _stack(c: Config, name: str, layers: tuple[int, ...]) -> Stack:
+    """Builds the stack of these layers, with a configuration specialized to their sizes."""
     if c.global_heads is None and c.shared_keys is None:
         return Stack(name, layers, c, "delta" if name == "linear" else "attention")
     # All layers of this stack have a window or none has, so its configuration needs no pattern.
@@ -121,20 +122,26 @@ def _stack(c: Config, name: str, layers: tuple[int, ...]) -> Stack:
 def periods_of(stacks: Sequence[Stack]) -> list[Period]:
     """Partitions the layers, in order, into few periods; each of their runs is compiled once."""
     owners = sorted((layer, n) for n, stack in enumerate(stacks) for layer in stack.layers)
-    left = [(n, len(list(run))) for n, run in itertools.groupby(n for _, n in owners)]
-    periods, done = [], Counter[int]()
-    while left:
+    # The runs that are not yet in a period, as (stack index, number of layers), in model order.
+    remaining = [(n, len(list(run))) for n, run in itertools.groupby(n for _, n in owners)]
+    # layers_used maps a stack's index to the number of its layers in earlier periods.
+    periods, layers_used = [], Counter[int]()
+    while remaining:
         # A period ends where its first stack comes again.
-        size = next((n for n in range(1, len(left)) if left[n][0] == left[0][0]), 1)
+        num_runs = next(
+            (n for n in range(1, len(remaining)) if remaining[n][0] == remaining[0][0]), 1
+        )
         repeats = 1
-        while left[repeats * size : (repeats + 1) * size] == left[:size]:
+        while remaining[repeats * num_runs : (repeats + 1) * num_runs] == remaining[:num_runs]:
             repeats += 1
         # A stack that has two runs in a period could not be sliced by repetition, so the first run
         # then stands alone.
-        if repeats == 1 or len(dict(left[:size])) < size:
-            size = repeats = 1
-        runs = tuple(LayerRun(stacks[n], done[n], length) for n, length in left[:size])
+        if repeats == 1 or len(dict(remaining[:num_runs])) < num_runs:
+            num_runs = repeats = 1
+        runs = tuple(
+            LayerRun(stacks[n], layers_used[n], length) for n, length in remaining[:num_runs]
+        )
         periods.append(Period(repeats, runs))
-        done.update({n: repeats * length for n, length in left[:size]})
-        left = left[repeats * size :]
+        layers_used.update({n: repeats * length for n, length in remaining[:num_runs]})
+        remaining = remaining[repeats * num_runs :]
     return periods

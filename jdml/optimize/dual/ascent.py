@@ -7,7 +7,8 @@ updates the dual variable ``β_i``, which is feasible for the loss without the s
     Δ = dual_step(a, q_i, β_i, y_i),   β_i <- β_i + Δ,   u <- u + s_i Δ x_i / λn.
 
 λ is the l2 strength, ``soft`` is soft thresholding, and κ is ``l1 / l2`` for an elastic net.
-Without an l1 penalty, w equals u. ``dual_step`` is a function of the loss.
+Without an l1 penalty, w equals u. ``dual_step`` is a function of the loss. The code calls β
+``alpha``, and a the *margin*.
 
 With shrinking, samples whose dual variable stays at a bound are skipped in later passes. The
 *slope* of a sample is the absolute derivative of the dual objective along its variable, up to
@@ -161,17 +162,17 @@ def _passes(loss, sampling, samples, alpha, u, active, num_steps, seed):
     """Repeated passes over the active samples; each pass may remove more of them."""
 
     def more(carry):
-        _, _, (_, size, largest, enough), left, _ = carry
-        return (size > 0) & (size <= left) & (largest > enough)
+        _, _, (_, size, largest, enough), steps_left, _ = carry
+        return (size > 0) & (size <= steps_left) & (largest > enough)
 
     def once(carry):
-        alpha, u, active, left, number = carry
-        of_pass = None if seed is None else seed_of_pass(seed, number)
+        alpha, u, active, steps_left, number = carry
+        pass_seed = None if seed is None else seed_of_pass(seed, number)
         alpha, u, largest, order, size = _pass(
-            loss, sampling, samples, alpha, u, active, active.size, of_pass
+            loss, sampling, samples, alpha, u, active, active.size, pass_seed
         )
         new = Active(order, size, largest, active.enough)
-        return alpha, u, new, left - active.size, number + 1
+        return alpha, u, new, steps_left - active.size, number + 1
 
     first = alpha, u, active, num_steps, jnp.uint32(0)
     alpha, u, active, _, _ = lax.while_loop(more, once, first)
@@ -197,8 +198,8 @@ def _pass(loss, sampling, samples, alpha, u, active, num_steps, seed):
         if sampling != "replacement" and hasattr(rows, "touch"):
             # Prefetch the next sparse row while computing with this one. The result must formally
             # depend on it, or the compiler would remove the read.
-            following = element(kept[0] if shrink else order, at + 1)
-            largest = jnp.maximum(largest, 0 * rows.touch(following))
+            next_sample = element(kept[0] if shrink else order, at + 1)
+            largest = jnp.maximum(largest, 0 * rows.touch(next_sample))
         change = loss.dual_step(margin, q_i, alpha_i, y_i)
 
         def move(alpha, u, largest):
@@ -217,11 +218,12 @@ def _pass(loss, sampling, samples, alpha, u, active, num_steps, seed):
             # The order is compacted in place: active samples move to the front, to entries that
             # were read before. The written value depends on the branch above, so that XLA orders
             # the write after all reads. For a removed sample, the next one overwrites the entry.
-            stays, size = kept
-            stays = put(stays, size, jnp.where(settled, jnp.uint32(0), i))
-            kept = stays, jnp.where(settled, size, size + 1)
+            next_order, size = kept
+            next_order = put(next_order, size, jnp.where(settled, jnp.uint32(0), i))
+            kept = next_order, jnp.where(settled, size, size + 1)
         return alpha, u, largest, *kept
 
+    # With shrinking, the carry also holds the next pass's order and its length so far.
     kept = (order, jnp.uint32(0)) if shrink else ()
     first = alpha, u, jnp.zeros((), u.dtype), *kept
     # No result may be an unchanged argument or a constant: XLA would abort.
@@ -265,38 +267,42 @@ def _without_branches(loss, sampling, shrink, turns, samples, alpha, u, active, 
     def turn(_, carry):
         alpha, u, (order, count, threshold, enough), (number, at, kept, largest, left) = carry
         if shrink:
-            going = (count > 0) & (count <= left) & (threshold > enough)
+            is_running = (count > 0) & (count <= left) & (threshold > enough)
         else:
-            going = at < jnp.minimum(left, count)
+            is_running = at < jnp.minimum(left, count)
+        # Draw a sample. For a permutation, this is one step of a Fisher-Yates shuffle.
         drawn = at
         if sampling != "cyclic":
             low = at if sampling == "permutation" else zero
             offset = lax.rem(_bits(at, seed_of_pass(seed, number)), jnp.maximum(count - low, 1))
-            drawn = jnp.where(going, low + offset, at)
+            drawn = jnp.where(is_running, low + offset, at)
         i = element(order, drawn)
         if sampling == "permutation":
             order = put(order, drawn, element(order, at))
 
         y_i, q_i, alpha_i, scale_i = (element(v, i) for v in (y, q, alpha, scale))
         margin = rows.dot(i, u, lambda u: soft(u, kappa))
-        change = jnp.where(going, loss.dual_step(margin, q_i, alpha_i, y_i), 0)
+        change = jnp.where(is_running, loss.dual_step(margin, q_i, alpha_i, y_i), 0)
         alpha, u = put(alpha, i, alpha_i + change), rows.add(u, i, scale_i * change)
         slope = jnp.abs(loss.dual_slope(alpha_i, y_i) - margin)
         largest = jnp.where(change != 0, jnp.maximum(largest, slope), largest)
-        progress = _Progress(number, at + going.astype(jnp.uint32), kept, largest, left)
+        progress = _Progress(number, at + is_running.astype(jnp.uint32), kept, largest, left)
         if not shrink:
             return alpha, u, Active(order, count, threshold, enough), progress
 
+        # Shrink: unless the sample has settled at a bound, retain it at the front of the order.
         settled = (change == 0) & _stays_nearby(loss, threshold, margin, q_i, alpha_i, y_i)
-        order, kept = put(order, kept, i), kept + (going & ~settled).astype(jnp.uint32)
-        following = (
+        order, kept = put(order, kept, i), kept + (is_running & ~settled).astype(jnp.uint32)
+        # After a pass, the retained samples are the active set, and the largest slope is the new
+        # threshold.
+        next_pass = (
             kept,
             largest,
             _Progress(number + 1, zero, zero, jnp.zeros_like(largest), left - count),
         )
-        same = count, threshold, progress._replace(kept=kept)
-        ends = functools.partial(jnp.where, going & (progress.at == count))
-        count, threshold, progress = jax.tree.map(ends, following, same)
+        same_pass = count, threshold, progress._replace(kept=kept)
+        select_if_pass_ends = functools.partial(jnp.where, is_running & (progress.at == count))
+        count, threshold, progress = jax.tree.map(select_if_pass_ends, next_pass, same_pass)
         return alpha, u, Active(order, count, threshold, enough), progress
 
     first = alpha, u, active, _Progress(zero, zero, zero, jnp.zeros((), u.dtype), num_steps)
@@ -308,6 +314,7 @@ def _without_branches(loss, sampling, shrink, turns, samples, alpha, u, active, 
 
 def seed_of_pass(seed: jax.Array, number: jax.Array) -> jax.Array:
     """The seed of one of several passes; both arguments are uint32."""
+    # The constant is 2^32 divided by the golden ratio, which spreads the seeds evenly.
     return seed + number * jnp.uint32(0x9E3779B9)
 
 
@@ -322,18 +329,18 @@ def shuffled(order, count, num_steps, seed):
 
         def swap(at, order):
             other = at + lax.rem(_bits(at, seed), runs - at)
-            here, there = (
+            current_run, other_run = (
                 lax.dynamic_slice(order, (run * length,), (length,)) for run in (at, other)
             )
 
             def exchange(order):
-                order = lax.dynamic_update_slice(order, here, (other * length,))
-                return lax.dynamic_update_slice(order, there, (at * length,))
+                order = lax.dynamic_update_slice(order, current_run, (other * length,))
+                return lax.dynamic_update_slice(order, other_run, (at * length,))
 
             return lax.cond(at != other, exchange, lambda order: order, order)
 
-        wanted = jnp.minimum(runs, (num_steps + length - 1) // length)
-        return lax.fori_loop(jnp.uint32(0), wanted, swap, order)
+        num_swaps = jnp.minimum(runs, (num_steps + length - 1) // length)
+        return lax.fori_loop(jnp.uint32(0), num_swaps, swap, order)
 
     one, several = (functools.partial(by_runs, length) for length in (1, NEIGHBOURS))
     if order.shape[0] < MANY:

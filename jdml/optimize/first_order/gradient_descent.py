@@ -10,6 +10,9 @@ then needs no proximal operator. A step costs one matmul with X and one with Xáµ
 
 P is the objective, f plus any separate penalty, and P* its minimum. A *certificate* is the
 convergence measure that ``solve`` compares with its tolerance.
+
+In the code, ``bound`` is L, ``with_penalty`` says whether the penalty is part of f, and ``add(a, t,
+b)`` is ``a + t b``. A ``Point`` holds parameters with their margins ``X w + b``.
 """
 
 import dataclasses
@@ -89,9 +92,12 @@ def descend(
 
     def too_low(step: Descent) -> jax.Array:
         moved = add(step.end.params, -1.0, start.params)
-        slack = 8 * jnp.finfo(value.dtype).eps * jnp.abs(value)
-        above = value + dot(gradient, moved) + step.bound / 2 * dot(moved, moved) + slack
-        return ~(step.value <= above) & jnp.isfinite(step.bound)
+        rounding_slack = 8 * jnp.finfo(value.dtype).eps * jnp.abs(value)
+        upper_bound = (
+            value + dot(gradient, moved) + step.bound / 2 * dot(moved, moved) + rounding_slack
+        )
+        # The negated comparison also backtracks if the value is NaN.
+        return ~(step.value <= upper_bound) & jnp.isfinite(step.bound)
 
     first = attempt(bound)
     if fixed:
@@ -189,17 +195,24 @@ class Accelerated(Method):
         if not self.momentum:
             return AcceleratedState(z, z, state.momentum, value, step.mapping, step.bound)
         t = (1 + jnp.sqrt(1 + 4 * state.momentum**2)) / 2
-        pushed = between(x, z, 1 + (state.momentum - 1) / t)
+        extrapolated = between(x, z, 1 + (state.momentum - 1) / t)
         if self.restart:
             # The momentum points uphill: restart from the current point without it.
             uphill = dot(add(y, -1.0, z.params), add(z.params, -1.0, x.params)) > 0
             t = jnp.where(uphill, 1.0, t)
-            pushed = jax.tree.map(lambda a, b: jnp.where(uphill, a, b), z, pushed)
-        return AcceleratedState(z, pushed, t, value, step.mapping, step.bound)
+            extrapolated = jax.tree.map(lambda a, b: jnp.where(uphill, a, b), z, extrapolated)
+        return AcceleratedState(z, extrapolated, t, value, step.mapping, step.bound)
 
     def _descend(self, problem, start, bound):
-        known = smooth_part(problem, start, self.with_penalty)
-        return descend(problem, start, *known, bound, self.with_penalty, self.step_size is not None)
+        value_and_gradient = smooth_part(problem, start, self.with_penalty)
+        return descend(
+            problem,
+            start,
+            *value_and_gradient,
+            bound,
+            self.with_penalty,
+            self.step_size is not None,
+        )
 
     def measure(self, problem, state):
         return state.value, state.mapping

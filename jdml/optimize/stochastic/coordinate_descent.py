@@ -59,9 +59,10 @@ class CoordinateDescent(Stochastic):
         d = problem.rows.shape[1]
         quadratic = None
         if has_gram(problem):
-            nothing = jnp.zeros_like(problem.y)
-            pull, _ = ravel_pytree(problem.pull(-problem.slopes(nothing)))
-            quadratic = problem.hessian(nothing), pull
+            # g is the negative gradient of the mean loss at p = 0.
+            zero_margins = jnp.zeros_like(problem.y)
+            linear_term, _ = ravel_pytree(problem.pull(-problem.slopes(zero_margins)))
+            quadratic = problem.hessian(zero_margins), linear_term
             bounds = jnp.diag(quadratic[0])[:d]
         else:
             scale = problem.loss.smoothness * problem.sample_weight / problem.num_samples
@@ -79,8 +80,8 @@ class CoordinateDescent(Stochastic):
             params = on_gram(problem, state, drawn)
         else:
             for_gpus = functools.partial(by_columns, branch=False)
-            other = in_one_kernel if hasattr(problem.rows, "by_column") else by_columns
-            params = on_gpus(for_gpus, problem, state, drawn, elsewhere=other)
+            for_other_devices = in_one_kernel if hasattr(problem.rows, "by_column") else by_columns
+            params = on_gpus(for_gpus, problem, state, drawn, elsewhere=for_other_devices)
         return state._replace(params=params, num_steps=state.num_steps + 1)
 
 
@@ -96,17 +97,17 @@ def on_gram(problem: Problem, state: CoordinateDescentState, drawn: jax.Array) -
     Each update reads one row of the Gram matrix and keeps the gradient up to date.
     """
     d = problem.rows.shape[1]
-    curvature, pull = state.quadratic  # type: ignore[misc]
+    curvature, linear_term = state.quadratic  # type: ignore[misc]
     flat, unravel = ravel_pytree(state.params)
     bounds = jnp.append(state.bounds, jnp.diag(curvature)[d:])
 
     def move(carry, j):
         v, slopes = carry
-        to = v[j] - slopes[j] / bounds[j]
-        after = jnp.where(j < d, problem.penalty.prox(to, 1 / bounds[j]), to)
+        before_prox = v[j] - slopes[j] / bounds[j]
+        after = jnp.where(j < d, problem.penalty.prox(before_prox, 1 / bounds[j]), before_prox)
         return (v.at[j].set(after), slopes + (after - v[j]) * curvature[j]), None
 
-    slopes = jnp.matmul(curvature, flat, precision="highest") - pull
+    slopes = jnp.matmul(curvature, flat, precision="highest") - linear_term
     (flat, _), _ = jax.lax.scan(move, (flat, slopes), drawn)
     return unravel(flat)
 
@@ -155,7 +156,7 @@ def in_one_kernel(problem: Problem, state: CoordinateDescentState, drawn: jax.Ar
     params, d = state.params, problem.rows.shape[1]
     scale = problem.sample_weight / problem.num_samples
     bounds = jnp.append(state.bounds, problem.loss.smoothness * jnp.sum(scale))
-    found = one_kernel(_epoch, problem.loss)(
+    updated = one_kernel(_epoch, problem.loss)(
         problem.rows.T.in_turn(),
         problem.y,
         scale,
@@ -165,7 +166,7 @@ def in_one_kernel(problem: Problem, state: CoordinateDescentState, drawn: jax.Ar
         problem.rows.matvec(params.w),
         drawn.astype(jnp.uint32),
     )
-    return params._replace(w=found[0], b=found[1] if problem.intercept else None)
+    return params._replace(w=updated[0], b=updated[1] if problem.intercept else None)
 
 
 def _epoch(loss, columns, y, scale, bounds, penalty, params, products, drawn):
@@ -176,16 +177,17 @@ def _epoch(loss, columns, y, scale, bounds, penalty, params, products, drawn):
     d = params.w.shape[0]
 
     def move(at, carry):
+        # b is [intercept], or empty. Coordinate d is the intercept, so the index into w is clamped.
         w, products, *b = carry
         j = element(drawn, at)
-        within = jnp.minimum(j, jnp.uint32(d - 1))
-        shift = b[0] if b else jnp.zeros((), w.dtype)
+        weight_index = jnp.minimum(j, jnp.uint32(d - 1))
+        intercept = b[0] if b else jnp.zeros((), w.dtype)
 
         def slope_of(product, y, scale):
-            return scale * loss.derivative(product + shift, y)
+            return scale * loss.derivative(product + intercept, y)
 
         def of_weight(products):
-            return columns.dot_of(within, slope_of, products, y, scale)
+            return columns.dot_of(weight_index, slope_of, products, y, scale)
 
         def of_shift(products):
             # Not jnp.sum: for many samples XLA would compile it to a separate kernel.
@@ -197,11 +199,13 @@ def _epoch(loss, columns, y, scale, bounds, penalty, params, products, drawn):
 
         is_weight, bound = j < d, element(bounds, j)
         slope = jax.lax.cond(is_weight, of_weight, of_shift, products) if b else of_weight(products)
-        before = element(w, within)
+        before = element(w, weight_index)
         change = penalty.prox(before - slope / bound, 1 / bound) - before
 
         def update(w, products):
-            return put(w, within, before + change), columns.add(products, within, change)
+            return put(w, weight_index, before + change), columns.add(
+                products, weight_index, change
+            )
 
         moves = is_weight & (change != 0)
         w, products = jax.lax.cond(moves, update, lambda *same: same, w, products)

@@ -57,6 +57,7 @@ def make_end_specs(others: PyTree, specs: PyTree, mesh: Mesh, axis: str) -> EndP
     leaves_and_specs = zip(leaves_with_paths(others), broadcast_specs(specs, others), strict=True)
     for (path, x), spec in leaves_and_specs:
         shape = get_leaf_shape(x)
+        # Pad the spec with None to one entry per dim.
         entries = [*(spec or P()), *(None,) * len(shape)][: len(shape)]
         free_dims = [
             dim
@@ -208,9 +209,12 @@ def sum_compressed(
 
 def make_broadcast_rounds(num_stages: int) -> list[list[tuple[int, int]]]:
     """Returns each round's ``(source, target)`` pairs for a broadcast from both end stages."""
-    last, rounds, reached = num_stages - 1, [], 1
+    last = num_stages - 1
+    rounds = []
+    reached = 1  # The number of stages at each end that already have the value.
     while 2 * reached < num_stages:
         pairs = [(s, s + reached) for s in range(reached) if 2 * (s + reached) <= last]
+        # Mirror the pairs for the second half. A middle stage receives only from the first half.
         rounds.append(pairs + [(last - s, last - t) for s, t in pairs if 2 * t < last])
         reached *= 2
     return rounds

@@ -76,6 +76,8 @@ def make_layer_passes(
       extras: Inputs that the backward pass gets again (batch, key); they are not differentiated.
       split: Whether B and W are separate; if not, ``kept`` has all residuals.
     """
+    # Step 1: trace the forward pass. The pullback of jax.vjp is a pytree whose leaves are the
+    # residuals; this list carries its treedef out of the trace.
     pullback: list[Any] = []
 
     def with_pullback(params: PyTree, x: PyTree, extras: PyTree) -> tuple[PyTree, Leaves]:
@@ -88,20 +90,22 @@ def make_layer_passes(
     (treedef,) = pullback
     x_leaves, x_tree = jax.tree.flatten(x)
     p_leaves, p_tree = jax.tree.flatten(params)
-    num_p, num_x = len(p_leaves), len(x_leaves)
-    graph = InlinedJaxpr(traced, lambda _: False)
-    x_vars = graph.inputs[num_p : num_p + num_x]
+    num_params, num_x = len(p_leaves), len(x_leaves)
+    fwd_graph = InlinedJaxpr(traced, lambda _: False)
+    x_vars = fwd_graph.inputs[num_params : num_params + num_x]
     # "Static" inputs (parameters and extras) are passed to every pass, so they are never stored.
-    static_vars = graph.inputs[:num_p] + graph.inputs[num_p + num_x :]
-    y_vars, residuals = graph.outputs[:num_x], graph.outputs[num_x:]
-    depends_on_x = find_dependents(graph.equations, x_vars)
+    static_vars = fwd_graph.inputs[:num_params] + fwd_graph.inputs[num_params + num_x :]
+    y_vars, residuals = fwd_graph.outputs[:num_x], fwd_graph.outputs[num_x:]
+    # Step 2: store the residuals that depend on x, and recompute the others.
+    depends_on_x = find_dependents(fwd_graph.equations, x_vars)
     stored = list(dict.fromkeys(v for v in residuals if v in depends_on_x))
     remat_eqns = find_needed_equations(
-        graph.equations, [v for v in residuals if v not in depends_on_x]
+        fwd_graph.equations, [v for v in residuals if v not in depends_on_x]
     )
 
+    # Step 3: trace the backward pass as a function of the static inputs, stored residuals and dy.
     def backward_flat(static: Leaves, kept: Leaves, dy: Leaves) -> tuple[Leaves, Leaves]:
-        recomputed = _eval_equations(graph, remat_eqns, static_vars, static)
+        recomputed = _eval_equations(fwd_graph, remat_eqns, static_vars, static)
         env = recomputed | dict(zip(stored, kept, strict=True))
         vjp_fn = jax.tree.unflatten(treedef, read_values(env, residuals))
         dparams, dx = vjp_fn(jax.tree.unflatten(x_tree, as_cotangents(dy)))
@@ -110,31 +114,34 @@ def make_layer_passes(
     shapes = [_to_shape_dtype(v) for v in stored]
     static_leaves = p_leaves + jax.tree.leaves(extras)
     backward_jaxpr = jax.make_jaxpr(backward_flat)(static_leaves, shapes, x_leaves)
-    back = InlinedJaxpr(backward_jaxpr, _should_inline)
+    bwd_graph = InlinedJaxpr(backward_jaxpr, _should_inline)
     num_static = len(static_leaves)
-    back_static = back.inputs[:num_static]
-    back_stored = back.inputs[num_static : num_static + len(stored)]
-    back_dy = back.inputs[num_static + len(stored) :]
-    dx_vars, dp_vars = back.outputs[:num_x], back.outputs[num_x:]
-    b_eqns = find_needed_equations(back.equations, dx_vars)
+    back_static = bwd_graph.inputs[:num_static]
+    back_stored = bwd_graph.inputs[num_static : num_static + len(stored)]
+    back_dy = bwd_graph.inputs[num_static + len(stored) :]
+    dx_vars, dp_vars = bwd_graph.outputs[:num_x], bwd_graph.outputs[num_x:]
+    # Step 4: split the backward pass. B gets the equations that dx needs.
+    b_eqns = find_needed_equations(bwd_graph.equations, dx_vars)
     # W recomputes the values that depend only on static inputs. B stores the other values for W.
-    dynamic_vars = find_dependents(back.equations, back_stored + back_dy)
+    dynamic_vars = find_dependents(bwd_graph.equations, back_stored + back_dy)
     made_by_b = {v for equation in b_eqns for v in equation.outvars} & dynamic_vars
-    w_eqns = find_needed_equations(back.equations, dp_vars, made_by_b)
+    w_eqns = find_needed_equations(bwd_graph.equations, dp_vars, made_by_b)
     used_by_w = collect_inputs(w_eqns, dp_vars)
     available_from_b = made_by_b.union(back_dy) if split else set()
     crossing = [v for v in used_by_w if v in available_from_b]
+    # A residual that both B and W read is stored only once, in for_w, which B also receives.
     for_w = [s for s, v in zip(stored, back_stored, strict=True) if split and v in used_by_w]
     for_b = [s for s in stored if s not in set(for_w)]
     to_backward_var = dict(zip(stored, back_stored, strict=True))
 
+    # Step 5: wrap each group of equations in a function of pytrees.
     def flatten_static(params: PyTree, extras: PyTree) -> Leaves:
         return jax.tree.leaves(params) + jax.tree.leaves(extras)
 
     def forward(params: PyTree, x: PyTree, extras: PyTree) -> tuple[PyTree, Leaves, Leaves]:
         arguments = jax.tree.leaves(params) + jax.tree.leaves(x) + jax.tree.leaves(extras)
-        needed = find_needed_equations(graph.equations, [*y_vars, *stored])
-        env = _eval_equations(graph, needed, graph.inputs, arguments)
+        needed = find_needed_equations(fwd_graph.equations, [*y_vars, *stored])
+        env = _eval_equations(fwd_graph, needed, fwd_graph.inputs, arguments)
         y = jax.tree.unflatten(x_tree, read_values(env, y_vars))
         return y, [env[v] for v in for_b], [env[v] for v in for_w]
 
@@ -147,7 +154,7 @@ def make_layer_passes(
     ) -> tuple[PyTree, Leaves]:
         variables = back_static + [to_backward_var[v] for v in for_b + for_w] + back_dy
         values = flatten_static(params, extras) + kept + kept_for_w + jax.tree.leaves(dy)
-        env = _eval_equations(back, b_eqns, variables, values)
+        env = _eval_equations(bwd_graph, b_eqns, variables, values)
         dx = jax.tree.unflatten(x_tree, read_values(env, dx_vars))
         return dx, [env[v] for v in crossing]
 
@@ -156,7 +163,7 @@ def make_layer_passes(
     ) -> PyTree:
         variables = back_static + [to_backward_var[v] for v in for_w] + crossing
         env = _eval_equations(
-            back, w_eqns, variables, flatten_static(params, extras) + kept_for_w + from_b
+            bwd_graph, w_eqns, variables, flatten_static(params, extras) + kept_for_w + from_b
         )
         return jax.tree.unflatten(p_tree, read_values(env, dp_vars))
 

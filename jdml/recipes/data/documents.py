@@ -45,6 +45,7 @@ HOLDOUT = 0.05
 SEQ_LEN = 256
 LIBRARY = "functions of Python's standard library"
 
+# Sample sizes for estimating the number of documents per row.
 _ROWS_TO_COUNT, _DOCUMENTS_TO_COUNT = 1024, 4096
 _LONGEST_ROW, _LONGEST_PIECE = 32_768, 2048  # tokens, unless --seq-len is given
 
@@ -180,9 +181,9 @@ class TokenizedDataset(NamedTuple):
         trained, held_out = list(self.trained), list(self.held_out)
         # The seed is fixed, so that runs with different --seed have comparable losses.
         seed = 0 if options.holdout_from == "random" else None
-        for place in self.unsplit if options.holdout else ():
-            trained[place], part = trained[place].split(options.holdout, seed=seed)
-            held_out.insert(place, part)
+        for index in self.unsplit if options.holdout else ():
+            trained[index], validation = trained[index].split(options.holdout, seed=seed)
+            held_out.insert(index, validation)
         return self._replace(trained=trained, held_out=held_out, unsplit=[])
 
     def packed_tightly(self) -> "TokenizedDataset":
@@ -197,25 +198,27 @@ class TokenizedDataset(NamedTuple):
         self, batch: int, seed: int, mix: Sequence[float] | None, sharding: Any = None
     ) -> PackedBatches:
         """The endless batches for training."""
-        both: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
+        keywords: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
         return PackedBatches(
-            self.trained, batch, self.seq_len, seed, mix=mix, tight=self.is_tight, **both
+            self.trained, batch, self.seq_len, seed, mix=mix, tight=self.is_tight, **keywords
         )
 
     def eval_batches(self, batch: int, sharding: Any = None, only: Any = None) -> PackedBatches:
         """Returns batches of the source ``only``, else of validation or else training data."""
-        both: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
-        parts = (self.held_out or self.trained) if only is None else [only]
-        return PackedBatches(parts, batch, self.seq_len, shuffle=False, **both)
+        keywords: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
+        sources = (self.held_out or self.trained) if only is None else [only]
+        return PackedBatches(sources, batch, self.seq_len, shuffle=False, **keywords)
 
     def num_eval_batches(self, batch: int, num_documents: int) -> int:
         """Returns how many evaluation batches cover ``num_documents``, up to one epoch."""
-        number = seen = 0
-        for one in self.eval_batches(batch).one_epoch():
-            number, seen = number + 1, seen + int(one["segment_ids"].max(1).sum())
-            if seen > num_documents:
+        num_batches = documents_seen = 0
+        for packed in self.eval_batches(batch).one_epoch():
+            num_batches += 1
+            # The largest segment id of a row is its number of documents.
+            documents_seen += int(packed["segment_ids"].max(1).sum())
+            if documents_seen > num_documents:
                 break
-        return number
+        return num_batches
 
     def documents_per_row(self, batch: int, mix: Sequence[float] | None) -> float:
         """Estimates documents per sequence from one epoch, or its first few thousand documents."""
@@ -224,6 +227,7 @@ class TokenizedDataset(NamedTuple):
 
     def steps_per_epoch(self, batch: int, mix: Sequence[float] | None) -> float:
         """Estimates the number of steps per epoch from about 1,024 packed sequences."""
+        # Round the number of rows up to full batches.
         per_row = self.batches(batch, 0, mix).documents_per_row(-(-_ROWS_TO_COUNT // batch) * batch)
         return self.num_documents / (per_row * batch)
 
@@ -248,11 +252,13 @@ class TokenizedDataset(NamedTuple):
         The cap is twice the mean count, and large enough for any single document. Returns None
         unless it saves at least half of the head's computation.
         """
-        parts = self.trained + self.held_out
-        share = max(int(part.num_counted().sum()) / part.num_tokens for part in parts)
-        most = 16 * math.ceil(2 * share * self.seq_len / 16)
-        most = max(most, *(part.most_counted() for part in parts))
-        return most if most <= self.seq_len // 2 else None
+        sources = self.trained + self.held_out
+        loss_fraction = max(
+            int(source.num_counted().sum()) / source.num_tokens for source in sources
+        )
+        cap = 16 * math.ceil(2 * loss_fraction * self.seq_len / 16)
+        cap = max(cap, *(source.most_counted() for source in sources))
+        return cap if cap <= self.seq_len // 2 else None
 
 
 def require_text(purpose: str) -> None:
@@ -299,10 +305,10 @@ def tokenize_dataset(
     tokenizer = dataclasses.replace(tokenizer, chat_version=rules.chat)
     with _first_process_first(), warnings.catch_warnings():
         warnings.simplefilter("ignore", DataWarning)  # the run prints every summary
-        tokenizer = _on_first_day(tokenizer, options, may_write=scratch is None)
-        text = TokenizedDataset(tokenizer, [], [], [], max_length, [])
+        tokenizer = _pin_template_date(tokenizer, options, may_write=scratch is None)
+        dataset = TokenizedDataset(tokenizer, [], [], [], max_length, [])
         for documents, use in _sources(options):
-            part = prepare_documents(
+            prepared = prepare_documents(
                 documents,
                 tokenizer,
                 max_length,
@@ -315,13 +321,13 @@ def tokenize_dataset(
                 scratch=scratch,
                 preferred_rules=rules.reading,
             )
-            text.read.append(part)
+            dataset.read.append(prepared)
             if use == "both":
-                text.unsplit.append(len(text.trained))
-            (text.held_out if use == "validation" else text.trained).append(part)
-    if template and not text.has_conversations:
+                dataset.unsplit.append(len(dataset.trained))
+            (dataset.held_out if use == "validation" else dataset.trained).append(prepared)
+    if template and not dataset.has_conversations:
         raise ValueError("--template is for conversations, but the data has none; leave it out.")
-    return text
+    return dataset
 
 
 @contextlib.contextmanager
@@ -341,7 +347,12 @@ def _first_process_first() -> Iterator[None]:
 
 
 def _sources(options: TextOptions) -> Iterator[tuple[Documents, str]]:
-    """Each source with its use: ``"training"``, ``"validation"``, or ``"both"`` by a holdout."""
+    """Yields each source with its use: ``"training"``, ``"validation"`` or ``"both"``.
+
+    Validation data comes from ``--validation`` if given. Otherwise a source's validation split is
+    used, unless ``--holdout`` is set or ``--split`` trains on that split. The remaining sources are
+    ``"both"``: ``with_holdout`` splits them later.
+    """
 
     def read(source: Any, split: str | None, subset: str | None = options.subset) -> Documents:
         return read_documents(
@@ -358,6 +369,7 @@ def _sources(options: TextOptions) -> Iterator[tuple[Documents, str]]:
     for path in options.validation:
         subset = options.subset if path in options.data else None
         splits = read(path, "all", subset).splits
+        # Prefer the validation split, then the default (train), then the first split.
         split = "validation" if "validation" in splits else None if "train" in splits else splits[0]
         validation.append(read(path, split, subset))
     _check_apart(sources, validation)
@@ -383,7 +395,7 @@ def _check_apart(sources: list[Documents], validation: list[Documents]) -> None:
             )
 
 
-def _on_first_day(tokenizer: Tokenizer, options: TextOptions, may_write: bool) -> Tokenizer:
+def _pin_template_date(tokenizer: Tokenizer, options: TextOptions, may_write: bool) -> Tokenizer:
     """Pins the date in the chat template to the run's start date, which ``date.txt`` stores."""
     if not tokenizer.writes_date:
         return tokenizer

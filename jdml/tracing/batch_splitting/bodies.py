@@ -70,6 +70,8 @@ def solve_slot_forms(
                 if slot not in fixed:
                     forms[slot] = forms[slot] or form
         argument_slots = [slot for body in bodies for slot in body.arguments]
+        # Stop at a fixed point. A single body needs no new analysis if only the forms of its
+        # results have changed.
         if forms == before or (
             len(bodies) == 1 and all(forms[i] == before[i] for i in argument_slots)
         ):
@@ -103,6 +105,7 @@ def analyze_body(
 def _make_body_fn(body: BodySlots, analysis: SplitAnalysis, forms: list[ChunkForm]) -> BodyFn:
     """Returns the per-chunk function of a body, or raises ``CannotSplitError``."""
     inner = open_jaxpr(body.jaxpr)
+    # Values are keyed by (variable, form), because a variable may be needed in several forms.
     arguments = [(x, forms[i]) for x, i in zip(inner.invars, body.arguments, strict=True)]
     results = [(x, forms[i]) for x, i in zip(inner.outvars, body.results, strict=True)]
     constants: dict[Any, Any] = {(x, None): c for x, c in get_constants(body.jaxpr).items()}

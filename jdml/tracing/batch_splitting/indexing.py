@@ -99,6 +99,8 @@ def find_splits(
                 known = np.moveaxis(index_values[..., component], dim, -1)
                 if (known == np.arange(indices_shape[dim])).all():
                     yield _use_local_indices(split, component, dim)
+        # Without splitting the table, each chunk gathers from all of it, or scatters into a partial
+        # sum of it.
         if is_gather or name in ("scatter-add", "scatter-sub"):
             yield from try_link(None if is_gather else PartialReduction.SUM, dim, slices_dim)
 

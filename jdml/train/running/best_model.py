@@ -45,7 +45,10 @@ class BestModelKeeper:
         self, checkpointer: Checkpointer, metric: str, mode: BestMode, log: Callable[[str], None]
     ) -> None:
         self._checkpointer, self._metric, self._log = checkpointer, metric, log
+        # Early stopping ignores evaluations before either step: those on other validation data, and
+        # those before a resume that found no usable best model.
         self._first_comparable_step = self._first_tracked_step = 0
+        # A smaller sign * value is always better. A best step of -1 means that there is none yet.
         self._sign = 1 if mode == "min" else -1
         self._best_step, self._best_value = -1, self._sign * math.inf
 
@@ -63,7 +66,8 @@ class BestModelKeeper:
         """
         step, logged = live.number, {row["step"]: row for row in rows}
         saved_step = self._checkpointer.latest_step()
-        # A run that was killed repeats the steps after its checkpoint, maybe with other results.
+        # Use the saved best model only if it is not newer than the checkpoint. A killed run repeats
+        # the later steps, possibly with other results.
         if saved_step is not None and saved_step <= step:
             metadata = self._checkpointer.metadata(saved_step)
             value = metadata["metrics"].get(self._metric)

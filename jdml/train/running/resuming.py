@@ -72,9 +72,14 @@ def resume_data(
             f"an epoch now has {counted(lengths.now, 'step')}, not {lengths.before}; "
             f"{steps_done / lengths.now:.4g} epochs are done"
         )
+    # A restart is identified by the run's length, so that rerunning the same script does not
+    # restart the data again.
     restarted_for = num_steps if saving.restart_data else None
     has_steps = (steps_done if counts_epochs else live.number) < num_steps
 
+    # In order of precedence: a new run and a new restart_data request start at the first batch; a
+    # loader that can be compared with the saved one is checked for changes; any other source just
+    # restores its position. A new skip_batches request applies after that.
     with log_if_slow(log, "looking for the position in the data"):
         if position is None:
             pass  # a new run starts at the first batch
@@ -166,6 +171,10 @@ def _resume_loader(
 ) -> float:
     """Resumes or restarts a loader, and appends a message unless it is known to be unchanged.
 
+    If any process has a different dataset, the saved epoch restarts. Otherwise, if all have a new
+    batch size, the loader skips the examples that were already used. In all other cases, and with
+    ``restart_data=False``, it restores ``position``, of which ``saved`` is this process's entry.
+
     Returns:
       The new fractional epoch count minus the saved one. They differ if, for example, the dataset
       has grown, or the saved position now falls inside a batch.
@@ -175,7 +184,9 @@ def _resume_loader(
     )
     changes = [SourceChange(*x) for x in all_gather(local_change, "the changes of its data")]
     worst = max(changes, key=lambda x: (x.is_other_data, x.is_rebatched, bool(x.differences)))
-    name = f"the {loader.name}" + f" of process {changes.index(worst)}" * (len(changes) > 1)
+    name = f"the {loader.name}" + (
+        f" of process {changes.index(worst)}" if len(changes) > 1 else ""
+    )
     finding = f"{name} has changed ({worst.differences})"
     if worst.is_other_data and saving.restart_data is not False:
         loader.start_epoch(saved["epoch"])
@@ -188,7 +199,7 @@ def _resume_loader(
     where = f"after {counted(saved['examples'], 'example')} of epoch {saved['epoch'] + 1}"
     if all(x.is_rebatched for x in changes) and saving.restart_data is not False:
         repeated = raising_in_all(lambda: loader.skip_examples(saved), "skipping examples")
-        where += f", and repeats {repeated} of them to fill a batch" * bool(repeated)
+        where += f", and repeats {repeated} of them to fill a batch" if repeated else ""
     else:
         restore_position(loader, position, saving.if_resharded)
         if local_change.is_rebatched:

@@ -9,7 +9,8 @@ own shards.
 
 The product of an odd number and a nonzero difference below 2^64 is never 0 modulo 2^64, so a change
 of one element is always detected. Changes of several elements are missed with a probability of
-about 2^-60. The digest protects against accidental damage, not against deliberate changes.
+about 2^-60, but more often if only high bits change: two sign flips in a float64 array always
+cancel. The digest protects against accidental damage, not against deliberate changes.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -50,12 +51,16 @@ def digests_to_save(arrays: Mapping[str, jax.Array]) -> tuple[dict[str, int], li
     """
     values, local = list(arrays.values()), []
     for x, digests in zip(values, _digest_shards(values, all_replicas=True), strict=True):
-        first = sum(digests[_get_offset(s)] for s in x.addressable_shards if s.replica_id == 0)
-        local.append((first, hash(tuple(sorted(digests))), sum(digests.values())))
+        first_replica_sum = sum(
+            digests[_get_offset(s)] for s in x.addressable_shards if s.replica_id == 0
+        )
+        # The hash of the offsets identifies the set of shards that this process holds.
+        local.append((first_replica_sum, hash(tuple(sorted(digests))), sum(digests.values())))
     totals, unequal = {}, []
     for path, per_process in zip(arrays, zip(*all_gather(local), strict=True), strict=True):
-        totals[path] = sum(first for first, _, _ in per_process) % 2**64
+        totals[path] = sum(first_replica_sum for first_replica_sum, _, _ in per_process) % 2**64
         copies = {(shard_set, total) for _, shard_set, total in per_process}
+        # Replicas differ if the same set of shards occurs with two different sums.
         if len(copies) > len({shard_set for shard_set, _ in copies}):
             unequal.append(path)
     return totals, unequal
@@ -134,6 +139,7 @@ def digest_shard(values: npt.NDArray[Any], starts: Sequence[int]) -> int:
         _weights(dim, start, size)
         for dim, (start, size) in enumerate(zip(starts, words.shape, strict=True))
     ]
+    # View the shard as a matrix whose columns are its last dim; the digest is rows @ matrix @ last.
     last = weights.pop() if weights else np.ones(1, np.uint64)
     rows = np.ones(1, np.uint64)
     for weight in weights:

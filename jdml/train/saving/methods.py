@@ -49,11 +49,16 @@ class MethodPair(NamedTuple):
 
 def pair_methods(metadata: Json, step: PreparedStep) -> tuple[list[MethodPair], list[SavedMethod]]:
     """Returns a pair for each current method, and the saved methods that remain unpaired."""
-    opt_state, unpaired = step.abstract_state.opt_state, read_saved_methods(metadata)
-    described, method_paths = ([x.path for x in xs if x.path] for xs in (unpaired, step.methods))
+    opt_state = step.abstract_state.opt_state
+    unpaired = read_saved_methods(metadata)
+    described = [x.path for x in unpaired if x.path]
+    method_paths = [x.path for x in step.methods if x.path]
+    # The paths of the current leaves that belong to no method.
     other_leaves = {
         x for x, _ in leaves_with_paths(step.abstract_state) if not is_below(x, method_paths)
     }
+    # The paths of the saved optimizer leaves that belong to no method that the checkpoint
+    # describes.
     undescribed = [
         x for x in metadata["leaves"] if chain.in_opt_state(x) and not is_below(x, described)
     ]
@@ -65,6 +70,7 @@ def pair_methods(metadata: Json, step: PreparedStep) -> tuple[list[MethodPair], 
     for placed in step.methods:
         current = to_saved_method(placed, opt_state)
         same_name = [x for x in unpaired if x.name == current.name]
+        # Among the saved methods of this name, prefer the one at the same path.
         if saved := next(
             (x for x in same_name if x.path == current.path), next(iter(same_name), None)
         ):
@@ -102,6 +108,7 @@ def _find_matching_states(state: PyTree, saved: Collection[str]) -> list[str]:
     fields = getattr(state, "_fields", nonempty)
     if not fields:
         return []
+    # Each saved path of the form PREFIX/FIRST_FIELD/... gives a candidate prefix.
     splits = (f"{path}/".partition(f"/{(nonempty or fields)[0]}/") for path in saved)
     prefixes = dict.fromkeys(prefix for prefix, field, _ in splits if field)
     return [prefix for prefix in prefixes if fields_below(prefix, saved) <= set(fields)]
@@ -121,6 +128,10 @@ def match_fields(
 ) -> dict[str, LeafSource | None]:
     """Returns the source of each leaf in the methods' states; None means to initialize it.
 
+    Leaves are matched by *role*: their field names within the method, and the parameter that they
+    belong to. Among saved leaves of the same role, the same relative path wins. The result omits
+    the leaves of nested optimizers whose structure has changed, which ``chain`` matches.
+
     Args:
       pairs: The methods, with nested methods before those that contain them.
       saved: The paths of the checkpoint's leaves.
@@ -128,24 +139,25 @@ def match_fields(
       matcher: Checks whether a saved leaf can restore a current one.
     """
     sources: dict[str, LeafSource | None] = {}
-    for _, current, former in pairs:
+    for _, current, saved_method in pairs:
         if (prefix := current.path) is None:
             continue
         leaves = (x for entry in entries for x in entry.leaves if x not in sources)
         roles = {x: _get_role(x, prefix, matcher) for x in leaves if is_below(x, [prefix])}
-        saved_prefix = former.path if former else None
+        saved_prefix = saved_method.path if saved_method else None
         taken = {source.path for source in sources.values() if source}
-        by_role = collections.defaultdict(list)
+        saved_by_role = collections.defaultdict(list)
         for path in saved:
             if saved_prefix and is_below(path, [saved_prefix]) and path not in taken:
-                by_role[_get_role(path, saved_prefix, matcher)].append(path)
-        changed_fields = {names[:1] for names, _ in by_role.keys() ^ set(roles.values())}
+                saved_by_role[_get_role(path, saved_prefix, matcher)].append(path)
+        # The top-level fields with a role that only the saved or only the current state has.
+        changed_fields = {names[:1] for names, _ in saved_by_role.keys() ^ set(roles.values())}
         inner = [x.path for x in entries if x.path.startswith(f"{prefix}/")]
         optimizers = [x for x in inner if residuals.FIELD not in x.removeprefix(prefix).split("/")]
         for path, role in roles.items():
             if role[0][:1] in changed_fields and is_below(path, optimizers):
                 continue
-            candidates = by_role.get(role, [])
+            candidates = saved_by_role.get(role, [])
             same_path = f"{saved_prefix}{path.removeprefix(prefix)}"
             sources[path] = (
                 matcher.find_source(path, same_path if same_path in candidates else candidates[0])

@@ -64,8 +64,9 @@ class FrozenSplit:
 
     def join(self, trained: PyTree, frozen: tuple[Any, ...]) -> PyTree:
         """Rebuilds the full tree from the results of :meth:`trained` and :meth:`frozen`."""
-        parts = iter(jax.tree.leaves(trained)), iter(frozen)
-        return jax.tree.unflatten(self.structure, [next(parts[f]) for f in self.is_frozen])
+        trained_leaves, frozen_leaves = iter(jax.tree.leaves(trained)), iter(frozen)
+        leaves = [next(frozen_leaves if f else trained_leaves) for f in self.is_frozen]
+        return jax.tree.unflatten(self.structure, leaves)
 
 
 def split_frozen(params: PyTree, frozen: FrozenSelector, caller: str = "make_step") -> FrozenSplit:

@@ -47,6 +47,7 @@ class JittedStep:
         self.program, self.steps_per_call = program, steps_per_call
         self.compiler_options = CompilerOptions(compiler_options, program.mesh)
         self.stacking: StateStacker | None = None
+        # Maps (whether the state is stacked, number of dropped options) to the jitted step.
         self._functions: dict[tuple[bool, int], Any] = {}
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> None:
@@ -59,7 +60,8 @@ class JittedStep:
         """Returns the jitted step for a stacked or an ordinary state, which it donates."""
         is_stacked, options = isinstance(state, StackedState), self.compiler_options
         # check_hosts may later drop options that another process rejects, so the key counts them.
-        if (key := (is_stacked, len(options.dropped))) not in self._functions:
+        key = (is_stacked, len(options.dropped))
+        if key not in self._functions:
             stacking = self.stacking if is_stacked else None
             self._functions[key] = _jit_step(
                 self.program, self.steps_per_call, options.passed, stacking

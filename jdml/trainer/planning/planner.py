@@ -59,7 +59,9 @@ class StepPlanner:
         self.is_final = False
         self.record: Json = {}
         self._log = log
+        # Set by finalize, if the task checks memory.
         self._budget: MemoryBudget | None = None
+        # Maps a batch's tree structure and leaf shapes to its step.
         self._by_shapes: dict[Hashable, BuiltStep] = {}
         self._are_hosts_compared = False
 

@@ -52,6 +52,10 @@ class TrainerState:
     leaves a partial state. When ``fit`` replaces it, the previous state is kept on the host for
     rollback until the run saves a checkpoint.
 
+    The state starts as ``HeldWeights``. The first ``step``, ``save``, ``restore`` or ``fit`` makes
+    it a ``HeldTrainState``, which adds the optimizer state and a *lineage*: the checkpoints that
+    the state was restored from or saved to. ``load`` and ``fit(donate=True)`` leave only weights.
+
     Args:
       initial: The initial weights.
       reader: Converts the user's batches.
@@ -70,13 +74,16 @@ class TrainerState:
         log: Callable[[str], None],
     ) -> None:
         self._held: HeldWeights | HeldTrainState = initial
+        # The state that begin_run replaced, as long as _recover may roll back to it.
         self._previous: HeldWeights | HeldTrainState | None = None
         self._weights_override: Weights | None = None
         self._run_checkpointer: Checkpointer | None = None  # Set only while fit is running.
         self._run_start_step = 0
+        # Compilation time that no run has reported yet.
         self._compile_seconds = 0.0
         self._reader, self.key, self.log = reader, key, log
         self._planners = RunPlanners(initial.planner, log)
+        # Maps a planner to its evaluation and prediction programs.
         self._inferences = functools.cache(lambda planner: InferencePrograms(planner, reader, log))
         is_private = self.task.options.privacy is not None  # DP noise cannot be replayed.
         self.history = None if is_private else StepHistory(lambda step, *xs: NanSearch(step)(*xs))
@@ -209,7 +216,11 @@ class TrainerState:
 
     @contextlib.contextmanager
     def _compile_in_background(self, planner: StepPlanner, is_needed: bool) -> Iterator[None]:
-        """Compiles the step in a second thread while the block creates or restores the state."""
+        """Compiles the step in a second thread while the block creates or restores the state.
+
+        The step is always planned, but compiled only if ``is_needed``, there is a single process,
+        and the state consists of weights that are not yet placed.
+        """
         planned, held = self.plan_for_training(planner), self._held
         # Processes with GPUs tune their kernels together, so they must compile in the same order.
         if (
@@ -364,11 +375,12 @@ class TrainerState:
             held.is_donated = donates
         if donates:
             self.history = None  # It would retain batches and a copy of the state.
-        read = functools.partial(
+        read_checkpoint = functools.partial(
             transitions.from_checkpoint, held, planner, step_fns, checkpointer, key
         )
         folder = checkpointer.folder.parent
         if self.belongs_to(folder) and isinstance(held, HeldTrainState) and not held.is_lost:
+            # Case 1: continue from the state in memory.
             if origin := self.origin_for(folder):
                 self.log(f"this run continues from step {origin.step} of {origin.folder}")
                 rewinding.copy_log(origin, folder)
@@ -380,16 +392,18 @@ class TrainerState:
             # Reload to reset the residuals, or because the step of a retraced loss may shard the
             # state differently.
             if residual == "reset" or held.step is not step_fns.step:
-                self._held, notes = read(residual)
+                self._held, notes = read_checkpoint(residual)
         elif checkpointer.latest_step() is None:
+            # Case 2: start a new run from the current weights.
             checkpointer.check_room(planner.current.abstract)
             with self._compile_in_background(planner, first_batch_matches):
                 new = self._new_run(planner, step_fns, checkpointer, key)
             held.offload()
             self._previous, self._held = held, new
         else:
+            # Case 3: resume from the folder's newest checkpoint.
             with self._compile_in_background(planner, first_batch_matches):
-                resumed, notes = read(residual, compares_initial=True)
+                resumed, notes = read_checkpoint(residual, compares_initial=True)
             # Once a checkpoint is restored, untrained weights are not worth a rollback.
             if isinstance(held, HeldTrainState):
                 self._previous = held
@@ -398,6 +412,7 @@ class TrainerState:
             self._held = resumed
         self._previous = None if donates else self._previous
         training = self._ensure_train_state()
+        # From here until running() exits, check_not_fitting rejects changes by the user.
         self._run_start_step, self._run_checkpointer = training.step_number, checkpointer
         checkpointer.about_model = training.model_metadata
         self._save_frozen(checkpointer)
@@ -408,6 +423,7 @@ class TrainerState:
     def _new_run(
         self, planner: StepPlanner, step_fns: Step, checkpointer: Checkpointer, key: jax.Array | int
     ) -> HeldTrainState:
+        """Returns a state at step 0, and registers its initial weights with the checkpointer."""
         if number := self._held.step_number:
             self.log(f"this new run starts from the weights of step {number}, at its step 0")
         params, model_state = weights = self.weights(planner)

@@ -130,7 +130,10 @@ def from_checkpoint(
     Returns:
       The state, and messages on how the script differs from the saved run.
     """
-    (init_state, step), abstract, loaded = step_fns, planner.current.abstract, held.loaded_frozen
+    init_state, step = step_fns
+    abstract = planner.current.abstract
+    # Maps the path of each frozen weight that was loaded to its digest (checksum).
+    loaded_digests = held.loaded_frozen
     params = model_state = None
     target_record = (
         newest_record(checkpointer.folder)
@@ -138,43 +141,56 @@ def from_checkpoint(
         else frozen.SavedStep.open(checkpointer.folder, number).record
     )
     compares_initial &= isinstance(held, HeldWeights)
-    initial = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}
+    initial_digests = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}
     # If the model's function is unchanged, reuse the recorded digests instead of creating the
     # weights to compare them.
     recorded = target_record.get("inputs", {}).get("initial", {})
-    if initial and all(all_gather(initial.items() <= recorded.items(), "comparing the models")):
-        initial, compares_initial = recorded, False
+    if initial_digests and all(
+        all_gather(initial_digests.items() <= recorded.items(), "comparing the models")
+    ):
+        initial_digests, compares_initial = recorded, False
     # Checkpoints omit frozen weights. Use the current ones, except where the run has saved loaded
     # weights in its frozen/ folder.
     saved_frozen = frozen.find(checkpointer.folder.parent, target_record)
-    digests = saved_frozen.record["digests"] if saved_frozen else {}
-    differing = [path for path, digest in digests.items() if loaded.get(path) != digest]
-    if compares_initial or (step.frozen_shapes and (differing or not step.frozen)):
+    saved_digests = saved_frozen.record["digests"] if saved_frozen else {}
+    differing_paths = [
+        path for path, digest in saved_digests.items() if loaded_digests.get(path) != digest
+    ]
+    if compares_initial or (step.frozen_shapes and (differing_paths or not step.frozen)):
         params, model_state = convert_weights(planner, held, held.weights())
-        if saved_frozen and differing:
+        if saved_frozen and differing_paths:
             params = frozen.restore(saved_frozen, params)
         abstract = init_state.abstract(params, key, model_state)
     if not compares_initial:
         params = model_state = None
-    checkpointer.track(step, params, key, model_state, digests=initial)
+    checkpointer.track(step, params, key, model_state, digests=initial_digests)
+    # Free device memory before the checkpoint is read.
     del params, model_state
     held.offload()
     state, position, notes = recovery.resume(checkpointer, abstract, step, residual, number)
     lineage = CheckpointLineage(damaged={checkpointer.folder: checkpointer.damaged})
-    position, record = position or {"step": int(state.step)}, target_record
+    position = position or {"step": int(state.step)}
+    record = target_record
     if number is None:
+        # The restore may have skipped damaged checkpoints, including that of target_record.
         record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
     else:
         lineage.origin = rewinding.RewindOrigin.from_record(checkpointer.folder.parent, record)
         position = lineage.origin.mark_position(position)
     live = LiveState(step, state, position)
     lineage.add(record)
-    if overruled := [path.removeprefix("params/") for path in differing if path in loaded]:
+    if overruled := [
+        path.removeprefix("params/") for path in differing_paths if path in loaded_digests
+    ]:
         notes.append(
             f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
         )
     return HeldTrainState(
-        live, lineage, planner, {**loaded, **digests}, PrivacyGuarantee.from_record(record)
+        live,
+        lineage,
+        planner,
+        {**loaded_digests, **saved_digests},
+        PrivacyGuarantee.from_record(record),
     ), notes
 
 

@@ -128,6 +128,7 @@ class OptimizerCall:
             return tx
 
         def make_view(tree: PyTree) -> tuple[Any, PyTree]:
+            """Returns the stripped root key (or None), and the tree that the chain sees."""
             tree = jax.tree.map_with_path(lambda p, x: None if path_str(p) in hidden else x, tree)
             return self.structure.with_short_paths(tree) if self.paths == "short" else (None, tree)
 
@@ -139,11 +140,13 @@ class OptimizerCall:
             gradients: PyTree, state: PyTree, params: PyTree, *, wire: Wire, value: Any = None
         ) -> tuple[PyTree, PyTree]:
             root, view = make_view(params)
+            # Undo _prefix_state, so that the chain gets its state with the paths it created.
             state = jax.tree.map(
                 lambda x: x.tree if _is_prefixed(x) else x, state, is_leaf=_is_prefixed
             )
             keywords = self.keywords(_strip_wire_prefix(root, wire), value)
             updates, state = tx.update(make_view(gradients)[1], state, view, **keywords)
+            # Put the updates back into the full tree, with zeros for the hidden parameters.
             remaining = iter(jax.tree.leaves(updates))
 
             def get_update(path: Any, x: jax.Array) -> jax.Array:
@@ -160,6 +163,7 @@ def _trace_on_worker(
     """Calls ``trace(gradients, params)`` under an abstract worker axis of size ``num_workers``."""
     jaxprs: list[ClosedJaxpr] = []
     mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
+    # The gradients differ between workers, and the parameters do not.
     varying = jax.tree.map(lambda _: True, params), jax.tree.map(lambda _: False, params)
     with jax.set_mesh(None):
         region = WorkerRegion(mesh, WORKERS)
@@ -189,7 +193,8 @@ def find_optimizer_call(
         )
     if isinstance(trained, optax.LookaheadParams):
         raise ValueError(f"Trainer: {_UNSUPPORTED_OPTIMIZERS[optax.LookaheadState]}")
-    tx, errors = optax.with_extra_args_support(tx), []
+    tx = optax.with_extra_args_support(tx)
+    errors = []
     candidates = [
         OptimizerCall(tx, structure, style, extras) for extras in _KEYWORD_SETS for style in paths
     ]

@@ -3,6 +3,10 @@
 A policy, called a *pace*, decides when a worker may read the parameters and when pushed updates are
 applied. Pending updates are stored in ``book.held``. Each group of updates that is applied together
 creates a new *version* of the parameters.
+
+``book`` is the server's bookkeeping, and a worker's *clock* is its number of pushes. ``hold``
+stores an update, or returns False to reject it. ``due`` removes and returns the updates of the next
+version. The value of ``turn`` changes whenever a waiting worker may have become able to read.
 """
 
 import abc
@@ -166,7 +170,8 @@ class PartialBarrier(_InRounds):
             )
 
     def _round_is_over(self, book: Book) -> bool:
-        # A report's age in the next round is the number of versions since it was counted, plus 1.
+        # counted[worker] is the first version with the worker's last report, whose age is now
+        # version - counted + 1. It can be reused for another round only if that is below max_age.
         return len(book.held) >= min(self.num_reports, book.members.num_live) and all(
             worker in book.held or book.version - book.counted.get(worker, 0) + 1 < self.max_age
             for worker, _ in book.members.live()

@@ -26,6 +26,7 @@ from jdml.weight_files.tensor_layout import Stored, Tensors, linear, side_by_sid
 
 _LINEAR = "linear_attention"
 _NEEDS = "llama.cpp's converter needs --no-mtp for this model, which has no mtp tensors."
+# Maps each field of DeltaLayers to its name in Hugging Face's configuration.
 _DELTA = {
     "key_heads": "linear_num_key_heads",
     "value_heads": "linear_num_value_heads",
@@ -41,11 +42,13 @@ _DEFAULTS = {name: getattr(DeltaLayers, own) for own, name in _DELTA.items()} | 
 
 
 def _read(f: Fields) -> dict[str, Any]:
+    """Converts Hugging Face's configuration to arguments of ``TransformerConfig``."""
     # Multimodal RoPE splits its frequencies among time, height and width. These three positions are
     # equal for a text token, so the split has no effect.
-    for name in (sections := ("mrope_section", "mrope_interleaved")):
+    sections = ("mrope_section", "mrope_interleaved")
+    for name in sections:
         f.take(name, None)
-    found = read_silu(f, own=("partial_rotary_factor", *sections)) | read_attention_bias(f)
+    common = read_silu(f, own=("partial_rotary_factor", *sections)) | read_attention_bias(f)
     # Fields for other programs, which ``transformers`` does not read.
     f.only("attn_output_gate", True)
     f.only("output_gate_type", "swish", "silu")
@@ -54,15 +57,16 @@ def _read(f: Fields) -> dict[str, Any]:
         f.take(name, None)
     sizes = {own: f.take(name) for own, name in _DELTA.items()}
     share = rope_field(f, "partial_rotary_factor", 0.25)
-    return found | {
+    return common | {
         "norm": "rms_zero_centered",
         "query_key_norm": True,
         "parts": BlockParts(rope_share=share, attention_gate=True),
-        "delta": DeltaLayers(_delta_layers(f, found["num_layers"]), **sizes),
+        "delta": DeltaLayers(_delta_layers(f, common["num_layers"]), **sizes),
     }
 
 
 def _delta_layers(f: Fields, num_layers: int) -> tuple[bool, ...]:
+    """Returns the repeating pattern of layers, with True for each delta-rule layer."""
     every = f.take("full_attention_interval", 4)
     if listed := layers_of_type(f, _LINEAR, num_layers):
         return listed
@@ -72,9 +76,11 @@ def _delta_layers(f: Fields, num_layers: int) -> tuple[bool, ...]:
 
 
 def _write(c: TransformerConfig) -> dict[str, Any]:
+    """Converts a ``TransformerConfig`` to Hugging Face's configuration."""
     rope = write_scaling(c.rope_scaling) or {"rope_type": "default"}
     rope |= {"rope_theta": c.rope_base, "partial_rotary_factor": c.parts.rope_share}
-    sections = [len(range(n, c.rope_dim // 2, 3)) for n in range(3)]  # other programs need them
+    # Other programs need the number of frequencies for time, height and width, which alternate.
+    sections = [len(range(n, c.rope_dim // 2, 3)) for n in range(3)]
     rope |= {"mrope_section": sections, "mrope_interleaved": True}
     return write_sizes(c) | {
         "hidden_act": "silu",
@@ -127,7 +133,7 @@ def _delta(c: TransformerConfig) -> Tensors:
         sizes.value_heads,
         {"query": sizes.keys, "key": sizes.keys, "value": sizes.values},
     )
-    found: Tensors = {
+    tensors: Tensors = {
         **linear(("delta", "strength"), f"{module}in_proj_b", embed, heads),
         **linear(("delta", "decay"), f"{module}in_proj_a", embed, heads),
         ("delta", "decay_log_scale"): Stored(f"{module}A_log", (heads,), is_wide=True),
@@ -138,16 +144,17 @@ def _delta(c: TransformerConfig) -> Tensors:
         **linear(("delta", "output_gate"), f"{module}in_proj_z", embed, sizes.values),
         **linear(("delta", "out"), f"{module}out_proj", sizes.values, embed),
     }
+    # The tensor names stay empty here; side_by_side fills in the names of the fused tensors.
     for name, outputs in qkv_sizes.items():
-        found |= linear(("delta", name), "", embed, outputs)
-        # A depthwise convolution is [channels, 1, width].
-        found["delta", f"{name}_filter"] = Stored(
+        tensors |= linear(("delta", name), "", embed, outputs)
+        # A depthwise convolution is stored as [channels, 1, width].
+        tensors["delta", f"{name}_filter"] = Stored(
             "", (outputs, 1, sizes.convolution), (3, 0, 1), (2, 0)
         )
     kernels = [("delta", name, "kernel") for name in qkv_sizes]
     filters = [("delta", f"{name}_filter") for name in qkv_sizes]
-    found = side_by_side(found, f"{module}in_proj_qkv.weight", *kernels)
-    return side_by_side(found, f"{module}conv1d.weight", *filters)
+    tensors = side_by_side(tensors, f"{module}in_proj_qkv.weight", *kernels)
+    return side_by_side(tensors, f"{module}conv1d.weight", *filters)
 
 
 QWEN3_5 = Family(

@@ -72,6 +72,7 @@ class DifferentiatedLoss:
     def __call__(
         self, weights: LossWeights, batch: PyTree, key: jax.Array, scale: jax.Array | None
     ) -> GradientResult:
+        # The new scales of fp8 layers are returned as the "gradients" of the old scales.
         variables = filter_trainable(weights.params), get_fp8_scales(weights.model_state)
         (_, (loss, metrics, new_state)), (gradients, fp8_scales) = jax.value_and_grad(
             self._scaled_loss, has_aux=True
@@ -92,7 +93,7 @@ class DifferentiatedLoss:
         model_state = with_fp8_scales(weights.model_state, fp8_scales)
         # Copy the containers, because NNX lets only the trace that created a variable change it.
         model_state, batch = jax.tree.map(lambda x: x, (model_state, batch))
-        results = self.loss_fn(params, *[model_state] * self.takes_state, batch, key)
+        results = self.loss_fn(params, *([model_state] if self.takes_state else []), batch, key)
         if hasattr(results, "shape"):
             rest = "({}, model_state)" if self.takes_state else "{}"
             raise ValueError(

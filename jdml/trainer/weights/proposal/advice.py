@@ -44,6 +44,7 @@ def format_advice(
     )
     # Exports by jdml 0.5 and earlier contain random stream counters, which loading ignores.
     counters = {name for leaf in leaves if leaf.is_random for name in leaf.names}
+    # Maps each tensor of the source to all its names; a tied weight has several.
     weights = {
         name: [name] for name in source.tensors if given.translate_name(name) not in counters
     }
@@ -77,6 +78,8 @@ def _make_tensor_type(shape: tuple[int, ...], dtype: np.dtype | None) -> TensorT
 
 def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
     """Yields the proposal as lines of Python keyword arguments."""
+    # None means that no patterns were found, so every name is listed. An empty list means that no
+    # new rename= is needed.
     if proposal.rules is None:
         entries = (
             f"{_format_literal(x.source_name)}: "
@@ -90,7 +93,9 @@ def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
             for pattern, replacement, pairs in proposal.rules
         )
         yield from ("rename={", *_indent(entries), "},")
-    comment = f"  # check the order of {abridged(proposal.uncertain, 3)}" * bool(proposal.uncertain)
+    comment = (
+        f"  # check the order of {abridged(proposal.uncertain, 3)}" if proposal.uncertain else ""
+    )
     if isinstance(proposal.transpose, dict):
         orders = ", ".join(
             f"{_format_literal(x)}: {order}" for x, order in proposal.transpose.items()
@@ -114,7 +119,7 @@ def _format_comment(pairs: Sequence[TensorPair]) -> str:
     """Returns a trailing comment if any pair is ambiguous or based only on shapes."""
     if alternatives := [pair.alternative for pair in pairs if pair.alternative is not None]:
         return f"  # tie with {alternatives[0]}"
-    return "  # by size alone" * any(pair.is_by_size for pair in pairs)
+    return "  # by size alone" if any(pair.is_by_size for pair in pairs) else ""
 
 
 def _format_literal(text: str) -> str:
