@@ -142,7 +142,9 @@ def consensus_admm(
     def update(
         updates: PyTree, state: ConsensusADMMState, params: PyTree, wire: Wire, **extra: Any
     ) -> tuple[PyTree, ConsensusADMMState]:
-        pulled = jax.tree.map(
+        # Every step applies the inner optimizer to the local problem, which gives the worker's
+        # parameters x. The last step of a round then also runs round_.
+        penalized_grads = jax.tree.map(
             lambda g, x, z, u: (g + state.rho * (x - z + u)).astype(g.dtype),
             updates,
             params,
@@ -151,12 +153,18 @@ def consensus_admm(
         )
         # The barrier makes XLA compute this once. Otherwise it would be recomputed at each use, and
         # z and the dual could not be updated in place.
-        pulled = jax.lax.optimization_barrier(pulled)
-        moves, inner_state = inner.update(pulled, state.inner, params, wire=wire, **extra)
+        penalized_grads = jax.lax.optimization_barrier(penalized_grads)
+        moves, inner_state = inner.update(penalized_grads, state.inner, params, wire=wire, **extra)
         steps: jax.Array = optax.safe_increment(state.steps)
         x = optax.apply_updates(params, moves)
 
         def round_() -> tuple[Any, ...]:
+            """Ends a round: updates z, then the dual, then the residual metrics and rho.
+
+            Returns:
+              ``(state, start)``. ``start`` has the step's ``(updates, new parameters)``, from which
+              the next round starts. It is ``()`` unless ``may_start_from_z``.
+            """
             relaxed = x
             if over_relaxation != 1:
                 relaxed = jax.tree.map(
@@ -178,11 +186,10 @@ def consensus_admm(
                 z = prox(z, jnp.where(state.rho > 0, 1 / (num_workers * state.rho), 0))
             dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
             local_sums = [_squares(_difference(x, z)), _squares(x), _squares(dual)]
-            if state.chosen is not None:
-                local_sums += [*measure(moves, pulled, x, z, state.z)]
-            totals = jax.lax.psum(
-                jnp.stack(local_sums), axis
-            )  # a single all-reduce of a few numbers
+            if state.chosen is not None:  # the state of the automatic choice of rho
+                local_sums += [*measure(moves, penalized_grads, x, z, state.z)]
+            # One all-reduce serves the residuals (the first three sums) and the choice of rho.
+            totals = jax.lax.psum(jnp.stack(local_sums), axis)
             metrics, norms = _residuals(
                 totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
             )
@@ -196,16 +203,19 @@ def consensus_admm(
                 new_rho = state.rho * factor
                 dual = jax.tree.map(lambda u: u / factor, dual)
             if chosen is not None:
+                z_change = norms[1]
                 new_rho, chosen = choose_penalty(
-                    chosen, state.rho, totals[3:], norms[1], int(every), num_workers
+                    chosen, state.rho, totals[3:], z_change, int(every), num_workers
                 )
                 # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
                 # because the old rho is far too large if the learning rate has jumped.
                 growth = jnp.where(new_rho > 0, (state.rho - new_rho) / new_rho, -1)
                 dual = jax.tree.map(lambda new, old: new + growth * old, dual, state.dual)
             metrics["admm_rho"] = new_rho
-            fresh = inner.init(x) if restart_inner else inner_state
-            new = ConsensusADMMState(steps, z, dual, fresh, new_rho, residual, metrics, chosen)
+            next_inner_state = inner.init(x) if restart_inner else inner_state
+            new = ConsensusADMMState(
+                steps, z, dual, next_inner_state, new_rho, residual, metrics, chosen
+            )
             if not may_start_from_z:
                 return new, ()
             start = updates_to(z, params, moves), z
@@ -216,12 +226,12 @@ def consensus_admm(
             return new, start
 
         metrics = {name: state.metrics[name] for name in METRICS}
-        within = state._replace(steps=steps, inner=inner_state, metrics=metrics)
-        without_exchange: tuple[Any, ...] = within, (moves, x) if may_start_from_z else ()
-        (new, start), due = if_due(
+        local_state = state._replace(steps=steps, inner=inner_state, metrics=metrics)
+        without_exchange: tuple[Any, ...] = local_state, ((moves, x) if may_start_from_z else ())
+        (new, start), branch_metrics = if_due(
             "consensus_admm", every, steps % every == 0, round_, without_exchange
         )
-        new = new._replace(metrics=new.metrics | due)
+        new = new._replace(metrics=new.metrics | branch_metrics)
         if not may_start_from_z:
             return moves, new
         moves, x = start
@@ -336,9 +346,9 @@ def penalty_factor(
       dual: ``|u|``, of the scaled dual variable.
     """
     # Comparing products instead of quotients avoids division by 0.
-    agreeing, settling = primal * dual, moved * size
+    primal_side, dual_side = primal * dual, moved * size
     factor = jnp.where(
-        agreeing > RATIO * settling, 2.0, jnp.where(settling > RATIO * agreeing, 0.5, 1.0)
+        primal_side > RATIO * dual_side, 2.0, jnp.where(dual_side > RATIO * primal_side, 0.5, 1.0)
     )
     # After convergence both residuals are rounding errors, and their ratio is meaningless.
     rounding = 100 * jnp.finfo(primal.dtype).eps * size

@@ -189,12 +189,14 @@ def parameter_server(
         if push_every > 1:
             accrued = jax.tree.map(lambda a, g: a + g.astype(a.dtype), state.accrued, updates)
 
-        def serve() -> tuple[PyTree, tuple[Any, ...]]:
+        def run_push() -> tuple[PyTree, tuple[Any, ...]]:
             """A push; returns the pending change, and ``(inner state, accrued, residual)``."""
             mean, errors = slices.mean_to_owners(accrued, residual.push, push, _with_key(wire, 0))
             mean = in_dtypes(mean, updates)
             if clip_norm is not None:
                 mean = slices.clipped(mean, clip_norm)
+            # The server's parameters w are not stored. They are the last pulled parameters plus the
+            # changes that were not sent yet: pending updates and compression errors.
             owned = slices.own(last_pulled, wire)
             for change in (by_path(state.pending), residual.pull):
                 owned = slices.moved(owned, change)
@@ -203,7 +205,7 @@ def parameter_server(
                 pending = jax.tree.map(lambda p, u: p + u.astype(p.dtype), state.pending, pending)
             return pending, (inner_state, f32_zeros(state.accrued), errors)
 
-        def fetch(pending: PyTree) -> tuple[Any, ...]:
+        def run_pull(pending: PyTree) -> tuple[Any, ...]:
             """A pull; returns ``(updates, new parameters, anchor, pending, residual)``."""
             change, errors = slices.owned_to_all(pending, residual.pull, pull, _with_key(wire, 1))
             new = jax.tree.map(lambda x, u: (x + u).astype(x.dtype), last_pulled, change)
@@ -212,9 +214,9 @@ def parameter_server(
             anchor = () if local_tx is None else new
             return in_dtypes(change, updates), new, anchor, f32_zeros(state.pending), errors
 
-        def serve_and_fetch() -> tuple[Any, Any]:
-            pending, served = serve()
-            return fetch(pending), served
+        def push_and_pull() -> tuple[Any, Any]:
+            pending, push_result = run_push()
+            return run_pull(pending), push_result
 
         # Unlike zeros_like, jnp.zeros gives arrays that JAX types as invariant over the workers.
         local_updates, local_state = (
@@ -226,26 +228,33 @@ def parameter_server(
                 updates, state.local, params, wire=wire, **extra
             )
             local_updates = in_dtypes(local_updates, updates)
-        moved = params if local_tx is None else optax.apply_updates(params, local_updates)
-        unfetched = local_updates, moved, state.anchor
-        unserved, push_due = (state.inner, accrued, residual.push), steps % push_every == 0
-        waiting: tuple[Any, Any]
+        local_params = params if local_tx is None else optax.apply_updates(params, local_updates)
+        # A push and a pull are conditional branches, so a step that skips one needs a result of the
+        # same structure. local_result has the first three items for a skipped pull.
+        local_result = local_updates, local_params, state.anchor
+        skipped_push = state.inner, accrued, residual.push
+        push_due = steps % push_every == 0
+        if_not_due: tuple[Any, Any]
         if pull_every == 1:  # a pull follows each push, in the same branch
-            waiting = (*unfetched, (), residual.pull), unserved
-            (fetched, served), metrics = if_due(
-                _PUSH, push_every, push_due, serve_and_fetch, waiting
+            if_not_due = (*local_result, (), residual.pull), skipped_push
+            (pull_result, push_result), metrics = if_due(
+                _PUSH, push_every, push_due, push_and_pull, if_not_due
             )
         else:
-            waiting = state.pending, unserved
-            (pending, served), metrics = if_due(_PUSH, push_every, push_due, serve, waiting)
+            if_not_due = state.pending, skipped_push
+            (pending, push_result), metrics = if_due(
+                _PUSH, push_every, push_due, run_push, if_not_due
+            )
             pull_due = steps % pull_every == 0
             if local_tx is None:  # without a push since the last pull, there is nothing new to send
                 pull_due &= steps // push_every > (steps - pull_every) // push_every
-            kept: tuple[Any, ...] = (*unfetched, pending, residual.pull)
-            fetched, pulled = choose(_PULL, pull_due, (lambda: kept, lambda: fetch(pending)))
-            metrics |= pulled
-        inner_state, accrued, push_errors = served
-        moves, new, anchor, pending, pull_errors = fetched
+            skipped_pull: tuple[Any, ...] = (*local_result, pending, residual.pull)
+            pull_result, pull_metrics = choose(
+                _PULL, pull_due, (lambda: skipped_pull, lambda: run_pull(pending))
+            )
+            metrics |= pull_metrics
+        inner_state, accrued, push_errors = push_result
+        moves, new, anchor, pending, pull_errors = pull_result
         note_new_params(wire, moves, new)
         residual = ServerResidual(push_errors, pull_errors)
         return moves, ParameterServerState(

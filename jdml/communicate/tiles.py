@@ -103,7 +103,8 @@ def in_tiles(exchange: Exchange) -> Exchange:
         elif codec.padded_length(1) < max(width, codec.granularity) and len(matrix) % (
             num_workers * max(codec.granularity // width, 1)
         ):
-            # Padding to whole rows would enlarge the payload.
+            # The codec can send short blocks, and the matrix does not split into whole blocks per
+            # worker. Padding it would enlarge the payload, so the vector is sent as it is.
             return exchange(vector, axis, codec, key, feedback)
         out = exchange(matrix, axis, InTiles(codec, width, multiple), key, feedback)
         if platform() == "tpu":

@@ -41,10 +41,14 @@ def contiguous(
     if not cumulative[-1]:
         return np.array_split(samples, num_workers)
     targets = cumulative[-1] * np.arange(1, num_workers) / num_workers
+    # Find the sample at which the cumulative weight reaches each target, and split before or after
+    # this sample, whichever is nearer to the target.
     boundaries = np.searchsorted(cumulative, targets, side="left")
     before = np.concatenate(([0.0], cumulative))[boundaries]
-    boundaries = boundaries + (cumulative[boundaries] - targets <= targets - before)
-    # Every worker gets at least one sample.
+    is_after_nearer = cumulative[boundaries] - targets <= targets - before
+    boundaries = np.where(is_after_nearer, boundaries + 1, boundaries)
+    # Every worker gets at least one sample: make the boundaries strictly increasing from 1, and
+    # then leave a sample for each later worker.
     k = np.arange(num_workers - 1)
     boundaries = np.maximum.accumulate(np.maximum(boundaries - k, 1)) + k
     boundaries = np.minimum(boundaries, num_samples - num_workers + 1 + k)

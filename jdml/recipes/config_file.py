@@ -41,22 +41,24 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
       ValueError: an unknown or repeated key, or a value of another type; with file and line.
     """
     file = storage.as_path(path)
-    known = (fields.options_of(also) if also else {}) | fields.options_of(kind)
-    found: Overrides = {}
+    option_types = (fields.options_of(also) if also else {}) | fields.options_of(kind)
+    entries: Overrides = {}
 
     def read_group(mapping: Any, prefix: Key) -> None:
+        """Adds a YAML mapping's options to ``entries``; ``prefix`` names the enclosing groups."""
         for name, node in mapping.value:
             place = f"{file}:{yaml_nodes.line_of(name)}"
             try:
                 if not isinstance(name, yaml.ScalarNode):
                     raise ValueError("expected the name of an option before the colon.")
-                typed = (*prefix, *option_names.key_of(name.value))
-                key = option_names.resolved(typed, known)
-                if not (group_of(known[key]) and isinstance(node, yaml.MappingNode)):
-                    _add(found, key, Entry(node, spelled(*typed), place), known[key])
+                written_key = (*prefix, *option_names.key_of(name.value))
+                key = option_names.resolved(written_key, option_types)
+                if not (group_of(option_types[key]) and isinstance(node, yaml.MappingNode)):
+                    _add(entries, key, Entry(node, spelled(*written_key), place), option_types[key])
                     continue
             except ValueError as error:
                 raise ValueError(f"{place}: {error}") from None
+            # Recurse outside of the try block, so that an error gets only its own location.
             read_group(node, key)
 
     if isinstance(root := yaml_nodes.read(file), yaml.MappingNode):
@@ -66,7 +68,7 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
             f"{file}:{yaml_nodes.line_of(root)}: expected options such as steps: 100, one per "
             "line, with a space after the colon."
         )
-    return upgrade.config_entries(found, file)
+    return upgrade.config_entries(entries, file)
 
 
 def _add(found: Overrides, key: Key, entry: Entry, hint: Any) -> None:
@@ -127,7 +129,8 @@ def _plain(value: Any, hint: Any = None) -> Any:
     if storage.scheme_of(value):
         return str(storage.as_path(value))
     text = os.path.expanduser(value)
-    is_written = not may_be_path and fields.rules(hint)  # Folder, NewFile
+    # Output paths (the types Folder and NewFile) have validation rules, and need not exist yet.
+    is_written = not may_be_path and fields.rules(hint)
     is_local = is_written or os.path.exists(text) or glob.glob(text, recursive=True)
     return str(Path(text).absolute()) if is_local else text
 

@@ -173,6 +173,7 @@ def find_remat_groups(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[RematG
     # The backward pass begins with the head, which would be recomputed right after it ran.
     if blocks and not blocks[-1].is_layer and _is_after_last_checkpoint(jaxpr, blocks[-1]):
         blocks.pop()
+    # The key is the path to a block's outermost scan, or the block itself outside of scans.
     by_loop: dict[Any, list[TracedBlock]] = collections.defaultdict(list)
     for block in blocks:
         depth = _find_scan_depth(block)
@@ -233,6 +234,7 @@ def _insert_checkpoints(
     ``depth`` is the nesting level of ``jaxpr``, and indexes each block's path of enclosing
     equations.
     """
+    # First recurse into the equations whose bodies contain chosen blocks.
     nested_blocks: dict[int, dict[TracedBlock, _BlockPolicies]] = collections.defaultdict(dict)
     for block, policies in chosen.items():
         if len(block.path) > depth:
@@ -244,6 +246,7 @@ def _insert_checkpoints(
         x: i for i, equation in enumerate(jaxpr.eqns) for x in filter_variables(equation.invars)
     }
     last_read |= dict.fromkeys(filter_variables(open_jaxpr(jaxpr).outvars), len(jaxpr.eqns))
+    # Then replace each block of this jaxpr with a checkpoint, at the block's last equation.
     local_blocks = [block for block in chosen if len(block.path) == depth]
     for block in local_blocks:
         *earlier, last = block.indices
@@ -277,6 +280,8 @@ def _insert_checkpoints_in_bodies(
         inside = {x: chosen[x] for x in chosen if x.path[depth].body_index == position}
         new_body = body._replace(jaxpr=_insert_checkpoints(body.jaxpr, inside, depth + 1))
         new = replace_body(new, new_body)
+    # Only the outermost scan is split, and only if some iterations need another policy. Its blocks
+    # form one group with the same policies, so any of them can be inspected.
     block, (_, iterations, others) = next(iter(chosen.items()))
     if depth != _find_scan_depth(block) or iterations == equation.params["length"]:
         return new

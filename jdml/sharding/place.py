@@ -130,6 +130,7 @@ def init(
     mesh = as_mesh("init", mesh)
 
     def create(*args: Any) -> Callable[[], Any]:
+        """Creates the arrays; the returned function builds the model under the caller's mesh."""
         args = sync_across_hosts("init", {"arguments": args}, mesh)["arguments"]
         options = local_autotuning_options(mesh) | (compiler_options or {})
         jitted, assemble, shapes = _compile_init(
@@ -211,7 +212,7 @@ def _compile_init(
       model from a pytree with the structure of ``shapes``.
     """
     given_mesh, mesh = mesh, with_auto_axes(mesh)
-    graphdefs: list[Any] = []
+    graphdefs: list[Any] = []  # tracing stores the model's GraphDef here, if it has NNX modules
     explicit_specs: list[P] = []  # filled in if make_model needs Explicit axes
 
     def make_arrays(*args: Any) -> PyTree:
@@ -238,17 +239,17 @@ def _compile_init(
         specs = rules(abstract)
     else:  # a tree of specs, which is callable too if it is an Equinox module
         specs = extend_specs_to_state(abstract, rules)
-    flat = broadcast_specs(specs, abstract)
+    leaf_specs = broadcast_specs(specs, abstract)
     if explicit_specs:  # shardings set by the model take precedence over the rules
-        flat = [
+        leaf_specs = [
             model_spec if any(model_spec) else spec
-            for model_spec, spec in zip(explicit_specs, flat, strict=True)
+            for model_spec, spec in zip(explicit_specs, leaf_specs, strict=True)
         ]
     padding = on_indivisible or (rules.on_indivisible if isinstance(rules, Rules) else "error")
-    for (path, leaf), spec in zip(leaves_with_paths(abstract), flat, strict=True):
-        fit_spec(path, leaf.shape, spec, mesh, padding)
+    for (path, leaf), spec in zip(leaves_with_paths(abstract), leaf_specs, strict=True):
+        fit_spec(path, leaf.shape, spec, mesh, padding)  # only validates the spec
     leaves, treedef = jax.tree.flatten(abstract)
-    shapes = [padded_shape(x.shape, spec, mesh) for x, spec in zip(leaves, flat, strict=True)]
+    shapes = [padded_shape(x.shape, spec, mesh) for x, spec in zip(leaves, leaf_specs, strict=True)]
 
     # The function returns only leaves: an optimizer that is created inside is a different object in
     # every trace, so a train state that contains it would have a different tree structure.
@@ -259,7 +260,7 @@ def _compile_init(
         created = restore_axis_types(created, given_mesh, explicit=bool(explicit_specs))
         return nnx.merge(graphdefs[0], created) if graphdefs else created
 
-    leaf_shardings = [NamedSharding(mesh, s) for s in flat]
+    leaf_shardings = [NamedSharding(mesh, s) for s in leaf_specs]
     jitted = jax.jit(make_leaves, out_shardings=leaf_shardings, compiler_options=compiler_options)
     abstract_leaves = [
         jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)

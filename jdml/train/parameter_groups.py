@@ -79,6 +79,8 @@ def muon_dimensions(params: PyTree, stack: str = "layers") -> PyTree:
     def dimensions(kind: ParameterKind, path: str, num_dims: int) -> MuonDimensionNumbers | None:
         if kind != "matrix":
             return None
+        # Dims count from the end, which leaves out the leading layer and expert dims. A projection
+        # to heads has one input dim; every other matrix has one output dim.
         dims = tuple(range(-2 if re.search(_EXPERT_PATTERN, path) else -num_dims, 0))
         num_inputs = 1 if re.search(_HEAD_PROJECTION_PATTERN, path) else len(dims) - 1
         return MuonDimensionNumbers(dims[:num_inputs], dims[num_inputs:])
@@ -93,6 +95,7 @@ def _map_parameters(
     ndims = [(path, len(x.shape)) for path, x in leaves_with_paths(params)]
     if stack != "layers":  # the default name is allowed to match nothing
         warn_of_unmatched("stack", [f"{re.escape(stack)}/"], [path for path, _ in ndims])
+    # This matches "layers/mlp", but not an entry of a list, such as "layers/0/mlp".
     in_stack = re.compile(rf"(^|/){re.escape(stack)}/(?!\d+(/|$))")
     stacked = {path: ndim for path, ndim in ndims if in_stack.search(path)}
     # Infer the number of leading stack dims, which is 3 in a pipeline and 1 otherwise. Within one

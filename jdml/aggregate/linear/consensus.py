@@ -54,50 +54,53 @@ class ConsensusADMM(Method):
 
     def init(self, problem, params):
         flat, _ = ravel_pytree(params)
-        num = max(problem.rows.grid)
+        num_workers = max(problem.rows.grid)
         if self.rho is None:
             # The default is the mean eigenvalue of the loss's Hessian, which also approximates the
             # curvature of each worker's f_k.
             if problem.loss.num_outputs is None:
-                bends = problem.loss.curvature(problem.margins(params), problem.y)
+                loss_curvature = problem.loss.curvature(problem.margins(params), problem.y)
             else:
-                bends = problem.loss.smoothness / 2
+                loss_curvature = problem.loss.smoothness / 2
             norms = problem.rows.squared_norms() + problem.intercept
-            rho = jnp.mean(problem.sample_weight * bends * norms) / problem.rows.shape[1]
+            rho = jnp.mean(problem.sample_weight * loss_curvature * norms) / problem.rows.shape[1]
             rho = jnp.where(rho > 0, rho, 1.0)
         else:
             rho = jnp.asarray(self.rho)
-        zeros = jnp.zeros((num, flat.size), flat.dtype)
-        curvature = jax.tree.map(lambda x: jnp.broadcast_to(x, (num, *x.shape)), no_curvature(flat))
+        zeros = jnp.zeros((num_workers, flat.size), flat.dtype)
+        curvature = jax.tree.map(
+            lambda x: jnp.broadcast_to(x, (num_workers, *x.shape)), no_curvature(flat)
+        )
         return ConsensusState(params, zeros + flat, zeros, rho.astype(flat.dtype), curvature)
 
     def step(self, problem, state):
         rows = problem.rows
-        num = max(rows.grid)
-        flat, unravel = ravel_pytree(state.z)
+        num_workers = max(rows.grid)
+        old_z, unravel = ravel_pytree(state.z)
 
-        def on_worker(block, y, weight, x, dual, curvature, flat, rho, penalty):
+        def on_worker(block, y, weight, x, dual, curvature, old_z, rho, penalty):
             local_problem = problem.replace(rows=block, y=y, sample_weight=weight, penalty=penalty)
-            linear, quadratic = -rho * (flat - dual), jnp.full_like(flat, rho)
+            # Up to a constant, ρ/2 |x - z + u|² = -ρ (z - u)·x + ρ/2 |x|².
+            linear, quadratic = -rho * (old_z - dual), jnp.full_like(old_z, rho)
             return minimise(local_problem, x, unravel, linear, quadratic, self.accuracy, curvature)
 
         samples = rows.parts(problem.y), rows.parts(problem.sample_weight)
         x, curvature = rows.each(
             on_worker,
             (*samples, state.x, state.dual, state.curvature),
-            (flat, state.rho, problem.penalty),
+            (old_z, state.rho, problem.penalty),
         )
-        relaxed = self.over_relaxation * x + (1 - self.over_relaxation) * flat
-        mean = jnp.sum(relaxed + state.dual, axis=0) / num
+        relaxed = self.over_relaxation * x + (1 - self.over_relaxation) * old_z
+        mean = jnp.sum(relaxed + state.dual, axis=0) / num_workers
         # The objective is the mean of the f_k plus R. In terms of their sum, the penalty is K R.
         z = problem.prox(unravel(mean), 1 / state.rho)
-        new, _ = ravel_pytree(z)
-        dual = state.dual + relaxed - new
+        new_z, _ = ravel_pytree(z)
+        dual = state.dual + relaxed - new_z
         rho = state.rho
         if self.adaptive:
-            norm, root = jnp.linalg.norm, math.sqrt(num)
-            size = jnp.maximum(norm(x), root * norm(new))
-            factor = penalty_factor(norm(x - new), root * norm(new - flat), size, norm(dual))
+            norm, root_k = jnp.linalg.norm, math.sqrt(num_workers)
+            size = jnp.maximum(norm(x), root_k * norm(new_z))
+            factor = penalty_factor(norm(x - new_z), root_k * norm(new_z - old_z), size, norm(dual))
             rho, dual = rho * factor, dual / factor
         return ConsensusState(z, x, dual, rho, curvature)
 

@@ -1,4 +1,10 @@
-"""E3M0: 4-bit floats with a sign and a 3-bit exponent, relative to the scale of a block or row."""
+"""E3M0: 4-bit floats with a sign and a 3-bit exponent, relative to the scale of a block or row.
+
+The code works on the bits of f32 numbers: bit 31 is the sign, bits 23 to 30 are the exponent plus
+127, and the rest is the mantissa. ``magnitude(x)`` returns the bits of ``|x|``. For a scale
+``2^e``, ``grid`` is the biased exponent ``e + 127``. A 4-bit *code* has the sign in bit 3, and
+below it a number k, which stands for ``2^(e - 7 + k)``, or for zero if k is 0.
+"""
 
 import dataclasses
 
@@ -43,13 +49,13 @@ class E3M0(ShortRows):
         return scales["exponent"].astype(jnp.int32)
 
     def to_codes(self, x: jax.Array, grid: Grid, noise: jax.Array | None) -> jax.Array:
-        return octave(x, grid, 7) | ((bits_of(x) >> 28) & 8)
+        return octave(x, grid, 7) | ((bits_of(x) >> 28) & 8)  # moves the sign from bit 31 to bit 3
 
     def from_codes(self, codes: jax.Array, grid: Grid) -> jax.Array:
         # Blocks with NaN or infinity decode to NaN: 0 × NaN is NaN.
         scale = float_of(jnp.where(grid == _NOT_A_NUMBER, 0x7FC00000, grid << 23))
         code = codes.astype(jnp.int32)
-        power = jnp.where(code & 7 == 0, 0, ((code & 7) + 120) << 23)
+        power = jnp.where(code & 7 == 0, 0, ((code & 7) + 120) << 23)  # the bits of 2^(k - 7)
         return float_of(power | ((code & 8) << 28)) * scale
 
 
@@ -126,20 +132,22 @@ class E3M0Row(Codec):
         scale = _FORMAT.of_largest(largest(rows))["exponent"][:, None]
         grid = scale.astype(jnp.int32)
         half = rows.shape[1] // 2
-        runs = rows[:, :half], rows[:, half:]
-        codes = join_planes([_FORMAT.to_codes(x, grid, None) for x in runs], 4)
-        low, high = (_level(x[:, :_BYTES], grid) for x in runs)
-        first = low + _LEVELS * high + (((grid >> _BITS) & 1) << 7)
-        return jnp.concatenate([first.astype(jnp.uint8), codes[:, _BYTES:]], axis=1)
+        halves = rows[:, :half], rows[:, half:]
+        # Byte i holds element i of both halves of the row.
+        codes = join_planes([_FORMAT.to_codes(x, grid, None) for x in halves], 4)
+        # The first 8 bytes instead hold two base-11 digits, and bit i of the scale as the top bit.
+        low, high = (_level(x[:, :_BYTES], grid) for x in halves)
+        header = low + _LEVELS * high + (((grid >> _BITS) & 1) << 7)
+        return jnp.concatenate([header.astype(jnp.uint8), codes[:, _BYTES:]], axis=1)
 
     def decode_rows(self, payload: jax.Array, length: int) -> jax.Array:
-        first = payload[:, :_BYTES].astype(jnp.int32)
-        grid = jnp.sum((first >> 7) << _BITS, axis=1, keepdims=True, dtype=jnp.int32)
-        pair = first & 127
+        header = payload[:, :_BYTES].astype(jnp.int32)
+        grid = jnp.sum((header >> 7) << _BITS, axis=1, keepdims=True, dtype=jnp.int32)
+        pair = header & 127
         levels = [_code(pair % _LEVELS), _code(pair // _LEVELS)]
         codes = jnp.concatenate([join_planes(levels, 4), payload[:, _BYTES:]], axis=1)
-        runs = [_FORMAT.from_codes(x, grid) for x in split_planes(codes, 4)]
-        return jnp.concatenate(runs, axis=1)
+        halves = [_FORMAT.from_codes(x, grid) for x in split_planes(codes, 4)]
+        return jnp.concatenate(halves, axis=1)
 
 
 def _level(x: jax.Array, grid: jax.Array) -> jax.Array:
@@ -167,9 +175,10 @@ def e3m0_row() -> E3M0Row:
     row thus takes exactly half a byte per element.
 
     The errors are those of :func:`e3m0`, where ``a`` is the absolute maximum of the row:
-    ``|error_i| <= |x_i| / 3``, or ``a / 96`` if that is larger; for the first sixteen elements
-    ``a / 24``. Smaller elements are sent as zero; use :func:`jdml.communicate.error_feedback` to
-    add them in later rounds. A row with a NaN or infinity decodes to NaN.
+    ``|error_i| <= |x_i| / 3``, or ``a / 96`` if that is larger; ``a / 24`` for the first eight
+    elements of each half of the row. Smaller elements are sent as zero; use
+    :func:`jdml.communicate.error_feedback` to add them in later rounds. A row with a NaN or
+    infinity decodes to NaN.
 
     The range of the scale is seven octaves below the largest element of all leaves in the row. This
     fits models whose leaves have updates of similar size, as with Adam, and small models, for which

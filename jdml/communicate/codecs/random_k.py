@@ -9,7 +9,7 @@ from jdml.communicate.codecs.base import Codec, Payload
 from jdml.communicate.codecs.largest import magnitude_bits
 from jdml.communicate.codecs.sparse import SparseCodec, amount_of
 
-_INFINITY = 0x7F800000
+_INFINITY = 0x7F800000  # the bits of f32 infinity; those of NaN are larger
 
 
 @dataclasses.dataclass(frozen=True)
@@ -19,7 +19,7 @@ class RandomK(SparseCodec):
     k: int | float
     values: Codec | None = None
     unbiased: bool = False
-    is_part: bool = dataclasses.field(init=False, repr=False)
+    is_part: bool = dataclasses.field(init=False, repr=False)  # whether k is a fraction
 
     needs_key = True
 
@@ -39,11 +39,12 @@ class RandomK(SparseCodec):
         return seeds, self.elements(seeds, rows.shape[1])
 
     def elements(self, index: Payload, length: int) -> jax.Array:
+        """Generates the indices ``[num_rows, k]`` from ``index``, which holds each row's seed."""
         slots = self.num_slots(length)
-        shortest, longer = divmod(length, slots)
+        min_size, num_longer = divmod(length, slots)
         stratum = jnp.arange(slots, dtype=jnp.int32)
-        start = stratum * shortest + jnp.minimum(stratum, longer)
-        size = shortest + (stratum < longer).astype(jnp.int32)
+        start = stratum * min_size + jnp.minimum(stratum, num_longer)
+        size = min_size + (stratum < num_longer).astype(jnp.int32)
 
         def draw(seed: jax.Array) -> jax.Array:
             # The generator is fixed, so that the result does not depend on JAX's default.

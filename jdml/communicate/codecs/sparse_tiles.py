@@ -20,6 +20,7 @@ Shape = tuple[int, ...]
 
 _SIDE = 64
 _LOW_BITS = 6
+# An element's byte has two flags above its low index bits: its sign, and which level it takes.
 _NEGATIVE, _LARGE = 1 << _LOW_BITS, 2 << _LOW_BITS
 
 
@@ -31,14 +32,15 @@ def tile_shape(shape: Shape) -> Shape:
     usually counts layers. A dim is split into equal parts, and padded if they do not divide it.
     """
 
-    def part(length: int, limit: int) -> int:
+    def even_side(length: int, limit: int) -> int:
         return math.ceil(length / math.ceil(length / limit)) if length else 1
 
     order = sorted(range(len(shape)), key=lambda d: (d == 0 and len(shape) > 2, -shape[d]))
-    tile = [part(n, _SIDE) if d in order[:2] else 1 for d, n in enumerate(shape)]
+    tile = [even_side(n, _SIDE) if d in order[:2] else 1 for d, n in enumerate(shape)]
     for d in order:
-        room = _SIDE**2 * tile[d] // math.prod(tile)
-        tile[d] = part(shape[d], 1 << room.bit_length() - 1)
+        max_side = _SIDE**2 * tile[d] // math.prod(tile)
+        power_of_two = 1 << (max_side.bit_length() - 1)  # rounded down
+        tile[d] = even_side(shape[d], power_of_two)
     return tuple(tile)
 
 
@@ -89,10 +91,12 @@ class SparseTiles:
         values, encoded = take(rows, index), code.encode(index)
         low = encoded["low"].astype(jnp.int32)
         if self.quantise:
-            size, used = jnp.abs(values), index < rows.shape[1]
-            large = size > _mean(size, used)
+            magnitudes, used = jnp.abs(values), index < rows.shape[1]
+            large = magnitudes > _mean(magnitudes, used)
             low |= jnp.where(values < 0, _NEGATIVE, 0) | jnp.where(large, _LARGE, 0)
-            values = jnp.concatenate([_mean(size, used & ~large), _mean(size, large)], axis=1)
+            values = jnp.concatenate(
+                [_mean(magnitudes, used & ~large), _mean(magnitudes, large)], axis=1
+            )
         return pack({"high": encoded["upper"], "low": low.astype(jnp.uint8), "values": values})
 
     def decode(self, message: jax.Array, shape: Shape, tile: Shape | None = None) -> jax.Array:
@@ -108,8 +112,8 @@ class SparseTiles:
         encoded = {"upper": parts["high"], "low": low % (1 << _LOW_BITS)}
         index = self._index_code(length).decode(encoded)
         if self.quantise:
-            size = jnp.where(low & _LARGE > 0, values[:, 1:], values[:, :1])
-            values = jnp.where(low & _NEGATIVE > 0, -size, size)
+            magnitudes = jnp.where(low & _LARGE > 0, values[:, 1:], values[:, :1])
+            values = jnp.where(low & _NEGATIVE > 0, -magnitudes, magnitudes)
         zeros = jnp.zeros(length, jnp.float32)
         rows = jax.vmap(lambda i, v: zeros.at[i].set(v, mode="drop"))(index, values)
         return _from_rows(rows, shape, tile)

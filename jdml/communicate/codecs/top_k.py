@@ -17,7 +17,7 @@ class TopK(IndexedCodec):
     k: int | float
     values: Codec | None = None
     block: int | None = None
-    is_part: bool = dataclasses.field(init=False, repr=False)
+    is_part: bool = dataclasses.field(init=False, repr=False)  # whether k is a fraction
 
     def __post_init__(self) -> None:
         self._check("top_k", "k")
@@ -40,10 +40,13 @@ class TopK(IndexedCodec):
         return length // self.block * amount_of("top_k", "k", self.k, self.block)
 
     def _places(self, rows: jax.Array, layout: BitLayout, num_slots: int) -> jax.Array:
+        """Returns the selected elements' positions in each row's bit mask of 32-bit words."""
         if self.block is None:
             return largest(rows, layout, num_slots)
-        k, one = num_slots // layout.groups, BitLayout(1, layout.width)
-        words = largest_words(rows.reshape(-1, self.block), one, k)
+        # Select in each block as if it were a row, and then join the blocks' bit masks.
+        k = num_slots // layout.groups
+        block_layout = BitLayout(1, layout.width)
+        words = largest_words(rows.reshape(-1, self.block), block_layout, k)
         return places(words.reshape(len(rows), layout.num_words), num_slots)
 
     def _layout(self, length: int) -> BitLayout:

@@ -145,23 +145,25 @@ def mean_carrying(
     if isinstance(codec, Reducer):
         state = codec.init(x) if residual is None else residual
         return codec.mean_carrying(x, exact, state, axis, key)
-    inner, feedback = split_feedback(codec)
+    base_codec, feedback = split_feedback(codec)
     leaves, treedef = jax.tree.flatten(x)
     residuals = jax.tree.leaves(residual)
-    carried: list[jax.Array] = []
-    if num_workers == 1 or (inner is None and topology == "two_phase"):
+    carried: list[jax.Array] = []  # receives the mean of ``exact``, if that is sent
+    if num_workers == 1 or (base_codec is None and topology == "two_phase"):
         # The exact mean has no compression error, but an old residual must still be added.
         values = [a.astype(jnp.float32) for a in leaves]
         if feedback:
             values = [a + e for a, e in zip(values, residuals, strict=True)]
-        small = bucket_elements if bucket_elements and transport.between_processes() else SMALL
-        means = joined_mean([*values, *jax.tree.leaves(exact)], axis, small)
+        join_threshold = (
+            bucket_elements if bucket_elements and transport.between_processes() else SMALL
+        )
+        means = joined_mean([*values, *jax.tree.leaves(exact)], axis, join_threshold)
         means, carried = means[: len(values)], means[len(values) :]
         errors = [jnp.zeros_like(e) for e in residuals]
     else:
-        encoder = inner or Uncompressed()
+        encoder = base_codec or Uncompressed()
         # Without a codec, the payload would have to be packed into bytes just to append ``exact``.
-        carries = exact is not None and inner is not None and topology in _END_IN_A_GATHER
+        sends_exact = exact is not None and base_codec is not None and topology in _END_IN_A_GATHER
 
         def gather_with_exact(payload: Payload, axis: Axis) -> Payload:
             assert exact is not None
@@ -170,10 +172,11 @@ def mean_carrying(
             return payload
 
         def exchange(number: int, *vectors: jax.Array) -> tuple[jax.Array, ...]:
+            """Averages bucket ``number``, given its values and, with feedback, its residual."""
             bucket_key = None if key is None else jax.random.fold_in(key, number)
             vector = vectors[0] + vectors[1] if feedback else vectors[0]
             reduce = TOPOLOGIES[topology]
-            if carries and number == 0:
+            if sends_exact and number == 0:
                 reduce = functools.partial(reduce, gather=gather_with_exact)
             mean, error = in_tiles(reduce)(vector, axis, encoder, bucket_key, feedback)
             return (mean,) if error is None else (mean, error)

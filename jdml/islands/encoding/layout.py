@@ -66,11 +66,11 @@ class FlatLayout:
     """Places leaves of these shapes in a vector: one after the other, each in blocks or tiles.
 
     A part ends with the row that brings it to ``part_bytes`` encoded bytes. Without
-    ``even_parts``, as in the first two formats, it extends to the end of that row's piece.
+    ``even_parts``, as in the store's first two formats, it extends to the end of the row's piece.
 
     Attributes:
       shapes: The leaves' shapes.
-      rule: The job's rule, which has the formats.
+      rule: The job's encoding: the row formats, and the block length unless rows are tiles.
       size: Elements of the vector, including the zeros that pad blocks and tiles.
       parts: The pieces of each part.
     """
@@ -84,27 +84,30 @@ class FlatLayout:
         even_parts: bool = True,
     ) -> None:
         self.shapes, self.rule, self._block = shapes, rule, rule.block
-        self._places: list[slice] = []
-        self.size = filled = 0
+        self._places: list[slice] = []  # each leaf's range of the vector, including padding
+        self.size = 0
+        filled = 0  # the encoded bytes in the last part
         self.parts: list[list[Piece]] = [[]]
         for shape in shapes:
             tile = self._tile(shape)
-            length = self._block or math.prod(tile)
+            row_length = self._block or math.prod(tile)
             size = math.prod(tile_grid(shape, tile)) * math.prod(tile)
-            size += -size % length
+            size += -size % row_length  # pad to whole rows
             self._places.append(slice(self.size, self.size + size))
+            # Split the leaf into pieces, and start a new part whenever the last one is full.
             while self.size < (end := self._places[-1].stop):
                 if filled >= part_bytes:
                     self.parts.append([])
                     filled = 0
-                rows = PIECE // length
+                rows = PIECE // row_length
                 if even_parts:
                     rows = min(
-                        rows, math.ceil((part_bytes - filled) / rule.format.row_bytes(length))
+                        rows, math.ceil((part_bytes - filled) / rule.format.row_bytes(row_length))
                     )
-                piece = Piece(slice(self.size, min(self.size + rows * length, end)), length)
+                piece = Piece(slice(self.size, min(self.size + rows * row_length, end)), row_length)
                 self.parts[-1].append(piece)
-                self.size, filled = self.size + piece.size, filled + piece.num_bytes(rule.format)
+                self.size += piece.size
+                filled += piece.num_bytes(rule.format)
 
     def _tile(self, shape: Shape) -> Shape:
         """Returns a leaf's tile shape. Blocks are row-major, which equals tiles of one element."""
@@ -133,6 +136,8 @@ class FlatLayout:
         if math.prod(shape) <= limit:
             return [_whole(shape)]
         tile, sides = self._tile(shape), list(shape)
+        # Shrink the leading dims to one tile each until the box fits. Then widen the last of them
+        # again, so that it is split evenly into as few boxes as the limit allows.
         for d, tiles in enumerate(tile_grid(shape, tile)):
             sides[d] = tile[d]
             if fitting := limit // math.prod(sides):
@@ -151,7 +156,9 @@ class FlatLayout:
     def _locate(self, leaf: int, box: Box | None) -> tuple[slice, Shape, Shape, Shape]:
         """A box's range of the vector, its shape, its tiles in each dim, and their shape."""
         whole = self.shapes[leaf]
-        box, tile, first = box or _whole(whole), self._tile(whole), 0
+        box = box or _whole(whole)
+        tile = self._tile(whole)
+        first = 0  # the row-major index of the box's first tile
         for side, t, tiles in zip(box, tile, tile_grid(whole, tile), strict=True):
             first = first * tiles + side.start // t
         shape = shape_of(box)
@@ -167,12 +174,14 @@ class FlatLayout:
         if not self._block:
             if any(padding := [-n % t for n, t in zip(shape, tile, strict=True)]):
                 array = np.pad(array, [(0, n) for n in padding])
+            # Make each tile contiguous: [grid0, tile0, grid1, tile1, ...] -> [*grid, *tile].
             split = array.reshape([n for pair in zip(grid, tile, strict=True) for n in pair])
             array = split.transpose([*range(0, split.ndim, 2), *range(1, split.ndim, 2)])
         vector[place] = array.reshape(-1)
         # After a leaf's last box, the zeros that fill its last block are written too.
         padded = self._places[leaf]
-        if self._block and place.stop == padded.start + math.prod(self.shapes[leaf]) < padded.stop:
+        leaf_end = padded.start + math.prod(self.shapes[leaf])
+        if self._block and place.stop == leaf_end and leaf_end < padded.stop:
             vector[place.stop : padded.stop] = np.zeros(padded.stop - place.stop, np.float32)
 
     def read(self, vector: Vector, leaf: int, box: Box | None = None) -> Floats:
@@ -236,10 +245,11 @@ def usual_part_bytes(layout: FlatLayout, link: Link | None = None) -> int:
     gets smaller parts, as long as their transfer takes much longer than that overhead.
     """
     size = layout.num_bytes(layout.rule.format)
-    usual = min(max(size // 32, min(size // 8, 1 << 20), _LEAST_PART_BYTES), PART_BYTES)
+    # As the model grows: 8 parts, then parts of 1 MB, then 32 parts, then parts of PART_BYTES.
+    target = min(max(size // 32, min(size // 8, 1 << 20), _LEAST_PART_BYTES), PART_BYTES)
     if link is not None:
-        usual = min(usual, max(int(link.up * _PART_SECONDS), size // _MOST_SMALL_PARTS, 1 << 10))
-    return math.ceil(size / math.ceil(size / usual)) if size else usual
+        target = min(target, max(int(link.up * _PART_SECONDS), size // _MOST_SMALL_PARTS, 1 << 10))
+    return math.ceil(size / math.ceil(size / target)) if size else target
 
 
 def shape_of(box: Box) -> Shape:

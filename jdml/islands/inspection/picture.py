@@ -42,7 +42,7 @@ def draw(job: Job, path: str | os.PathLike[str]) -> "Figure":
         return float(time - start) / seconds
 
     has_losses = any(mean_loss(x) is not None for x in records)  # private islands store none
-    heights = [0.6 + 0.5 * len({life["name"] for life in lives}), *[2.4] * has_losses]
+    heights = [0.6 + 0.5 * len({life["name"] for life in lives}), *([2.4] if has_losses else [])]
     figure = Figure(figsize=(WIDTH, sum(heights) + 0.6), layout="constrained")
     panels = figure.subplots(len(heights), sharex=True, height_ratios=heights, squeeze=False)[:, 0]
     work = panels[0]
@@ -61,26 +61,38 @@ def draw(job: Job, path: str | os.PathLike[str]) -> "Figure":
 
 
 def _draw_work(panel: Any, records: list[Record], lives: list[dict[str, Any]], at: Any) -> None:
+    """Draws a row of bars for each island.
+
+    ``lives`` has an entry for each start of an island, and ``at`` maps a wall time to the x axis.
+    """
     changes = [x for record in records for x in record.changes]
     total = sum(x.tokens for x in changes) or 1
     devices = {life["name"]: life["devices"] for life in lives}
     rows = {name: row for row, name in enumerate(devices)}
     labels = []
     for name, row in rows.items():
-        own = [x for x in changes if x.name == name]
+        island_changes = [x for x in changes if x.name == name]
         # The first change after a launch includes compilation, so its duration is estimated from
         # its number of steps.
-        usual = next((x.step_seconds for x in own if x.step_seconds), math.inf)
-        for i, x in enumerate(own):
+        fallback_step_seconds = next(
+            (x.step_seconds for x in island_changes if x.step_seconds), math.inf
+        )
+        for i, x in enumerate(island_changes):
             if x.first == 1:
-                began = max(x.began, x.ended - x.steps * (x.step_seconds or usual))
-                own[i] = dataclasses.replace(x, began=began)
+                began = max(x.began, x.ended - x.steps * (x.step_seconds or fallback_step_seconds))
+                island_changes[i] = dataclasses.replace(x, began=began)
         for parity, alpha in enumerate((1.0, 0.65)):  # so that single rounds can be told apart
-            spans = [(at(x.began), at(x.ended) - at(x.began)) for x in own if x.round % 2 == parity]
+            spans = [
+                (at(x.began), at(x.ended) - at(x.began))
+                for x in island_changes
+                if x.round % 2 == parity
+            ]
             panel.broken_barh(
                 spans, (row - 0.3, 0.6), color=colour_of(row), alpha=alpha, linewidth=0
             )
-        labels.append(f"{name}, {sum(x.tokens for x in own) / total:.0%}\n{_short(devices[name])}")
+        labels.append(
+            f"{name}, {sum(x.tokens for x in island_changes) / total:.0%}\n{_short(devices[name])}"
+        )
     starts = [(at(life["time"]), rows[life["name"]]) for life in lives]
     refused = [(at(r.time), rows[x.name]) for r in records for x in r.left_out if x.name in rows]
     for points, marker, label in [(starts, ">", "started"), (refused, "x", "change left out")]:

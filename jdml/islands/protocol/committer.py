@@ -8,6 +8,11 @@ for, never the agreement.
 
 A change is *full* if it has all steps of a round. A round takes a range of its *parts* (stored
 chunks), the round's *fragment*. *Lockstep* means that ``island.delay`` is set.
+
+In a *sharded* merge, the islands in ``Record.mergers`` each merge some of the parts; otherwise
+every island merges all of them. A *sweep* is one pass of the rounds over the whole model. Offers
+are identified by a ``ChangeKey``, ``(island name, life, round)``, where *life* counts the island's
+starts.
 """
 
 import dataclasses
@@ -53,6 +58,7 @@ class RoundCommitter:
         self._job, self._island, self._clock = context.job, context.island, context.clock
         self._context, self._peers, self._inbox, self._last = context, peers, inbox, last
         self._round, self._opened = last.round + 1, self._clock.now()
+        # A cache of the offers that were read, which lasts across attempts.
         self._changes: dict[ChangeKey, PseudoGradient | None] = {}  # None if the offer is damaged
         self.waiting_for = f"round {self._round}"
         self.lacks_islands = False
@@ -60,6 +66,10 @@ class RoundCommitter:
 
     def attempt(self, own: Offer | None, cycle: float) -> Record | None:
         """Commits the round if it is complete; returns the record that the store has then.
+
+        The caller polls this method. It checks for this island's turn (``_rank``), reads the offers
+        (``_readable``), checks that no island must be waited for (``_awaited``), and creates the
+        record (``_commit``). It returns None, rather than waiting, if a step cannot finish yet.
 
         Args:
           own: This island's undecided change, if it is announced.
@@ -71,7 +81,8 @@ class RoundCommitter:
             self.first_full_change = next(
                 (x for x in self._read_offers(offers[:1]) if x.is_full), None
             )
-        rank, waited = self._rank(offers), self._clock.now() - own.time if own else 0.0
+        rank = self._rank(offers)
+        waited = self._clock.now() - own.time if own else 0.0
         # A backup waits at least a quarter of a round for the island whose turn it is.
         if rank and waited < backoff(rank) * cycle / 4:
             return None
@@ -152,17 +163,24 @@ class RoundCommitter:
         """Decides on a change; rejects it if not finite, or stale before any part is merged."""
         if self._has_missed(change):
             return "missed"
-        (sweeps, step), last = change.expires, self._last
+        sweeps, step = change.expires  # the change is stale once the job is past both
+        last = self._last
         is_young = last.sweeps < sweeps or last.step <= step or last.rest_of(*change.key)
         return "accepted" if change.norm is not None and is_young else "refused"
 
     def _awaited(self, own: Offer, offered: set[str], cycle: float) -> str:
-        """The islands that the round waits for, in words; empty if this island may commit it."""
+        """The islands that the round waits for, in words; empty if this island may commit it.
+
+        The round first waits for expected islands that have no offer yet, until the deadline if
+        there is one. It then waits, without a deadline, until ``island.min`` islands are present.
+        Only this second check updates ``lacks_islands``.
+        """
         island, last, now = self._island, self._last, self._clock.now()
         if island.name not in offered:
             return "its own change, which the store does not list"
         # Only a full, punctual change shows that the round's work is done. An island with such a
-        # change waits only as long as its training can continue; a patient one has no deadline.
+        # change waits only as long as its training can continue. Without one, or in lockstep, the
+        # island is "patient": it waits without a deadline.
         is_patient = island.delay is not None or not own.change.is_full
         is_patient = is_patient or own.change.round < self._round
         deadline = max(own.time + cycle / 2, self._opened + last.work_seconds)
@@ -177,13 +195,13 @@ class RoundCommitter:
             expected |= {x.name for x in self._peers.living() if x.round >= last.round - 1}
         missing = sorted(filter(self._peers.may_deliver, expected - offered))
         # Heartbeats are read again less and less often, so that a long wait costs few requests.
-        stale = now - min(max(NOTICEABLE / 2, (now - own.time) / 2), island.beat)
+        refresh_cutoff = now - min(max(NOTICEABLE / 2, (now - own.time) / 2), island.beat)
         if missing and is_patient:
-            self._peers.refresh(stale, missing)
+            self._peers.refresh(refresh_cutoff, missing)
         if missing and (is_patient or now < deadline):
             return ", ".join(missing)
         if len(offered) < island.min:
-            self._peers.refresh(stale)
+            self._peers.refresh(refresh_cutoff)
         living = self._peers.living()
         # No round waits for a step that is longer than a round, but such an island counts.
         present = offered | {x.name for x in living if x.state == "slow"}
@@ -199,6 +217,10 @@ class RoundCommitter:
         return f"{island.min - len(present)} more of at least {island.min} islands: {who}"
 
     def _commit(self, offers: list[ChangeKey]) -> Record | None:
+        """Decides on each offer, and creates the round's record unless another island was first.
+
+        Returns the stored record, or None if a part of a change is not visible in the store yet.
+        """
         job, last = self._job, self._last
         changes = self._usable(offers)
         damaged = {key[0] for key in offers if self._changes[key] is None}

@@ -4,6 +4,9 @@
 current sharding rules. Both have a custom backward pass. Each device stores its queries, keys,
 values, output and the log-sum-exp of each query, and recomputes the scores. ``plain_attention``
 computes all scores at once; it is their reference.
+
+A *form* is the algorithm by which the devices exchange their shards (``FORMS``). ``Limits`` holds
+the segment ids and the sliding window, and a ``Region`` holds the current mesh and sharding rules.
 """
 
 import functools
@@ -93,13 +96,13 @@ def attention_on_shards(
     """
     check_arrays(query, key, value)
     size = jax.lax.axis_size(axis)
-    chosen = _form(form, axis, size, causal, order, block, softcap)
+    algorithm = _form(form, axis, size, causal, order, block, softcap)
     check_divides(query.shape[2] * size, size, order)
     limits = _limits(segment_ids, window, causal, (query.shape[0], query.shape[2] * size))
     if cudnn.runs_in_region():
-        chosen, limits = _fused(chosen, limits, window, query, query.shape[2])
-    chosen.check(query.shape[1], query.shape[2])
-    return _attend(chosen, None, query, key, value, limits, P(), P())
+        algorithm, limits = _fused(algorithm, limits, window, query, query.shape[2])
+    algorithm.check(query.shape[1], query.shape[2])
+    return _attend(algorithm, None, query, key, value, limits, P(), P())
 
 
 def divided_attention(
@@ -162,15 +165,19 @@ def divided_attention(
         mapped, or there are no sharding rules.
     """
     check_arrays(query, key, value)
-    limits = _limits(segment_ids, window, causal, query.shape[::2])
+    batch_and_seq = query.shape[::2]
+    limits = _limits(segment_ids, window, causal, batch_and_seq)
     here = region("divided_attention")
     spec, key_spec, axis = (P(), P(), ()) if here is None else specs_of(here, query, key, order)
-    size, head_parts = (1, 1) if here is None else map(here.num_parts, (axis or None, spec[1]))
-    chosen, length = _form(form, axis, size, causal, order, block, softcap), query.shape[2] // size
+    num_seq_shards, num_head_shards = (
+        (1, 1) if here is None else map(here.num_parts, (axis or None, spec[1]))
+    )
+    algorithm = _form(form, axis, num_seq_shards, causal, order, block, softcap)
+    local_length = query.shape[2] // num_seq_shards
     if cudnn.runs_on(first_device()):
-        chosen, limits = _fused(chosen, limits, window, query, length)
-    chosen.check(query.shape[1] // head_parts, length)
-    return _attend(chosen, here, query, key, value, limits, spec, key_spec)
+        algorithm, limits = _fused(algorithm, limits, window, query, local_length)
+    algorithm.check(query.shape[1] // num_head_shards, local_length)
+    return _attend(algorithm, here, query, key, value, limits, spec, key_spec)
 
 
 def attention_axis_size() -> int:
@@ -194,8 +201,9 @@ def _attend(
     def run(f: Any, in_specs: Any, out_specs: Any) -> Any:
         return f if here is None else here.run(f, in_specs, out_specs)
 
+    # If only the query heads are sharded, each device selects the key heads that it needs.
     selection = Selection.of(here, key.shape[1], spec, key_spec)
-    kept_specs = form.kept_specs(spec) if here is not None else None
+    residual_specs = form.kept_specs(spec) if here is not None else None
     limits_specs = Limits._make((P(*spec[:1]), P()))
 
     def forward(query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits) -> Any:
@@ -203,7 +211,7 @@ def _attend(
             return form.forward(query, selection.take(key), selection.take(value), limits)
 
         specs = (spec, key_spec, key_spec, limits_specs)
-        residuals = run(on_device, specs, kept_specs)(query, key, value, limits)
+        residuals = run(on_device, specs, residual_specs)(query, key, value, limits)
         output, log_sum = checkpoint_name((residuals.output, residuals.log_sum), KEPT)
         return output, (residuals._replace(output=output, log_sum=log_sum), limits)
 
@@ -217,7 +225,7 @@ def _attend(
             return d_query, *(selection.put(x) for x in d_kv)
 
         residuals, limits = saved
-        specs = (kept_specs, spec, limits_specs)
+        specs = (residual_specs, spec, limits_specs)
         backward = run(on_device, specs, (spec, key_spec, key_spec))
         return *backward(residuals, gradient, limits), None
 
@@ -244,6 +252,7 @@ def _fused(
     if not isinstance(form, Ring):
         return form, limits
     if form.axis_size == 1 and isinstance(window, int) and limits.segments is None:
+        # The kernel applies the window itself, so no limits remain to be masked.
         fused, rest = FusedRing(**asdict(form), window=window), Limits()
     else:
         fused, rest = FusedRing(**asdict(form)), limits

@@ -60,16 +60,19 @@ def sizes_of(
     num_tokens: int, num_choices: int, num_experts: int, num_parts: int, slack: float
 ) -> BlockSizes:
     """Computes the block sizes; the arguments are as in ``dropless.rows_of_round``."""
-    own, most = num_experts // num_parts, num_parts * num_tokens
+    num_local_experts = num_experts // num_parts
+    max_rows = num_parts * num_tokens  # an expert gets at most every token of every device
     # Small counts fluctuate a lot, and up to FEW_ROWS rows cost no more than reading the kernel.
-    mean = max(num_tokens * num_choices / own, FEW_ROWS)
+    mean = max(num_tokens * num_choices / num_local_experts, FEW_ROWS)
+    # With a slack of 2, these are 1.25 and 0.5 times the mean, rounded up to multiples of 8.
     first, further = (8 * math.ceil(slack * share * mean / 8) for share in (5 / 8, 1 / 4))
-    if first >= most:
-        return BlockSizes(most, further, 0, own, 1)
+    if first >= max_rows:
+        return BlockSizes(max_rows, further, 0, num_local_experts, 1)
     # An expert with c rows needs at most (c - 1) // further overflow blocks, as first >= further.
-    num_needed = (min(num_choices, own) * most - 1) // further
-    num_early = min(own // 2, num_needed)
-    return BlockSizes(first, further, num_early, own, 1 + -(-(num_needed - num_early) // own))
+    num_needed = (min(num_choices, num_local_experts) * max_rows - 1) // further
+    num_early = min(num_local_experts // 2, num_needed)
+    num_later_rounds = -(-(num_needed - num_early) // num_local_experts)  # rounded up
+    return BlockSizes(first, further, num_early, num_local_experts, 1 + num_later_rounds)
 
 
 class Dispatch(NamedTuple):
@@ -117,7 +120,7 @@ class PlacedRounds:
     def needed(self, plan: Dispatch) -> jax.Array:
         """Returns the number of rounds that the busiest device needs."""
         late = jnp.max(jnp.sum(self._num_further(plan), axis=1)) - self.sizes.num_early
-        return 1 + -(-jnp.maximum(late, 0) // self.sizes.num_own)
+        return 1 + -(-jnp.maximum(late, 0) // self.sizes.num_own)  # rounded up
 
     def run(
         self,
@@ -151,7 +154,7 @@ class PlacedRounds:
     def _num_further(self, plan: Dispatch) -> jax.Array:
         """Counts the overflow blocks that each expert needs, [receivers, experts per device]."""
         beyond = jnp.maximum(jnp.sum(plan.counts, axis=0) - self.sizes.first, 0)
-        return -(-beyond // self.sizes.further)
+        return -(-beyond // self.sizes.further)  # rounded up
 
     def _further(
         self, plan: Dispatch, skipped: jax.Array | int, number: int
@@ -162,14 +165,17 @@ class PlacedRounds:
           The slices to send, the shape (blocks, slots), and the local expert of each block.
         """
         size, needed = self.sizes.further, self._num_further(plan)
+        # A device's overflow blocks are numbered expert by expert. Each expert has the blocks
+        # [begins, ends), shifted so that this round handles [0, number).
         ends = jnp.cumsum(needed, axis=1) - skipped
         begins = ends - needed
         # The ranks of each expert's rows that fall into these blocks.
         low, high = (self.sizes.first + size * jnp.clip(x - begins, 0, needed) for x in (0, number))
         slices = _slices(plan, low, high, size * jnp.clip(begins, 0, number))
         # Blocks that are not needed have only zeros, and count as the last expert's.
-        mine = ends[jax.lax.axis_index(self.layout.axes), :-1]
-        return slices, (number, size), jnp.sum(jnp.arange(number)[:, None] >= mine, 1, jnp.int32)
+        local_ends = ends[jax.lax.axis_index(self.layout.axes), :-1]
+        block_experts = jnp.sum(jnp.arange(number)[:, None] >= local_ends, 1, jnp.int32)
+        return slices, (number, size), block_experts
 
 
 def _slices(plan: Dispatch, low: Any, high: Any, starts: jax.Array) -> _Slices:
@@ -178,10 +184,11 @@ def _slices(plan: Dispatch, low: Any, high: Any, starts: jax.Array) -> _Slices:
     An expert's rows are ranked in the order of their senders.
     """
     counts = plan.counts
-    before = jnp.cumsum(counts, axis=0) - counts
-    begin, end = jnp.clip(before, low, high), jnp.clip(before + counts, low, high)
+    first_rank = jnp.cumsum(counts, axis=0) - counts
+    begin, end = jnp.clip(first_rank, low, high), jnp.clip(first_rank + counts, low, high)
+    # The offset of each expert's rows in the sender's sorted rows.
     in_sender = jnp.cumsum(counts.reshape(len(counts), -1), axis=1).reshape(counts.shape) - counts
-    offsets = in_sender + begin - before, starts + begin - low
+    offsets = in_sender + begin - first_rank, starts + begin - low
     # Empty slices begin at 0, which is inside every array.
     source, target = (jnp.where(end > begin, x, 0) for x in offsets)
     return _Slices(source, target, end - begin)

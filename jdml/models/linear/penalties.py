@@ -84,6 +84,8 @@ def _pytree(cls):
 
 
 class _ElasticNet(Penalty):
+    """``R = l1 |w|_1 + l2/2 |w|²``. Subclasses make each strength a field, or fix it at 0."""
+
     l1: float | jax.Array
     l2: float | jax.Array
 
@@ -96,8 +98,8 @@ class _ElasticNet(Penalty):
 
     def prox(self, v, step):
         # Soft thresholding of v is v minus its projection onto a box (Moreau's identity).
-        held = projections.projection_box(v, -step * self.l1, step * self.l1)
-        return ((v - held) / (1 + step * self.l2)).astype(v.dtype)
+        clipped = projections.projection_box(v, -step * self.l1, step * self.l1)
+        return ((v - clipped) / (1 + step * self.l2)).astype(v.dtype)
 
     def conjugate(self, u):
         # For l2 = 0 the quotient is 0/0 if |u| <= l1, which must give 0, and infinite otherwise.
@@ -152,9 +154,11 @@ class _Constraint(Penalty):
     constraint = True
 
     def value(self, w):
-        slack = jnp.sqrt(jnp.finfo(w.dtype).eps)
-        off = jnp.max(jnp.abs(w - self.project(w)), initial=0.0)
-        return jnp.where(off <= slack * (1 + jnp.max(jnp.abs(w), initial=0.0)), 0.0, jnp.inf)
+        tolerance = jnp.sqrt(jnp.finfo(w.dtype).eps)
+        violation = jnp.max(jnp.abs(w - self.project(w)), initial=0.0)
+        return jnp.where(
+            violation <= tolerance * (1 + jnp.max(jnp.abs(w), initial=0.0)), 0.0, jnp.inf
+        )
 
     def prox(self, v, step):
         return self.project(v)

@@ -6,7 +6,8 @@ conversation up to this answer ends.
 
 Many templates render a turn differently when other turns follow, so these renderings are not always
 prefixes of the full text. In that case a sentinel string (a "mark") is appended to each message, to
-align the two texts. A span is a ``(start, stop)`` range of characters.
+align the two texts. A span is a ``(start, stop)`` range of characters. The *parts* of an answer are
+its reply, without the reasoning, and the names of the tools that it calls.
 """
 
 import bisect
@@ -22,6 +23,7 @@ Render = Callable[[Sequence[Message], bool], str]
 """Messages, and whether to add the prompt for an answer → text."""
 
 _MARK = re.compile(r"JDML\d+MARK")
+# An unfinished tag at the end of a text, such as "<t".
 _OPEN_TAG = re.compile(r"[<\[(][^\s<>\[\]()]*\Z")
 _REASONING = ("reasoning_content", "thinking", "reasoning")
 _THINK_TAG = re.compile(r"(</?think>)")
@@ -38,6 +40,9 @@ def answer_spans(
     render: Render, messages: Sequence[Message], whole: Rendered, ends: Sequence[str], header: str
 ) -> list[Span]:
     """Returns the spans to train on: each answer with its end token, minus its masked spans.
+
+    Each answer is located by the first method that applies: a search for its exact text (only if
+    the template has no generation tags), the generation tags, or renderings of prefixes.
 
     Args:
       render: runs the template.
@@ -62,24 +67,28 @@ def answer_spans(
             continue
         is_tagged = len(whole.tagged) == len(answers) and _holds(text, tagged[n], messages[n])
         start, stop = tagged[n] if is_tagged else places.of_answer(n)
-        written = _end_of_parts(text, (start, stop), messages[n])
-        if written is None and _parts(messages[n]):
+        content_end = _end_of_parts(text, (start, stop), messages[n])
+        if content_end is None and _parts(messages[n]):
             what = "tool calls" if messages[n].get("tool_calls") else "text"
             raise ValueError(
                 f"message {n + 1}: the chat template does not write the {what} of this answer; "
                 "pass a template that does (--template)"
             )
-        found = [(at, end) for end in ends if (at := text.find(end, written or start, stop)) >= 0]
-        if not found:
+        # Extend a span that lacks an end token, or shorten an untagged span to its first one.
+        end_tokens = [
+            (at, end) for end in ends if (at := text.find(end, content_end or start, stop)) >= 0
+        ]
+        if not end_tokens:
             stop = _with_next_end(text, stop, ends)
         elif not is_tagged:
-            at, end = min(found)
+            at, end = min(end_tokens)
             stop = at + len(end)
-        for first, end_of_gap in sorted(_masked_spans(text, (start, stop), messages, n, ends)):
+        # Leave a gap for each masked span.
+        for gap_start, gap_end in sorted(_masked_spans(text, (start, stop), messages, n, ends)):
             # Drop trailing spaces, which share a token with the first masked word.
-            if before := text[start:first].rstrip():
+            if before := text[start:gap_start].rstrip():
                 spans.append((start, start + len(before)))
-            start = max(start, end_of_gap)
+            start = max(start, gap_end)
         spans.append((start, stop))
     return spans
 
@@ -158,35 +167,37 @@ def _masked_spans(
     text: str, span: Span, messages: Sequence[Message], n: int, ends: Sequence[str]
 ) -> Iterator[Span]:
     """Yields the masked spans of answer ``n`` as offsets in ``text``; ``span`` is the answer."""
-    message, (at, stop) = messages[n], span
+    message, (cursor, stop) = messages[n], span
     if not message.get(_MASKED_SPANS):
         return
-    stop -= next((len(end) for end in ends if text.endswith(end, at, stop)), 0)
+    stop -= next((len(end) for end in ends if text.endswith(end, cursor, stop)), 0)
     # Templates strip the segments between think tags, and may omit all but the last, which is the
     # reply. Locate the reply first, so that none of its words is mistaken for reasoning.
     reply = _THINK_TAG.split(message["content"])[-1].strip()
     find = text.find if message.get("tool_calls") else text.rfind  # calls follow the text
-    tag = text.rfind("</think>", at, stop)
-    reply_at = find(reply, at if tag < 0 else tag + len("</think>"), stop) if reply else stop
+    tag = text.rfind("</think>", cursor, stop)
+    reply_at = find(reply, cursor if tag < 0 else tag + len("</think>"), stop) if reply else stop
     if reply_at < 0:
         raise ValueError(
             f"message {n + 1}: the chat template changes this answer, so its parts that are not to "
             "be learned cannot be located; mark the whole answer, or pass another template "
             "(--template)"
         )
+    # Masked spans are given as offsets in a field of the message. Locate each of the field's
+    # segments in the text, and use these anchors to translate the offsets.
     for field in ("reasoning_content", "content"):
         segments, offset = _THINK_TAG.split(message.get(field) or ""), 0
-        offsets, places = [], []
+        field_starts, text_starts = [], []
         for number, segment in enumerate(segments, 1):
             core, is_reply = segment.strip(), field == "content" and number == len(segments)
-            if core and (found := reply_at if is_reply else text.find(core, at, reply_at)) >= 0:
-                offsets.append(offset + segment.index(core))
-                places.append(found)
-                at = found + len(core)
+            if core and (found := reply_at if is_reply else text.find(core, cursor, reply_at)) >= 0:
+                field_starts.append(offset + segment.index(core))
+                text_starts.append(found)
+                cursor = found + len(core)
             offset += len(segment)
-        places.append(at)
-        for bounds in message[_MASKED_SPANS].get(field, ()) if offsets else ():
-            first, end = (_place_of(x, offsets, places) for x in bounds)
+        text_starts.append(cursor)
+        for bounds in message[_MASKED_SPANS].get(field, ()) if field_starts else ():
+            first, end = (_place_of(x, field_starts, text_starts) for x in bounds)
             if first < end:
                 yield first, end
 
@@ -232,20 +243,23 @@ class _Places:
         if number == len(self._messages):
             return len(self._text)
         try:
-            first = self._render(self._messages[:number], answer_follows)
-            if self._text.startswith(first):
-                return len(first)
+            prefix = self._render(self._messages[:number], answer_follows)
+            if self._text.startswith(prefix):
+                return len(prefix)
             marked, whole = self._marked
-            first = self._render(marked[:number], answer_follows)
+            prefix = self._render(marked[:number], answer_follows)
         except TemplateError:  # some templates need a question, or at least one message
             return None
+        # Align the two renderings at the last mark that both contain. The boundary is where they
+        # stop agreeing after this mark.
         for n in reversed(range(number)):
-            here, there = first.find(_mark(n)), whole.find(_mark(n))
-            if here >= 0 and there >= 0:
-                common = _common_start(first[here:], whole[there:])
-                if answer_follows and common != first[here:]:  # such as <think> and <tool_call>
+            mark_in_prefix, mark_in_whole = prefix.find(_mark(n)), whole.find(_mark(n))
+            if mark_in_prefix >= 0 and mark_in_whole >= 0:
+                common = _common_start(prefix[mark_in_prefix:], whole[mark_in_whole:])
+                # Different tags may start alike, as <think> and <tool_call> do; drop the "<t".
+                if answer_follows and common != prefix[mark_in_prefix:]:
                     common = _OPEN_TAG.sub("", common)
-                before = _MARK.sub("", whole[:there] + common)
+                before = _MARK.sub("", whole[:mark_in_whole] + common)
                 return len(before) if self._text.startswith(before) else None
         return None
 

@@ -1,4 +1,10 @@
-"""Saves a decoder in a folder that ``transformers`` can load, one tensor at a time."""
+"""Saves a decoder in a folder that ``transformers`` can load, one tensor at a time.
+
+A *parameter* is an array of the model, and a *tensor* is an array in the files. A parameter that is
+stacked over layers or experts may become many tensors, and a tensor may fuse several parameters.
+The model's *family* (its architecture in ``transformers``) describes this mapping with a ``Stored``
+for each parameter. The *source* is the checkpoint from which the model was loaded.
+"""
 
 import contextlib
 import functools
@@ -107,20 +113,21 @@ def model_contents(
     folder, family, config = _checked(model, path, dtype, "save_pretrained")
     check_names(files or (), "save_pretrained", CONFIG, INDEX)
     dtype, tensors = _tensors(model, family, dtype, merge_adapters)
+    # The other processes write nothing, but take part in gathering each tensor.
     if jax.process_index() != 0:
         return Contents(folder, CONFIG, {}, _files(tensors, max_file_bytes))
     config, tensors = _as_published(model, family, config, tensors)
     set_field(config, ("dtype", "torch_dtype"), dtype)  # the second name is the older one
-    small, earlier, end = _companions(model, folder, files or {})
-    if end is not None:
-        set_field(config, ("eos_token_id",), end)
-    header = {**(metadata or {}), **metadata_of(small)}
-    small[CONFIG] = as_json(config)
+    small_files, files_to_remove, eos_token_id = _companions(model, folder, files or {})
+    if eos_token_id is not None:
+        set_field(config, ("eos_token_id",), eos_token_id)
+    header = {**(metadata or {}), **metadata_of(small_files)}
+    small_files[CONFIG] = as_json(config)
     if len(weights := _files(tensors, max_file_bytes)) > 1:
         size = sum(x.nbytes for x in tensors.values())
         file_of = {name: file for file, names in weights.items() for name in names}
-        small[INDEX] = as_json({"metadata": {"total_size": size}, "weight_map": file_of})
-    return Contents(folder, CONFIG, small, weights, header, earlier)
+        small_files[INDEX] = as_json({"metadata": {"total_size": size}, "weight_map": file_of})
+    return Contents(folder, CONFIG, small_files, weights, header, files_to_remove)
 
 
 def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> None:
@@ -173,29 +180,32 @@ def _tensors(
     """The dtype of the export, and the tensors of the decoder under the family's usual names."""
     origin = model.origin
     is_fused = origin is not None and origin.fused_experts and origin.family == family
-    places = FAMILIES[family].tensors(model.config, is_fused)
-    for where, _ in nnx.to_flat_state(nnx.state(model)):
-        is_quantised = where[:-1] in places
-        if where not in places and not is_quantised and not (merge_adapters and "lora" in where):
+    layouts = FAMILIES[family].tensors(model.config, is_fused)
+    for path, _ in nnx.to_flat_state(nnx.state(model)):
+        # A quantized parameter has its codes and scales one level below its path.
+        is_quantised = path[:-1] in layouts
+        if path not in layouts and not is_quantised and not (merge_adapters and "lora" in path):
             raise ValueError(
-                f"save_pretrained: {'/'.join(map(str, where))} is not part of {family}; merge "
+                f"save_pretrained: {'/'.join(map(str, path))} is not part of {family}; merge "
                 "adapters into the weights with merge_adapters=True or merge_lora, or save them "
                 "separately with save_adapters"
             )
-    wide = [where for where, stored in places.items() if stored.is_wide]
-    dtype = dtype or _narrowest(model, [where for where in places if where not in wide])
-    wide = [where for where in wide if _narrowest(model, [where]) != dtype]
-    parts_of: dict[str, list[_Part]] = {}
-    for where, stored in places.items():
+    # Parameters that published checkpoints keep in float32 do not affect the choice of dtype. They
+    # stay float32, unless the export's dtype is also their narrowest exact one.
+    float32_paths = [path for path, stored in layouts.items() if stored.is_wide]
+    dtype = dtype or _narrowest(model, [path for path in layouts if path not in float32_paths])
+    float32_paths = [path for path in float32_paths if _narrowest(model, [path]) != dtype]
+    parts_by_tensor: dict[str, list[_Part]] = {}
+    for path, stored in layouts.items():
         for place, name in stored.names.items():
-            parts_of.setdefault(name, []).append(_Part(where, stored, place))
+            parts_by_tensor.setdefault(name, []).append(_Part(path, stored, place))
     return dtype, {
         name: Tensor(
             parts[0].stored.shape,
-            np.float32 if parts[0].path in wide else _DTYPES[dtype],
+            np.float32 if parts[0].path in float32_paths else _DTYPES[dtype],
             functools.partial(_gather, model, parts),
         )
-        for name, parts in parts_of.items()
+        for name, parts in parts_by_tensor.items()
     }
 
 
@@ -246,7 +256,7 @@ def _copied(place: Place) -> Tensor:
 
 
 def _files(tensors: dict[str, Tensor], limit: int) -> dict[str, dict[str, Tensor]]:
-    """Splits tensors, in their order, into files of at most ``limit`` bytes."""
+    """Groups tensors in order into files of up to ``limit`` bytes, or of one larger tensor."""
     groups: list[dict[str, Tensor]] = [{}]
     size = 0
     for name, tensor in tensors.items():
@@ -351,7 +361,7 @@ def _narrowest(model: Transformer, paths: Iterable[Path]) -> str:
     # One after the other, because all processes must run collectives in the same order.
     fits = [tuple(map(bool, _fits(x.get_value()))) for x in parameters.values()]
     for number, name in enumerate(("bfloat16", "float16")):
-        if all(found[number] for found in fits):
+        if all(is_exact[number] for is_exact in fits):
             return name
     return "float32"
 
@@ -361,6 +371,8 @@ def _fits(x: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Whether bfloat16 and float16 represent all elements exactly, determined from their bits."""
     bits = jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.uint32)
     size = jnp.abs(x.astype(jnp.float32))
+    # float16 lacks the low 13 bits of a float32's mantissa, and bfloat16 the low 16. The normal
+    # numbers of float16 range from 2⁻¹⁴ to 65504.
     is_normal = (size >= 2.0**-14) & (size <= 65504.0) & (bits & 0x1FFF == 0)
     steps = size * 2.0**24  # below 2⁻¹⁴ the values of float16 are equally spaced
     is_small = (size < 2.0**-14) & (steps == jnp.round(steps))

@@ -106,6 +106,11 @@ class DualBounds:
     """Box constraints on the dual variables α of samples with labels ``y``.
 
     The ``gradient`` arguments are gradients of the function being minimized, the negated dual.
+
+    Attributes:
+      low, high: The bounds of each α: ``0 <= y α <= loss.dual_top``, or infinite if that is None.
+      is_open: Whether α must stay strictly inside the bounds.
+      unit: The typical magnitude of α.
     """
 
     def __init__(self, loss: Any, y: jax.Array) -> None:

@@ -53,9 +53,9 @@ class NewtonCG(DescentMethod):
 
     def _direction(self, problem, state) -> Params:
         """Approximates ``-H⁻¹ g``, up to the residual that :func:`newton_cg` states."""
-        size = norm(state.gradient)
-        left = size / jnp.where(state.memory > 0, state.memory, 1.0)
-        tolerance = jnp.minimum(0.5, jnp.sqrt(left)) * size
+        gradient_norm = norm(state.gradient)
+        relative_norm = gradient_norm / jnp.where(state.memory > 0, state.memory, 1.0)
+        tolerance = jnp.minimum(0.5, jnp.sqrt(relative_norm)) * gradient_norm
 
         def unfinished(cg: _CG) -> jax.Array:
             return (cg.squared > tolerance**2) & (cg.num_products < self.max_products) & ~cg.flat
@@ -73,11 +73,11 @@ class NewtonCG(DescentMethod):
         zero = jax.tree.map(jnp.zeros_like, state.gradient)
         r = add(zero, -1.0, state.gradient)
         start = _CG(zero, r, r, dot(r, r), jnp.zeros((), jnp.int32), jnp.zeros((), bool))
-        found = jax.lax.while_loop(unfinished, more, start)
+        result = jax.lax.while_loop(unfinished, more, start)
         # If even the first direction has no curvature, use the negative gradient.
         return jax.tree.map(
-            lambda x, g: jnp.where(found.flat & (found.num_products == 1), -g, x),
-            found.x,
+            lambda x, g: jnp.where(result.flat & (result.num_products == 1), -g, x),
+            result.x,
             state.gradient,
         )
 
@@ -144,10 +144,10 @@ def _whole_hessian(problem: Problem, margins: jax.Array) -> jax.Array:
     # Adding the same number to a feature's weights of all classes changes no probability, so the
     # Hessian is singular in this direction. The gradient is 0 in this direction, so that adding
     # curvature to it does not change the Newton step.
-    alike = jnp.full((outputs, outputs), 1 / outputs, matrix.dtype)
+    class_average = jnp.full((outputs, outputs), 1 / outputs, matrix.dtype)
     scale = jnp.trace(matrix) / len(matrix)
     free = jnp.ones(len(matrix) // outputs, matrix.dtype)
-    return matrix + scale * jnp.kron(jnp.diag(free), alike)
+    return matrix + scale * jnp.kron(jnp.diag(free), class_average)
 
 
 def _solve(matrix: jax.Array, right: jax.Array, least: jax.Array) -> jax.Array:
@@ -158,22 +158,22 @@ def _solve(matrix: jax.Array, right: jax.Array, least: jax.Array) -> jax.Array:
     succeeds. Callers pass the gradient norm as ``least``: the step is then no longer than 1, and
     the ridge is small near the minimum.
     """
-    mean = jnp.trace(matrix) / len(matrix)
+    mean_diagonal = jnp.trace(matrix) / len(matrix)
     eye = jnp.eye(len(matrix), dtype=matrix.dtype)
-    tiny = len(matrix) * jnp.finfo(matrix.dtype).eps * mean
+    min_pivot = len(matrix) * jnp.finfo(matrix.dtype).eps * mean_diagonal
 
-    def factorised(added: jax.Array) -> tuple[jax.Array, jax.Array]:
-        return jnp.linalg.cholesky(matrix + added * eye), added
+    def factorised(ridge: jax.Array) -> tuple[jax.Array, jax.Array]:
+        return jnp.linalg.cholesky(matrix + ridge * eye), ridge
 
     def fails(carry: tuple[jax.Array, jax.Array]) -> jax.Array:
-        factor, added = carry
-        found = jnp.min(jnp.diag(factor)) ** 2 > tiny  # False for NaN
-        return ~found & (added < mean + least)
+        factor, ridge = carry
+        is_factorized = jnp.min(jnp.diag(factor)) ** 2 > min_pivot  # False for NaN
+        return ~is_factorized & (ridge < mean_diagonal + least)
 
     def more(carry: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
         return factorised(jnp.maximum(10 * carry[1], least))
 
-    factor, _ = jax.lax.while_loop(fails, more, factorised(jnp.zeros_like(mean)))
+    factor, _ = jax.lax.while_loop(fails, more, factorised(jnp.zeros_like(mean_diagonal)))
     return jax.scipy.linalg.cho_solve((factor, True), right)
 
 

@@ -1,7 +1,8 @@
 """Pre-training data that is one continuous stream of bytes or token ids.
 
 ``TokenStream`` has the same batching methods as ``TokenizedDataset``, which holds separate
-documents, so that the training commands can use either.
+documents, so that the training commands can use either. A stream ignores their argument ``mix``,
+which weights several data sources.
 """
 
 import math

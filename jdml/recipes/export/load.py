@@ -172,7 +172,12 @@ def describes_model(job: Job) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class _Loader:
-    """The arguments of :func:`open_trained`, with one loading method per kind of source."""
+    """The arguments of :func:`open_trained`, with one loading method per kind of source.
+
+    The helpers return a model with its ``Placed``: the mesh and dtypes that were chosen for it, and
+    messages about them. A ``shape`` is a ``TransformerConfig``. A ``Record`` is the provenance that
+    is saved with a model, such as its step and the checksum of its base model.
+    """
 
     choice: ModelChoice
     mesh: Mesh | Placement
@@ -180,29 +185,33 @@ class _Loader:
     frozen_dtype: FrozenDtype | None
 
     def saved(self, path: Path) -> Trained:
+        """Loads a complete saved model, which needs no base model."""
         self.choice.refuse(
             f"{path} is not a run with checkpoints", "step", "best", "model", "adapter"
         )
         record = read_record(path)
-        notes = _notes_on(path, record, run_around(path))
+        notes = _describe_saved_step(path, record, run_around(path))
         return self._merged(path, record, {}, notes)
 
     def adapters(self, path: Path) -> Trained:
+        """Loads a folder of adapters onto their base model, checking its checksum if recorded."""
         self.choice.refuse(f"{path} holds one set of adapters", "step", "best", "adapter")
         config, record = read_json(path / ADAPTER_CONFIG), read_record(path)
         run = run_around(path)
-        notes, options = _notes_on(path, record, run), run.options if run else {}
+        notes, options = _describe_saved_step(path, record, run), run.options if run else {}
         files: Files = read_companions(epath.Path(path))
         if run and record is None:  # earlier versions saved the adapters alone
             weights = None if options.get("adapter") else run.newest.config.get("weights")
             record = Record(frozen_dtype=run.newest.config.get("frozen_dtype"), base=weights)
         record = record or Record()
         name, revision = config.get("base_model_name_or_path"), config.get("revision")
-        began = {"model": f"{name}@{revision}" if name and revision else name}
-        base, placed = self._base(began, self._as_trained(record.frozen_dtype, path))
+        initial_options = {"model": f"{name}@{revision}" if name and revision else name}
+        base, placed = self._base(
+            initial_options, self._resolve_frozen_dtype(record.frozen_dtype, path)
+        )
         model = load_adapters(base, path)
         if record.base not in (None, sum_of_bits(model, adapters=False)):
-            raise _other_weights(model, path)
+            raise _changed_base_error(model, path)
         if run and not files:
             files = run.tokenizer_files(model)
         elif record.base is None and TEMPLATE in files:  # TRL saves no stop tokens with adapters
@@ -210,29 +219,37 @@ class _Loader:
         return Trained(model, files, record, options, (*notes, *placed.notes))
 
     def of_run(self, run: Run, prefer_checkpoint: bool) -> Trained:
-        """Loads a run from its saved ``model/`` if that is current, or else from a checkpoint."""
+        """Loads a run from the chosen checkpoint, or from the run's saved ``model/`` folder.
+
+        ``model/`` comes first if it holds the checkpoint's parameters, unless ``prefer_checkpoint``
+        is set or the model fits only with a quantized base. Otherwise the checkpoint is loaded. If
+        that fails, ``model/`` is the fallback, provided that it may hold the same step. With
+        ``--model`` or ``--adapter``, ``model/`` is never used.
+        """
         choice, saved = self.choice, run.results / "model"
         checkpoint = run.checkpoint(choice.step, choice.best)
         record, is_last = read_record(saved), run.is_finished and choice.step is None
         may_use_saved = (saved / CONFIG).exists() and not (choice.model or choice.adapter)
 
-        def of_saved(note: str) -> Trained:
-            held = dataclasses.replace(record or Record(), seq_len=run.newest.record.seq_len)
-            return self._merged(saved, held, run.options, (note,))
+        def load_saved(note: str) -> Trained:
+            saved_record = dataclasses.replace(
+                record or Record(), seq_len=run.newest.record.seq_len
+            )
+            return self._merged(saved, saved_record, run.options, (note,))
 
         # Where model/ may hold the same step, it stands in for a checkpoint that cannot be used.
         if may_use_saved and checkpoint.is_held_by(record):
-            used = f"Using {checkpoint}, from {saved}"
+            message = f"Using {checkpoint}, from {saved}"
             if not prefer_checkpoint and not self._needs_quantised_base(checkpoint):
-                return of_saved(f"{used}.")
+                return load_saved(f"{message}.")
         elif may_use_saved and is_last and record is None:  # as earlier versions saved it
-            used = f"Using {saved}, which records no step and may be older than {checkpoint}"
+            message = f"Using {saved}, which records no step and may be older than {checkpoint}"
         else:
-            return self._of_checkpoint(run, checkpoint)
+            return self._load_checkpoint(run, checkpoint)
         try:
-            return self._of_checkpoint(run, checkpoint)
+            return self._load_checkpoint(run, checkpoint)
         except (OSError, ValueError) as error:
-            return of_saved(f"{used}, because the checkpoint cannot be used: {error}")
+            return load_saved(f"{message}, because the checkpoint cannot be used: {error}")
 
     def of_store(self, job: Job) -> Trained:
         """Loads the global model of a multi-island job after the chosen round."""
@@ -243,15 +260,17 @@ class _Loader:
                 "its arrays."
             )
         self.choice.refuse(f"{name} gives the model of its last round", "step", "best")
-        about, trained = job.spec["about"], {path for path, _, _ in job.spec["leaves"]}
-        options, shape = about["options"], config_of(about["model"])
-        dtype = self._as_trained(options.get("frozen_dtype", "float32"), name)
-        if about["recipe"] == "finetune":
+        description, trained_paths = job.spec["about"], {path for path, _, _ in job.spec["leaves"]}
+        options, shape = description["options"], config_of(description["model"])
+        dtype = self._resolve_frozen_dtype(options.get("frozen_dtype", "float32"), name)
+        if description["recipe"] == "finetune":
             base, placed = self._base(options, dtype, shape)
-            model = _with_adapters(base, trained, options)
-            frozen = [x for path, x in leaves_with_paths(nnx.state(model)) if path not in trained]
+            model = _with_adapters(base, trained_paths, options)
+            frozen = [
+                x for path, x in leaves_with_paths(nnx.state(model)) if path not in trained_paths
+            ]
             if frozen and f"{sum(digest_arrays(frozen)) % 2**64:016x}" != job.spec["frozen"]:
-                raise _other_weights(model, name)
+                raise _changed_base_error(model, name)
         else:
             model, placed = self._abstract(shape, dtype, name)
         newest, (graphdef, params) = job.newest(self.choice.round), nnx.split(model)
@@ -259,7 +278,7 @@ class _Loader:
         params = jax.device_put(with_weights(params, job, newest), shardings)
         with nnx.use_eager_sharding(False):
             model = nnx.merge(graphdef, params)
-        seq_len = options.get("seq_len") if about["recipe"] == "train" else None
+        seq_len = options.get("seq_len") if description["recipe"] == "train" else None
         privacy = guarantee_of_job(job, newest.round)
         record = Record(checkpoint=newest.digest, privacy=privacy, seq_len=seq_len)
         files = {file: job.file(file) for file in job.file_names()}
@@ -267,7 +286,7 @@ class _Loader:
         note = f"Using the weights after round {newest.round} of {rounds}, from {name}."
         return Trained(model, files, record, options, (note, *placed.notes))
 
-    def _of_checkpoint(self, run: Run, checkpoint: Checkpoint) -> Trained:
+    def _load_checkpoint(self, run: Run, checkpoint: Checkpoint) -> Trained:
         config = checkpoint.config
         if not isinstance(config.get("model"), dict):
             raise ValueError(
@@ -275,12 +294,12 @@ class _Loader:
                 "commands store. For a run of your own script, call trainer.restore(run) and then "
                 "trainer.export(path)."
             )
-        dtype = self._as_trained(config.get("frozen_dtype", "float32"), run.folder)
+        dtype = self._resolve_frozen_dtype(config.get("frozen_dtype", "float32"), run.folder)
         shape = config_of(config["model"])
-        if "weights" in config:
+        if "weights" in config:  # a fine-tuning run, which records the checksum of its base model
             model, placed = self._base(run.options, dtype, shape)
             if sum_of_bits(model) != config["weights"]:
-                raise _other_weights(model, run.folder)
+                raise _changed_base_error(model, run.folder)
             model = _with_adapters(model, checkpoint.shapes, config)
         else:
             model, placed = self._abstract(shape, dtype, run.folder)
@@ -296,6 +315,7 @@ class _Loader:
     def _merged(
         self, path: Path, record: Record | None, options: dict[str, Any], notes: tuple[str, ...]
     ) -> Trained:
+        """Loads a saved model, whose weights already include any adapters."""
         model, placed = self._pretrained(path, self.frozen_dtype)
         return Trained(model, {}, record or Record(), options, (*notes, *placed.notes))
 
@@ -357,7 +377,9 @@ class _Loader:
         placement, shape = self.mesh, config_of(config["model"])
         return isinstance(placement, Placement) and not placement.holds(shape, "bfloat16")
 
-    def _as_trained(self, dtype: FrozenDtype | None, where: str | Path) -> FrozenDtype | None:
+    def _resolve_frozen_dtype(
+        self, dtype: FrozenDtype | None, where: str | Path
+    ) -> FrozenDtype | None:
         """Returns the frozen dtype of training, the only one in which base checksums match."""
         if dtype and self.frozen_dtype not in (None, dtype):
             raise ValueError(
@@ -379,7 +401,7 @@ def _with_adapters(
     return add_lora(base, options["rank"], alpha=options["alpha"], targets=targets, tokens=tokens)
 
 
-def _other_weights(model: Transformer, where: str | Path) -> ValueError:
+def _changed_base_error(model: Transformer, where: str | Path) -> ValueError:
     assert model.origin is not None
     return ValueError(
         f"{model.origin.path} has different weights from those that {where} started from; give "
@@ -387,7 +409,7 @@ def _other_weights(model: Transformer, where: str | Path) -> ValueError:
     )
 
 
-def _notes_on(folder: Path, record: Record | None, run: Run | None) -> tuple[str, ...]:
+def _describe_saved_step(folder: Path, record: Record | None, run: Run | None) -> tuple[str, ...]:
     """Returns messages on which step a saved model holds, and whether its run has moved on."""
     is_known = record is not None and record.step is not None
     notes = [f"Using step {record.step}, from {folder}."] if record and is_known else []

@@ -152,7 +152,7 @@ class MaskView:
         except FloatingPointError:
             return None
         table = {case: result.item() for case, result in zip(cases, results, strict=True)}
-        return table if all(x == x for x in table.values()) else None
+        return table if all(x == x for x in table.values()) else None  # x == x is False for NaN
 
 
 class MaskCondition(NamedTuple):
@@ -187,6 +187,7 @@ def _match_nonzero_test(view: MaskView, allowed: frozenset[Any]) -> MaskView | N
     first, *others = view.operands
     if first.name not in ("mul", "and") or not jnp.issubdtype(first.dtype, jnp.integer):
         return None
+    # "x is nonzero" can be written as bool(x) is True, (x != 0) is True, or (x == 0) is False.
     is_test = view.name in ("convert_element_type", "ne", "eq") and allowed == {view.name != "eq"}
     return first if is_test and all(x.uniform_value == 0 for x in others) else None
 
@@ -200,10 +201,11 @@ def _split_nonzero_condition(view: MaskView) -> list[MaskCondition]:
     if view.name in ("mul", "and"):
         for flag, other in itertools.permutations(view.operands):
             if flag.possible_values is not None and flag.possible_values <= {0, 1}:
+                # flag & other tests only the lowest bit of other, so the full test must remain.
                 rest = (
                     _split_nonzero_condition(other)
                     if view.name == "mul"
-                    else [MaskCondition(view, ZERO, True)]
+                    else [MaskCondition(view, ZERO, is_negated=True)]
                 )
                 return [*split_condition(flag, frozenset({1})), *rest]
-    return [MaskCondition(view, ZERO, True)]
+    return [MaskCondition(view, ZERO, is_negated=True)]

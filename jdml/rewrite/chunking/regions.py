@@ -72,6 +72,7 @@ class HugeArrayRegion:
         (self.array,) = matmuls[0].outvars
         self.huge = _find_huge_arrays(equations, [x.outvars[0] for x in matmuls])
         self.matmuls = [x for x in matmuls if x.outvars[0] in self.huge]
+        # The region has every equation on a path from a huge matmul to a reader of a huge array.
         readers = (x for x in equations if not self.huge.isdisjoint(filter_variables(x.invars)))
         ends = [*self.huge, *(x for equation in readers for x in equation.outvars)]
         dependents = find_dependents(equations, self.huge)
@@ -113,6 +114,8 @@ class HugeArrayRegion:
         matmul, shape = self.matmuls[0], get_shape(self.array)
 
         def drawbacks(dim: int) -> tuple[bool, bool, bool, int]:
+            # Find how the operands must be split if the result (position 2, after the two operands)
+            # is split along this dim.
             split = next(find_splits(matmul, 2, SplitDim(dim), 1, IndexEvaluator((), {})))
             split_operands = {
                 x: form for x, form in zip(matmul.invars, split.operands, strict=True) if form
@@ -133,9 +136,8 @@ class HugeArrayRegion:
         """
         size = get_shape(self.array)[dim]
         for equation in reversed(find_needed_equations(self._all_equations, [self.array])):
-            if get_primitive_name(equation) == "reshape" and get_shape(equation.outvars[0])[:1] == (
-                size,
-            ):
+            is_reshape = get_primitive_name(equation) == "reshape"
+            if is_reshape and get_shape(equation.outvars[0])[:1] == (size,):
                 input_shape = get_shape(equation.invars[0])
                 if (
                     len(input_shape) > 1
@@ -147,16 +149,21 @@ class HugeArrayRegion:
 
 
 def _find_huge_arrays(equations: Sequence[JaxprEqn], matmul_results: Sequence[Var]) -> set[Var]:
-    """Returns the first of ``matmul_results`` and all huge arrays connected to it."""
-    sizes, links = {x: get_size(x) for x in matmul_results}, []
+    """Returns the first of ``matmul_results`` and all huge arrays connected to it.
+
+    An array that is computed from a huge one is huge too, unless it is much smaller than the matmul
+    result from which it derives: by a factor of 2 if its equation has a matmul, and otherwise of
+    ``HUGE_RATIO / 2``.
+    """
+    origin_sizes, links = {x: get_size(x) for x in matmul_results}, []
     for equation in equations:
-        if operands := [x for x in filter_variables(equation.invars) if x in sizes]:
-            size = max(sizes[x] for x in operands)
+        if operands := [x for x in filter_variables(equation.invars) if x in origin_sizes]:
+            size = max(origin_sizes[x] for x in operands)
             threshold = size / (2 if num_matmuls(equation) else HUGE_RATIO / 2)
             results = [x for x in equation.outvars if get_size(x) > threshold]
             links.append(operands + results)
-            sizes |= dict.fromkeys(results, size)
-    return set(find_components(list(sizes), links)[0])
+            origin_sizes |= dict.fromkeys(results, size)
+    return set(find_components(list(origin_sizes), links)[0])
 
 
 def _area(variable: Var) -> int:

@@ -142,6 +142,7 @@ class SequenceDims:
                 rules[node.name](node)
 
     def _mark(self, dim: DimId, outer: int = 1) -> None:
+        """Marks ``dim`` as ``outer`` sequences, unless it is marked or they have length 1."""
         if self.graph.sizes[dim] > outer:
             self._outer_sizes.setdefault(self._key(dim), outer)
 
@@ -178,6 +179,10 @@ class SequenceDims:
         Does nothing if ``target`` already has a mark. Dims are compared by their ranges in the
         index of the flattened array, as in ``jdml.tracing.batch_dims``. Scanned dims are skipped,
         so a scan over chunks is sharded within each chunk.
+
+        A dim's range goes from the product of the sizes before it to that product times its own
+        size: in ``[B, T, D]``, T has the range from B to B × T. Two ranges overlap by the factor
+        ``min(ends) / max(starts)``, which must be a multiple of the axis size.
         """
         if self.find_dims(target):
             return

@@ -5,7 +5,8 @@ The training loop needs ``next(data)``, ``data.state()`` and ``data.restore(stat
 ``IterableDataset`` and torchdata's ``StatefulDataLoader``, without importing those libraries.
 
 The user's iterable is called the *source*. A saved *position* has one entry per process, with the
-epoch, the numbers of batches and examples read, and the source's native state if it has one.
+epoch, the numbers of batches and examples read, and the source's native state if it has one. In an
+entry, ``position`` and ``arrays`` encode that native state, and ``rows`` is the largest batch size.
 """
 
 import base64
@@ -62,11 +63,12 @@ def make_resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) ->
         return NumberedBatches(batches if read is None else lambda number: read(batches(number)))
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__next__")
     if not is_iterable or isinstance(batches, str | Mapping):
+        is_indexable = not is_iterable and hasattr(batches, "__getitem__")
+        hint = " If it has batches by number, pass lambda step: batches[step % len(batches)]."
         raise ValueError(
             f"run: batches is a {type(batches).__name__}; pass a data loader, an iterable of "
             "batches, or a function from a step's number to its batch."
-            + " If it has batches by number, pass lambda step: batches[step % len(batches)]."
-            * (not is_iterable and hasattr(batches, "__getitem__"))
+            + (hint if is_indexable else "")
         )
     return ResumableLoader(batches, read or as_arrays)
 
@@ -85,6 +87,10 @@ class ResumableLoader:
     counts epochs, a Grain source is read only once, because Grain has ``repeat`` and
     ``num_epochs``. A source without a native state is resumed by rereading and skipping the
     consumed batches of its epoch.
+
+    A batch passes through three methods. ``_read_next`` fetches it, after discarding the batches
+    that a resume must skip. ``_next_in_epoch`` counts it, and pads or drops it if it is short.
+    ``__next__`` returns it, or starts the next epoch if there was none.
 
     Attributes:
       source, name, length: The iterable, its class name, and its number of batches per epoch.
@@ -109,10 +115,12 @@ class ResumableLoader:
         self._num_to_skip = 0  # batches that a resumed source must still reread and discard
         self._num_examples = 0  # examples read in this epoch
         self._examples_to_skip = 0  # in the next batch, after the batch size has changed
-        self._peeked: _PeekedBatch | None = None
+        self._peeked: _PeekedBatch | None = None  # read from the source, but not yet counted
+        # The very first batch, until a second is read, so that a restore can put it back.
         self._first_batch: PyTree = None
+        # The native state that was loaded into the source, until the next batch is read.
         self._restored_state: Any = None
-        self._iterator: Any = None
+        self._iterator: Any = None  # None if the next read must call iter(source)
         self.notes: list[str] = []
         self.saved_batch_sizes: set[int] = set()
         self.short_batches = ShortBatchPolicy(self.name, self.notes.append)
@@ -195,9 +203,8 @@ class ResumableLoader:
             for target in find_set_epoch_targets(source):
                 target.set_epoch(self._epoch)
         self._iterator = iter(source) if isinstance(source, Iterable) else source
-        if (
-            self._iterator is source and self._restored_state is not None
-        ):  # iter() may have rewound it
+        # iter() may have rewound a source that is its own iterator, so load its state again.
+        if self._iterator is source and self._restored_state is not None:
             source.load_state_dict(copy.deepcopy(self._restored_state))
 
     def _next_in_epoch(self) -> PyTree | None:
@@ -228,7 +235,7 @@ class ResumableLoader:
             return peeked.batch
         if self._iterator is None:
             self._begin_epoch()
-        self._num_to_skip -= peeked is not None
+        self._num_to_skip -= 0 if peeked is None else 1  # a peeked batch is the first to be skipped
         while self._num_to_skip:
             has_ended = next(self._iterator, None) is None
             self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
@@ -254,20 +261,25 @@ class ResumableLoader:
           The number of examples that are repeated, because the position falls inside a batch that
           cannot be shortened.
         """
-        policy, count = self.short_batches, saved["examples"]
-        full = policy.get_shape(self.peek())
-        policy.reset_sizes(full)
-        if self.kind == "get_state" and count == saved["batches"] * saved["rows"]:
-            # Grain counts batches in a MapDataset, and examples below an IterDataset's batch().
-            num_batches = min(count // full.batch_size, self.length or count)
+        policy, num_consumed = self.short_batches, saved["examples"]
+        full_shape = policy.get_shape(self.peek())
+        policy.reset_sizes(full_shape)
+        if self.kind == "get_state" and num_consumed == saved["batches"] * saved["rows"]:
+            # Grain can seek instead of rereading. Its next_index counts examples below an
+            # IterDataset's batch(), and batches in a MapDataset; the saved value shows which.
+            num_batches = min(num_consumed // full_shape.batch_size, self.length or num_consumed)
             saved_state = _unpack_source_state(saved)
-            for old, new in (count, num_batches * full.batch_size), (saved["batches"], num_batches):
+            for old, new in (
+                (num_consumed, num_batches * full_shape.batch_size),
+                (saved["batches"], num_batches),
+            ):
                 if saved_state == {"next_index": old} and saved["rows"] > 1:
                     self._set_source_state({"next_index": new})
                     self._num_in_epoch = num_batches
-                    self._num_examples = num_batches * full.batch_size
+                    self._num_examples = num_batches * full_shape.batch_size
+        # Discard whole batches, up to the batch that contains the saved position.
         while (batch := self.peek()) is not None:
-            shape, remaining = policy.get_shape(batch), count - self._num_examples
+            shape, remaining = policy.get_shape(batch), num_consumed - self._num_examples
             if remaining < shape.batch_size:
                 if remaining and not shape.is_graph and self._counts_epochs:
                     self._examples_to_skip = (
@@ -310,9 +322,8 @@ class ResumableLoader:
         """Returns a copy of the source's native state, or None if it has none."""
         if self._peeked is not None:
             return self._peeked.position
-        position = (
-            self._restored_state
-        )  # until its next batch, an IterableDataset reports the old state
+        # After a restore, an IterableDataset reports its old state until its next batch.
+        position = self._restored_state
         if position is None and self.kind == "get_state":
             position = self._iterator.get_state()
         elif position is None and self.kind == "state_dict":

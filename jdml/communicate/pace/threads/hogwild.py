@@ -104,7 +104,7 @@ def hogwild(
             f"evaluate_every_seconds={evaluate_every_seconds!r}): expected at least one thread, a "
             "limit (num_steps or seconds), and a time > 0."
         )
-    places = list(jax.local_devices() if devices is None else devices)
+    thread_devices = list(jax.local_devices() if devices is None else devices)
     model = jax.tree.map(np.array, params)
     leaves = leaves_with_paths(model)
     view = jax.tree.map(lambda x: read_only(x.view()), model)
@@ -112,19 +112,21 @@ def hogwild(
     losses: list[Any] = [None] * num_threads
     evaluations: list[WallEvaluation] = []
 
-    def copied() -> PyTree:
+    def copy_model() -> PyTree:
         return jax.tree.map(np.array, model)
 
     def record_evaluation(wall_seconds: float) -> None:
         if evaluate is not None:
-            evaluations.append(WallEvaluation(wall_seconds, int(steps.sum()), evaluate(copied())))
+            evaluations.append(
+                WallEvaluation(wall_seconds, int(steps.sum()), evaluate(copy_model()))
+            )
 
     def work(thread: int) -> None:
         try:
-            with jax.default_device(places[thread % len(places)]):
-                state = task.init(thread, copied())
+            with jax.default_device(thread_devices[thread % len(thread_devices)]):
+                state = task.init(thread, copy_model())
                 while (index := int(steps[thread])) < num_steps and not stop.is_set():
-                    read = copied() if copy else view
+                    read = copy_model() if copy else view
                     update, state, losses[thread] = task.step(thread, read, state, index)
                     _add(leaves, update)
                     steps[thread] += 1
@@ -140,16 +142,17 @@ def hogwild(
     with ThreadPoolExecutor(num_threads + 1, thread_name_prefix="hogwild") as pool:
         try:
             threads = [pool.submit(work, k) for k in range(num_threads)]
+            # The pool's extra thread ends the evaluation loop once all workers have finished.
             pool.submit(wait, threads).add_done_callback(lambda _: stop.set())
             for now in evaluation_times(stop, seconds, evaluate_every_seconds):
                 record_evaluation(now)
         finally:
             stop.set()
-    took = time.monotonic() - began
+    elapsed = time.monotonic() - began
     for thread in threads:
         thread.result()  # raises its error
-    record_evaluation(took)
-    return HogwildRun(copied(), took, steps, losses, evaluations)
+    record_evaluation(elapsed)
+    return HogwildRun(copy_model(), elapsed, steps, losses, evaluations)
 
 
 def _add(leaves: Sequence[tuple[str, np.ndarray]], update: PyTree) -> None:

@@ -50,6 +50,8 @@ def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
             # Micro-batch i takes every accumulate-th sample, so that no sample changes its device.
             size = x.shape[dim] // (config.num_workers * accumulate)
             x = x.reshape(*x.shape[:dim], leading[0], size, *leading[1:], *x.shape[dim + 1 :])
+            # The batch dim is now [workers, examples, (accumulate)]. Move the worker dim, and the
+            # micro-batch dim if there is one, to the front.
             x = jnp.moveaxis(x, (dim, dim + 2)[: len(leading)], range(len(leading)))
         inner_spec = sample_spec(dim, axes or None)
         return _constrain(x, mesh, PartitionSpec(workers, *[None] * len(leading[1:]), *inner_spec))

@@ -48,8 +48,11 @@ def run_on_workers(
     with use_worker_rules(config, mapped), explain_axis_errors(config.workers):
         if config.num_workers > 1:
             return _map_over_workers(config, gradients, flags, out_flags)(*arguments)
-        arguments, results = _remove_worker_dim(config, arguments, flags), None
-        with contextlib.suppress(NameError):  # the loss names the workers' axis
+        arguments = _remove_worker_dim(config, arguments, flags)
+        results = None
+        # JAX raises NameError if the loss uses the unbound worker axis in a collective. The loss is
+        # then traced again with that name bound.
+        with contextlib.suppress(NameError):
             results = gradients(*arguments)
         results = results or _call_with_axis_names(
             entry_to_axes(config.workers), gradients, arguments

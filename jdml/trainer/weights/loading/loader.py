@@ -83,7 +83,7 @@ class WeightLoader:
             return source, TensorMatch(source, options.translation, leaves, targets, widens_state)
 
         self.source, self._match = raising_in_all(open_and_match, "opening weights")
-        requests = self._match.requests
+        requests = self._match.requests  # (leaf index, request) for each tensor to read
         tensors = {leaves[i].name: f"{x.stored.name} {x.stored.places}" for i, x in requests}
         # File paths may differ between hosts, so they are not compared. Checkpoints are, because a
         # run that is still training may save a new step while the hosts open it.
@@ -109,7 +109,7 @@ class WeightLoader:
         overflowed = {x for names in all_gather(sorted(self.source.overflowed)) for x in names}
         warn_of_overflow("load", overflowed, "Give the model a wider dtype.")
         for index, x in zip(indices, restore_axis_types(loaded, self._mesh), strict=True):
-            if index in arrays:
+            if index in arrays:  # a tied weight that the source stores under several names
                 self._check_tied(self._leaves[index], arrays[index], x)
             arrays[index] = x
         return jax.tree.unflatten(self._structure, [arrays[i] for i in sorted(arrays)])
@@ -141,9 +141,8 @@ class WeightLoader:
     def get_messages(self) -> list[str]:
         """Returns messages that report which arrays were loaded, converted or skipped."""
         source, requests = self.source, dict(self._match.requests).values()
-        summary = (
-            f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.description}"
-        )
+        plural = "s" if len(requests) > 1 else ""
+        summary = f"loaded {len(requests)} array{plural} from {source.description}"
         dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.target.dtype)) for x in requests}
         summary += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)
         if self._match.skipped:
