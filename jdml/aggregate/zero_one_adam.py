@@ -147,9 +147,10 @@ def zero_one_adam(
     )
     check_adam(name, b1, b2, eps, weight_decay)
     check_exchange(name, axis, codec, topology)
-    local = max_interval > 1
+    has_local_steps = max_interval > 1
 
     def interval(steps: jax.Array) -> jax.Array:
+        """Returns H, the steps between exchanges. The cap of 30 doublings fits int32."""
         doublings = jnp.minimum(jnp.maximum(steps - freeze_step, 0) // double_every, 30)
         return jnp.minimum(jnp.left_shift(1, doublings), max_interval)
 
@@ -172,12 +173,12 @@ def zero_one_adam(
             num_variances=jnp.zeros((), jnp.int32),
             mu=f32_zeros(params),
             nu=f32_zeros(params),
-            progress=f32_zeros(params) if local else (),
+            progress=f32_zeros(params) if has_local_steps else (),
             rate=jnp.zeros((), jnp.float32),
             decay_rate=jnp.zeros((), jnp.float32),
-            anchor=in_f32(jax.tree.map(jnp.copy, params)) if local else (),
+            anchor=in_f32(jax.tree.map(jnp.copy, params)) if has_local_steps else (),
             residual=init_exchange(codec, params),
-            metrics=first_branch(_VARIANCE) | (first_branch(_MOMENTUM) if local else {}),
+            metrics=first_branch(_VARIANCE) | (first_branch(_MOMENTUM) if has_local_steps else {}),
         )
 
     def update(
@@ -186,6 +187,7 @@ def zero_one_adam(
         gradients, model = in_f32(updates), in_f32(params)
         steps: jax.Array = optax.safe_increment(state.steps)
 
+        # 1. Update the variance from the exact mean gradient, if that is due.
         def with_variance() -> PyTree:
             mean, _ = exchange_mean(gradients, (), axis, None, topology, wire)
             return jax.tree.map(lambda v, g: b2 * v + (1 - b2) * g * g, state.nu, mean)
@@ -196,42 +198,53 @@ def zero_one_adam(
         pause = jnp.left_shift(1, jnp.minimum(state.num_variances // kappa, 24))
         next_variance = jnp.where(variance_due, state.steps + pause, state.next_variance)
 
+        # 2. Update this worker's momentum and progress, and the round's sums of learning rates.
         step_rate = rate_at(state.steps)
         corrected_rate = step_rate / (1 - jnp.asarray(b1, jnp.float32) ** steps)
         rate, decay_rate = state.rate + corrected_rate, state.decay_rate + step_rate
         correction = 1 - jnp.asarray(b2, jnp.float32) ** num_variances
         mu = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, state.mu, gradients)
         move = jax.tree.map(lambda m: corrected_rate * m, mu)
-        progress = jax.tree.map(jnp.add, state.progress, move) if local else ()
+        progress = jax.tree.map(jnp.add, state.progress, move) if has_local_steps else ()
 
         def decayed(x: PyTree, by: jax.Array, moved: PyTree) -> PyTree:
+            """Returns the update ``-moved``, plus weight decay of ``x`` at the rate ``by``."""
             return jax.tree.map(lambda x, d: -d - weight_decay * by * x, x, moved)
 
         def moved(by: PyTree) -> PyTree:
+            """Returns the parameters plus the update ``by``, in their original dtypes."""
             return jax.tree.map(lambda x, d, p: (x + d).astype(p.dtype), model, by, params)
 
-        # Both branches return the updates, the new parameters, and these fields of the state.
+        # 3. Exchange the momentum, or take a local step. Both branches return the updates, the new
+        # parameters, and these fields of the state.
         fields: dict[str, Any] = {"mu": mu, "progress": progress, "residual": state.residual}
         fields |= {"rate": rate, "decay_rate": decay_rate, "anchor": state.anchor}
 
         def exchange() -> tuple[PyTree, PyTree, dict[str, Any]]:
             sent = mu
-            if local:
-                known = jnp.where(rate > 0, rate, 1)
-                sent = jax.tree.map(lambda u, m: jnp.where(rate > 0, u / known, m), progress, mu)
+            if has_local_steps:
+                safe_rate = jnp.where(rate > 0, rate, 1)
+                sent = jax.tree.map(
+                    lambda u, m: jnp.where(rate > 0, u / safe_rate, m), progress, mu
+                )
             # The residual is in units of momentum, so it is rescaled to the learning rates of the
             # round that produced it.
-            before, counts = rates_before(state.last), decay_rate > 0
-            weight = jnp.where(counts & (before > 0), before / jnp.where(counts, decay_rate, 1), 1)
+            previous_rate = rates_before(state.last)
+            has_rate = decay_rate > 0
+            weight = jnp.where(
+                has_rate & (previous_rate > 0),
+                previous_rate / jnp.where(has_rate, decay_rate, 1),
+                1,
+            )
             fed_back = scale_residual(codec, state.residual, weight)
             mean, residual = exchange_mean(sent, fed_back, axis, codec, topology, wire)
             mean = jax.tree.map(lambda m, v: jnp.where(v == 0, 0, m), mean, nu)
-            start = state.anchor if local else model
+            start = state.anchor if has_local_steps else model
             move = jax.tree.map(lambda m: rate * m, mean)
             change = decayed(start, decay_rate, preconditioned(move, nu, correction, eps))
             zero = jnp.zeros((), jnp.float32)
             reset = fields | {"mu": mean, "rate": zero, "decay_rate": zero, "residual": residual}
-            if not local:
+            if not has_local_steps:
                 return change, moved(change), reset
             anchor = jax.tree.map(jnp.add, start, change)
             reset |= {"progress": f32_zeros(progress), "anchor": anchor}
@@ -243,7 +256,7 @@ def zero_one_adam(
 
         due = is_due(interval, steps, state.last)
         result, taken = (
-            choose(_MOMENTUM, due, (local_step, exchange)) if local else (exchange(), {})
+            choose(_MOMENTUM, due, (local_step, exchange)) if has_local_steps else (exchange(), {})
         )
         change, new, changed = result
         note_new_params(wire, change, new)
@@ -253,6 +266,7 @@ def zero_one_adam(
         )
 
     def convert(state: ZeroOneAdamState, resume: Resume) -> ZeroOneAdamState:
+        """Adapts a state that was saved with another optimizer or other settings."""
         if "nu" in resume.new_fields:  # No variance was restored, so the schedules restart.
             zero = jnp.zeros_like(state.steps)
             return state._replace(steps=zero, last=zero, next_variance=zero, num_variances=zero)
@@ -264,7 +278,7 @@ def zero_one_adam(
                 say_untrained(name, state.nu, resume)
         if "freeze_step" in resume.changed_settings:  # the planned update may lie in the past
             state = state._replace(next_variance=jnp.maximum(state.next_variance, state.steps))
-        if "progress" in resume.lost_fields and not local:
+        if "progress" in resume.lost_fields and not has_local_steps:
             # The restored model is the workers' mean, which already includes the steps of the
             # unfinished round.
             zero = jnp.zeros_like(state.rate)
@@ -291,7 +305,7 @@ def zero_one_adam(
         "zero_one_adam",
         "gradients",
         is_optimizer=True,
-        period=None if local else 1,
+        period=None if has_local_steps else 1,
         first_exchange=1,
         settings=settings,
         convert=convert,

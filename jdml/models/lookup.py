@@ -27,6 +27,7 @@ from jdml.sharding.region import (
     logical_shard_map,
 )
 
+# The logical dims of the tokens. "seq" leaves out the mesh axes that shard the vocabulary.
 POSITIONS = ("batch", AxesExcept("seq", "vocab"))
 SMALL_VOCABULARY = 4096
 """For vocabularies up to this size the table is gathered, and the loss computes the logits of all
@@ -58,14 +59,14 @@ def fsdp_axes(
     embed, vocab = get_param_axes("embed"), get_param_axes("vocab")
     batch, seq = map(get_activation_axes, POSITIONS)
     sizes = zip((vocab, embed, batch, seq), (vocab_size, embed_dim, *positions), strict=True)
-    is_usual = (
+    is_supported = (
         not any(size % count_shards(axes, mesh) for axes, size in sizes)
         and set(embed) <= {*batch, *seq}
         and vocab == get_activation_axes("vocab")
         and not get_activation_axes("embed")
         and not manual_axes().intersection((*batch, *seq, *vocab))
     )
-    return embed if is_usual else ()
+    return embed if is_supported else ()
 
 
 def exchanged_rows(
@@ -79,21 +80,24 @@ def exchanged_rows(
       dtype: dtype of the result.
       axes: from :func:`divided_axes`.
     """
-    vocab = get_param_axes("vocab")
-    num_words, codec = len(table), current_fsdp_codec()
+    vocab_axes = get_param_axes("vocab")
+    vocab_size, codec = len(table), current_fsdp_codec()
 
     def on_device(table: jax.Array, tokens: jax.Array) -> jax.Array:
         all_tokens = jax.lax.all_gather(tokens, axes, tiled=True)
-        index = all_tokens - (jax.lax.axis_index(vocab) * len(table) if vocab else 0)
+        # `table` is this device's shard. Tokens of other vocabulary shards give zeros here, and the
+        # psum fills them in.
+        index = all_tokens - (jax.lax.axis_index(vocab_axes) * len(table) if vocab_axes else 0)
         is_local = (index >= 0) & (index < len(table))
         rows = jnp.take(table, jnp.where(is_local, index, 0), axis=0, mode="clip")
         rows = jnp.where(is_local[..., None], rows, 0.0).astype(dtype)
-        rows = jax.lax.psum(rows, vocab) if vocab else rows
+        rows = jax.lax.psum(rows, vocab_axes) if vocab_axes else rows
+        # [n · batch, seq, embed / n] -> [batch, seq, embed]
         if codec is not None and axes == (codec.axis,):
             rows = codec.all_to_all(rows, 0, 2)
         else:
             rows = jax.lax.all_to_all(rows, axes, 0, 2, tiled=True)
-        inside = (tokens >= 0) & (tokens < num_words)
+        inside = (tokens >= 0) & (tokens < vocab_size)
         return jnp.where(inside[..., None], rows, jnp.nan)
 
     region = logical_shard_map(

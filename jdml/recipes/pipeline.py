@@ -1,5 +1,8 @@
 """The stages that ``jdml train`` and ``jdml finetune`` share; each ``recipe.py`` calls them.
 
+:func:`run_command` resolves the options to a ``Job``, checks it, fits it into memory, and calls the
+command's training function. :func:`exporter` and :func:`report` write the results.
+
 To add an option, give it a field in ``finetune/options.py``, ``pretrain/options.py`` or, for both
 commands, ``job/options.py``; the field's docstring is its help. If a run may not resume with
 another value, add it to the command's ``identity()``, but only when it is used: earlier checkpoints
@@ -70,7 +73,7 @@ def run_command(
             first, *baselines = defaults(options, devices, first_console().print).resolve(scratch)
             for one in (first, *baselines):
                 check_job(one)
-        if (job := _prepared(first, profile_of)) is not None:
+        if (job := _prepare_job(first, profile_of)) is not None:
             with needing_memory("The run", job.layout.remedy):
                 run(job, *(x.with_memory_policy(job.layout.memory_policy) for x in baselines))
 
@@ -78,7 +81,7 @@ def run_command(
         retry_on_create_race(lambda: attempt(Path(x) if x else None))
 
 
-def _prepared(
+def _prepare_job(
     job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
 ) -> Job[OptionsT] | None:
     """Fits the job into memory and prints its plan. Returns None if this is only a preview."""
@@ -110,8 +113,14 @@ def exporter(job: Job[Any], model: Transformer) -> Callable[..., object]:
     """Returns ``save(trained_model, step)``. Raises before training if export is impossible."""
     dtype = dtype_to_save(model, job.options.dtype_of_saved)
     check_export(model, job.results / "model", dtype=dtype)
-    about: Any = {"files": job.files, "run": job.folder, "privacy": job.identity.get("privacy")}
-    return lambda trained, step: save_result(trained, job.results, step=step, dtype=dtype, **about)
+    save_options: Any = {
+        "files": job.files,
+        "run": job.folder,
+        "privacy": job.identity.get("privacy"),
+    }
+    return lambda trained, step: save_result(
+        trained, job.results, step=step, dtype=dtype, **save_options
+    )
 
 
 def report(

@@ -49,6 +49,7 @@ _MEETING = 10**9  # more than the operations between two calls of `mark_meeting`
 # The current operation: (count, description, start time, whether it is a training step).
 _now: tuple[int, str, float, bool] = (0, "nothing yet", 0.0, False)
 _began = threading.Event()  # wakes the thread of `watch`
+# Set by `watch`: sends a report from the calling thread, before an operation starts.
 _report_first: Callable[[bool], None] | None = None
 
 
@@ -134,6 +135,7 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
     # The coordinator gets at most about a thousand reports per second.
     min_interval = max(1 / REPORTS_PER_SECOND, num_processes / 1000)
     repeat_interval = max(min(1.0, max(0.2, seconds / 10)), min_interval)
+    # The last report's operation count, send time, duration and sequence number.
     sent_count, sent_at, send_seconds, number = 0, -math.inf, 0.0, 0
 
     def report(last: str = "") -> None:
@@ -150,40 +152,48 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
                 send_seconds = sent_at - began
 
     def monitor() -> None:
+        """Keeps reporting, and ends the process if the job has stalled.
+
+        The stall timer starts at ``since``: the start of the current operation, or a later reset.
+        After half of the limit, all reports are read as a baseline. After the full limit they are
+        read again and compared with the baseline, by the rules in the module docstring.
+        """
         checked_at = reset_at = time.monotonic()
-        read_at = -math.inf
-        before: dict[int, StatusReport] = {}  # the reports after half of the time limit
+        baseline_at = -math.inf
+        baseline: dict[int, StatusReport] = {}
         while not stop_event.wait(min_interval):
             _began.wait(repeat_interval)
             _began.clear()
-            count, what, since, step = _now
+            count, what, since, is_step = _now
             now = time.monotonic()
             if now - checked_at > seconds / 4 + 1:
                 reset_at = now  # the whole job may have been suspended, so restart the timer
-            checked_at, since = now, max(since, reset_at)
+            checked_at = now
+            since = max(since, reset_at)
+            has_baseline = baseline_at > since
             try:
                 report()
-                if now - since < (seconds if read_at > since else seconds / 2):
+                if now - since < (seconds if has_baseline else seconds / 2):
                     continue
                 reports = read_reports(client)
             except Exception:  # the coordinator has ended, so JAX ends this process
                 continue
-            if read_at <= since:
-                before, read_at = reports, now
+            if not has_baseline:
+                baseline, baseline_at = reports, now
                 continue
             if now - since < seconds or count != _now[0]:
                 continue
-            if _least_count(reports) > _least_count(before):  # the slowest is catching up
+            if _least_count(reports) > _least_count(baseline):  # the slowest is catching up
                 reset_at = now
                 continue
             # On a busy machine, some reports come late.
-            quiet = silent(before, reports) if now - read_at > 10 * repeat_interval else []
+            quiet = silent(baseline, reports) if now - baseline_at > 10 * repeat_interval else []
             text, behind = complaint(reports, process_id, num_processes, seconds, quiet)
             if text:
                 if process_id in behind:  # let the waiting processes print their messages first
                     time.sleep(5.0)
                 end_process(text)
-            if step and now - since > STEP_LIMITS * seconds:
+            if is_step and now - since > STEP_LIMITS * seconds:
                 end_process(
                     f"all {num_processes} processes have been at {what!r} for "
                     f"{STEP_LIMITS * seconds:g} s, and none is behind, so they are waiting for "
@@ -195,6 +205,7 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
             report(_LEFT)
 
     def report_first(rare: bool) -> None:
+        """Reports at once if ``rare``, or if sending stays within the ``MOST_TIME`` budget."""
         if not stop_event.is_set() and (
             rare or send_seconds <= MOST_TIME * (time.monotonic() - sent_at)
         ):

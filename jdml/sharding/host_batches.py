@@ -66,6 +66,9 @@ _BatchOrError = tuple[PyTree, BaseException | None]
 class BatchPlacer:
     """A callable that turns this process's batch into the global batch; a no-op in one process.
 
+    Each batch is summarized (types and checksums), compared across the processes, and then placed
+    on the devices. :meth:`start_placing` lets a loop do other work during the comparison.
+
     Args:
       caller: The function name that prefixes messages.
       mesh: The mesh of the program that takes the batches.
@@ -98,9 +101,11 @@ class BatchPlacer:
         self.host_batch, self.get_sample_dims = host_batch, get_sample_dims
         self.is_active = spans_all_processes(self.mesh)
         self.may_wait = may_wait
+        # These two are set only inside `reading`.
         self._is_reading = False
         self._groups: ProcessGroups | None = None
         self._logged: set[str] = set()
+        # (global shape, batch dim) -> (final sharding, result of `local_sharding`).
         self._layouts: dict[tuple[tuple[int, ...], int], tuple[NamedSharding, NamedSharding]] = {}
         self.restart()
 
@@ -108,6 +113,8 @@ class BatchPlacer:
         """Resets the state for a new data source; ``log`` replaces the default warning logger."""
         self.is_local = self.is_active and self.host_batch == "local"
         self._report = log or self._warn_once
+        # The batch types that all processes have agreed on, each as (leaf path, dtype and shape)
+        # pairs.
         self._known_types: set[tuple[tuple[str, str], ...]] = set()
         self.comparison = BatchComparison(self.caller)
 
@@ -177,7 +184,7 @@ class BatchPlacer:
     def compare(
         self, batch: PyTree, error: BaseException | None, always: bool
     ) -> list[BatchSummary] | None:
-        """Returns each process's summary of one batch, or None if they agree.
+        """Returns each process's summary of one batch, or None if no difference was found.
 
         See :meth:`start_placing` for the arguments.
         """
@@ -186,10 +193,16 @@ class BatchPlacer:
     def _compare(
         self, items: Sequence[_BatchOrError], always: bool, is_early: bool
     ) -> list[ComparisonResult]:
-        """Starts, defers or skips a comparison, and returns one pending result per item."""
+        """Starts, defers or skips a comparison, and returns one pending result per item.
+
+        All processes must decide alike whether to vote. Without a vote, batches of known types are
+        accepted, and queued for :meth:`check_used_batches` unless ``may_wait`` is set. A new type
+        or a full queue still forces a comparison, which then goes through JAX's coordinator.
+        """
         if not self.is_active:
             return [functools.partial(_raise_if_any, error) for _, error in items]
-        summaries, error = [self._summarize(*x) for x in items], items[-1][1]
+        summaries = [self._summarize(*x) for x in items]
+        error = items[-1][1]  # only the last item can be an error
         needs_no_check = (
             error is None
             and all(tuple(x.types.items()) in self._known_types for x in summaries)
@@ -293,6 +306,7 @@ class BatchPlacer:
 
         def get_shard(index: Any) -> np.ndarray:
             start, stop, _ = index[dim].indices(shape[dim])
+            # `indices` has the global index of each local example, so this is a local offset.
             first = indices.searchsorted(start)
             data = array[(*index[:dim], slice(first, first + stop - start))]
             # The copy lets a loader reuse its buffer while the devices still read the batch.
@@ -393,5 +407,5 @@ def default_batch_axes(mesh: Mesh, rules: Rules | None) -> Axis:
     """Returns the rules' ``"batch"`` axes, else ``"data"`` and ``"fsdp"``, else the first axis."""
     if rules is not None and rules.activations.knows_any(("batch",)):
         return rules.activations.axis("batch")
-    usual = axes_to_entry(axis for axis in ("data", "fsdp") if axis in mesh.shape)
-    return usual or mesh.axis_names[0]
+    data_axes = axes_to_entry(axis for axis in ("data", "fsdp") if axis in mesh.shape)
+    return data_axes or mesh.axis_names[0]

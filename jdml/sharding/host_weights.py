@@ -62,21 +62,23 @@ def sync_across_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
     if not leaves or not spans_all_processes(mesh) or any(map(is_abstract, leaves)):
         return tree
     check_same_types(caller, dict(named), mesh)
+    # First repair the process-local arrays, then the replicas of global arrays.
     digests = all_gather(
         [None if is_global(x) else compute_checksum(x) for x in leaves], "its weights"
     )
-    on_hosts = [
+    differing_local = [
         i for i, by_process in enumerate(zip(*digests, strict=True)) if len(set(by_process)) > 1
     ]
-    if on_hosts:
+    if differing_local:
         with jax.set_mesh(None):
-            received = broadcast_from_first([leaves[i] for i in on_hosts])
-        for i, x in zip(on_hosts, received, strict=True):
+            received = broadcast_from_first([leaves[i] for i in differing_local])
+        for i, x in zip(differing_local, received, strict=True):
             leaves[i] = x
-    on_devices = _find_differing_replicas(leaves)
-    for i in on_devices:
+    differing_global = _find_differing_replicas(leaves)
+    for i in differing_global:
         leaves[i] = _broadcast_first_replica(leaves[i])
-    if (changed := sorted(on_hosts + on_devices)) and jax.process_index() == 0:
+    changed = sorted(differing_local + differing_global)
+    if changed and jax.process_index() == 0:
         _log.warning(
             "%s: the processes have different values of %s, as from different seeds; all now have "
             "those of the first process.",
@@ -113,6 +115,7 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
         if not is_global(x) and not is_abstract(x)
     }
     what = f"a call of {caller}"
+    # The vote is a cheap equality check; the tables are exchanged only if it fails.
     if table and not vote(table, what)() and (lines := differences(table, what)):
         raise ValueError(
             f"{caller}: the processes pass different arrays ({abridged(lines, 2, ' | ')}). For "
@@ -166,6 +169,7 @@ def _count_lines(text: str) -> collections.Counter[str]:
                 constants[line.split()[0]] = normalized
                 continue
             counts[normalized] += 1
+            # Count a constant (%name) at each use, and a function's (@name) lines at each call.
             for used in re.findall(r"[%@]\w+", line):
                 if used in constants:
                     counts[constants[used]] += 1

@@ -127,6 +127,7 @@ def specs_like(
         tuple(path.split("/")): (get_leaf_shape(leaf), spec)
         for path, leaf, spec in leaves_with_specs(params, param_specs)
     }
+    # If `params` is a single array, every leaf belongs to it.
     root = params_by_path.get(("<root>",))
     leaf_specs = []
     for path, leaf in leaves_with_paths(tree):
@@ -151,8 +152,8 @@ def _derive_spec(
     extra = len(shape) - len(param_shape)
     if extra > 0 and param_shape and shape[extra:] == param_shape:
         return P(*(None,) * extra, *entries)
-    # If two dims have the same size, there are two candidates. Unless they agree, the leaf is not
-    # sharded.
+    # A factored moment lacks one dim. If two dims have the same size, either may be the missing
+    # one, and the leaf is sharded only if both give the same spec.
     candidates = {
         entries[:dim] + entries[dim + 1 :]
         for dim in range(len(param_shape))

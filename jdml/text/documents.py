@@ -29,6 +29,7 @@ from jdml.text.tables import TABLES, without_nulls
 
 T = TypeVar("T")
 
+# owner/name, with an optional @revision.
 _HUB_NAME = re.compile(r"(\w[\w.-]*)/(\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
 
 
@@ -168,6 +169,7 @@ class Documents(Iterator[Document]):
 
     @functools.cached_property
     def _source(self) -> "FileSource | RowSource":
+        """The opened source: a Hub dataset, plain files, a saved dataset, or in-memory rows."""
         rows, name = self.source, _name_of(self.source)
         if isinstance(rows, (str, os.PathLike)):
             if _is_hub_name(name):
@@ -199,6 +201,7 @@ class Documents(Iterator[Document]):
                 continue
             if self.column is not None or self.columns:
                 self.summary.note("files of text, which have no columns", where)
+            # Peek at two blocks of text: a file with only one becomes a plain string.
             blocks = list(itertools.islice(row, 2))
             if blocks:
                 yield Document(blocks[0] if len(blocks) == 1 else row, where)
@@ -228,7 +231,7 @@ class FileSource:
             )
         self.splits = tuple(splits)
         all_files = {file for split_files in splits.values() for file in split_files}
-        chosen = all_files if split == "all" else set(_chosen(splits, split, name))
+        chosen = all_files if split == "all" else set(_select_split(splits, split, name))
         self._files = [file for file in files if file in chosen]
         self.parts = [x.path if "://" in x.path else os.path.realpath(x.path) for x in self._files]
         for other, split_files in splits.items():
@@ -262,7 +265,9 @@ class RowSource:
         if isinstance(rows, Mapping):  # a DatasetDict
             splits = {str(split_name): part for split_name, part in rows.items()}
             self.splits = tuple(map(usual_name, splits))
-        chosen = splits if split == "all" else {split or "train": _chosen(splits, split, name)}
+        chosen = (
+            splits if split == "all" else {split or "train": _select_split(splits, split, name)}
+        )
         self._name, self._parts = name, list(chosen.values())
         self.parts = [f"{name} ({usual_name(split_name)})" for split_name in chosen]
         for other, part in splits.items():
@@ -297,7 +302,8 @@ def _name_of(source: Any) -> str:
     return str(as_path(source)) if isinstance(source, (str, os.PathLike)) else "the dataset"
 
 
-def _chosen(splits: Mapping[str, T], split: str | None, name: str) -> T:
+def _select_split(splits: Mapping[str, T], split: str | None, name: str) -> T:
+    """Returns the split with this name or else a synonym, such as "dev" for "validation"."""
     wanted = split or "train"
     for candidate in (wanted, *(x for x in splits if usual_name(x) == usual_name(wanted))):
         if candidate in splits:
@@ -308,16 +314,16 @@ def _chosen(splits: Mapping[str, T], split: str | None, name: str) -> T:
 
 
 def _has_array_format(rows: Any) -> bool:
-    found = getattr(rows, "format", None)
-    return isinstance(found, dict) and found.get("type") not in (None, "custom")
+    row_format = getattr(rows, "format", None)
+    return isinstance(row_format, dict) and row_format.get("type") not in (None, "custom")
 
 
 def _is_hub_name(name: str) -> bool:
     """Whether ``owner/name`` means a dataset, and not a mistyped path."""
-    found = _HUB_NAME.fullmatch(name)
-    if found is None or Path(found[1]).exists():
+    match = _HUB_NAME.fullmatch(name)
+    if match is None or Path(match[1]).exists():
         return False
-    return without_compression(found[2]).suffix.lower() not in (*SUFFIXES, *TABLES)
+    return without_compression(match[2]).suffix.lower() not in (*SUFFIXES, *TABLES)
 
 
 @functools.lru_cache(maxsize=4)  # training and validation must come from the same commit

@@ -85,7 +85,7 @@ class FirstFit(Iterator[list[Entry]]):
         self._num_rows = 0  # returned so far
 
     def __next__(self) -> list[Entry]:
-        self._group = self._group or self._filled_group()
+        self._group = self._group or self._make_next_group()
         if not self._group:
             raise StopIteration
         row = self._group[self._next_row]
@@ -111,7 +111,7 @@ class FirstFit(Iterator[list[Entry]]):
         """Whether the rows so far hold exactly the first documents of the order."""
         return self._next_row == 0
 
-    def _packed(self) -> list[list[Entry]]:
+    def _pack_group(self) -> list[list[Entry]]:
         """The rows of the next group."""
         group = _Group(self._num_bins, self._seq_len, self._max_counted)
         for entry in self._entries_in(self._first_entry, len(self.entries)):
@@ -122,10 +122,13 @@ class FirstFit(Iterator[list[Entry]]):
     def _entries_in(self, start: int, stop: int) -> Iterator[Entry]:
         return (self.entries[index]._replace(position=index) for index in range(start, stop))
 
-    def _filled_group(self) -> list[list[Entry]]:
-        rows = [row for row in self._packed() if row]  # an epoch's last group may have empty rows
+    def _make_next_group(self) -> list[list[Entry]]:
+        rows = [
+            row for row in self._pack_group() if row
+        ]  # an epoch's last group may have empty rows
         if self._seed is None:
             return rows
+        # Seed by the index of the group's first row, so a restore within it gives the same order.
         random = np.random.default_rng(self._seed + self._num_rows - self._next_row)
         return [rows[number] for number in random.permuted(np.arange(len(rows)))]
 
@@ -142,9 +145,10 @@ class FirstFitDecreasing(FirstFit):
         super().__init__(*arguments)
         self._epoch = epoch
 
-    def _packed(self) -> list[list[Entry]]:
+    def _pack_group(self) -> list[list[Entry]]:
         first = self._first_entry
-        entries = self._entries_in(first, first - first % self._epoch + self._epoch)
+        epoch_end = first - first % self._epoch + self._epoch
+        entries = self._entries_in(first, epoch_end)
         taken: list[Entry] = []
         size = counted = 0
         for entry in entries:
@@ -185,16 +189,16 @@ def first_rows(
             waiting.append(next(entries))
             size += waiting[-1].size
         row: list[Entry] = []
-        left: list[Entry] = []
+        skipped: list[Entry] = []
         room, room_for_counted = seq_len, max_counted
         for entry in waiting:
             fits = entry.size <= room and entry.counted <= room_for_counted
             # A document must not overtake one of an earlier epoch that has been left waiting.
-            if fits and not (left and entry.position // epoch > left[0].position // epoch):
+            if fits and not (skipped and entry.position // epoch > skipped[0].position // epoch):
                 row.append(entry)
                 room, room_for_counted = room - entry.size, room_for_counted - entry.counted
             else:
-                left.append(entry)
+                skipped.append(entry)
         rows.append(row)
-        waiting = left
+        waiting = skipped
     return rows

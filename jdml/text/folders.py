@@ -47,17 +47,19 @@ def list_files(source: str | os.PathLike[str], summary: Summary) -> list[File]:
     """
     url = storage.url_of(source)
     root = url or os.fspath(Path(source).expanduser())
-    found = storage.list_files(url) if url else dict(_on_disk(Path(root), summary))
-    if not found and (url or not os.path.exists(root)):
+    stats_by_name = storage.list_files(url) if url else dict(_walk_local_files(Path(root), summary))
+    if not stats_by_name and (url or not os.path.exists(root)):
         raise FileNotFoundError(
             errno.ENOENT, "no such text file or folder; give the path of one that exists", root
         )
     files = []
-    for name in sorted(found, key=lambda name: name.split("/")):
+    for name in sorted(stats_by_name, key=lambda name: name.split("/")):
         if any(part.startswith(".") for part in name.split("/")):
             summary.note("files and folders that are hidden, skipped", name, expected=True)
         else:
-            files.append(File(f"{root.rstrip('/')}/{name}" if name else root, name, *found[name]))
+            files.append(
+                File(f"{root.rstrip('/')}/{name}" if name else root, name, *stats_by_name[name])
+            )
     return files
 
 
@@ -80,7 +82,7 @@ def by_split(files: list[File], subset: str | None, summary: Summary) -> dict[st
             summary.note("files that describe the data, skipped", file.name, expected=True)
         elif _suffix(file.name) not in (*SUFFIXES, *TABLES):
             summary.note("files with an unknown suffix, skipped", file.name)
-        elif split := _split_of(file.name, patterns):
+        elif split := _find_split(file.name, patterns):
             splits.setdefault(split, []).append(file)
         else:
             what = "files outside the subset that README.md describes, skipped"
@@ -93,16 +95,18 @@ def usual_name(split: str) -> str:
     return next((name for name, words in SPLITS.items() if split in words), split)
 
 
-def _on_disk(root: Path, summary: Summary) -> Iterator[tuple[str, tuple[int, str]]]:
+def _walk_local_files(root: Path, summary: Summary) -> Iterator[tuple[str, tuple[int, str]]]:
+    """Yields ``(relative path, (size, version))``. Hidden folders are listed, but not entered."""
+
     def fail(error: OSError) -> None:
         raise OSError(error.errno, f"cannot list this folder: {error.strerror}", error.filename)
 
-    def about(path: Path) -> tuple[int, str]:
-        found = path.stat() if path.exists() else path.lstat()
-        return found.st_size, str(found.st_mtime_ns)
+    def size_and_version(path: Path) -> tuple[int, str]:
+        stat = path.stat() if path.exists() else path.lstat()
+        return stat.st_size, str(stat.st_mtime_ns)
 
     if not root.is_dir():
-        yield from [("", about(root))] if root.exists() else []
+        yield from [("", size_and_version(root))] if root.exists() else []
         return
     for folder, folders, names in os.walk(root, onerror=fail):
         hidden = [name for name in folders if name.startswith(".")]
@@ -113,10 +117,14 @@ def _on_disk(root: Path, summary: Summary) -> Iterator[tuple[str, tuple[int, str
                 summary.note("files that are links to folders, skipped", link)
         for name in (*names, *hidden):
             path = Path(folder, name)
-            yield path.relative_to(root).as_posix(), about(path)
+            yield path.relative_to(root).as_posix(), size_and_version(path)
 
 
-def _split_of(name: str, patterns: list[tuple[str, str]] | None) -> str | None:
+def _find_split(name: str, patterns: list[tuple[str, str]] | None) -> str | None:
+    """Returns a file's split by the card's ``patterns``, or without them by the words in its path.
+
+    Returns None if no pattern matches. If several match, any other split wins over "train".
+    """
     if patterns is not None:
         named = [split for split, pattern in patterns if fnmatch.fnmatchcase(name, pattern)]
         return min(map(usual_name, named), key=lambda split: split == "train", default=None)
@@ -127,11 +135,12 @@ def _split_of(name: str, patterns: list[tuple[str, str]] | None) -> str | None:
 def _card_patterns(files: list[File], subset: str | None) -> list[tuple[str, str]] | None:
     """``(split, pattern of its files)``, if the card of a cloned data set lists them."""
     card = next((file.path for file in files if file.name == "README.md"), None)
-    found = card and re.match(r"---\s*\n(.*?)\n---", "".join(text_blocks(card, "latin-1")), re.S)
+    # The card's YAML header is between two "---" lines at its start.
+    header = card and re.match(r"---\s*\n(.*?)\n---", "".join(text_blocks(card, "latin-1")), re.S)
     configs: list[dict[str, Any]] = []
-    if found and "data_files" in found[1]:
+    if header and "data_files" in header[1]:
         try:
-            configs = list(yaml.load(found[1], BoundedLoader).get("configs", ()))
+            configs = list(yaml.load(header[1], BoundedLoader).get("configs", ()))
         except (yaml.YAMLError, AttributeError, TypeError, ValueError) as error:
             reason = " ".join(str(error).split())
             raise ValueError(f"{card}: its header cannot be read as YAML ({reason}).") from None

@@ -12,6 +12,7 @@ from jdml.runtime.printable import printable
 
 _EXAMPLES = 3
 _MAX_KINDS = 200
+# The prefix of findings that record a change in tokenization; see `Summary.note_new_rule`.
 _NEW_RULE = "read by a rule of version "
 
 
@@ -71,6 +72,7 @@ class Summary:
             warnings.warn(f"{printable(name)}:\n{self}", DataWarning, stacklevel=3)
 
     def __str__(self) -> str:
+        # Findings about files list all recorded locations, and other findings only the first.
         lines = (
             f"  {what}: {x.count:,}" + (f" (first: {x.examples[0]})" if x.examples else "")
             if not what.startswith("files")

@@ -133,57 +133,69 @@ def weight_multiplier(
     """
     if report is None or report["has_weight"]:
         return 1.0
-    orders = _of_corpus(readings, report["corpus"])
+    orders = _get_corpus_readings(readings, report["corpus"])
     first = min(x["first_step"] for x in orders)
     samples = sum(x["samples"] for x in orders) * (num_steps - first) / max(step - first, 1)
     return min(1.0, MOST_PASSES * report["num_samples"] / samples)
 
 
-def _of_corpus(readings: Readings, corpus: str) -> list[Reading]:
+def _get_corpus_readings(readings: Readings, corpus: str) -> list[Reading]:
     return [x for x in readings.values() if x["corpus"] == corpus]
 
 
 def share_of(data_rank: int, reading: Reading, epoch: int) -> Iterator[Ranges]:
-    """Yields an island's assigned positions, epoch by epoch; ``epoch`` is an epoch's length."""
+    """Yields an island's assigned positions endlessly, one window of whole epochs at a time.
+
+    In each window, an island first gets the positions that it has reserved (``Reader.ahead``); the
+    lower data rank wins an overlap. The remaining unread positions are split by pace. ``epoch`` is
+    the number of positions in an epoch.
+    """
     readers = {int(number): reader for number, reader in reading["readers"].items()}
     paces = {number: readers[number]["pace"] for number in sorted(readers)}
     # If a round reads more than an epoch, several are split at once, so each island gets some.
-    length = epoch * max(1, -(-sum(paces.values()) // epoch))
+    epochs_per_round = -(-sum(paces.values()) // epoch)  # rounded up
+    window = epoch * max(1, epochs_per_round)
     taken, ahead = reading["read"], {}
     for number in paces:
         ahead[number] = ranges.without(readers[number]["ahead"], taken)
         taken = ranges.union(taken, ahead[number])
     first_unread = next((stop for start, stop in reading["read"][:1] if start == 0), 0)
-    for first in itertools.count(first_unread // epoch * epoch, length):
-        kept = {n: ranges.between(next_up, first, first + length) for n, next_up in ahead.items()}
-        free = ranges.without([[first, first + length]], taken)
-        dealt = _dealt(free, kept, paces)
+    for first in itertools.count(first_unread // epoch * epoch, window):
+        reserved = {
+            n: ranges.between(next_up, first, first + window) for n, next_up in ahead.items()
+        }
+        free = ranges.without([[first, first + window]], taken)
+        assigned = _assign_free_positions(free, reserved, paces)
         # Islands that are not in the record yet take the second half of the largest share, in the
         # order of their data ranks. In a new job they start at 0, 1/2, 1/4, 3/4, 1/8, … of the
         # epoch.
-        for new in range(0 if data_rank in paces else data_rank + 1):
-            if not dealt:
-                dealt[new] = free
-            elif new not in dealt:
-                largest = max(dealt, key=lambda n: ranges.size(dealt[n]))
-                half = ranges.size(dealt[largest]) // 2
-                dealt[largest], dealt[new] = ranges.split(dealt[largest], half)
-        yield kept.get(data_rank, []) + dealt[data_rank]
+        for new_rank in range(0 if data_rank in paces else data_rank + 1):
+            if not assigned:
+                assigned[new_rank] = free
+            elif new_rank not in assigned:
+                largest = max(assigned, key=lambda n: ranges.size(assigned[n]))
+                half = ranges.size(assigned[largest]) // 2
+                assigned[largest], assigned[new_rank] = ranges.split(assigned[largest], half)
+        yield reserved.get(data_rank, []) + assigned[data_rank]
 
 
-def _dealt(free: Ranges, kept: dict[int, Ranges], paces: dict[int, int]) -> dict[int, Ranges]:
+def _assign_free_positions(
+    free: Ranges, kept: dict[int, Ranges], paces: dict[int, int]
+) -> dict[int, Ranges]:
     """Assigns the ``free`` positions so that all islands finish reading at the same time.
 
     ``kept`` has the positions that each island has already reserved, and ``paces`` its samples per
     round. Both, and the result, are keyed by data rank.
     """
     total, pace = ranges.size(free) + sum(map(ranges.size, kept.values())), sum(paces.values())
-    # An island that has reserved more than its share gets nothing, and the others get less.
+    # Each island's share minus its reserved positions, times `pace` to stay in integers. An island
+    # that has reserved more than its share gets nothing, and the others get less.
     wanted = {n: max(total * paces[n] - ranges.size(kept[n]) * pace, 0) for n in paces}
     counts, left = {}, ranges.size(free)
     for n in paces:
         counts[n] = left * wanted[n] // (sum(wanted.values()) or 1)
-        left, wanted[n] = left - counts[n], 0
+        left = left - counts[n]
+        wanted[n] = 0  # the remaining islands share what is left, so rounding loses nothing
     dealt: dict[int, Ranges] = {}
     for n in paces:  # Each island continues where it is, so a new record changes little.
         follows = [gap for gap in free if kept[n] and gap[0] == kept[n][-1][1]]
@@ -201,6 +213,10 @@ class DividedBatches:
     The first island reads as it would without a store, until a record shows another. Every process
     of an island has such an object, and makes the same calls.
 
+    The island reads batches with ``next``, calls :meth:`report` for each change that it uploads,
+    and :meth:`follow` for each new record. A position thus goes from ``_queue`` to ``_unsent``,
+    ``_sent`` and finally ``_trained``.
+
     Args:
       batches: The batches.
       data_rank, has_weight: See :class:`Report`.
@@ -211,12 +227,13 @@ class DividedBatches:
         self.order: Order = batches.order()
         self.tokens_per_batch = batches.tokens_per_batch
         self._readings: Readings = {}
-        self._samples = 0
+        self._samples = 0  # read since this launch
         self._is_alone = data_rank == 0
+        # The newest known round, and the round known when the unsent work began.
         self._round = self._since = 0
-        self._trained: Ranges = []  # by the newest record
-        self._sent: Ranges = []
-        self._unsent: Ranges = []
+        self._trained: Ranges = []  # accepted from any island, by the newest record
+        self._sent: Ranges = []  # in the last report; reported again unless accepted
+        self._unsent: Ranges = []  # read since the last report
         # _queue has the next positions of this island's share, and _later yields the rest.
         self._queue: Ranges = []
         self._later = share_of(data_rank, _unread(self.order.corpus, 0), self.order.epoch)
@@ -297,7 +314,7 @@ class DividedBatches:
         )
 
     def _passes(self) -> float:
-        orders = _of_corpus(self._readings, self.order.corpus)
+        orders = _get_corpus_readings(self._readings, self.order.corpus)
         return sum(x["samples"] for x in orders) / self.order.num_samples
 
     def _positions(self) -> Iterator[int]:
@@ -307,6 +324,7 @@ class DividedBatches:
             yield from range(*self._queue[number])
 
     def _extend(self) -> None:
+        """Queues the next window of this island's share, without positions already read."""
         known = ranges.union(self._trained, self._sent, self._unsent)
         self._queue += ranges.without(next(self._later), known)
 

@@ -3,6 +3,9 @@
 In each round, every island sends a *change*: its weights before some local steps minus its weights
 after them. The outer optimizer applies the weighted mean of the changes to the global model, as if
 it were a gradient.
+
+A change is encoded in *rows* that share their scales: blocks of consecutive elements, or tiles of a
+weight if the change is sparse.
 """
 
 import dataclasses
@@ -98,6 +101,8 @@ def weighted_mean(
 ) -> Floats:
     """The merged change. A sparse element is averaged over the islands that have sent it.
 
+    ``changes`` is as in :meth:`Rule.step`. The weights of dense changes are not normalized here.
+
     Like :func:`outer_step` it uses only element-wise f32 operations, which give the same bits on
     every machine.
     """
@@ -108,7 +113,7 @@ def weighted_mean(
         if senders is not None:
             senders += np.float32(weight) * (values != 0)
     if senders is not None:
-        mean /= senders + (senders == 0)
+        mean /= senders + (senders == 0)  # divides by 1 where no island sent the element
     return mean
 
 
@@ -141,6 +146,7 @@ def dense(codec: CodecName = "int4", rate: float = 1.0, momentum: float = 0.0) -
 
     Island k sends ``s_k = C(e_k + a - x_k)`` and keeps the error as ``e_k``. With the mean ``d`` of
     the ``s_k``, weighted by their tokens: ``v <- momentum v + d; a <- a - rate (d + momentum v)``.
+    Here ``a`` is the global model, ``x_k`` the island's weights, and ``v`` the outer velocity.
     On one mesh this is :func:`jdml.aggregate.average_params`.
 
     Args:

@@ -44,27 +44,34 @@ class Costs(NamedTuple):
 
     def seconds(self, link: Link) -> float:
         """The time of the requests, without encoding and merging."""
-        waits = _WAITS_OF_A_ROUND + self.transfers / TRANSFERS
+        waits = _WAITS_OF_A_ROUND + self.transfers / TRANSFERS  # TRANSFERS run in parallel
         return self.up / link.up + self.down / link.down + waits * link.latency
 
 
 def costs_of(job: Job, num_islands: int, anchor_every: int | None = None) -> Costs:
     """Returns the costs for ``num_islands``, with a snapshot every ``anchor_every`` sweeps."""
-    change, parts = job.change_bytes, len(job.parts)
+    change_bytes, num_parts = job.change_bytes, len(job.parts)
     # From a folder an island reads its own change back, instead of keeping it.
-    fetched = num_islands - (not job.store.is_local)
-    up, down, transfers, stored = 1.0 * change, 1.0 * fetched * change, 1.0 + fetched, 0
+    num_fetched = num_islands if job.store.is_local else num_islands - 1
+    up = 1.0 * change_bytes
+    down = 1.0 * num_fetched * change_bytes
+    transfers = 1.0 + num_fetched  # per part; each part of a change is one object in the store
+    merged_bytes = 0
     # In a sharded merge, an island merges 1 / num_islands of the parts and fetches the rest.
-    if job.is_sharded(num_islands, parts):
-        stored = job.merged_bytes
-        up += stored / num_islands
-        down = (down + (num_islands - 1) * stored) / num_islands
-        transfers = 2 + fetched / num_islands
-    apart = anchor_every or sweeps_apart(job, num_islands)
-    model = 4 * job.rule.num_vectors * job.layout.size
+    if job.is_sharded(num_islands, num_parts):
+        merged_bytes = job.merged_bytes
+        up += merged_bytes / num_islands
+        down = (down + (num_islands - 1) * merged_bytes) / num_islands
+        transfers = 2 + num_fetched / num_islands
+    snapshot_interval = anchor_every or sweeps_apart(job, num_islands)
+    model_bytes = 4 * job.rule.num_vectors * job.layout.size
     # Two models and the rounds after the older one stay until a third is complete.
-    store = 3 * model + (2 * apart + 1) * (num_islands * change + stored)
-    return Costs(up, down, transfers * parts, model / apart / num_islands, store)
+    store = 3 * model_bytes + (2 * snapshot_interval + 1) * (
+        num_islands * change_bytes + merged_bytes
+    )
+    return Costs(
+        up, down, transfers * num_parts, model_bytes / snapshot_interval / num_islands, store
+    )
 
 
 def island_disk(job: Job) -> int:
@@ -84,9 +91,12 @@ def cost_lines(
     job: Job, counts: Sequence[int], link: Link | None, anchor_every: int | None
 ) -> list[str]:
     """A table of the costs with these numbers of islands, the island's disk, and its link."""
-    rows = [["islands", "up", "down", "requests", "store", "shortest sweep" * (link is not None)]]
+    rows = [
+        ["islands", "up", "down", "requests", "store", "shortest sweep" if link is not None else ""]
+    ]
     for count in counts:
         x = costs_of(job, count, anchor_every)
+        # With keep_all the store has no peak size, so show its growth per sweep.
         kept = f"+{format_bytes(count * (x.up + x.models))}" if job.spec["keep_all"] else None
         sizes = [format_bytes(x.up), format_bytes(x.down), f"{x.transfers + SMALL_REQUESTS:,.0f}"]
         seconds = f"{float(f'{x.seconds(link):.2g}'):g} s" if link else ""

@@ -19,7 +19,7 @@ class Spool:
 
     def __init__(self, job: Job) -> None:
         self._file, self._lock = job.scratch.file(), threading.Lock()
-        self._places: dict[Hashable, tuple[int, int]] = {}
+        self._places: dict[Hashable, tuple[int, int]] = {}  # key -> (file offset, size)
 
     def __del__(self) -> None:
         self._file.close()
@@ -45,13 +45,13 @@ class Spool:
 class Downloads:
     """Downloads and checks the parts of one process.
 
-    An announced part may be missing for ``grace`` seconds, as it is behind the cache of NFS.
+    An announced part may be missing for ``grace`` seconds, because an NFS cache can hide it.
     """
 
     def __init__(self, job: Job, clock: Clock, grace: float) -> None:
         self._job, self._clock, self._grace = job, clock, grace
         self._parts = Spool(job)
-        self._missed: dict[ChangeKey, float] = {}
+        self._missed: dict[ChangeKey, float] = {}  # when a part was first found missing
 
     def get(self, part: int, change: PseudoGradient, sent: Spool | None) -> bytes:
         """A part of a change; ``sent`` has the parts if the change is this island's own.
@@ -60,7 +60,8 @@ class Downloads:
           MissingError: it is not there, but may still appear.
           DamagedError: it was damaged in two downloads, or has been missing for ``grace`` seconds.
         """
-        if (data := sent.get(part) if sent else self._parts.get((change.key, part))) is not None:
+        data = sent.get(part) if sent else self._parts.get((change.key, part))
+        if data is not None:
             return data
         try:
             try:
@@ -97,7 +98,7 @@ class Inbox:
         self.downloads = job.partition.group.create(
             Downloads, job, self._clock, context.island.grace
         )
-        self._verdicts: dict[ChangeKey, bool] = {}
+        self._verdicts: dict[ChangeKey, bool] = {}  # whether each checked change is intact
         self.seconds = 0.0
 
     def is_sound(self, change: PseudoGradient) -> bool | None:
@@ -105,6 +106,7 @@ class Inbox:
         partition, began = self._job.partition, self._clock.now()
         if change.key not in self._verdicts and not self.sent_parts(change):
             try:
+                # Run `keep(i, change)` for each part i, in the process that merges that part.
                 partition.map(
                     lambda i: partition.call(i, self.downloads.keep, change), change.numbers
                 )

@@ -96,22 +96,28 @@ class KeyPieces(NamedTuple):
         return x
 
     def pairs(self, number: Any, meeting: ChunkPairs) -> BlockPairs:
-        """The pairs of tiles for piece ``number``.
+        """Lists the (query tile, key tile) pairs to compute for piece ``number``.
+
+        The pairs within the chunks of ``meeting.own`` come first. Each chunk pair of
+        ``meeting.earlier`` then adds all its query tiles times its key tiles in this piece. Key
+        positions are relative to the fetched piece.
 
         For every query, the first pair contains a key that is not masked: the first key of its
         chunk or its own position. ``attend_pairs`` requires this.
         """
-        per_chunk = self.blocks // self.pieces
-        diagonal = self._own_pairs(number)
-        square, num_own = self.blocks * per_chunk, meeting.own.count * diagonal.count
+        per_chunk = self.blocks // self.pieces  # key tiles of each chunk in a piece
+        diagonal = self._diagonal_pairs(number)
+        pairs_per_chunk = self.blocks * per_chunk
+        num_own = meeting.own.count * diagonal.count
 
         def pair(index: Any) -> BlockPair:
+            # The index is traced, so decode it for both cases and select with `is_own`.
             is_own, rest = index < num_own, index - num_own
             within = diagonal.pair(index % diagonal.count)
-            at = rest % square
+            at = rest % pairs_per_chunk
             earlier = BlockPair(at // per_chunk * self.size, at % per_chunk * self.size)
             own_chunks = meeting.own.pair(index // diagonal.count)
-            chunks = zip(own_chunks, meeting.earlier.pair(rest // square), strict=True)
+            chunks = zip(own_chunks, meeting.earlier.pair(rest // pairs_per_chunk), strict=True)
             query_chunk, key_chunk = (jnp.where(is_own, a, b) for a, b in chunks)
             queries, keys = (jnp.where(is_own, a, b) for a, b in zip(within, earlier, strict=True))
             return BlockPair(
@@ -119,23 +125,25 @@ class KeyPieces(NamedTuple):
                 key_chunk * (per_chunk * self.size) + keys,
             )
 
-        return BlockPairs(num_own + meeting.earlier.count * square, pair)
+        return BlockPairs(num_own + meeting.earlier.count * pairs_per_chunk, pair)
 
-    def _own_pairs(self, number: Any) -> BlockPairs:
+    def _diagonal_pairs(self, number: Any) -> BlockPairs:
         """Lists the tile pairs of piece ``number`` whose queries and keys are in the same chunk."""
         if self.chunks == self.pieces == 1:
             return causal_pairs(self.blocks * self.size, self.size)
         to_late = (self.chunks - 1) * self.blocks  # tiles from first to last chunk
 
         def pair(index: Any) -> BlockPair:
+            # A row covers one early key tile and its late partner. Its columns are the query tiles
+            # that see them: `late + 1` for the early tile, then `early + 1` for the late one.
             row, column = index // (self.blocks + 1), index % (self.blocks + 1)
             early = number * self.half + row
             late = self.blocks - 1 - early
             is_early = column <= late
             query = jnp.where(is_early, early + column, column - 1)
-            at = query + jnp.where(is_early, 0, to_late)
-            place = jnp.where(is_early, row, 2 * self.half - 1 - row)
-            return BlockPair(at * self.size, place * self.size)
+            query_tile = query + jnp.where(is_early, 0, to_late)
+            key_tile = jnp.where(is_early, row, 2 * self.half - 1 - row)
+            return BlockPair(query_tile * self.size, key_tile * self.size)
 
         return BlockPairs(self.half * (self.blocks + 1), pair)
 
@@ -226,26 +234,31 @@ class InPieces(ShardedAttention):
         """Folds ``meet(number, sums, piece, pairs, scores)`` over the pieces, with prefetching."""
         length = key.shape[_SEQ]
         split, chunk_pairs = self.cut(length), self.meeting()
-        queries, all_labels = self.labels_of_queries(length, limits), self.labels(length, limits)
+        query_labels, all_labels = (
+            self.labels_of_queries(length, limits),
+            self.labels(length, limits),
+        )
 
         def fetch(number: Any) -> jax.Array:
             return self.fetch(jnp.stack([split.take(key, number), split.take(value, number)]))
 
-        def of_piece(x: jax.Array, number: Any) -> jax.Array:
+        def take_labels(x: jax.Array, number: Any) -> jax.Array:
             # [batch or 1, K, seq / K, 1]: each device's labels are sliced like its keys.
             parts = x.reshape(len(x), self.axis_size, length, 1)
             return split.take(parts, number).reshape(len(x), -1)
 
-        def add(number: Any, sums: Any, held: jax.Array) -> Any:
+        def process_piece(number: Any, sums: Any, held: jax.Array) -> Any:
             pairs = split.pairs(number, chunk_pairs)
-            keys = jax.tree.map(lambda x: of_piece(x, number), all_labels)
-            scores = self.scores(length, queries, keys, limits, self.causal)
+            keys = jax.tree.map(lambda x: take_labels(x, number), all_labels)
+            scores = self.scores(length, query_labels, keys, limits, self.causal)
             return meet(number, sums, held, pairs, scores)
 
-        def turn(number: Any, carry: Any) -> Any:
+        def prefetch_and_process(number: Any, carry: Any) -> Any:
             arriving = fetch(number + 1)
-            return add(number, *carry), arriving
+            return process_piece(number, *carry), arriving
 
-        return add(
-            split.pieces - 1, *jax.lax.fori_loop(0, split.pieces - 1, turn, (sums, fetch(0)))
+        # The last piece is processed after the loop, because nothing is left to prefetch.
+        return process_piece(
+            split.pieces - 1,
+            *jax.lax.fori_loop(0, split.pieces - 1, prefetch_and_process, (sums, fetch(0))),
         )

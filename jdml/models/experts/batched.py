@@ -71,6 +71,7 @@ def blocks_of(num_rows: int, num_choices: int, num_experts: int) -> Blocks:
         # Few rows, as in decoding. Copying triples the memory traffic of a kernel, so it pays off
         # only if most experts are not chosen.
         return Blocks(1, 0, total) if 3 * total < num_experts else whole
+    # Try 1, 1/2, 1/4 and 1/8 of an expert's mean number of rows, rounded up to a multiple of 8.
     sizes = [8 * -(-total // (8 * parts * num_experts)) for parts in (1, 2, 4, 8)]
     options = [Blocks(size, num_experts, (total - 1) // size) for size in sizes]
     if whole.num_places <= 2 * total:
@@ -85,12 +86,12 @@ def in_blocks(x: jax.Array, experts: jax.Array, kernels: Kernels, blocks: Blocks
     """
     places, owners = arranged(experts, kernels.up.shape[0], blocks)
     first, further = blocks.split(spread(x, places))
-    done = []
+    outputs = []
     if blocks.num_first:
-        done.append(mlp_of_blocks(first, kernels, None))
+        outputs.append(mlp_of_blocks(first, kernels, None))
     if blocks.num_further:
-        done.append(mlp_of_blocks(further, kernels, owners))
-    return collect(jnp.concatenate(done).reshape(-1, x.shape[-1]), places)
+        outputs.append(mlp_of_blocks(further, kernels, owners))
+    return collect(jnp.concatenate(outputs).reshape(-1, x.shape[-1]), places)
 
 
 def arranged(
@@ -103,15 +104,21 @@ def arranged(
     """
     flat = jnp.minimum(experts.ravel(), num_experts)
     counts = group_sizes(flat, num_experts)
-    in_first = blocks.size if blocks.num_first else 0
-    needed = -(-jnp.maximum(counts - in_first, 0) // blocks.size)
+    first_capacity = blocks.size if blocks.num_first else 0
+    # The overflow blocks that each expert needs (rounded up), and the end of its run of blocks.
+    needed = -(-jnp.maximum(counts - first_capacity, 0) // blocks.size)
     ends = jnp.cumsum(needed)
 
+    # Sort the choices by expert. `rank` counts within an expert: the lowest ranks fill its first
+    # block, and the rest its overflow blocks.
     order = stable_order(flat, is_sorted)
     expert = flat[order]
     rank = jnp.arange(flat.size, dtype=jnp.int32) - (jnp.cumsum(counts) - counts)[expert]
-    further = (blocks.num_first + ends - needed)[expert] * blocks.size + rank - in_first
-    place = jnp.where(rank < in_first, expert * blocks.size + rank, further)
+    overflow_place = (
+        (blocks.num_first + ends - needed)[expert] * blocks.size + rank - first_capacity
+    )
+    place = jnp.where(rank < first_capacity, expert * blocks.size + rank, overflow_place)
+    # Choices without a valid expert get an out-of-range slot. Then undo the sort.
     place = jnp.where(expert < num_experts, place, blocks.num_places)
     target = jnp.zeros_like(place).at[order].set(place, unique_indices=True)
 
@@ -127,16 +134,16 @@ def mlp_of_blocks(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -
     If ``owners`` is None, block i belongs to expert i.
     """
 
-    def times(x: jax.Array, kernel: jax.Array) -> jax.Array:
+    def matmul(x: jax.Array, kernel: jax.Array) -> jax.Array:
         return (
             x @ kernel if owners is None else _with_copies(*unify_varying_axes(x, kernel, owners))
         )
 
-    def into(kernel: jax.Array) -> jax.Array:
-        return checkpoint_name(times(rows, kernel), "experts.product")
+    def project_up(kernel: jax.Array) -> jax.Array:
+        return checkpoint_name(matmul(rows, kernel), "experts.product")
 
-    gate = None if kernels.gate is None else into(kernels.gate)
-    return times(kernels.activation(gate, into(kernels.up)), kernels.down)
+    gate = None if kernels.gate is None else project_up(kernels.gate)
+    return matmul(kernels.activation(gate, project_up(kernels.up)), kernels.down)
 
 
 @jax.custom_vjp

@@ -56,7 +56,7 @@ class Folder:
         return scheme_of(self.where) is not None
 
     def shape(self, name: str) -> tuple[int, ...] | None:
-        """The shape of a tensor; None if there is no tensor with this name."""
+        """Returns a tensor's shape, or None if absent; raises ``ValueError`` if it is quantized."""
         place = self.places.get(self.stored_name(name))
         if place is not None and place.entry.dtype not in FLOATS:
             raise ValueError(
@@ -103,19 +103,23 @@ def open_folder(path: Any) -> Folder:
     for file in weight_files(folder):
         for name, entry in read_header(file).items():
             places[name] = Place(file, entry)
-    return Folder(config, str(folder / CONFIG), places, _naming(places))
+    return Folder(config, str(folder / CONFIG), places, _make_name_mapping(places))
 
 
-def _naming(places: dict[str, Place]) -> Callable[[str], str]:
+def _make_name_mapping(places: dict[str, Place]) -> Callable[[str], str]:
     """Returns a function from the canonical tensor names to those in these files."""
+    # Detect the prefix by the name under which the embedding table is stored.
     tables = ("model.embed_tokens.weight", "transformer.wte.weight")
-    for old, new in _PREFIXES:
-        if any(name.startswith(old) and new + name[len(old) :] in places for name in tables):
+    for canonical, stored in _PREFIXES:
+        if any(
+            name.startswith(canonical) and stored + name[len(canonical) :] in places
+            for name in tables
+        ):
             break
     else:
-        old = new = ""
+        canonical = stored = ""
 
     def stored_name(name: str) -> str:
-        return new + name[len(old) :] if name.startswith(old) else name
+        return stored + name[len(canonical) :] if name.startswith(canonical) else name
 
     return stored_name

@@ -8,6 +8,11 @@ x).sum())`` needs two, because it depends on the completed sum::
     pass 2, prologue:   scale = 0.5 / sqrt(total)
     pass 2, body:       dw += gradient of scale * losses(w, x_k).sum()
 
+An *activation* is a variable that depends on both the weights and the batch. A variable's *form*
+says what one micro-batch holds of it: a slice (``SplitDim``), a partial result such as a partial
+sum (``PartialReduction``), or the full array (None). An equation's *split* describes how to compute
+it per micro-batch.
+
 These decisions affect memory and time, but not values. A body only splits the equations for which
 ``jdml.tracing.batch_splitting`` found a valid split, and everything else runs as it was traced. If
 too much of the model would run outside of the loops, the report tells the caller to fall back to
@@ -92,6 +97,7 @@ class LossSplit:
         self._recomputed_in_loop, self._after_first_pass = self._classify_variables()
         self._limit_to_two_passes(for_second_pass)
 
+        # The variables to compute in a loop: results of split equations that depend on weights.
         looped = set(collect_outputs(self._splits)) & flow.from_weights
         effects = flow.program.effects
         results = [*flow.program.outputs, *collect_inputs(effects)]
@@ -102,7 +108,7 @@ class LossSplit:
             [x for x, _ in last.inputs], (looped & flow.activations) - self._after_first_pass
         )
         self.passes: list[MicroBatchPass] = []
-        self._computed: set[Var] = set()
+        self._computed: set[Var] = set()  # the results of the passes added so far
         self._add_pass(first)
         self._add_pass(last)
         self.epilogue = find_needed_equations(self._equations, results, self._computed) + effects
@@ -127,6 +133,7 @@ class LossSplit:
                 after_first_pass.isdisjoint(operands)
                 and flow.activations.isdisjoint(needed_in_full)
             ):
+                # An operand is only known after the first pass, or is a full-batch activation.
                 after_first_pass.update(equation.outvars)
             elif split is not None:
                 recomputed.update(x for x in equation.outvars if flow.analysis.get_form(x) is None)
@@ -146,6 +153,7 @@ class LossSplit:
         All equations between the first and the last operation that mixes examples then run on the
         full batch. So do later equations that are not ``allowed`` in the second pass.
         """
+        # The variables that the second pass needs complete before it starts, and their ancestors.
         between: set[Var] = set()
         for equation in reversed(self._equations):
             if self._after_first_pass.isdisjoint(equation.outvars):
@@ -190,7 +198,11 @@ class LossSplit:
 
     @functools.cached_property
     def report(self) -> CutReport:
-        """A summary of whether the split is worth using, and of its cost."""
+        """A summary of whether the split is worth using, and of its cost.
+
+        The split is rejected (``is_exact=False``) if a side effect has results, or if model layers
+        run on the full batch and the memory outside the loops is large or unknown.
+        """
         flow = self.flow
         # The epilogue runs side effects last, which is too late if their results are used.
         if effect := next((x for x in flow.program.effects if x.outvars), None):

@@ -106,12 +106,16 @@ class _StageConstraints:
 
     Unlike ``sharding.auto``, it never moves a batch axis to another dim, because XLA may implement
     that move with a permutation.
+
+    A *group* is a set of array dims that must be sharded together. An array's *default layout* maps
+    each batch axis to the group that it shards between operations (see ``ArrayPlacement``).
     """
 
     def __init__(self, placement: ArrayPlacement, mesh: Mesh) -> None:
         self._placement = placement
         self._mesh = mesh
         self._dim_groups = functools.cache(placement.graph.get_dim_groups)
+        # (shape, spec) -> a sharding-constraint equation, whose variables are replaced on use.
         self._template = functools.cache(functools.partial(trace_constraint, mesh))
 
     def insert_into(self, jaxpr: ClosedJaxpr) -> ClosedJaxpr:

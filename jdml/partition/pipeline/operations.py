@@ -114,6 +114,14 @@ class TimetableRow:
 class StageOperations:
     """The F, B and W operations of one stage, and the loop that runs them.
 
+    The constructor traces and checks the model. :meth:`run` then scans over the ticks. Each tick
+    reads its buffer slots, runs one operation (:meth:`run_tick`), sends the result to a neighbor,
+    and stores what arrives. If the timetable has W operations (``splits_backward``), B leaves the
+    layers' weight gradients to W.
+
+    Below, ``m`` is a micro-batch index, ``others`` are the parameters outside the layers, and
+    ``row.chunk`` selects one of this stage's segments.
+
     Args:
       parts: The model's functions: ``first`` (before the layers), ``block``, and ``last`` (the
         loss).
@@ -150,12 +158,14 @@ class StageOperations:
         others, batch = local.others, self.get_micro_batch(0)
         self.x_shapes = jax.eval_shape(parts.first, others, batch, self.keys.first(0))
         self.loss_shapes = jax.eval_shape(lambda x: self._loss(others, x, batch, 0), self.x_shapes)
-        first = jax.make_jaxpr(parts.first)(others, batch, self.keys.first(0)).jaxpr
-        last = jax.make_jaxpr(parts.last)(others, self.x_shapes, batch, self.keys.last(0)).jaxpr
+        first_jaxpr = jax.make_jaxpr(parts.first)(others, batch, self.keys.first(0)).jaxpr
+        last_jaxpr = jax.make_jaxpr(parts.last)(
+            others, self.x_shapes, batch, self.keys.last(0)
+        ).jaxpr
         has_stages = kinds.division.num_stages > 1
         if has_stages:
-            check_no_ppermute(first)
-            check_no_ppermute(last)
+            check_no_ppermute(first_jaxpr)
+            check_no_ppermute(last_jaxpr)
         self.layers: list[LayerPasses] = []  # by kind
         for kind in range(len(kinds.blocks)):
             apply = partial(self.stage.apply, kind)
@@ -170,10 +180,12 @@ class StageOperations:
         # `first` and `last` are differentiated only with respect to the trained leaves that they
         # use. For example, `last` does not read an embedding table that is not tied to the head.
         self.trained_others = [i for i, flag in enumerate(jax.tree.leaves(trained_others)) if flag]
-        self.used_by_first = find_used_inputs(first, self.trained_others)
-        self.used_by_last = find_used_inputs(last, self.trained_others)
+        self.used_by_first = find_used_inputs(first_jaxpr, self.trained_others)
+        self.used_by_last = find_used_inputs(last_jaxpr, self.trained_others)
         num_leaves = len(jax.tree.leaves(others))
-        indexed = find_indexed_inputs(first, num_leaves) | find_indexed_inputs(last, num_leaves)
+        indexed = find_indexed_inputs(first_jaxpr, num_leaves) | find_indexed_inputs(
+            last_jaxpr, num_leaves
+        )
         self.replicated_tables = indexed if len(automatic_axes()) > 1 else frozenset()
         self.local = local._replace(others=replicate_tables(others, self.replicated_tables))
 
@@ -222,10 +234,13 @@ class StageOperations:
             row = TimetableRow(row_values)
             state, result = self.run_tick(inputs, gradients, state, row)
             if self.has_backward:
+                # The model's last segment keeps its output here, for B to compute the loss.
                 gradients = write_slot(gradients, row.output_stays, result)
             if routes:
                 key = self.keys.rounding(tick_index, jax.lax.axis_index(axis))
                 message = received = encode_activations(codec, result, key)
+                # There are one or two routes. Activations arrive by the first, and gradients by
+                # either. A route that is unused in this tick passes `received` on.
                 arrived = []
                 for route, index in zip(routes, route_indices, strict=True):
                     received = send(route, index, message, received)
@@ -287,9 +302,10 @@ class StageOperations:
             branches.append(self.run_backward)
         if self.splits_backward:
             branches.append(self.run_weight_gradient)
-        kinds = self.timetable.columns["branch"][:, 0]  # every stage runs each kind equally often
-        branch_counts = np.bincount(kinds, minlength=len(branches))
-        with counted_branches(STAGE_BRANCH_NAME, branch_counts, len(kinds)):
+        # Every stage takes each branch equally often, so stage 0 stands for all.
+        branch_by_tick = self.timetable.columns["branch"][:, 0]
+        branch_counts = np.bincount(branch_by_tick, minlength=len(branches))
+        with counted_branches(STAGE_BRANCH_NAME, branch_counts, len(branch_by_tick)):
             return jax.lax.switch(row.branch, [lambda f=f: f(read, state, row) for f in branches])
 
     def _read_slot(
@@ -344,9 +360,15 @@ class StageOperations:
     def run_backward(
         self, read: SlotContents, state: StageState, row: TimetableRow
     ) -> tuple[StageState, PyTree]:
-        """Runs B, including the gradients of ``last`` and ``first`` at the ends of the model."""
+        """Runs B, and returns the new state and the gradient of the segment's input.
+
+        1. Get the output gradient ``dy``: from the loss on the last segment, else from its slot.
+        2. Backpropagate through the segment's layers, which gives ``dx``.
+        3. On the first segment, also backpropagate ``dx`` through ``first``.
+        """
         leaves, treedef = jax.tree.flatten(self.local.others)
         m, batch = row.micro_batch, self.get_micro_batch(row.micro_batch)
+        # The accumulators that only the ends of the model, `first` and `last`, add to.
         end_sums = (state.other_gradients, state.loss, state.metrics)
 
         def backprop_last() -> tuple[Any, PyTree]:

@@ -73,6 +73,11 @@ JAX_MEMORY_FRACTION = 0.75
 def _make_gpu(
     name: str, flops: float, gib: float, bandwidth: float, link: float, slow: float
 ) -> Chip:
+    """Returns a GPU with ``gib`` GiB of memory, in nodes of eight.
+
+    ``bandwidth``, ``link`` and ``slow`` are the bytes per second of its memory, of its link within
+    the node, and of the network between nodes.
+    """
     memory = int(JAX_MEMORY_FRACTION * gib * 2**30)
     chip = Chip(name, flops, memory, bandwidth, link, 0, None, 0.0, 12.0, slow, 8, _NVIDIA)
     return replace(chip, slow_dtypes=(("float32", 2),))

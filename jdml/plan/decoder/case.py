@@ -99,6 +99,7 @@ class Case(PlannedRun):
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "Case"]]:
         with_remat = dataclasses.replace(self.config, remat="full")
         yield "remat='full'", dataclasses.replace(self, config=with_remat)
+        # `layout.samples` is the number of batch shards. The halved batch must stay divisible.
         batch_multiple = layout.samples * layout.micro_batches
         if half := self.batch // batch_multiple // 2 * batch_multiple:
             yield f"a batch of {half}", dataclasses.replace(self, batch=half)
@@ -171,6 +172,7 @@ def _count_loop_carry_bytes(text: str, leading_dims: tuple[int, ...], param_size
         head, loop, _ = line.partition(" while(")
         if loop:
             total = 0
+            # The loop's result type lists its carried arrays, as in bf16[12,8,512]{2,1,0}.
             for dtype, dims, memory_layout in re.findall(r"(bf16|f32)\[([\d,]+)\](\{\S*\})?", head):
                 shape = [int(d) for d in dims.split(",")]
                 if "S(1)" in memory_layout:

@@ -31,13 +31,17 @@ class Answers:
         self._tokenizer = tokenizer
         self._mesh = layout.mesh
         self._rules = layout.sample_rules
+        # The tokens in one shard of an evaluation batch; `sizes.samples` is the number of shards.
         self._most_positions = layout.eval_batch // layout.sizes.samples * layout.seq_len
         self._prompts: list[np.ndarray] = []
         self._expected: list[str] = []
+        # Take evenly spaced documents from the concatenation of the datasets in `parts`.
         offsets = np.cumsum([0, *map(len, parts)])
         for index in np.linspace(0, offsets[-1] - 1, min(number, offsets[-1]), dtype=int):
             part = np.searchsorted(offsets, index, side="right") - 1
             ids, has_loss = parts[part][index - offsets[part]]
+            # The expected answer is the first run of tokens with a loss. If the loss starts at
+            # token 0, as in plain text, the document's beginning serves as the prompt.
             begins = int(np.argmax(has_loss)) or min(BEGINNING, len(ids) // 2)
             ends = begins + int(np.argmin(np.append(has_loss[begins:], False)))
             self._prompts.append(ids[:begins])

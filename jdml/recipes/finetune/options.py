@@ -90,6 +90,7 @@ class FinetuneOptions(JobOptions, TextOptions):
             raise ValueError(
                 "--train-tokens is for new adapters; leave out --adapter and --rank 0."
             )
+        # Reject LoRA options that differ from their defaults but would have no effect.
         for name in ("rank", "targets", "alpha", "dropout", "adapter"):
             if getattr(self, name) == getattr(FinetuneOptions, name):
                 continue
@@ -121,10 +122,11 @@ class FinetuneOptions(JobOptions, TextOptions):
         return self.save_dtype
 
     def replaced(self) -> dict[str, str]:
-        found = super().replaced() | ({"holdout": "validation"} if self.validation else {})
+        """Maps each option that has no effect to the option that overrides it."""
+        overridden = super().replaced() | ({"holdout": "validation"} if self.validation else {})
         if self.adapter is not None:
-            return found | dict.fromkeys(("rank", "targets"), "adapter")
-        return found if self.rank else found | {"targets": "rank 0"}
+            return overridden | dict.fromkeys(("rank", "targets"), "adapter")
+        return overridden if self.rank else overridden | {"targets": "rank 0"}
 
     def identity(self) -> dict[str, Any]:
         """The options that must be equal in a checkpoint from which the run resumes."""

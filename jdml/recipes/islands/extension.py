@@ -72,6 +72,8 @@ class StoredJob(NamedTuple):
 class IslandExtension(Extension):
     """Makes a run an island of the job in ``--islands.store``.
 
+    The public methods are the hooks of ``Extension``, which are called in the order given here.
+
     Attributes:
       stored: The job that the run joins; None if the store was empty.
       pooled: The steps per epoch and the minimum steps per island, for a new job whose length is
@@ -85,7 +87,7 @@ class IslandExtension(Extension):
         self, given: JobOptions, privacy: PrivacyExtension | None, log: Callable[[str], object]
     ) -> None:
         self._options, self._privacy = given, privacy
-        self._notes: list[str] = []
+        self._notes: list[str] = []  # messages from `length`, which `adapt` adds to the job
         self._log = lambda line: log(f"island {given.islands.name}: {line}")
         self.stored = job_in_store(given, log)
         self.pooled: dict[str, float] | None = None
@@ -124,38 +126,50 @@ class IslandExtension(Extension):
         steps_per_epoch: Callable[[], float],
         fewest: float,
     ) -> int:
-        options, epochs, job, notes = self._options, self._options.epochs, self.stored, self._notes
-        if job is None:
+        """Returns the job's number of steps, given this island's proposal ``num_steps``.
+
+        A new job takes the proposal, and may set ``pooled``. For a stored job, ``--epochs`` can
+        extend the job but never shortens it. In a pooled job it counts epochs of the creator's
+        data. Any other job keeps its length until it has finished.
+        """
+        options, epochs = self._options, self._options.epochs
+        stored = self.stored
+        notes = self._notes
+        if stored is None:
             if self._privacy is None and (epochs or "steps" in resolver.reasons):
                 fewest = 1 if epochs else math.ceil(fewest)
                 self.pooled = {"steps_per_epoch": steps_per_epoch(), "fewest": fewest}
-                notes.append(f"Islands with the same data share these steps{_at_least(fewest)}.")
+                notes.append(
+                    f"Islands with the same data share these steps{_describe_minimum(fewest)}."
+                )
             return num_steps
-        pooled, creator = job.spec.get("pooled"), job.spec["creator"]
+        pooled, creator = stored.spec.get("pooled"), stored.spec["creator"]
         if epochs:
-            own = num_steps
+            proposed = num_steps
             # With more documents than the creator, the same command would exceed its budget.
             may_extend = self._privacy is None or creator == options.islands.name
             if pooled:
                 num_steps = math.ceil(round(epochs * pooled["steps_per_epoch"], 6))
-            elif job.step < job.num_steps or not may_extend:
-                num_steps = job.num_steps
-            num_steps = max(num_steps, job.num_steps)
-            if num_steps != own:
+            elif stored.step < stored.num_steps or not may_extend:
+                num_steps = stored.num_steps
+            num_steps = max(num_steps, stored.num_steps)
+            if num_steps != proposed:
                 notes.append(
-                    f"--epochs {epochs:g} would be {own:,} steps here, but the job that {creator} "
-                    f"created has {num_steps:,}."
+                    f"--epochs {epochs:g} would be {proposed:,} steps here, but the job that "
+                    f"{creator} created has {num_steps:,}."
                 )
         if pooled:
             notes.append(
                 f"The job counts steps of {pooled['tokens']:,} tokens. Islands with the data of "
-                f"{creator} share them{_at_least(pooled['fewest'])}."
+                f"{creator} share them{_describe_minimum(pooled['fewest'])}."
             )
         return num_steps
 
     def adapt(self, job: Job[OptionsT]) -> Job[OptionsT]:
-        own = dataclasses.replace(job.options.islands, require_privacy=self._requires_privacy)
-        self._options = options = dataclasses.replace(job.options, islands=own)
+        island_options = dataclasses.replace(
+            job.options.islands, require_privacy=self._requires_privacy
+        )
+        self._options = options = dataclasses.replace(job.options, islands=island_options)
         self._check_store(job.folder)
         job = dataclasses.replace(
             job,
@@ -183,12 +197,12 @@ class IslandExtension(Extension):
         record, given = newest_record(folder), self._options.islands
         if not record or (self.stored is None and self._options.dry_run):
             return
-        if (then := (record["config"] or {}).get("island")) is None:
+        if (saved_island := (record["config"] or {}).get("island")) is None:
             what = "a run without islands"
-        elif self.stored is None or self.stored.spec["id"] != then["job"]:
+        elif self.stored is None or self.stored.spec["id"] != saved_island["job"]:
             what = f"an island of a job that is not in {given.store}"
-        elif then["name"] != given.name:
-            what = f"the island {then['name']}"
+        elif saved_island["name"] != given.name:
+            what = f"the island {saved_island['name']}"
         else:
             return
         raise ValueError(
@@ -272,9 +286,19 @@ def island_costs(
         link = measure_link(island.store, layout.num_bytes(island.rule.format), PROBE_TIMEOUT)
     except OSError as error:
         notes.append(f"The link to the store was not measured: {error}")
-    new = {"format": FORMAT, "part_bytes": usual_part_bytes(layout, link), "even_parts": True}
-    own = {"leaves": leaves, "rule": dataclasses.asdict(island.rule), "keep_all": island.keep_all}
-    job = islands.Job(open_store(island.store), {**(stored.spec if stored else new), **own})
+    new_job_spec = {
+        "format": FORMAT,
+        "part_bytes": usual_part_bytes(layout, link),
+        "even_parts": True,
+    }
+    local_spec = {
+        "leaves": leaves,
+        "rule": dataclasses.asdict(island.rule),
+        "keep_all": island.keep_all,
+    }
+    job = islands.Job(
+        open_store(island.store), {**(stored.spec if stored else new_job_spec), **local_spec}
+    )
     counts = sorted({2, 4, 16, max(island.min, 2)})
     return [*costs.cost_lines(job, counts, link, island.anchor_every), *notes]
 
@@ -287,11 +311,11 @@ def job_in_store(options: JobOptions, log: Callable[[str], object]) -> StoredJob
       OSError: the store cannot be used, or has failed for ``--islands.patience`` seconds.
     """
     island = options.islands.island()
-    only_shows = options.is_preview
+    is_preview = options.is_preview
 
-    def look() -> StoredJob | None:
+    def read_job() -> StoredJob | None:
         store = open_store(island.store)
-        if only_shows:
+        if is_preview:
             store.timeout = PROBE_TIMEOUT
         job = find_job(with_key(store, island.key))
         if job is None:
@@ -301,17 +325,18 @@ def job_in_store(options: JobOptions, log: Callable[[str], object]) -> StoredJob
         files = {name: job.file(name).decode() for name in names}
         return StoredJob(job.spec, job.num_steps, job.newest_record().step, files)
 
-    def wait() -> StoredJob | None:
-        if not only_shows:
-            return retry(look, island, Clock(), lambda x: log(f"island {island.name}: {x}"))
+    def read_or_retry() -> StoredJob | None:
+        if not is_preview:
+            return retry(read_job, island, Clock(), lambda x: log(f"island {island.name}: {x}"))
         try:
-            return look()
+            return read_job()
         except OSError as error:
             log(f"The store cannot be read, so these figures are for a new job: {error}")
             return None
 
-    found = run_on_rank0(wait)
-    return found and StoredJob(*found)
+    fields = run_on_rank0(read_or_retry)
+    # Other processes receive the tuple as a JSON list.
+    return fields and StoredJob(*fields)
 
 
 def _choose_shared(resolver: ConfigResolver[OptionsT], job: StoredJob | None) -> None:
@@ -325,7 +350,9 @@ def _choose_shared(resolver: ConfigResolver[OptionsT], job: StoredJob | None) ->
         # --islands.delay conflicts with "auto", which is reported when the island joins.
         if given.delay is None or job.spec["every"] != "auto":
             values["islands.every"] = job.spec["every"]
-        values |= {f"islands.{k}": x for k, x in _of_rule(given, Rule(**job.spec["rule"])).items()}
+        values |= {
+            f"islands.{k}": x for k, x in _rule_to_options(given, Rule(**job.spec["rule"])).items()
+        }
         resolver.keep({"steps": job.num_steps, **values}, "as in the job that this island joins")
     if given.delay is not None:
         resolver.choose("islands.every", LOCKSTEP_EVERY, "--islands.delay needs a number of steps")
@@ -340,12 +367,13 @@ def _choose_shared(resolver: ConfigResolver[OptionsT], job: StoredJob | None) ->
     resolver.choose("islands.rule", "auto", "outer rate and momentum follow the number of islands")
 
 
-def _of_rule(given: IslandOptions, rule: Rule) -> dict[str, Any]:
+def _rule_to_options(given: IslandOptions, rule: Rule) -> dict[str, Any]:
     """Converts the job's outer update rule to ``--islands.*`` values.
 
     Returns an empty dict if the given options select a different rule. Joining then raises an
     error.
     """
+    # `names` lists the values of --islands.rule that can express the rule, preferred first.
     values: dict[str, Any]
     if rule.kind == "sparse":
         names, values = ["sparse"], {"density": rule.density, "outer_rate": rule.rate}
@@ -364,5 +392,5 @@ def _of_rule(given: IslandOptions, rule: Rule) -> dict[str, Any]:
     return {"rule": name, **values}
 
 
-def _at_least(fewest: float) -> str:
-    return f", but each takes at least about {fewest}" * (fewest > 1)
+def _describe_minimum(fewest: float) -> str:
+    return f", but each takes at least about {fewest}" if fewest > 1 else ""

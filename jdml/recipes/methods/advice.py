@@ -20,11 +20,11 @@ def method_advice(options: MethodOptions, num_steps: int, num_workers: int) -> l
     """
     _check_workers(options, num_workers)
     return [
-        *_unused(options),
-        *_of_workers(options, num_workers),
-        *_of_rounds(options, num_steps, num_workers),
-        *(_of_compression(options) if num_workers > 1 else ()),
-        *_of_optimizer(options),
+        *_unused_option_warnings(options),
+        *_worker_warnings(options, num_workers),
+        *_round_warnings(options, num_steps, num_workers),
+        *(_compression_warnings(options) if num_workers > 1 else ()),
+        *_optimizer_warnings(options),
     ]
 
 
@@ -42,7 +42,7 @@ def _check_workers(options: MethodOptions, num_workers: int) -> None:
         )
 
 
-def _unused(options: MethodOptions) -> Iterator[str]:
+def _unused_option_warnings(options: MethodOptions) -> Iterator[str]:
     name, defaults = options.codec_in_use, defaults_of(MethodOptions)
     used = {
         "block": name != "none",
@@ -59,7 +59,7 @@ def _unused(options: MethodOptions) -> Iterator[str]:
         yield "--no-error-feedback has no effect: power_sgd always feeds its error back."
 
 
-def _of_workers(options: MethodOptions, num_workers: int) -> Iterator[str]:
+def _worker_warnings(options: MethodOptions, num_workers: int) -> Iterator[str]:
     if num_workers == 1 and options.method != "sync":
         yield (
             f"--method {options.method} has only one worker, so nothing is exchanged; add workers "
@@ -72,7 +72,7 @@ def _of_workers(options: MethodOptions, num_workers: int) -> Iterator[str]:
         )
 
 
-def _of_rounds(options: MethodOptions, num_steps: int, num_workers: int) -> Iterator[str]:
+def _round_warnings(options: MethodOptions, num_steps: int, num_workers: int) -> Iterator[str]:
     """Yields warnings about rounds (the steps between two exchanges) and the outer optimizer."""
     method, every = options.method, options.interval
     if options.freeze_step and options.freeze_step >= num_steps:
@@ -91,13 +91,13 @@ def _of_rounds(options: MethodOptions, num_steps: int, num_workers: int) -> Iter
         )
     rate, momentum = options.outer_step
     # A warm-up keeps the momentum low while rounds are few, and the usual rate suits any length.
-    is_sudden = options.outer_momentum and not options.outer_warmup
-    is_large = rate > usual_outer_step(options, num_workers).get("outer_rate", rate)
-    if is_sudden or is_large or method == "sparse":
+    momentum_lacks_warmup = options.outer_momentum and not options.outer_warmup
+    rate_exceeds_default = rate > usual_outer_step(options, num_workers).get("outer_rate", rate)
+    if momentum_lacks_warmup or rate_exceeds_default or method == "sparse":
         yield from outer_advice(rate, momentum, num_rounds, sparse=method == "sparse")
 
 
-def _of_compression(options: MethodOptions) -> Iterator[str]:
+def _compression_warnings(options: MethodOptions) -> Iterator[str]:
     name, method = options.codec_in_use, options.method
     if method in OF_GRADIENTS and name in BELOW_4_BITS and options.optimizer != "sgd":
         yield (
@@ -119,7 +119,7 @@ def _of_compression(options: MethodOptions) -> Iterator[str]:
         )
 
 
-def _of_optimizer(options: MethodOptions) -> Iterator[str]:
+def _optimizer_warnings(options: MethodOptions) -> Iterator[str]:
     if options.optimizer != "sgd":
         return
     peak, decay = options.schedule.peak, options.weight_decay

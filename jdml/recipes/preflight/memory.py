@@ -125,6 +125,7 @@ class MemoryProfile:
 
     @property
     def step(self) -> float:
+        """Bytes during a training step: its arguments, temporaries and outputs."""
         compiled: Any = self.compiled
         arguments = compiled.memory_analysis().argument_size_in_bytes if compiled else 0
         return arguments + working_bytes(compiled)
@@ -134,6 +135,7 @@ class MemoryProfile:
         """Bytes while evaluating: the state, temporaries, and the mean of per-worker models."""
         rows = self.layout.shapes_of(self.batch, self.layout.eval_batch)
         compiled = self._compiled(lambda: self.trainer.lower_evaluation(rows))
+        # A parameter that is stored per worker has an extra leading dim.
         pairs = zip(*map(jax.tree.leaves, (self.state.params, self.program.trained)), strict=True)
         mean = count_device_bytes([stored for stored, x in pairs if stored.ndim > x.ndim])
         return self.checkpoints + mean + working_bytes(compiled)
@@ -186,7 +188,7 @@ class MemoryProfile:
 
 
 def working_bytes(program: Any) -> float:
-    """Bytes that a program needs beside its arguments."""
+    """Returns the bytes that a compiled program needs beside its arguments; ``inf`` for None."""
     if program is None:
         return math.inf
     sizes = program.memory_analysis()

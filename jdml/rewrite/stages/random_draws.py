@@ -66,6 +66,7 @@ def check_folded_keys(
             if get_primitive_name(equation) == "random_fold_in" and not any(operands):
                 folds.append(equation)
 
+        # Label whatever depends on the batch. `rule` sees the labels of each operand.
         propagate_labels(jaxpr, [frozenset({"samples"} if x else ()) for x in is_sample], rule)
         return folds
 
@@ -148,11 +149,11 @@ def _draw_slice(equation: JaxprEqn, key: jax.Array, positions: jax.Array) -> jax
     """Returns the slice of the global draw that belongs to the examples at ``positions``."""
     params = dict(equation.params)
     global_shape, shape = params.pop(_GLOBAL_SHAPE_PARAM), params["shape"]
-    indices = {}
+    indices = {}  # dim -> the indices to take from the global draw
     for dim, (size, global_size) in enumerate(zip(shape, global_shape, strict=True)):
         if size != global_size:
             # The batch dim may be merged with later dims, as in [batch × tokens].
-            per_example = -(-size // len(positions))
+            per_example = -(-size // len(positions))  # rounded up
             offsets = jnp.arange(per_example, dtype=positions.dtype)
             indices[dim] = (positions[:, None] * per_example + offsets).ravel()[:size]
     if hashes_indices(key):

@@ -141,6 +141,8 @@ class StageFunctions:
 
         The segments are identical, so the instructions of the first one serve for all. Only the
         message slots that they read and write depend on ``index``, which may be traced.
+        ``segments`` is keyed by layer index. Below, ``peers`` are the variables that play the same
+        role in each segment, so ``peers[0]`` belongs to the instructions that run.
         """
         layout, message = self._model.message_layout, list(x)
 

@@ -72,6 +72,7 @@ class ArrayPlacement:
         self.positions = positions
         self.num_workers = num_workers
         self.batch_axes = tuple(axis for axis in batch_axes if sizes.get(axis, 1) > 1)
+        # Weight -> dimension group -> the mesh axes that shard it in the weight's spec.
         self._weight_axes = {
             weight: self._get_axes_by_group(weight, spec)
             for weight, spec in zip(graph.weights, weight_specs, strict=True)
@@ -84,6 +85,7 @@ class ArrayPlacement:
                 self._weights_by_group[group].append(weight)
         self.fsdp_axes = tuple(axis for axis in self.batch_axes if axis in used)
         self.model_axes = used.difference(self.batch_axes)
+        # () means that no model axis shards the group, and None that its weights disagree.
         self._model_axes_by_group = {
             group: self._find_common_model_axes(group) for group in self._weights_by_group
         }

@@ -94,6 +94,8 @@ def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
         num_bytes = placement.shard_bytes(array, placement.get_default_layout(array))
         return num_bytes * partitioning.costs.get_widening_factor(array)
 
+    # Each weight gradient is all-reduced, which sends it twice. The factor (n - 1) / n of all
+    # collectives on n devices is applied at the end.
     total = 2 * sum(size(weight) for weight in placement.graph.weights if weight.dims)
     for op in filter(sequence_dims.is_sharded, placement.graph.matmuls):
         if node := sequence_dims.kernels.get(op.result):
@@ -119,6 +121,7 @@ def get_head_partition(
     """
     query, dim_groups = kernel.operands[0], placement.dim_groups
     shape = []
+    # `params["axes"]` only limits the loop to the leading dims of the query.
     for group, size, _ in zip(
         dim_groups.get_groups(query), query.shape, kernel.params["axes"], strict=False
     ):
@@ -183,9 +186,9 @@ def describe_replicated_work(partitioning: ContractionPartitioning) -> str | Non
         work.append(
             _ReplicatedWork(op, replica_axes, op.flops / placement.count_shards(sharding_axes))
         )
-    share = sum(x.contraction.flops for x in work) / placement.count_shards(all_axes)
+    even_share = sum(x.contraction.flops for x in work) / placement.count_shards(all_axes)
     flops = sum(x.flops for x in work)
-    if flops < max(MAX_REPETITION * share, share + MIN_REPEATED_FLOPS):
+    if flops < max(MAX_REPETITION * even_share, even_share + MIN_REPEATED_FLOPS):
         return None
     op, axes, _ = max((x for x in work if x.axes), key=lambda x: x.flops)
     shapes = " and ".join(str(list(array.shape)) for array in op.operands.values())
@@ -203,7 +206,7 @@ def describe_replicated_work(partitioning: ContractionPartitioning) -> str | Non
     else:
         remedy = "It has no known batch dimension; see sample_dims."
     return (
-        f"A device computes {flops / share:.1f} times its share. The largest part is the "
+        f"A device computes {flops / even_share:.1f} times its share. The largest part is the "
         f"{'convolution' if op.kind == 'convolution' else 'matmul'} of {shapes}"
         f" at {line}, which is repeated along {' × '.join(axes)}. {remedy}"
     )

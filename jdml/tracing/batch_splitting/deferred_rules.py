@@ -12,6 +12,9 @@ moves the clipping to an identity function of the weight, which does not depend 
 The gradient is unchanged, provided that the caller moves the deferred rule out of the loop over the
 chunks. If the nonlinear end also needs examples or cotangents, the call is not split.
 ``derivatives.split_with_derivatives`` calls this module and builds ``h``.
+
+A variable's *form* says what one chunk holds of it: a slice, a partial result such as a partial
+sum, or the full array (None).
 """
 
 from collections.abc import Callable, Sequence
@@ -45,6 +48,8 @@ def find_deferrable_gradients(analysis: SplitAnalysis, gradients: Sequence[Atom]
     Returns:
       A mapping from the position of each such gradient to the variable of its sum.
     """
+    # Find the end of the rule: equations that need an operand in another form than the chunks
+    # produce, such as a completed sum, and everything that depends on them.
     needs_all_chunks: set[Var] = set()
     for equation in analysis.equations:
         operands = get_operand_forms(equation, analysis.splits.get(equation))
@@ -77,12 +82,16 @@ def make_deferred_rule(
       CannotSplitError: The gradient also needs a cotangent or a chunked operand.
     """
     forward, backward = map(open_jaxpr, (derivative.forward, derivative.backward))
+    # Work backward from the gradient: to the residuals that it needs besides `total`, and from
+    # these to the call's operands.
     backward_equations = find_needed_equations(backward.eqns, [gradient], [total])
     saved = [
         x for x in collect_inputs(backward_equations) if x in backward.invars and x is not total
     ]
     if not set(saved) <= set(backward.invars[: derivative.num_residuals]):
         raise CannotSplitError
+    # The residuals are the first inputs of `backward` and the last outputs of `forward`, so the
+    # index is negative.
     residuals = [
         forward.outvars[backward.invars.index(x) - derivative.num_residuals] for x in saved
     ]

@@ -28,6 +28,11 @@ from jdml.train.step.round_forecast import RoundForecast, make_forecast
 class LocalStepTracker:
     """A forecast of which upcoming calls are local. All processes must make the same calls.
 
+    A *call* is one launch of the compiled step, which runs ``steps_per_call`` training steps. The
+    forecast is computed from *counters*, the few leaves of the state that decide when workers
+    exchange. :meth:`get_independent_groups` consults it, and :meth:`count_call` records what
+    :meth:`realign` needs after an error.
+
     Attributes:
       has_local_steps: False if all processes must compare their batches before every call.
     """
@@ -38,6 +43,7 @@ class LocalStepTracker:
         self._live, self._programs = live, programs
         self._num_calls: list[int] = []  # per compiled program
         self._example_batches: list[PyTree] = []  # one per compiled program, in host memory
+        # Counter values that lead to a local call, for the dummy calls of `realign`.
         self._local_step_counters: list[np.ndarray] | None = None
         step, traffic = live.step, programs.traffic
         cross_process_axes = set(entry_to_axes(step.workers)) & set(
@@ -69,6 +75,7 @@ class LocalStepTracker:
     def update_forecast(self) -> None:
         """Recomputes the forecast from the current state, for example after a hook replaced it."""
         if self._forecast is not None:
+            # `_exchanges[i]` is whether call i, counted from step `_forecast_start`, exchanges.
             self._forecast_start = self._live.number
             self._exchanges = self._forecast(self._live.read())
 
@@ -103,6 +110,7 @@ class LocalStepTracker:
         live, forecast = self._live, self._forecast
         assert forecast is not None
         align_stop_checks()
+        # For each program, the highest call count of any process.
         max_calls = map(max, *all_gather(self._num_calls, "counting its steps"))
         for batch, done, needed in zip(
             self._example_batches, self._num_calls, max_calls, strict=True

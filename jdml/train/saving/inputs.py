@@ -209,6 +209,8 @@ class ScriptInputs:
             given, saved = _to_floats(self.settings[path]), _to_floats(restored[path])
             old_initial = _get_recorded_input(metadata, "settings").get(sources[path])
             is_hyperparameter = _HYPERPARAMETER in path
+            # Nothing to report if the script's value equals the saved one, or has not been edited.
+            # Without a recorded initial value, only hyperparameters are reported.
             if _are_close(given, saved) or (
                 _are_close(given, old_initial) if old_initial else not is_hyperparameter
             ):
@@ -238,26 +240,29 @@ def get_per_worker_paths(metadata: Json) -> frozenset[str]:
 
 def _describe_missing_adapters(saved: Json, trained: Json) -> str | None:
     """Returns an error message if the checkpoint has only some of the model's LoRA adapters."""
-    before, now = (
+    saved_adapters, model_adapters = (
         {path for path in paths if path.startswith("params/") and "/lora/" in path}
         for paths in (saved, trained)
     )
-    if not (before and before < now):
+    if not (saved_adapters and saved_adapters < model_adapters):
         return None
     return (
-        f"lacks the adapters {quoted(sorted(now - before))}. If jdml 0.4 or older began this run, "
-        "pass add_lora(..., only_linear=True); otherwise pass the targets with which it began."
+        f"lacks the adapters {quoted(sorted(model_adapters - saved_adapters))}. If jdml 0.4 or "
+        "older began this run, pass add_lora(..., only_linear=True); otherwise pass the targets "
+        "with which it began."
     )
 
 
 def _frozen_by_path(step: PreparedStep) -> dict[str, jax.Array]:
     if not step.frozen:  # there are none, or the step got only their shapes
         return {}
+    # The per-worker flags stand in for the trained weights, so only frozen leaves are arrays.
     joined = leaves_with_paths({"params": step.with_frozen(step.per_worker.params)})
     return {path: x for path, x in joined if isinstance(x, jax.Array)}
 
 
 def _setting_paths(opt_state: PyTree) -> list[str]:
+    """Returns the paths of unscheduled hyperparameters, and of float scalars except metrics."""
     state = dict(leaves_with_paths({"opt_state": opt_state}))
 
     def is_setting(path: str) -> bool:

@@ -59,6 +59,7 @@ class MovingAverage:
         rate: Any = 1 - self.decay
         new = dict(model_state)
         if self.warms_up:
+            # The rate is 1 - d_t, and 1 - (1 + t) / (10 + t) = 9 / (10 + t).
             rate = jnp.maximum(rate, 9 / (10 + model_state["steps"].astype(jnp.float32)))
             new["steps"] = model_state["steps"] + 1
 

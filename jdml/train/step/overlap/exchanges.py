@@ -89,6 +89,7 @@ class ExchangeRounds:
             self._add(equation, max(rounds), is_exchange=False)
 
     def _add_region(self, equation: JaxprEqn) -> None:
+        """Schedules a region's body recursively, and adds one ``shard_map`` per segment."""
         body = InlinedJaxpr(equation.params["jaxpr"], is_plain_call)
         ready = {
             x: self._ready[outer]
@@ -107,6 +108,7 @@ class ExchangeRounds:
             self._add(segment, round_index, is_exchange=True)
 
     def _add(self, equation: JaxprEqn, number: int, is_exchange: bool) -> None:
+        """Appends an equation whose results are ready in round ``number``."""
         self.equations.append(equation)
         self._ready.update(dict.fromkeys(equation.outvars, number))
         if is_exchange and number < self._last:

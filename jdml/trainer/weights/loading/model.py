@@ -130,7 +130,11 @@ def load(
 def _choose_default_layout(
     initial: InitialWeights, log: Callable[[str], None]
 ) -> tuple[Mesh, PyTree]:
-    """Returns ``(mesh, specs)`` for a load without ``mesh=``, as :func:`load` describes."""
+    """Returns the mesh and one spec per parameter for a load without ``mesh=``.
+
+    The first that applies wins: the layout of an already sharded model, FSDP on the active mesh,
+    one device if there is a single process and the model fits, or FSDP over all devices.
+    """
     params, devices = initial.shapes[0], jax.devices()
     for x in initial.on_devices:
         if isinstance(x.sharding, NamedSharding) and x.sharding.num_devices > 1:
