@@ -274,24 +274,24 @@ class DistillEnsemble:
         # On CPU, each step must finish before the next one starts. The collectives of concurrent
         # steps would compete for threads and could deadlock.
         on_cpu = platform(self.asks.mesh) == "cpu"
-        local, distilled = [], []
+        local_metrics, distill_metrics = [], []
         for _ in range(self.local_steps):
-            state, metrics = step(state, _only(next(batches)))
-            local.append(metrics)
+            state, metrics = step(state, _inputs_and_targets(next(batches)))
+            local_metrics.append(metrics)
             if on_cpu:
                 jax.block_until_ready(state)
-        relabelled = [_only(next(batches)) for _ in range(self.num_batches)]
+        to_relabel = [_inputs_and_targets(next(batches)) for _ in range(self.num_batches)]
         key = jax.random.fold_in(jax.random.fold_in(state.key, state.step), 1)
-        part = self.relabel(state.params, relabelled, key)
+        relabeled = self.relabel(state.params, to_relabel, key)
         for number in range(self.distill_steps):
             if on_cpu:
-                jax.block_until_ready((state, part))
-            state, metrics = step(state, self.minibatch(part, number))
-            distilled.append(metrics)
+                jax.block_until_ready((state, relabeled))
+            state, metrics = step(state, self.minibatch(relabeled, number))
+            distill_metrics.append(metrics)
         if on_cpu:
             jax.block_until_ready(state)
         names = ("label_loss", "distill_loss")
-        return state, _means(local, ("loss",)) | _means(distilled, names)
+        return state, _means(local_metrics, ("loss",)) | _means(distill_metrics, names)
 
     @cached_property
     def _stack(self) -> Any:
@@ -304,12 +304,14 @@ class DistillEnsemble:
 
     @cached_property
     def _minibatch(self) -> Any:
+        """A jitted ``(relabeled batches, number) -> batch``; each worker selects its own shard."""
         mesh, axis = self.asks.mesh, self.asks.workers
 
-        def own(x: jax.Array, number: jax.Array) -> jax.Array:
+        def take_local(x: jax.Array, number: jax.Array) -> jax.Array:
+            # x is this worker's shard, [1, num_batches, batch per worker, ...].
             return x[0, number % x.shape[1]]
 
-        def of_all(x: jax.Array, number: jax.Array) -> jax.Array:
+        def take_shared(x: jax.Array, number: jax.Array) -> jax.Array:
             num_workers, num_batches, size = x.shape[:3]
             # Interleave the workers' samples, so that each batch has samples of many workers.
             mixed = x.reshape(num_workers, num_batches * size, *x.shape[3:]).swapaxes(0, 1)
@@ -318,21 +320,23 @@ class DistillEnsemble:
             return jnp.take(mixed, (start + jnp.arange(size)) % len(mixed), axis=0)
 
         def cut(part: RelabeledBatches, number: jax.Array) -> dict[str, PyTree]:
-            first = {"inputs": part.inputs, "targets": part.targets}
-            rest = {"ensemble": part.ensemble}
+            labeled = {"inputs": part.inputs, "targets": part.targets}
+            distillation = {"ensemble": part.ensemble}
             if part.asked is not None:
-                rest |= {"asked": part.asked}
-            take = own if part.asked is None else of_all
-            return jax.tree.map(lambda x: own(x, number), first) | jax.tree.map(
-                lambda x: take(x, number), rest
+                distillation |= {"asked": part.asked}
+            take = take_local if part.asked is None else take_shared
+            return jax.tree.map(lambda x: take_local(x, number), labeled) | jax.tree.map(
+                lambda x: take(x, number), distillation
             )
 
         def run(part: RelabeledBatches, number: jax.Array) -> dict[str, PyTree]:
-            answered = P(axis) if part.asked is None else P()
-            specs: list[Any] = [P(axis), P(axis), answered, answered]
-            given = RelabeledBatches(*specs), P()
-            each = jax.shard_map(cut, mesh=mesh, in_specs=given, out_specs=P(axis), check_vma=False)
-            return each(part, number)
+            ensemble_spec = P(axis) if part.asked is None else P()
+            specs: list[Any] = [P(axis), P(axis), ensemble_spec, ensemble_spec]
+            in_specs = RelabeledBatches(*specs), P()
+            select_on_workers = jax.shard_map(
+                cut, mesh=mesh, in_specs=in_specs, out_specs=P(axis), check_vma=False
+            )
+            return select_on_workers(part, number)
 
         return jax.jit(run, out_shardings=NamedSharding(mesh, P(axis)))
 
@@ -346,7 +350,7 @@ def check_batch(batch: Batch) -> None:
         )
 
 
-def _only(batch: Batch) -> dict[str, PyTree]:
+def _inputs_and_targets(batch: Batch) -> dict[str, PyTree]:
     check_batch(batch)
     return {name: batch[name] for name in ("inputs", "targets")}
 

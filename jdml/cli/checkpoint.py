@@ -37,16 +37,14 @@ class List:
         saved = _opened(self.folder)
         for step in saved.steps():
             try:
-                about = saved.metadata(step)
+                info = saved.metadata(step)
             except (OSError, ValueError) as error:
                 print(f"{step}: damaged: {error}")
                 continue
-            size = sum(_bytes(leaf) for leaf in about["leaves"].values())
-            metrics = "".join(f", {name} {value:g}" for name, value in about["metrics"].items())
-            print(
-                f"{step}: {counted(len(about['leaves']), 'array')}, {format_bytes(size)}{metrics}"
-            )
-            _note_guarantee(about)
+            size = sum(_bytes(leaf) for leaf in info["leaves"].values())
+            metrics = "".join(f", {name} {value:g}" for name, value in info["metrics"].items())
+            print(f"{step}: {counted(len(info['leaves']), 'array')}, {format_bytes(size)}{metrics}")
+            _note_guarantee(info)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,14 +59,14 @@ class Show:
 
     def execute(self) -> None:
         saved = _opened(self.folder)
-        about = saved.metadata(_step(saved, self.step))
-        version = about.get("jdml", "of an unrecorded version")
-        print(f"step {about['step']}, saved with jdml {version} and jax {about['jax']}")
-        _note_guarantee(about)
+        info = saved.metadata(_step(saved, self.step))
+        version = info.get("jdml", "of an unrecorded version")
+        print(f"step {info['step']}, saved with jdml {version} and jax {info['jax']}")
+        _note_guarantee(info)
         for name in ("config", "data", "metrics"):
-            for line in record.format_config(about[name]):
+            for line in record.format_config(info[name]):
                 print(f"{name}.{line}")
-        named = filter_leaves(about["leaves"], self.only) if self.only else about["leaves"]
+        named = filter_leaves(info["leaves"], self.only) if self.only else info["leaves"]
         for path, leaf in named.items():
             print(f"{path}  {leaf['dtype']}{leaf['shape']}")
 
@@ -144,12 +142,14 @@ class Export:
         print(f"{counted(len(arrays), 'array')} written to {self.file}")
         _note_guarantee(saved.metadata(step))
         # A checkpoint records how its arrays were sharded, but not which axis was the worker axis.
-        rows = orbax.find_per_worker_candidates(arrays_path(saved.folder, step))
-        if paths := [path for path in arrays if path in rows and path.split("/")[0] == "params"]:
+        dim0_axes = orbax.find_per_worker_candidates(arrays_path(saved.folder, step))
+        if paths := [
+            path for path in arrays if path in dim0_axes and path.split("/")[0] == "params"
+        ]:
             print(
                 f"Dim 0 of {len(paths)} of them, such as {paths[0]!r} "
                 f"{list(arrays[paths[0]].shape)}, has one row for each position on the mesh axis "
-                f"{' × '.join(rows[paths[0]])}. If this is the worker axis, each row is one "
+                f"{' × '.join(dim0_axes[paths[0]])}. If this is the worker axis, each row is one "
                 "worker's model; jdml.load gives the trained model, which for most methods is "
                 "their mean over dim 0.",
                 file=sys.stderr,
@@ -171,21 +171,21 @@ def _opened(folder: Path) -> Checkpointer:
     folder = storage.as_path(folder)
     inner = folder / "checkpoints"
     # jdml train keeps each of its runs in a subfolder.
-    found = [inner] if inner.is_dir() else sorted(folder.glob("*/checkpoints"))
-    if len(found) > 1:
-        runs = ", ".join(str(one.parent) for one in found)
+    candidates = [inner] if inner.is_dir() else sorted(folder.glob("*/checkpoints"))
+    if len(candidates) > 1:
+        runs = ", ".join(str(one.parent) for one in candidates)
         raise ValueError(f"{folder} holds several runs: {runs}; give one.")
-    saved = Checkpointer(found[0] if found else folder, read_only=True)
+    saved = Checkpointer(candidates[0] if candidates else folder, read_only=True)
     if not saved.steps():
         raise FileNotFoundError(f"{folder} holds no checkpoint.")
     return saved
 
 
 def _step(saved: Checkpointer, step: int | None) -> int:
-    found = saved.steps()
-    if step is not None and step not in found:
-        raise ValueError(f"--step {step} is not one of {', '.join(map(str, found))}.")
-    return found[-1] if step is None else step
+    steps = saved.steps()
+    if step is not None and step not in steps:
+        raise ValueError(f"--step {step} is not one of {', '.join(map(str, steps))}.")
+    return steps[-1] if step is None else step
 
 
 def _note_guarantee(about: record.Json) -> None:

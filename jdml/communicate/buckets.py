@@ -40,6 +40,7 @@ def map_in_buckets(
     Returns:
       One list of f32 leaves for each vector that ``exchange`` returns. Empty leaves stay empty.
     """
+    # With a width, matrices are flattened in the memory order of TPUs if possible; see _flat.
     width = tile_width(codec) if platform() == "tpu" else None
     outputs = [[jnp.zeros(x.shape, jnp.float32) for x in leaves] for leaves in trees]
     for number, members in enumerate(_leaf_buckets(trees, codec, bucket_elements)):
@@ -49,7 +50,7 @@ def map_in_buckets(
             start = 0
             for i in members:
                 leaf = trees[0][i]
-                out[i] = _shaped(vector[start:], leaf.shape, width)
+                out[i] = _unflatten(vector[start:], leaf.shape, width)
                 start += codec.padded_length(_length(leaf.shape, width))
     return tuple(outputs)
 
@@ -59,6 +60,7 @@ def group_into_buckets(
 ) -> list[list[int]]:
     """Groups indices of equal kind, in order, up to a total length; skips those of length 0."""
     groups: list[list[int]] = []
+    # For each kind, the group that is being filled and its total length.
     open_groups: dict[Hashable, tuple[list[int], int]] = {}
     for i, (kind, length) in enumerate(zip(kinds, lengths, strict=True)):
         if length == 0:
@@ -108,7 +110,7 @@ def _flat(leaf: jax.Array, width: int | None) -> jax.Array:
     ``width`` elements from single rows. In the TPU order, the first blocks of eight rows come
     before their second blocks, so that no data move. The last tile may be padded with zeros.
     """
-    rows = _rows_in_place(leaf.shape, width)
+    rows = _padded_row_count(leaf.shape, width)
     if rows is None:
         return leaf.reshape(-1)
     assert width is not None
@@ -119,9 +121,9 @@ def _flat(leaf: jax.Array, width: int | None) -> jax.Array:
     return tiles.swapaxes(1, 2).reshape(-1)
 
 
-def _shaped(vector: jax.Array, shape: tuple[int, ...], width: int | None) -> jax.Array:
+def _unflatten(vector: jax.Array, shape: tuple[int, ...], width: int | None) -> jax.Array:
     """The inverse of :func:`_flat`; ignores padding at the end of the vector."""
-    rows = _rows_in_place(shape, width)
+    rows = _padded_row_count(shape, width)
     if rows is None:
         return vector[: math.prod(shape)].reshape(shape)
     assert width is not None
@@ -133,12 +135,12 @@ def _shaped(vector: jax.Array, shape: tuple[int, ...], width: int | None) -> jax
 
 def _length(shape: tuple[int, ...], width: int | None) -> int:
     """Length of the vector that :func:`_flat` returns."""
-    rows = _rows_in_place(shape, width)
+    rows = _padded_row_count(shape, width)
     return math.prod(shape) if rows is None else rows * shape[-1]
 
 
-def _rows_in_place(shape: tuple[int, ...], width: int | None) -> int | None:
-    """Number of matrix rows if the leaf can be flattened in TPU order at low cost, else None."""
+def _padded_row_count(shape: tuple[int, ...], width: int | None) -> int | None:
+    """Returns the row count, padded to full tiles; None if the TPU order is not cheap to use."""
     if width is None or len(shape) < 2 or shape[-1] % width:
         return None
     rows = math.prod(shape[:-1])
@@ -160,8 +162,8 @@ def joined_mean(
     means = [jnp.zeros(x.shape, x.dtype) for x in xs]
     mesh = jax.sharding.get_abstract_mesh()
     if any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes):
-        filled = [i for i, x in enumerate(xs) if x.size]
-        for i, mean in zip(filled, jax.lax.pmean([xs[i] for i in filled], axis), strict=True):
+        nonempty = [i for i, x in enumerate(xs) if x.size]
+        for i, mean in zip(nonempty, jax.lax.pmean([xs[i] for i in nonempty], axis), strict=True):
             means[i] = mean
         return means
     # Only arrays that vary over the same mesh axes are concatenated, to preserve their types.

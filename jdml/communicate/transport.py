@@ -45,10 +45,13 @@ def permute(x: jax.Array, axis: Axis, pairs: Sequence[tuple[int, int]]) -> jax.A
     in_order = tuple(sorted(axis, key=order.index))
     if in_order == axis:
         return jax.lax.ppermute(x, axis, pairs)
+    # Renumber the workers from the order of `axis` to the order of the mesh.
     sizes = [jax.lax.axis_size(a) for a in axis]
     numbers = np.arange(np.prod(sizes)).reshape([jax.lax.axis_size(a) for a in in_order])
-    places = numbers.transpose([in_order.index(a) for a in axis]).reshape(-1)
-    return jax.lax.ppermute(x, in_order, [(int(places[s]), int(places[t])) for s, t in pairs])
+    mesh_index = numbers.transpose([in_order.index(a) for a in axis]).reshape(-1)
+    return jax.lax.ppermute(
+        x, in_order, [(int(mesh_index[s]), int(mesh_index[t])) for s, t in pairs]
+    )
 
 
 def between_processes() -> bool:
@@ -111,10 +114,12 @@ def cycles(num_workers: int) -> np.ndarray:
     last = num_workers - 1
     if num_workers % 2 or num_workers == 2:
         return (np.arange(num_workers) + np.arange(1, num_workers)[:, None]) % num_workers
+    # A cycle visits the workers turn + (0, 1, -1, 2, -2, …) modulo K-1, and then worker K-1.
     zigzag = np.array([(i + 1) // 2 * (1 if i % 2 else -1) for i in range(last)])
     rounds = []
     for turn in range(last):
         cycle = np.append((zigzag + turn) % last, last)
+        # Each worker sends to its predecessor in the cycle, and in the next round to its successor.
         rounds += [np.roll(cycle, step)[np.argsort(cycle)] for step in (1, -1)]
     return np.array(rounds)
 
@@ -173,30 +178,38 @@ def _in_rounds(rows: jax.Array, axis: Axis) -> bool:
     if num_workers == 1 or not worth_duplex(rows, len(rows)):
         return False
     num_rounds = len(cycles(num_workers))
-    divisible = rows.size // len(rows) % (num_rounds // (num_workers - 1)) == 0
+    row_size = rows.size // len(rows)
+    parts_per_row = num_rounds // (num_workers - 1)
+    divisible = row_size % parts_per_row == 0
     return divisible and worth_duplex(rows, len(rows), round_trips=max(num_rounds - 1, 1))
 
 
 def _along_cycles(rows: jax.Array, axis: Axis) -> jax.Array:
-    """Runs an all-to-all as a series of permutations; ``rows`` may omit the local row."""
+    """Runs an all-to-all as a series of permutations; ``rows`` may omit the local row.
+
+    In the schedule of :func:`cycles`, each worker sends to each other worker ``num_parts`` times
+    (once or twice). Every row is split into that many parts, and a round sends one of them.
+    """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
     if len(rows) == 1:
         return swap(rows, axis)
     rounds, workers = cycles(num_workers), np.arange(num_workers)
     num_parts = len(rounds) // (num_workers - 1)
 
-    def place(peers: np.ndarray, part: np.ndarray) -> jax.Array:
+    def part_index(peers: np.ndarray, part: np.ndarray) -> jax.Array:
+        """Returns this worker's index into ``parts``, given each worker's peer and part number."""
+        # If the local row is omitted, the indices of the rows after it are one lower.
         row = peers if len(rows) == num_workers else peers - (peers > workers)
         return jnp.asarray(num_parts * row + part, jnp.int32)[me]
 
     result = parts = mark_varying(rows, axis).reshape(len(rows) * num_parts, -1)
-    num_sent = np.zeros((num_workers, num_workers), int)
+    num_sent = np.zeros((num_workers, num_workers), int)  # parts so far, by [sender, receiver]
     for receivers in rounds:
         part, senders = num_sent[workers, receivers], np.argsort(receivers)
         num_sent[workers, receivers] += 1
-        message = jax.lax.dynamic_slice_in_dim(parts, place(receivers, part), 1)
+        message = jax.lax.dynamic_slice_in_dim(parts, part_index(receivers, part), 1)
         message = permute(message, axis, list(enumerate(receivers.tolist())))
         result = jax.lax.dynamic_update_slice_in_dim(
-            result, message, place(senders, part[senders]), 0
+            result, message, part_index(senders, part[senders]), 0
         )
     return result.reshape(rows.shape)

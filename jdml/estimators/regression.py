@@ -37,7 +37,12 @@ class _Regressor(RegressorMixin, LinearEstimator):
         return self._margins(X)
 
     def _objective(self, total: float) -> tuple[Loss, Penalty]:
-        """The loss and the penalty, for sample weights with the sum ``total``."""
+        """The loss and the penalty, for sample weights with the sum ``total``.
+
+        The solvers minimize the weighted mean loss plus the penalty. ``squared()`` has no factor
+        1/2, and ``penalty_of(a, b)`` is ``a |w|_1 + b/2 |w|²``. Subclasses rescale ``alpha`` to
+        match their documented objectives.
+        """
         raise NotImplementedError
 
 

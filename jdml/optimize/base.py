@@ -152,13 +152,13 @@ class Stochastic(Method):
 def known_methods() -> list[type[Method]]:
     """All method classes of jdml that are imported, sorted by name."""
 
-    def below(cls):
+    def named_subclasses(cls):
         for sub in cls.__subclasses__():
-            yield from below(sub)
+            yield from named_subclasses(sub)
             if "name" in vars(sub) and sub.__module__.startswith("jdml."):
                 yield sub
 
-    return sorted(set(below(Method)), key=lambda cls: cls.name)
+    return sorted(set(named_subclasses(Method)), key=lambda cls: cls.name)
 
 
 def methods_for(problem: Problem) -> list[str]:
@@ -193,10 +193,10 @@ def stationarity(problem: Problem, params: Params, gradient: Params) -> jax.Arra
     """
     if problem.penalty.smooth:
         return norm(gradient._replace(w=gradient.w + problem.penalty.gradient(params.w)))
-    size, slope = jnp.linalg.norm(params.w), jnp.linalg.norm(gradient.w)
+    w_norm, grad_norm = jnp.linalg.norm(params.w), jnp.linalg.norm(gradient.w)
     # For w = 0 any short step works. A gradient of 0 sets no scale, and the step is then 1.
-    size = jnp.where(size > 0, size, jnp.finfo(params.w.dtype).tiny ** 0.5)
-    step = jnp.where(slope > 0, 0.1 * size / jnp.where(slope > 0, slope, 1.0), 1.0)
+    w_norm = jnp.where(w_norm > 0, w_norm, jnp.finfo(params.w.dtype).tiny ** 0.5)
+    step = jnp.where(grad_norm > 0, 0.1 * w_norm / jnp.where(grad_norm > 0, grad_norm, 1.0), 1.0)
     moved = problem.prox(params._replace(w=params.w - step * gradient.w), step)
     return norm(gradient._replace(w=(params.w - moved.w) / step))
 
@@ -238,7 +238,8 @@ def one_by_one_refusal(problem: Problem, what: Literal["samples", "columns"]) ->
     samples at once need one or two. The result would be correct, but much slower.
     """
     rows = problem.rows
-    # Sparse rows are not packed for this check.
+    # in_turn() is a view with only the arrays that a loop over samples needs. Using it avoids
+    # packing sparse rows for this check.
     if axes := mesh_axes(rows.in_turn() if hasattr(rows, "in_turn") else rows):
         names = ", ".join(map(repr, axes))
         return (
@@ -247,6 +248,7 @@ def one_by_one_refusal(problem: Problem, what: Literal["samples", "columns"]) ->
             "jdml.aggregate.linear whose workers process their own part (cocoa, feature_cocoa), "
             "with jdml.models.linear.divide(problem, …)"
         )
+    # Only a data matrix that is split into blocks for workers has a grid.
     if hasattr(rows, "grid"):
         return (
             f"it processes {what} one at a time, but the rows are divided into {rows.grid[0]} × "
@@ -262,13 +264,13 @@ def one_by_one_refusal(problem: Problem, what: Literal["samples", "columns"]) ->
 
 def mesh_axes(rows: Any) -> tuple[str, ...]:
     """The mesh axes, with more than one device, over which the rows are sharded."""
-    found: dict[str, None] = {}
+    ordered_axes: dict[str, None] = {}
     for leaf in jax.tree.leaves(rows):
-        placed = None if isinstance(leaf, jax.core.Tracer) else getattr(leaf, "sharding", None)
-        if isinstance(placed, NamedSharding):
-            axes = [axis for entry in placed.spec for axis in entry_to_axes(entry)]
-            found |= {axis: None for axis in axes if placed.mesh.shape[axis] > 1}
-    return tuple(found)
+        sharding = None if isinstance(leaf, jax.core.Tracer) else getattr(leaf, "sharding", None)
+        if isinstance(sharding, NamedSharding):
+            axes = [axis for entry in sharding.spec for axis in entry_to_axes(entry)]
+            ordered_axes |= {axis: None for axis in axes if sharding.mesh.shape[axis] > 1}
+    return tuple(ordered_axes)
 
 
 def divided_refusal(problem: Problem, way: str) -> str | None:
@@ -282,11 +284,11 @@ def divided_refusal(problem: Problem, way: str) -> str | None:
             "the problem is not divided over workers; divide it with "
             f"jdml.models.linear.divide(problem, {way}s=…)"
         )
-    num_samples, num_features = rows.grid
-    other = num_features if way == "sample" else num_samples
-    if other > 1:
+    sample_shards, feature_shards = rows.grid
+    other_shards = feature_shards if way == "sample" else sample_shards
+    if other_shards > 1:
         return (
-            f"the problem is divided by sample and feature ({num_samples} × {num_features}); "
+            f"the problem is divided by sample and feature ({sample_shards} × {feature_shards}); "
             f"expected a partition by {way} only"
         )
     return None

@@ -49,6 +49,8 @@ def with_rewritten_jaxpr(
             return function(*args, **kwargs), _find_changed_variables(state, nnx.state(copies))
 
         call = trace_call(pure, arrays, state, trace_all_leaves=True)
+        # The jaxpr's inputs are the leaves of `arrays`, then those of `state`. Both are keyed by
+        # position in `leaves`, where the first argument comes first.
         num_weight_leaves = len(jax.tree.leaves(args[:1], is_leaf=_is_nnx_node))
         is_weight = [
             position < num_weight_leaves

@@ -24,6 +24,7 @@ READ_AHEAD = 4 << 20
 """Number of bytes to prefetch when an object in a bucket is read sequentially."""
 
 _VERSIONS = ("generation", "ETag", "mtime", "created")  # metadata that changes with the content
+# Matches "gs://", and also the "gs:/" that pathlib makes of it, but not a drive such as "C:/".
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(?=[^/])")
 
 # If TensorFlow is installed, as on Colab, etils gives it all buckets, although it cannot reach S3.
@@ -38,10 +39,10 @@ def as_path(path: str | os.PathLike[str]) -> Path:
       ValueError: the path has a scheme that is not in ``PACKAGES``.
     """
     text = os.fspath(path)
-    found = _SCHEME.match(text)
-    if found is None or (found[1] not in PACKAGES and os.path.exists(text)):
+    match = _SCHEME.match(text)
+    if match is None or (match[1] not in PACKAGES and os.path.exists(text)):
         return Path(path)
-    scheme, rest = found[1], text[found.end() :]
+    scheme, rest = match[1], text[match.end() :]
     if scheme not in PACKAGES:
         known = " or ".join(f"{name}://" for name in PACKAGES)
         raise ValueError(
@@ -50,14 +51,14 @@ def as_path(path: str | os.PathLike[str]) -> Path:
         )
     from etils import epath
 
-    made: Any = epath.Path(f"{scheme}://{rest}")
-    return made
+    bucket_path: Any = epath.Path(f"{scheme}://{rest}")
+    return bucket_path
 
 
 def scheme_of(path: str | os.PathLike[str]) -> str | None:
     """Returns ``"gs"`` or ``"s3"`` for a path in a bucket, and ``None`` for a local path."""
-    found = _SCHEME.match(os.fspath(path))
-    return found[1] if found and found[1] in PACKAGES else None
+    match = _SCHEME.match(os.fspath(path))
+    return match[1] if match and match[1] in PACKAGES else None
 
 
 def url_of(path: str | os.PathLike[str]) -> str | None:
@@ -99,8 +100,8 @@ def size_of(url: str) -> int | None:
     """The size of a file in a bucket; None if there is no such file."""
     with explained(url), contextlib.suppress(FileNotFoundError):
         files, name = file_system(url)
-        about = files.info(name)
-        return about["size"] if about["type"] == "file" else None
+        info = files.info(name)
+        return info["size"] if info["type"] == "file" else None
     return None
 
 
@@ -111,14 +112,16 @@ def list_files(url: str) -> dict[str, tuple[int, str]]:
     """
     with explained(url):
         files, name = file_system(url)
-        found = {name: files.info(name)} if files.isfile(name) else files.find(name, detail=True)
+        info_by_path = (
+            {name: files.info(name)} if files.isfile(name) else files.find(name, detail=True)
+        )
     return {
         path[len(name) + 1 :]: (
-            about["size"],
-            str(next(filter(None, map(about.get, _VERSIONS)), "")),
+            info["size"],
+            str(next(filter(None, map(info.get, _VERSIONS)), "")),
         )
-        for path, about in found.items()
-        if about["type"] == "file" and not path.endswith("/")
+        for path, info in info_by_path.items()
+        if info["type"] == "file" and not path.endswith("/")
     }
 
 
@@ -163,7 +166,8 @@ def replacing(path: str | os.PathLike[str], mode: Literal["w", "wb"] = "w") -> I
     Until then, and after an error or a crash, an earlier file is unchanged. Text is UTF-8. On a
     disk a link is followed, and the earlier file's permissions are kept.
     """
-    target, encoding = as_path(path), None if mode == "wb" else "utf-8"
+    target = as_path(path)
+    encoding = None if mode == "wb" else "utf-8"
     if scheme_of(target):  # an open object would be stored when it is closed, also after an error
         with tempfile.TemporaryDirectory(prefix="jdml-") as place:
             with (Path(place) / "draft").open(mode, encoding=encoding) as file:
@@ -254,16 +258,18 @@ def explained(
         url = str(url_of(path))
         missing = f"bucket {'/'.join(url.split('/')[:3])}" if writing else "such file or folder"
         text = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
-        why = _refusal(error, text, missing)
-        kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
-        raise (refused if why and refused else kind)(f"{url}: {why or text}") from error
+        permanent_reason = _refusal(error, text, missing)
+        default_type = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
+        error_type = refused if permanent_reason and refused else default_type
+        raise error_type(f"{url}: {permanent_reason or text}") from error
     finally:
         log.removeFilter(drop_record)
 
 
 def _refusal(error: Exception, text: str, missing: str) -> str | None:
     """Explains a not-found, credentials or permission error; returns None for other errors."""
-    status = re.findall(r"(?<![\w:/.-])40[134](?![\w/])", text)  # not a part of an address or a key
+    # Find the HTTP status codes 401, 403 and 404, but not such digits in an address or a key.
+    status = re.findall(r"(?<![\w:/.-])40[134](?![\w/])", text)
     if isinstance(error, FileNotFoundError) or "404" in status or "NoSuchBucket" in text:
         return f"there is no {missing}, or this account may not see it"
     if "credentials" in text.lower() or "401" in status or "Anonymous" in text:
@@ -307,7 +313,10 @@ def fetched(path: str | os.PathLike[str]) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def staged(folder: str | os.PathLike[str]) -> Iterator[Path]:
-    """Yields a local folder to write to; for a bucket, its content is uploaded at the end."""
+    """Yields a local folder to write to; for a bucket, its content is uploaded at the end.
+
+    The upload also happens if the context raises an error.
+    """
     target = as_path(folder)
     if scheme_of(target) is None:
         yield target

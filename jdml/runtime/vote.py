@@ -44,8 +44,9 @@ def vote(value: Any, what: str, is_urgent: bool = False) -> Callable[[], bool]:
     everyone = (tuple(range(jax.process_count())),)
     _all_reduce(everyone)  # its first call sends a message, which is counted before the program
     order.count_step(what)
-    # Count the bytes for an all-reduce of the digest and its complement. This uses a formula,
-    # because the code that inspects compiled programs is in a higher layer.
+    # Count the bytes for an all-reduce of the digest and its complement: 2 (K-1)/K times their
+    # size, for K devices. This uses a formula, because the code that inspects compiled programs is
+    # in a higher layer.
     sent_bytes.add(4 * len(digest) * (jax.device_count() - 1) // jax.device_count())
     return _vote_on_devices(digest, everyone)
 

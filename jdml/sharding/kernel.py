@@ -130,7 +130,16 @@ def _lower(
     mesh: Mesh | None,
     positions_axis: str | None,
 ) -> Any:
-    """Lowers the primitive; ``mesh`` is None unless :func:`assign_kernel_axes` has set it."""
+    """Lowers the primitive; ``mesh`` is None unless :func:`assign_kernel_axes` has set it.
+
+    The first case that applies determines how the kernel runs:
+
+    1. No mesh, or only manual axes: directly, but as plain XLA ops if XLA must still partition it.
+    2. The sequence is sharded: in a ``shard_map``, between all-to-alls.
+    3. The sharding pass has run, or all unassigned axes have size 1: in a ``shard_map``.
+    4. It is a custom call: through ``custom_partitioning``, where that is supported.
+    5. Otherwise: as plain XLA ops, which XLA partitions.
+    """
     operands, results = context.avals_in, context.avals_out
     current, manual = jax.sharding.get_abstract_mesh(), manual_axes()
     # Under a plain jit only the types of the operands know the mesh.
@@ -196,6 +205,7 @@ class _KernelSharding:
         self, mesh: Any, axes: AxesByDim, operands: Sequence[Any], results: Sequence[Any]
     ) -> None:
         self.mesh, self.results = mesh, results
+        # A dim stays unsharded if it has size 1, or is not divisible by its number of shards.
         self.axes = [
             names if size > 1 and size % count_shards(names, mesh) == 0 else ()
             for names, size in zip(axes, operands[0].shape, strict=False)

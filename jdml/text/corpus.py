@@ -29,7 +29,7 @@ from jdml.text.summary import Summary
 
 NUM_BYTE_IDS = 256
 
-_NUM_PROBES, _PROBE = 32, 256
+_NUM_PROBES, _PROBE_LENGTH = 32, 256
 
 
 @dataclasses.dataclass(frozen=True, eq=False)  # arrays do not compare to one bool
@@ -101,8 +101,10 @@ class Corpus:
         return f"short.1:{digest.hexdigest()}"
 
     def _probes(self) -> list[tuple[int, Tokens]]:
-        length = min(_PROBE, self.tokens.size)
-        number = min(_NUM_PROBES, -(-self.tokens.size // _PROBE))
+        """Returns ``(start, tokens)`` for a few short, evenly spaced windows of the corpus."""
+        length = min(_PROBE_LENGTH, self.tokens.size)
+        windows_to_cover = -(-self.tokens.size // _PROBE_LENGTH)  # rounded up
+        number = min(_NUM_PROBES, windows_to_cover)
         starts = np.linspace(0, self.tokens.size - length, number).astype(np.int64)
         return list(zip(starts.tolist(), self.windows(starts, length), strict=True))
 
@@ -195,12 +197,14 @@ def read_text(
             return read_text(copy, suffixes, max_bytes, encoding)
     root, files = Path(path).expanduser(), list_files(path, Summary())
     if not root.is_dir():
-        return _one_file(root, encoding)[:max_bytes]
+        return _load_text_file(root, encoding)[:max_bytes]
     wanted = tuple(s if s.startswith(".") else f".{s}" for s in suffixes)
-    found = {file.path: without_compression(file.name).suffix.lower() for file in files}
-    data = _join((file for file in found if found[file] in wanted), max_bytes, encoding)
+    suffix_by_path = {file.path: without_compression(file.name).suffix.lower() for file in files}
+    data = _join(
+        (file for file in suffix_by_path if suffix_by_path[file] in wanted), max_bytes, encoding
+    )
     if not data.size:
-        others = Counter(x or "(no suffix)" for x in found.values() if x not in wanted)
+        others = Counter(x or "(no suffix)" for x in suffix_by_path.values() if x not in wanted)
         seen = ", ".join(f"{n} {suffix}" for suffix, n in others.most_common(5)) or "no files"
         raise ValueError(
             f"no text in {root}: looked for non-empty files ending in {' '.join(wanted)} and found "
@@ -256,7 +260,7 @@ def _read(path: Path | str, encoding: str | None) -> bytes:
         return file.read()
 
 
-def _one_file(path: Path, encoding: str | None) -> Bytes:
+def _load_text_file(path: Path, encoding: str | None) -> Bytes:
     start = text_start(path, encoding)
     if start is None or start == path.stat().st_size:  # an empty text cannot be mapped
         data = np.frombuffer(_read(path, encoding), np.uint8)

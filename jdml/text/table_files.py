@@ -27,15 +27,20 @@ Records = Iterator[tuple[str, list[str]]]
 
 _DELIMITERS = ",;\t|"
 _FIRST_LINES = 20  # the number of lines that are searched for the header
+# A quoted CSV field, in which "" stands for a quotation mark.
 _QUOTED = re.compile(r'"[^"]*(""[^"]*)*"')
 
 
 @dataclasses.dataclass(frozen=True)
 class TableFile:
-    """A file that may be a table; ``forms`` knows the columns' names, and has the summary.
+    """A file that may be a table.
 
     A CSV file whose header has a space after each delimiter is read without the spaces before its
     fields, unless ``keeps_spaces`` is set. Spaces inside quotation marks always stay.
+
+    ``forms.num_known(cells)`` counts the cells that are recognized names of document columns.
+    ``forms.summary`` collects notes for the user. Its ``note_new_rule(n)`` records that the file
+    was read differently before version n of the tokenized format (``packed.VERSION``).
     """
 
     path: str
@@ -66,13 +71,15 @@ class TableFile:
         """Returns ``".json"`` or ``".csv"`` if the text starts like a known table; else ``""``."""
         start = next(decoding.text_blocks(self.path, self.encoding)).lstrip()
         with contextlib.suppress(ValueError):  # it only resembles a table
+            # This matches the start of a JSON object, or of a list of objects.
             if re.match(r'(\[\s*)?\{\s*"', start):
                 if self.forms.num_known(next(json_rows(self.path, self.encoding, ".json"))[1]):
                     return ".json"
                 self._note("files of JSON, read as one text unless --columns names their columns")
             elif self.forms.num_known(self._cells(start.partition("\n")[0])):
                 widths = [len(x) for _, x in itertools.islice(self._csv(), _FIRST_LINES) if x]
-                return ".csv" if widths[1:] and min(widths) == max(widths) > 1 else ""
+                is_rectangular = len(widths) > 1 and min(widths) == max(widths)
+                return ".csv" if is_rectangular and max(widths) > 1 else ""
         return ""
 
     def _with_names(self, records: Records) -> Rows:
@@ -82,7 +89,8 @@ class TableFile:
             raise self._error(place, f"two columns are called {printable(twice[0])}; rename one")
         for place, cells in records:
             # Spreadsheets write empty rows, and empty cells after the last column.
-            if "".join(cells if len(cells) < len(names) else cells[len(names) :]).strip():
+            must_be_blank = cells if len(cells) < len(names) else cells[len(names) :]
+            if "".join(must_be_blank).strip():
                 reason = f"it has {len(cells)} fields, but the header names {len(names)}"
                 if any(cell.startswith(' "') for cell in cells):
                     reason += "; remove the spaces before quotation marks"
@@ -98,33 +106,41 @@ class TableFile:
             if self.forms.num_known(cells) >= (1 if is_widest else 2):
                 break
         else:  # The rows will be rejected; pick the likeliest header for the error message.
-            usual = statistics.mode([x for x in widths[::-1] if x] or [0])
-            header = next((n for n, width in enumerate(widths) if width >= usual), 0)
+            common_width = statistics.mode([x for x in widths[::-1] if x] or [0])
+            header = next((n for n, width in enumerate(widths) if width >= common_width), 0)
         for number in itertools.compress(range(header), widths):
             self._note("lines above the header, skipped", f"line {number + 1}")
         return header
 
     def _lines(self, start: int = 0) -> Iterator[str]:
+        """Returns the lines from index ``start`` on; a lone carriage return also ends a line."""
         found = decoding.lines(decoding.text_blocks(self.path, self.encoding), self.path)
         split = (io.StringIO(x, newline="") if "\r" in x[:-2] else [x] for x in found)
         return itertools.islice(itertools.chain.from_iterable(split), start, None)
 
     def _csv(self) -> Records:
-        first, delimiter = list(itertools.islice(self._lines(), _FIRST_LINES)) or [""], None
-        if stated := re.fullmatch(r'"?sep=([^\r\n"])"?\s*', first[0], re.IGNORECASE):  # for Excel
-            first[0], delimiter = "", stated[1]
-        header = self._find_header([self._cells(line, delimiter) for line in first])
-        delimiter = delimiter or max(_DELIMITERS, key=first[header].count)
-        skips = self._skips_spaces(first[header], delimiter)
-        if skips:
+        """Returns the records of a CSV or TSV file, starting with the header.
+
+        Unless the file declares a delimiter, the most frequent one in the header is used. CSV
+        quoting applies, except in a TSV file whose quotation marks are ordinary text.
+        """
+        first_lines = list(itertools.islice(self._lines(), _FIRST_LINES)) or [""]
+        delimiter = None
+        # Files for Excel may declare their delimiter in a first line such as "sep=;".
+        if stated := re.fullmatch(r'"?sep=([^\r\n"])"?\s*', first_lines[0], re.IGNORECASE):
+            first_lines[0], delimiter = "", stated[1]
+        header = self._find_header([self._cells(line, delimiter) for line in first_lines])
+        delimiter = delimiter or max(_DELIMITERS, key=first_lines[header].count)
+        skips_spaces = self._skips_spaces(first_lines[header], delimiter)
+        if skips_spaces:
             what = "files with a space after each delimiter, read without spaces before fields"
             self.forms.summary.note(what, self.path, expected=True)
             self.forms.summary.note_new_rule(5)
-        if delimiter != "\t" or not _has_literal_quotes(self._lines(header), skips):
-            return self._quoted(header, delimiter, skips)
+        if delimiter != "\t" or not _has_literal_quotes(self._lines(header), skips_spaces):
+            return self._quoted(header, delimiter, skips_spaces)
         self.forms.summary.note_new_rule(4)
         numbered = enumerate(self._lines(header), header + 1)
-        return ((f"line {n}", _split_at_tabs(line, skips)) for n, line in numbered)
+        return ((f"line {n}", _split_at_tabs(line, skips_spaces)) for n, line in numbered)
 
     def _skips_spaces(self, header: str, delimiter: str) -> bool:
         return not self.keeps_spaces and _is_spaced(header, delimiter)
@@ -144,7 +160,7 @@ class TableFile:
             for line in self._lines(start):
                 lines_of_row.append(line)
                 yield line
-            if lines_of_row:
+            if lines_of_row:  # the file ends in the middle of a row
                 raise self._error(place, "a quotation mark is not closed")
 
         reader = csv.reader(source(), delimiter=delimiter, skipinitialspace=skips_spaces)
@@ -154,6 +170,7 @@ class TableFile:
             limit = csv.field_size_limit(decoding.MAX_LINE)  # a global setting
             try:
                 cells = next(reader, None)
+                # Parse the row again in strict mode, only to detect stray quotation marks.
                 next(csv.reader(lines_of_row, reader.dialect, strict=True), None)
             except csv.Error as error:
                 if cells is None:

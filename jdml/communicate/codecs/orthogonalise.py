@@ -47,6 +47,7 @@ def orthonormal_rows(
     """
     batches = list(num_batch_dims)
     rows = [_to_unit_maximum(p, b) for p, b in zip(matrices, batches, strict=True)]
+    # Each pass computes the Gram matrix P Pᵀ, derives T from it, and replaces P by T P.
     for floor, keep in ((_UNRESOLVED, True), (_UNRESOLVED, True), (_DEAD, False)):
         grams = [
             product(p, p, b, range(b + 1, p.ndim), range(b + 1, p.ndim))
@@ -89,9 +90,9 @@ def _to_unit_maximum(p: jax.Array, num_batch_dims: int) -> jax.Array:
     largest = jnp.max(jnp.abs(p), axis=tuple(range(num_batch_dims + 1, p.ndim)), keepdims=True)
     # XLA divides by multiplying with the inverse. The inverse of a very large number is subnormal,
     # and would be flushed to zero, so the division is made in two steps.
-    middle = jnp.where(largest > 2.0**64, 2.0**-64, jnp.where(largest < 2.0**-64, 2.0**64, 1.0))
-    largest = largest * middle
-    return (p * middle) / jnp.where(largest == 0, 1, largest)
+    prescale = jnp.where(largest > 2.0**64, 2.0**-64, jnp.where(largest < 2.0**-64, 2.0**64, 1.0))
+    largest = largest * prescale
+    return (p * prescale) / jnp.where(largest == 0, 1, largest)
 
 
 def _gram_schmidt_of_all(grams: list[jax.Array], floor: float, keep: bool) -> list[jax.Array]:
@@ -124,10 +125,13 @@ def _gram_schmidt(gram: jax.Array, floor: float, keep: bool) -> jax.Array:
     """
     rank = gram.shape[-1]
     squares = jnp.diagonal(gram, axis1=1, axis2=2)
-    inverse = jnp.where(squares < jnp.finfo(jnp.float32).tiny, 0, jax.lax.rsqrt(squares))
-    gram = gram * inverse[:, :, None] * inverse[:, None, :]
+    inverse_norms = jnp.where(squares < jnp.finfo(jnp.float32).tiny, 0, jax.lax.rsqrt(squares))
+    # Work with rows of length 1. The last line folds this scaling into T.
+    gram = gram * inverse_norms[:, :, None] * inverse_norms[:, None, :]
 
     def orthogonalise(k: jax.Array, t: jax.Array) -> jax.Array:
+        # Rows are represented by their coefficients over the rows of P, so <x, y> = x gram yᵀ.
+        # Start from row k, project out the finished rows of t (the others are 0), and normalize.
         column = jax.lax.dynamic_index_in_dim(gram, k, 2, keepdims=False)
         overlaps = product(t, column, 1, [2], [1])
         row = (jnp.arange(rank) == k) - product(overlaps, t, 1, [1], [1])
@@ -138,5 +142,6 @@ def _gram_schmidt(gram: jax.Array, floor: float, keep: bool) -> jax.Array:
         )
         return jax.lax.dynamic_update_index_in_dim(t, row, k, 1)
 
+    # gram - gram gives zeros that vary over the same mesh axes as gram, and keeps its NaNs.
     t = jax.lax.fori_loop(0, rank, orthogonalise, gram - gram)
-    return t * inverse[:, None, :]
+    return t * inverse_norms[:, None, :]

@@ -1,5 +1,8 @@
 """Applies one committed round to an island's copy of the global model.
 
+*Islands* train independently, and communicate only through a shared *store*. After each round, the
+*outer step* applies their averaged updates to the global model.
+
 The islands' weight updates (*changes*) are stored in chunks called *parts*. With few islands, each
 downloads and averages all changes. With many, the merge is *sharded*, like a reduce-scatter and an
 all-gather through the store: the round's record assigns the parts to *mergers*. Each merger
@@ -44,6 +47,8 @@ class _Applied(NamedTuple):
 class RoundMerge:
     """The work of one island on a round. Only the thread of ``RoundSync`` uses it.
 
+    The caller polls :meth:`advance` until it returns the new global model.
+
     Attributes:
       record: The round's record.
       applied: The parts that are done.
@@ -59,6 +64,7 @@ class RoundMerge:
         self._worker = job.partition.group.create(
             _PartWorker, job, inbox.downloads, sent, record, before.values, self._step.new
         )
+        # The time of the last unsuccessful fetch, by part.
         self._missed: dict[int, float] = {}
         self.applied: dict[int, _Applied] = {}
         self.seconds, self.progressed = inbox.seconds, clock.now()
@@ -102,13 +108,15 @@ class RoundMerge:
 
     def _advance_sharded(self, patience: float, is_behind: bool) -> None:
         """Creates this island's parts, fetches the others, and takes over those that are late."""
-        each, worker = self._job.partition.map, self._worker
+        map_parts, worker = self._job.partition.map, self._worker
 
-        def provide(part: int, may_exist: bool = True) -> None:
+        def fetch_or_create(part: int, may_exist: bool = True) -> None:
             if not (may_exist and self._apply(part, worker.fetch)):
                 self._apply(part, worker.create)
 
-        each(lambda i: provide(i, is_behind), [i for i in self._missing() if not self._rank(i)], 1)
+        # Parts are created one at a time in each process; the last argument sets that limit.
+        assigned = [i for i in self._missing() if self._rank(i) == 0]
+        map_parts(lambda i: fetch_or_create(i, is_behind), assigned, 1)
         has_missed = False
 
         def fetch(part: int) -> None:
@@ -117,17 +125,21 @@ class RoundMerge:
                 has_missed, self._missed[part] = True, self._clock.now()
 
         # The part that was missed last comes last, so that a dead merger hides no other parts.
-        each(fetch, sorted(self._missing(), key=lambda part: self._missed.get(part, -math.inf)))
+        map_parts(
+            fetch, sorted(self._missing(), key=lambda part: self._missed.get(part, -math.inf))
+        )
         waited = self._clock.now() - self.progressed
         if is_behind and self._missing() and _is_over(self._job, self.record):
             waited = math.inf  # the mergers have moved on, so nobody else will create the parts
-        each(provide, [i for i in self._missing() if waited > patience * backoff(self._rank(i))], 1)
+        overdue = [i for i in self._missing() if waited > patience * backoff(self._rank(i))]
+        map_parts(fetch_or_create, overdue, 1)
 
     def _rank(self, part: int) -> int:
         """Returns 0 if this island is the part's merger, and 1, 2, … if it is a backup."""
         mergers = self.record.mergers
         if self._name not in mergers:
             return len(mergers)
+        # Parts are assigned round-robin, and the assignment shifts by one in each round.
         return (mergers.index(self._name) - part - self.record.round) % len(mergers)
 
 
@@ -184,6 +196,8 @@ class _PartWorker:
         return self._downloads.get(part, change, self._sent[change.name])
 
     def _compute(self, part: int) -> MergedPart:
+        """Downloads and merges one part of all changes, leaving out the damaged ones."""
+
         def get(change: PseudoGradient) -> tuple[PseudoGradient, bytes]:
             try:
                 return change, self._download(part, change)

@@ -113,11 +113,16 @@ def add_lora(
     shapes = [factor_shapes(layer, rank) for layer in layers]
 
     def make(key: jax.Array) -> list[tuple[jax.Array, jax.Array]]:
-        of_a, of_b = zip(*shapes, strict=True)
-        stacked = [len(dims_of(layer).stacked) for layer in layers]
-        bounds = [1 / math.sqrt(math.prod(a[n:-1])) for a, n in zip(of_a, stacked, strict=True)]
-        drawn = _uniform(jax.random.split(key, len(layers)), of_a, bounds)
-        return [(a, jnp.zeros(shape, jnp.float32)) for a, shape in zip(drawn, of_b, strict=True)]
+        a_shapes, b_shapes = zip(*shapes, strict=True)
+        stacked_ndims = [len(dims_of(layer).stacked) for layer in layers]
+        # `a` has the shape [*stacked, *inputs, rank], and is uniform within ±1 / sqrt(fan-in).
+        bounds = [
+            1 / math.sqrt(math.prod(a[n:-1])) for a, n in zip(a_shapes, stacked_ndims, strict=True)
+        ]
+        drawn = _uniform(jax.random.split(key, len(layers)), a_shapes, bounds)
+        return [
+            (a, jnp.zeros(shape, jnp.float32)) for a, shape in zip(drawn, b_shapes, strict=True)
+        ]
 
     if any(isinstance(_stored(layer.kernel).get_value(), jax.core.Tracer) for layer in layers):
         arrays = make(key)
@@ -144,7 +149,8 @@ def _uniform(
     vmapped draw and are truncated. The values are the same, because a shorter draw is a prefix of a
     longer one.
     """
-    sizes, found = [math.prod(shape) for shape in shapes], {}
+    sizes = [math.prod(shape) for shape in shapes]
+    arrays = {}
     # The sizes within a group differ by less than a factor of 8.
     groups = [size.bit_length() // 3 for size in sizes]
     for group in set(groups):
@@ -155,12 +161,12 @@ def _uniform(
         rows = jax.vmap(draw)(keys[jnp.array(members)], minval=-limits, maxval=limits)
         # Without the barrier, XLA would fuse a copy of the draw with each slice.
         for n, row in zip(members, jax.lax.optimization_barrier(rows), strict=True):
-            found[n] = row[: sizes[n]].reshape(shapes[n])
-    return [found[n] for n in range(len(shapes))]
+            arrays[n] = row[: sizes[n]].reshape(shapes[n])
+    return [arrays[n] for n in range(len(shapes))]
 
 
 def with_dropout(model: Model, rate: float) -> Model:
-    """Sets the rate of dropout of a decoder's adapters, in place."""
+    """Sets the dropout rate of a decoder's adapters, in place; a rate of 0 changes nothing."""
     if not 0 <= rate < 1:
         raise ValueError(f"the dropout of adapters must lie in [0, 1), got {rate!r}")
     for path, module in modules_of(model) if rate else ():
@@ -249,17 +255,21 @@ def attach_values(layer: Any, a: np.ndarray, b: np.ndarray, scale: float) -> Non
       scale: see ``LoRA``.
     """
     stacked = len(dims_of(layer).stacked)
-    of_a, of_b = factor_shapes(layer, a.shape[-1])
-    same = [(0, 0)] * stacked
-    a = np.pad(a, [*same, (0, math.prod(of_a[stacked:-1]) - a.shape[-2]), (0, 0)]).reshape(of_a)
-    b = np.pad(b, [*same, (0, 0), (0, math.prod(of_b[stacked + 1 :]) - b.shape[-1])]).reshape(of_b)
+    a_shape, b_shape = factor_shapes(layer, a.shape[-1])
+    no_padding = [(0, 0)] * stacked
+    a = np.pad(a, [*no_padding, (0, math.prod(a_shape[stacked:-1]) - a.shape[-2]), (0, 0)]).reshape(
+        a_shape
+    )
+    b = np.pad(
+        b, [*no_padding, (0, 0), (0, math.prod(b_shape[stacked + 1 :]) - b.shape[-1])]
+    ).reshape(b_shape)
     attach_factors(layer, a, b, scale)
 
 
 def attach_factors(layer: Any, a: np.ndarray, b: np.ndarray, scale: float) -> None:
     """Adds an adapter in place, from host arrays with the shapes of :func:`factor_shapes`."""
-    of_a, of_b = _shardings(layer)
-    _attach(layer, placed(a, of_a), placed(b, of_b), scale)
+    a_sharding, b_sharding = _shardings(layer)
+    _attach(layer, placed(a, a_sharding), placed(b, b_sharding), scale)
 
 
 def _attach(layer: Any, a: jax.Array, b: jax.Array, scale: float) -> None:
@@ -269,8 +279,8 @@ def _attach(layer: Any, a: jax.Array, b: jax.Array, scale: float) -> None:
     if _stored(layer.kernel).get_metadata().get("out_sharding") is None:
         layer.lora = LoRA(nnx.Param(a), nnx.Param(b), scale)
     else:
-        of_a, of_b = dims_of(layer).of_factors(_names(layer.kernel))
-        layer.lora = LoRA(param(a, of_a), param(b, of_b), scale)
+        a_names, b_names = dims_of(layer).of_factors(_names(layer.kernel))
+        layer.lora = LoRA(param(a, a_names), param(b, b_names), scale)
 
 
 def _set_class(layer: Any, new: type) -> None:
@@ -324,10 +334,15 @@ def _merged_quantised(
 ) -> jax.Array:
     """``merged_kernel`` in bfloat16; only one of the stacked layers is in float32 at a time."""
     assert dims.stacked == (0,)
-    within = KernelDims((), *(tuple(dim - 1 for dim in own) for own in (dims.inputs, dims.outputs)))
+    layer_dims = KernelDims(
+        (), *(tuple(dim - 1 for dim in group) for group in (dims.inputs, dims.outputs))
+    )
 
     def of_layer(x: Any) -> jax.Array:
-        return merged_kernel(kernel.decode(*x[:2]), x[2], x[3], scale, within).astype(jnp.bfloat16)
+        # x is one layer's (codes, scales, a, b).
+        return merged_kernel(kernel.decode(*x[:2]), x[2], x[3], scale, layer_dims).astype(
+            jnp.bfloat16
+        )
 
     sharding = getattr(kernel.codes.get_value(), "sharding", None)
     merge = jax.jit(functools.partial(jax.lax.map, of_layer), out_shardings=sharding)

@@ -62,10 +62,15 @@ def check_token_ids(ids: Sequence[int], vocab_size: int) -> None:
 
 def rows_of(layer: Any, ids: Sequence[int]) -> jax.Array:
     """Returns rows of an embedding or a head as a replicated float32 array [tokens, embed]."""
-    table, dim = _table(layer).get_value(), 0 if isinstance(layer, Embed) else 1
+    table = _table(layer).get_value()
+    vocab_dim = 0 if isinstance(layer, Embed) else 1
 
     def take(table: jax.Array) -> jax.Array:
-        return jnp.take(table, np.array(ids, np.int32), dim).swapaxes(0, dim).astype(jnp.float32)
+        return (
+            jnp.take(table, np.array(ids, np.int32), vocab_dim)
+            .swapaxes(0, vocab_dim)
+            .astype(jnp.float32)
+        )
 
     sharding = getattr(table, "sharding", None)
     replicated = sharding.update(spec=jax.P()) if isinstance(sharding, jax.NamedSharding) else None

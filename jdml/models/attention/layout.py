@@ -5,6 +5,9 @@ and checks over which axes values vary. Instead a ``custom_vjp`` wraps two unche
 calls, one for each pass. The checks do not work for a ring inside a loop under ``vmap`` (workers
 mapped with ``spmd_axis_name``), because in jax 0.10 to 0.12 the type of a ``ppermute`` loses the
 mapped axis.
+
+Arrays and their specs have the dims ``[batch, heads, seq, head_dim]``. Keys and values have
+``kv_heads`` heads, each of which may serve several query heads.
 """
 
 import math
@@ -82,6 +85,9 @@ class Selection:
     This is needed if the mesh axes ``axes`` shard the query heads but not the key heads.
     Each key head is then repeated ``copies`` times, so that every device gets exactly ``share`` key
     heads.
+
+    For example, 2 key heads on 4 devices give ``copies=2`` and ``share=1``, and the devices use the
+    key heads 0, 0, 1 and 1.
     """
 
     kv_heads: int
@@ -111,6 +117,7 @@ class Selection:
         return jax.lax.psum(whole, self.axes).astype(x.dtype)
 
     def _numbers(self) -> jax.Array:
+        """Returns the indices of the key heads that this device uses, ``[share]``."""
         first = jax.lax.axis_index(self.axes) * self.share
         return (first + jnp.arange(self.share)) // self.copies
 
@@ -122,17 +129,17 @@ def specs_of(
     where = "divided_attention"
     spec = here.spec(where, "batch", "heads", SEQ, None)
     key_spec = here.spec(where, "batch", "kv_heads", SEQ, None)
-    axis = entry_to_axes(spec[2])
-    whole = entry_to_axes(here.rules.spec((SEQ,), here.mesh.axis_names)[0])
-    if held := [a for a in whole if a in here.mapped and here.mesh.shape[a] > 1]:
+    seq_axes = entry_to_axes(spec[2])
+    all_seq_axes = entry_to_axes(here.rules.spec((SEQ,), here.mesh.axis_names)[0])
+    if mapped_axes := [a for a in all_seq_axes if a in here.mapped and here.mesh.shape[a] > 1]:
         raise ValueError(
-            f"{where}: seq is sharded over {held}, which a surrounding shard_map or vmap maps, so "
-            "each device would see only its own positions; call attention_on_shards there"
+            f"{where}: seq is sharded over {mapped_axes}, which a surrounding shard_map or vmap "
+            "maps, so each device would see only its own positions; call attention_on_shards there"
         )
     try:
         check_divides(query.shape[2], here.num_parts(spec[2]), order)
     except ValueError as error:
-        raise ValueError(f"{where} over mesh axis {axis}: {error}") from None
+        raise ValueError(f"{where} over mesh axis {seq_axes}: {error}") from None
     policy: OnIndivisible = "replicate" if here.rules.on_indivisible == "replicate" else "error"
     spec = fit_spec(f"{where}: query", query.shape, spec, here.mesh, policy)
     key_spec = fit_spec(f"{where}: key", key.shape, key_spec, here.mesh, policy)
@@ -141,11 +148,12 @@ def specs_of(
             f"{where}: heads are sharded over {spec[1]!r} and kv_heads over {key_spec[1]!r}; map "
             "kv_heads to the same axes, or to None"
         )
-    return spec, key_spec, axis
+    return spec, key_spec, seq_axes
 
 
 def check_arrays(query: jax.Array, key: jax.Array, value: jax.Array) -> None:
     fits = query.ndim == key.ndim == 4 and key.shape == value.shape
+    # shape[::2] is (batch, seq).
     fits = fits and query.shape[::2] == key.shape[::2] and query.shape[3] == key.shape[3]
     if not fits or query.shape[1] % key.shape[1]:
         raise ValueError(

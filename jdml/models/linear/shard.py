@@ -1,4 +1,10 @@
-"""Distributes a linear problem over a mesh, or over simulated workers."""
+"""Distributes a linear problem over a mesh, or over simulated workers.
+
+``problem.rows`` is the data matrix X, ``[n, d]``. It is split over a ``grid`` of S × F workers, S
+along the samples and F along the features. Two index arrays describe the split: ``places[s]`` lists
+the rows of sample shard s, and ``columns[f]`` the columns of feature shard f. In both, -1 stands
+for padding with zeros.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -137,19 +143,24 @@ def _in_blocks(
         n, d = rows.shape
         matrix = unpack(rows.in_turn(), d)
         matrix.resize((n + 1, d + 1))  # an empty row and column, which index -1 selects
-        strips = [matrix[own] for own in np.where(places < 0, n, places)]
-        cut = [strip[:, own] for strip in strips for own in np.where(columns < 0, d, columns)]
-        by_row = pack_alike([scipy.sparse.csr_array(block) for block in cut])
-        by_column = pack_alike([scipy.sparse.csr_array(block.T) for block in cut])
+        row_shards = [matrix[indices] for indices in np.where(places < 0, n, places)]
+        sparse_blocks = [
+            shard[:, indices]
+            for shard in row_shards
+            for indices in np.where(columns < 0, d, columns)
+        ]
+        by_row = pack_alike([scipy.sparse.csr_array(block) for block in sparse_blocks])
+        by_column = pack_alike([scipy.sparse.csr_array(block.T) for block in sparse_blocks])
         stacked = Sparse(by_row, by_column, (places.shape[1], columns.shape[1]))
         blocks = jax.tree.map(lambda x: x.reshape(*grid, *x.shape[1:]), stacked)
-    numbers = _put(columns.astype(np.int32), mesh, axes[1])
+    column_indices = _put(columns.astype(np.int32), mesh, axes[1])
     return Divided(
-        _put(blocks, mesh, *axes), numbers, (places.size, columns.size), grid, mesh, axes
+        _put(blocks, mesh, *axes), column_indices, (places.size, columns.size), grid, mesh, axes
     )
 
 
 def _rearranged(rows: Dense, places: np.ndarray, columns: np.ndarray) -> np.ndarray:
+    """Returns the dense matrix with its rows and columns in shard order, including padding."""
     x = np.pad(np.asarray(rows.x), ((0, 1), (0, 1)))  # index -1 selects the added zeros
     return x[np.ix_(places.ravel(), columns.ravel())]
 
@@ -198,9 +209,9 @@ def _layout(
     if feature_parts is None:
         # All padding is after the last column, so that the solution is w[:d] also without
         # ``in_order``.
-        wide = -(-d // grid[1])
-        number = np.arange(wide * grid[1]).reshape(grid[1], wide)
-        columns = np.where(number < d, number, -1)
+        columns_per_worker = -(-d // grid[1])  # rounded up
+        indices = np.arange(columns_per_worker * grid[1]).reshape(grid[1], columns_per_worker)
+        columns = np.where(indices < d, indices, -1)
     else:
         columns = _padded_parts(caller, feature_parts, grid[1], d, "columns")
     if columns.size > d and problem.penalty.name not in CENTRED:
@@ -217,15 +228,15 @@ def _padded_parts(
     caller: str, parts: Sequence[npt.ArrayLike], num_parts: int, size: int, what: str
 ) -> np.ndarray:
     """Checks index sets, and pads them with -1 to a common length: ``[num_parts, length]``."""
-    found = [np.asarray(part, np.int64).ravel() for part in parts]
-    numbers = np.concatenate(found) if found else np.zeros(0, np.int64)
-    if len(found) != num_parts or not np.array_equal(np.sort(numbers), np.arange(size)):
+    arrays = [np.asarray(part, np.int64).ravel() for part in parts]
+    all_indices = np.concatenate(arrays) if arrays else np.zeros(0, np.int64)
+    if len(arrays) != num_parts or not np.array_equal(np.sort(all_indices), np.arange(size)):
         raise ValueError(
-            f"{caller}: got {len(found)} parts; expected {num_parts}, which together contain each "
+            f"{caller}: got {len(arrays)} parts; expected {num_parts}, which together contain each "
             f"of the {size} {what} once."
         )
-    most = max(map(len, found))
-    return np.stack([np.pad(p, (0, most - len(p)), constant_values=-1) for p in found])
+    max_length = max(map(len, arrays))
+    return np.stack([np.pad(p, (0, max_length - len(p)), constant_values=-1) for p in arrays])
 
 
 def _size(mesh: Any, axis: str) -> int:

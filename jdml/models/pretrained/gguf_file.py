@@ -29,9 +29,11 @@ _FIELDS = {
     "vocab_size": "vocab_size",
 }
 # Fields that repeat other fields, or that ``_scaling`` reads.
-_SAID_TWICE = ("attention.value_length", "rope.dimension_count", "rope.scaling.type")
+_SKIPPED_FIELDS = ("attention.value_length", "rope.dimension_count", "rope.scaling.type")
 _ARCHITECTURES = ("llama", "qwen2", "qwen3")
+# Special tokens: GGUF name → Hugging Face name.
 _TOKENS = {"bos": "bos", "eos": "eos", "padding": "pad"}
+# Modules: Hugging Face name → GGUF name.
 _NAMES = {
     "model.embed_tokens": "token_embd",
     "model.norm": "output_norm",
@@ -48,12 +50,19 @@ _NAMES = {
     "mlp.up_proj": "ffn_up",
     "mlp.down_proj": "ffn_down",
 }
-_FACTORS = "rope_freqs.weight"
+_ROPE_FACTORS = "rope_freqs.weight"
 
 
 @dataclass(frozen=True)
 class GGUFFile:
-    """A GGUF file that is read like a ``folder.Folder``; create it with ``open_gguf``."""
+    """A GGUF file that is read like a ``folder.Folder``; create it with ``open_gguf``.
+
+    Attributes:
+      config: The model's configuration, with the keys of ``config.json``.
+      where: The path of the file.
+      tensors: The tensors by GGUF name. The methods take Hugging Face names.
+      interleaved: Whether the two halves of each query and key head are interleaved.
+    """
 
     config: dict[str, Any]
     where: str
@@ -77,21 +86,22 @@ class GGUFFile:
         gguf = _package()
         tensor = self.tensors[_name(name)]
         if len(tensor.shape) == 1:
-            found = gguf.dequantize(tensor.data, tensor.tensor_type).reshape(split)[index[0]]
+            values = gguf.dequantize(tensor.data, tensor.tensor_type).reshape(split)[index[0]]
         else:
-            rows_each = math.prod(split[1:]) // int(tensor.shape[0])
-            rows = slice(index[0].start * rows_each, index[0].stop * rows_each)
+            # Only full rows are decoded. GGUF reverses the dims, so shape[0] is the row length.
+            rows_per_index = math.prod(split[1:]) // int(tensor.shape[0])
+            rows = slice(index[0].start * rows_per_index, index[0].stop * rows_per_index)
             data = tensor.data.reshape(-1, tensor.data.shape[-1])[rows]
-            found = gguf.dequantize(data, tensor.tensor_type).reshape(-1, *split[1:])
+            values = gguf.dequantize(data, tensor.tensor_type).reshape(-1, *split[1:])
         if self.interleaved and ("q_proj" in name or "k_proj" in name):
-            heads, dims, *rest = found.shape
-            halves = found.reshape(heads, dims // 2, 2, *rest)
-            found = halves.swapaxes(1, 2).reshape(found.shape)
-        return found[:, *index[1:]]
+            heads, dims, *rest = values.shape
+            halves = values.reshape(heads, dims // 2, 2, *rest)
+            values = halves.swapaxes(1, 2).reshape(values.shape)
+        return values[:, *index[1:]]
 
     def rest(self, used: set[str]) -> list[str]:
         """Returns the GGUF names of the parameters that are not in ``used``."""
-        own = {_name(name) for name in used} | {_FACTORS}
+        own = {_name(name) for name in used} | {_ROPE_FACTORS}
         return [name for name in self.tensors if name not in own]
 
 
@@ -107,6 +117,7 @@ def open_gguf(path: Any) -> GGUFFile:
     """
     file = Path(path)
     reader = _reader(file)
+    # Each value is a function that decodes the field's content.
     fields = {name: field.contents for name, field in reader.fields.items()}
     tensors = {tensor.name: tensor for tensor in reader.tensors}
     architecture = fields["general.architecture"]()
@@ -124,7 +135,7 @@ def open_gguf(path: Any) -> GGUFFile:
         short = name.removeprefix(f"{architecture}.")
         if short in _FIELDS:
             config[_FIELDS[short]] = read()
-        elif short != name and short not in _SAID_TWICE and read():
+        elif short != name and short not in _SKIPPED_FIELDS and read():
             config[name] = read()  # raises an error later, unless it is ignored
     # These are float32 in the file, and 1e-5 would become 9.99999974e-06.
     config["rms_norm_eps"] = float(f"{config['rms_norm_eps']:.6g}")
@@ -140,20 +151,24 @@ def _scaling(
     fields: dict[str, Any], architecture: str, config: dict[str, Any], tensors: dict[str, Any]
 ) -> dict[str, Any] | None:
     """``rope_scaling``, from named fields or, for Llama 3.1, from a factor for each frequency."""
-    named = fields.get(f"{architecture}.rope.scaling.type")
-    kind = None if named is None else named()
+    read_type = fields.get(f"{architecture}.rope.scaling.type")
+    kind = None if read_type is None else read_type()
     factor = config.pop(f"{architecture}.rope.scaling.factor", None)
     if kind not in (None, "none"):
         return {"rope_type": kind, "factor": factor}
-    if _FACTORS not in tensors:
+    if _ROPE_FACTORS not in tensors:
         return None
-    factors = np.asarray(tensors[_FACTORS].data, np.float64)
+    factors = np.asarray(tensors[_ROPE_FACTORS].data, np.float64)
     head_dim = 2 * len(factors)
+    # Check the factors against Llama 3.1's formula. A frequency is unscaled if it makes at least 4
+    # turns in the original 8192 positions, fully scaled at 1 or fewer, and blended in between.
     turns = 8192 / (2 * np.pi) * config["rope_theta"] ** (-np.arange(0, head_dim, 2) / head_dim)
-    kept = np.clip((turns - 1) / 3, 0, 1)
-    if not np.allclose(factors, 1 / ((1 - kept) / factors.max() + kept), rtol=1e-4):
+    unscaled_share = np.clip((turns - 1) / 3, 0, 1)
+    if not np.allclose(
+        factors, 1 / ((1 - unscaled_share) / factors.max() + unscaled_share), rtol=1e-4
+    ):
         raise ValueError(
-            f"{_FACTORS}: this scaling of rotary positions is not supported; expected that of "
+            f"{_ROPE_FACTORS}: this scaling of rotary positions is not supported; expected that of "
             "Llama 3.1"
         )
     return {
@@ -185,6 +200,7 @@ def _reader(file: Path) -> Any:
 
 @functools.lru_cache(maxsize=1)  # opening takes seconds, for weights and again for the tokenizer
 def _opened(file: Path, changed: int) -> Any:
+    """Opens the file; the modification time ``changed`` only serves as part of the cache key."""
     return _package().GGUFReader(file)
 
 
@@ -195,15 +211,19 @@ def _package() -> Any:
 # The pre-tokenization rules of llama.cpp, by name.
 _DIGITS = {"type": "Digits", "individual_digits": True}
 _BYTES = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
-_CUTS: dict[str, dict[str, Any]] = {
+_PRE_TOKENIZERS: dict[str, dict[str, Any]] = {
     "gpt-2": _BYTES,
     "smollm": {"type": "Sequence", "pretokenizers": [_DIGITS, _BYTES]},
 }
-_SPECIAL, _ADDED = 3, 4
+_SPECIAL, _ADDED = 3, 4  # values of tokenizer.ggml.token_type
 
 
 def read_tokenizer(path: Any) -> dict[str, Any]:
     """Converts the tokenizer of a GGUF file to the format of ``tokenizer.json``.
+
+    Returns:
+      A dict with ``"model"`` (the content of ``tokenizer.json``), ``"template"`` (the chat template
+      or None), ``"tokens"`` (the special tokens' texts) and ``"stop"`` (the ids that end a text).
 
     Raises:
       ValueError: the tokenizer is not supported; names the field.
@@ -215,11 +235,11 @@ def read_tokenizer(path: Any) -> dict[str, Any]:
         return default if found is None else found.contents()
 
     kind, pre = field("ggml.model"), field("ggml.pre", "gpt-2")
-    if kind != "gpt2" or pre not in _CUTS:
+    if kind != "gpt2" or pre not in _PRE_TOKENIZERS:
         raise ValueError(
             f"{path}: tokenizer.ggml.model={kind!r} with tokenizer.ggml.pre={pre!r} is not "
-            f"supported; expected 'gpt2' with one of {', '.join(_CUTS)}. Use the model's folder "
-            "with tokenizer.json"
+            f"supported; expected 'gpt2' with one of {', '.join(_PRE_TOKENIZERS)}. Use the model's "
+            "folder with tokenizer.json"
         )
     texts, kinds = field("ggml.tokens"), field("ggml.token_type")
     added = [
@@ -241,7 +261,7 @@ def read_tokenizer(path: Any) -> dict[str, Any]:
         "padding": None,
         "added_tokens": added,
         "normalizer": None,
-        "pre_tokenizer": _CUTS[pre],
+        "pre_tokenizer": _PRE_TOKENIZERS[pre],
         "post_processor": None,
         "decoder": {**_BYTES, "add_prefix_space": True},
         "model": {

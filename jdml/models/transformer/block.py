@@ -113,32 +113,36 @@ class Block(nnx.Module):
           The output, the updated cache, and the load-balancing losses (None without experts).
         """
         keys = (None, None) if key is None else jax.random.split(key)
-        mixer, mlp, embedded = self.mixer, self.mlp, self.embedded
+        mixer, mlp, embedding_branch = self.mixer, self.mlp, self.embedded
+        # Submodules with dropout on their inputs, such as adapters, need separate keys.
         if key is not None and dropping(self):
-            own = jax.random.split(jax.random.fold_in(key, 2))
-            mixer, mlp = with_keys(mixer, own[0]), with_keys(mlp, own[1])
-            embedded = embedded and with_keys(embedded, jax.random.fold_in(key, 3))
+            inner_keys = jax.random.split(jax.random.fold_in(key, 2))
+            mixer, mlp = with_keys(mixer, inner_keys[0]), with_keys(mlp, inner_keys[1])
+            embedding_branch = embedding_branch and with_keys(
+                embedding_branch, jax.random.fold_in(key, 3)
+            )
         x = checkpoint_name(x, BLOCK_INPUT)
-        mixed, cache = mixer(
+        branch, cache = mixer(
             _normed(self.attention_norm, x), table, cache, start, window, first, segment_ids, slot
         )
-        x = self._sum(x, _normed(self.attention_post_norm, mixed), keys[0])
+        x = self._sum(x, _normed(self.attention_post_norm, branch), keys[0])
         balance = None
         if isinstance(mlp, Experts):
             if first is not None:  # the padding in front of a short prompt takes no capacity
                 segment_ids = segments_of_padding(first, start, x.shape[1])
-            mixed, balance = mlp(_normed(self.mlp_norm, x), segment_ids, start)
+            branch, balance = mlp(_normed(self.mlp_norm, x), segment_ids, start)
         else:
-            mixed = mlp(_normed(self.mlp_norm, x))
-        x = self._sum(x, _normed(self.mlp_post_norm, mixed), keys[1])
-        if embedded is not None:
+            branch = mlp(_normed(self.mlp_norm, x))
+        x = self._sum(x, _normed(self.mlp_post_norm, branch), keys[1])
+        if embedding_branch is not None:
             assert embedding is not None
-            x = constrain(x + embedded(x, embedding), "batch", "seq", "embed")
+            x = constrain(x + embedding_branch(x, embedding), "batch", "seq", "embed")
         if self.output is not None:
             x = x * jax.lax.stop_gradient(self.output.scale[...]).astype(x.dtype)
         return x, cache, balance
 
     def _sum(self, x: jax.Array, branch: jax.Array, key: jax.Array | None) -> jax.Array:
+        """Adds a branch's output to the residual stream, after scaling and dropout."""
         branch = branch if self.residual == 1 else branch * self.residual
         return constrain(x + dropout(branch, self.rate, key), "batch", "seq", "embed")
 

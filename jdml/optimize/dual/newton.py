@@ -53,26 +53,30 @@ class DualNewton(gap.DualMethod):
         return self._at(problem, gap.first_alpha_inside(problem, params))
 
     def _at(self, problem, alpha):
+        """Returns the state for the dual variables ``alpha``."""
         u = gap.dual_to_primal(problem, alpha)
         return DualNewtonState(alpha, u, gap.dual_value(problem, alpha, u))
 
     def step(self, problem, state):
         loss, weight, n = problem.loss, problem.sample_weight, problem.num_samples
-        alpha, box = state.alpha, gap.DualBounds(loss, problem.y)
-        # All quantities are multiplied by n: the gradient of -nD is s (a - slope).
+        alpha, bounds = state.alpha, gap.DualBounds(loss, problem.y)
+        # All quantities are multiplied by n: the gradient of -nD is s (margins - slope).
         margins = problem.margins(gap.params_of(problem, state.u))
         gradient = weight * (margins - loss.dual_slope(alpha, problem.y))
-        distance, is_free = box.distance(alpha, gradient), box.free(alpha, gradient)
-        change = self._direction(problem, state, gradient, is_free, jnp.minimum(distance, 1))
+        distance, is_free = bounds.distance(alpha, gradient), bounds.free(alpha, gradient)
+        direction = self._direction(problem, state, gradient, is_free, jnp.minimum(distance, 1))
 
         def try_step(size):
-            return self._at(problem, box.moved(alpha, size * change))
+            return self._at(problem, bounds.moved(alpha, size * direction))
 
         def is_rejected(carry):
             size, new = carry
             gain = dot(gradient, alpha - new.alpha) / n
+            # Armijo's condition, negated so that NaN is rejected too.
             return ~(new.value >= state.value + 1e-4 * gain) & (size > 0.5**HALVINGS)
 
+        # Backtracking line search with the carry (step size, candidate state). The old state is
+        # kept if even the last candidate is no better.
         one = jnp.ones((), problem.dtype)
         _, new = lax.while_loop(
             is_rejected, lambda c: (c[0] / 2, try_step(c[0] / 2)), (one, try_step(one))
@@ -84,20 +88,24 @@ class DualNewton(gap.DualMethod):
         weight, penalty = problem.sample_weight, problem.penalty
         strength = penalty.l2 * problem.num_samples
         curvature = weight * problem.loss.dual_curvature(state.alpha, problem.y) + RIDGE * distance
-        kept = jnp.ones_like(state.u)
+        # With an l1 term, w is u after soft thresholding. Weights that are 0 add no curvature.
+        active_features = jnp.ones_like(state.u)
         if penalty.name != "l2":
-            kept = (soft(state.u, kappa_of(problem)) != 0).astype(kept.dtype)
+            active_features = (soft(state.u, kappa_of(problem)) != 0).astype(active_features.dtype)
 
-        def hessian(v):
+        def hessian_product(v):
             v = jnp.where(is_free, v, 0)
-            product = problem.rows.matvec(kept * problem.rows.rmatvec(weight * v)) / strength
+            product = (
+                problem.rows.matvec(active_features * problem.rows.rmatvec(weight * v)) / strength
+            )
             return jnp.where(is_free, curvature * v + weight * product, v)
 
+        # A diagonal preconditioner for conjugate gradients.
         diagonal = curvature + weight**2 * problem.rows.squared_norms() / strength
         diagonal = jnp.where(is_free & (diagonal > 0), diagonal, 1)
         # The tolerance decreases with the distance from the optimum, for superlinear convergence.
         return cg(
-            hessian,
+            hessian_product,
             jnp.where(is_free, -gradient, 0),
             tol=jnp.minimum(0.1, distance),
             maxiter=self.inner_steps,

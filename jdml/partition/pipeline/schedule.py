@@ -318,7 +318,8 @@ def assign_times(
       ValueError: an operation is missing or occurs twice, or the orders deadlock.
     """
     chunks = 1 + max(op.chunk for order in orders for op in order)
-    last = len(orders) * chunks - 1
+    last_segment = len(orders) * chunks - 1
+    # The end time of each placed operation, by (kind, micro-batch, segment).
     end_times: dict[tuple[OpKind, int, int], float] = {}
     placed: list[list[TimedOp]] = [[] for _ in orders]
 
@@ -328,17 +329,19 @@ def assign_times(
         if len(stage_ops) == len(orders[stage]):
             return False
         op = orders[stage][len(stage_ops)]
-        segment, start = op.chunk * len(orders) + stage, stage_ops[-1].end if stage_ops else 0.0
-        for kind, needed in get_dependencies(op.kind, segment, last):
-            if (ready := end_times.get((kind, op.micro_batch, needed))) is None:
+        segment = op.chunk * len(orders) + stage
+        start = stage_ops[-1].end if stage_ops else 0.0
+        for kind, input_segment in get_dependencies(op.kind, segment, last_segment):
+            if (ready := end_times.get((kind, op.micro_batch, input_segment))) is None:
                 return False
-            start = max(start, ready if needed == segment else ready + transfer)
+            start = max(start, ready if input_segment == segment else ready + transfer)
         if (op.kind, op.micro_batch, segment) in end_times:
             raise ValueError(f"stage {stage}: {op} occurs twice.")
         stage_ops.append(TimedOp(op, start, start + duration(stage, op)))
         end_times[op.kind, op.micro_batch, segment] = stage_ops[-1].end
         return True
 
+    # Let each stage place one operation, and repeat until no stage can place any.
     while sum(map(place_next, range(len(orders)))):
         pass
     for stage, order in enumerate(orders):
@@ -369,7 +372,7 @@ def count_peak_in_flight(order: Sequence[Op], until: OpKind) -> int:
     in_flight = peak = 0
     for op in order:
         # Activations count until the operation that frees them has ended.
-        in_flight += op.kind == "F"
+        in_flight += 1 if op.kind == "F" else 0
         peak = max(peak, in_flight)
-        in_flight -= op.kind == until
+        in_flight -= 1 if op.kind == until else 0
     return peak

@@ -6,6 +6,10 @@ that all meshes share. The cost formulas are in ``step``, and in ``stages`` for 
 
 A *block* is a repeated layer that can be rematerialized, and ``fraction`` is the fraction of the
 blocks that are.
+
+A ``Layout`` has the size of each mesh axis, such as ``layout.stage``. ``layout.samples`` is the
+number of shards of the batch. ``analysis.positions(n)`` finds the sequence dims that a ``seq`` axis
+of size n would shard, or returns None.
 """
 
 import collections
@@ -157,7 +161,8 @@ class LossCase(PlannedRun):
     @functools.cached_property
     def pipelines(self) -> list[Layout]:
         """The possible layouts with stages, each with the default number of micro-batches."""
-        batch_size, candidates = self._num_samples() // self.accumulate, []
+        batch_size = self._num_samples() // self.accumulate
+        candidates = []
         for mesh in self._enumerate_layouts("stage"):
             with contextlib.suppress(ValueError):  # the batch is too small
                 count = choose_micro_batches(batch_size, mesh.sizes, parse_schedule(mesh.schedule))
@@ -176,14 +181,15 @@ class LossCase(PlannedRun):
         )
 
     def refusal(self, layout: Layout) -> str | None:
+        """Returns the reason why the run cannot use this layout, or None if it can."""
         if layout.expert > 1:
             return "a loss function is planned only on the axes data, fsdp, model, seq and stage"
-        samples = self._num_samples()
-        if samples % (layout.samples * self.accumulate):
+        batch_size = self._num_samples()
+        if batch_size % (layout.samples * self.accumulate):
             divisor = f"data × fsdp × accumulate = {layout.samples * self.accumulate}"
-            return f"{divisor} does not divide the batch, {samples}"
+            return f"{divisor} does not divide the batch, {batch_size}"
         return (
-            find_size_conflict(layout, self.topology, samples // self.accumulate)
+            find_size_conflict(layout, self.topology, batch_size // self.accumulate)
             or self._find_stage_conflict(layout)
             or self._find_sequence_conflict(layout)
         )
@@ -255,6 +261,7 @@ class LossCase(PlannedRun):
 
     @property
     def _dtype_slowdown(self) -> float:
+        """The chip's slowdown factor for the matmuls' dtypes, weighted by their FLOPs."""
         chip = self.topology.chip
         return sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
 
@@ -292,6 +299,7 @@ class LossCase(PlannedRun):
         return find_unknown_operation(self._analysis.graph.jaxpr, self._is_trained, BASIC_AXES)
 
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "LossCase"]]:
+        """Yields ``(description, run)`` for ways to save memory: remat, then more accumulation."""
         if self.remat in ("none", "dots") and self.blocks.count:
             run = dataclasses.replace(self, remat="auto")
             count = round(run.predict(layout).recomputed * self.blocks.count)
@@ -355,18 +363,24 @@ class LossCase(PlannedRun):
 
     def _make_step_costs(self, layout: Layout) -> StepCosts:
         analysis = self._analysis
-        positions = analysis.positions(layout.seq) if layout.seq > 1 else None
-        merged = analysis.merged(layout.model, positions, layout.stage > 1)
-        analyses = analysis.graph, self.blocks, analysis.choice(layout.model), merged, positions
-        common = *analyses, layout, self.accumulate, self._is_trained
+        sequence_dims = analysis.positions(layout.seq) if layout.seq > 1 else None
+        merged_ops = analysis.merged(layout.model, sequence_dims, layout.stage > 1)
+        analyses = (
+            analysis.graph,
+            self.blocks,
+            analysis.choice(layout.model),
+            merged_ops,
+            sequence_dims,
+        )
+        common_args = *analyses, layout, self.accumulate, self._is_trained
         activations = analysis.activations(self.blocks, layout, self.accumulate)
-        on_tpus = self.topology.chip.dims > 0
+        on_tpus = self.topology.chip.dims > 0  # only TPUs have torus dims
         if layout.stage > 1:
             return PipelineStepCosts(
-                *common, analysis.layers(), activations=activations, on_tpus=on_tpus
+                *common_args, analysis.layers(), activations=activations, on_tpus=on_tpus
             )
         return StepCosts(
-            *common,
+            *common_args,
             activations=activations,
             forward_passes=self.forward_passes,
             whole_batch_bytes=self.whole_batch_bytes,

@@ -3,6 +3,10 @@
 The pipelined layers are the repeated layers that :func:`jdml.rewrite.pipeline_layers` finds. Every
 stage stores the weights outside these layers, such as the embedding and the head. The predicted
 costs are for a worst-case stage that also runs all computation outside the layers.
+
+``fraction`` is the fraction of the layers that are rematerialized. The *ticks* are the time steps
+of the pipeline schedule. A stage's buffers have one *slot* for each value that is in flight at the
+same time. ``layout.samples`` is the number of shards of the batch.
 """
 
 import dataclasses
@@ -61,6 +65,8 @@ class PipelineLayers:
         outside_weights = {
             origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin
         }
+        # A group has layers with equal weight shapes, and a column has the corresponding input of
+        # each of them. find_origin traces such an input back to its parameter, if any.
         self.layers_by_weight = {
             origin.leaf: group.layer_indices
             for group in model.groups
@@ -68,6 +74,8 @@ class PipelineLayers:
             for origin in map(model.find_origin, column)
             if origin and origin.leaf not in outside_weights
         }
+        # The layers consist of the matmuls that use their weights, and of everything on a path from
+        # these weights to these matmuls.
         downstream = graph.find_dependents(graph.weights[i] for i in self.layers_by_weight)
         weights = set(filter(graph.is_weight, downstream))
         matmul_arrays = {
@@ -201,6 +209,7 @@ class PipelineStepCosts(StepCosts):
     @functools.cached_property
     def _in_flight(self) -> ActivationMemory:
         slots = get_pipeline_ticks(self.layout).slots
+        # These buffers hold the residuals for the backward pass, and for delayed weight gradients.
         num_slots = slots["kept"] + slots.get("kept_for_w", 0)
         share = num_slots * self._assignment.size / self._assignment.num_layers
         fields = (getattr(self.activations, x.name) for x in dataclasses.fields(ActivationMemory))
@@ -211,6 +220,7 @@ class PipelineStepCosts(StepCosts):
         return self.layers.get_assignment(self.layout)
 
     def _message_bytes(self, codec: Codec | None = None) -> float:
+        """Returns the bytes that one chip sends to the next stage for one micro-batch."""
         total = 0.0
         for x in self.layers.messages:
             if codec is None or x.ndim < 2:

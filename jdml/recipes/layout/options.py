@@ -12,6 +12,7 @@ from jdml.sharding.programs.gpus import KNOWN_GPUS
 NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention", "fsdp_codec"})
 """The options that may change when a run resumes."""
 
+# A GPU name with an optional count, such as "t4" or "h100:8".
 _GPUS = rf"({'|'.join(KNOWN_GPUS)})(:[1-9][0-9]*)?"
 
 
@@ -101,6 +102,7 @@ class LayoutOptions(Options):
                 f"--pipeline.schedule {self.pipeline.schedule!r} is not one of "
                 f"{', '.join(SCHEDULES)} (with at least 2 chunks)."
             ) from None
+        # Option → (whether it is given, the mesh axis that it needs).
         needs = {
             "--zero": (self.zero, "fsdp"),
             "--fsdp-codec": (self.fsdp_codec != "none", "fsdp"),
@@ -151,7 +153,7 @@ def _check_sizes(mesh: MeshConfig) -> None:
             raise ValueError(
                 f"--mesh.{axis} must be at least 1, or -1 for all remaining devices; got {size}."
             )
-        free += [f"--mesh.{axis}"] * (size == -1)
+        free += [f"--mesh.{axis}"] if size == -1 else []
     if len(free) > 1:
         raise ValueError(
             f"{' and '.join(free)} are -1, but only one axis can take the remaining devices; give "

@@ -30,7 +30,10 @@ def fit_to_memory(
 
     The initial settings come from an analytical estimate, which models neither every optimizer and
     method nor the compiler's choices. A job that is not far below the limit is therefore compiled
-    with abstract inputs. The mesh and the user-specified options never change.
+    with abstract inputs. The search changes neither the mesh nor user-specified options.
+
+    A *policy* is a number of micro-batches together with a remat setting. If training fits but the
+    generation of sample text (``samples``) does not, that generation is turned off.
 
     Returns:
       The adjusted job, and its memory profile or None if none was needed. A dry run always has one.
@@ -38,38 +41,44 @@ def fit_to_memory(
     Raises:
       ValueError: the job needs more memory than a device has, and this is not a dry run.
     """
-    first, options, budget = job.layout, job.options, job.layout.memory_budget
-    if first.platform == "cpu" and options.mesh.memory is None:  # its memory has no hard limit
+    initial, options, budget = job.layout, job.options, job.layout.memory_budget
+    if initial.platform == "cpu" and options.mesh.memory is None:  # its memory has no hard limit
         return job, profile_of(job) if options.dry_run else None
 
     def job_with(policy: DecoderPolicy) -> Job[OptionsT]:
-        return job if policy == first.memory_policy else job.with_memory_policy(policy)
+        return job if policy == initial.memory_policy else job.with_memory_policy(policy)
 
     @functools.cache
     def estimate(policy: DecoderPolicy) -> PolicyEstimate:
-        return PolicyEstimate(first.with_memory_policy(policy).estimate.training)
+        return PolicyEstimate(initial.with_memory_policy(policy).estimate.training)
 
     profile_with = functools.lru_cache(maxsize=1)(lambda policy: profile_of(job_with(policy)))
-    model = ListedPolicies([first.memory_policy, *first.memory_policies], estimate)
+    candidates = ListedPolicies([initial.memory_policy, *initial.memory_policies], estimate)
     # Compiling is skipped only if sample generation is also far below the limit.
-    trusts = not options.dry_run and first.estimate.samples <= TRUSTED_SHARE * budget.usable
+    may_trust_estimate = (
+        not options.dry_run and initial.estimate.samples <= TRUSTED_SHARE * budget.usable
+    )
     # Accumulation affects the result, so a resumed run must try the policies in the same order.
-    rules = MemorySearchOptions(trusted_fraction=TRUSTED_SHARE if trusts else 0, try_in_order=True)
-    found = search_memory([model], budget, lambda x: _measured(profile_with(x)), rules)
-    if not found.is_measured:
+    search_options = MemorySearchOptions(
+        trusted_fraction=TRUSTED_SHARE if may_trust_estimate else 0, try_in_order=True
+    )
+    result = search_memory(
+        [candidates], budget, lambda x: _measured(profile_with(x)), search_options
+    )
+    if not result.is_measured:
         return job, None
 
-    fitted, profile = job_with(found.policy), profile_with(found.policy)
+    fitted, profile = job_with(result.policy), profile_with(result.policy)
     layout = dataclasses.replace(
-        fitted.layout, measured=math.inf if found.compiler_error else found.size
+        fitted.layout, measured=math.inf if result.compiler_error else result.size
     )
-    if found.verdict == "too large" and not options.dry_run:
+    if result.verdict == "too large" and not options.dry_run:
         raise ValueError(f"The run does not fit: {layout.shortage}; {layout.remedy}.")
     options, notes = fitted.options, [*job.notes]
-    if found.policy != first.memory_policy:
+    if result.policy != initial.memory_policy:
         notes.append(
             "To fit in memory by the compiler's count, the run uses --accumulate "
-            f"{found.policy.accumulate} --{options.remat_option} {found.policy.remat}."
+            f"{result.policy.accumulate} --{options.remat_option} {result.policy.remat}."
         )
     if layout.fits and max_over_processes(profile.samples) > budget.usable:
         options = with_values(options, {options.samples_option: 0})

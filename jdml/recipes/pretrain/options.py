@@ -31,7 +31,7 @@ Preset = Literal[
 ]
 RANK = 4
 
-_OF_EXPERTS = (
+_EXPERT_FIELDS = (
     *("experts_per_token", "capacity_factor", "shared_experts", "shared_gate", "router"),
     *("balance_weight", "importance_weight", "z_weight"),
 )
@@ -72,7 +72,7 @@ class PretrainOptions(JobOptions):
     published: NameOrPath | None = None
     """Like --preset, from the config.json of a model's folder or hub name; no weights are read."""
     model: TransformerConfig = dataclasses.field(
-        default_factory=lambda: _with_open_fields(TransformerConfig())
+        default_factory=lambda: _with_auto_fields(TransformerConfig())
     )
     """Shape and precision (--model.dtype) of the decoder; the data determines its vocabulary."""
 
@@ -125,9 +125,10 @@ class PretrainOptions(JobOptions):
         yield from super().warnings()
         if self.compare and self.method == "sync" and self.codec == "none":
             yield "--compare has nothing to compare with --codec none, which is its baseline."
-        model, usual = self.model, base_model(self.preset, self.published) or TransformerConfig()
+        model, defaults = self.model, base_model(self.preset, self.published) or TransformerConfig()
+        # Prerequisite option → (whether it is enabled, the model fields that need it).
         needs = {
-            "--model.num-experts": (model.num_experts, _OF_EXPERTS),
+            "--model.num-experts": (model.num_experts, _EXPERT_FIELDS),
             "--model.window": (model.window, ("window_layers", "window_rope_base")),
             "--model.positions rotary": (
                 model.positions == "rotary",
@@ -135,28 +136,28 @@ class PretrainOptions(JobOptions):
             ),
             "--mesh.seq, which sets it": (self.mesh.seq != 1, ("seq_order",)),
         }
-        for needed, (is_there, names) in needs.items():
-            for name in () if is_there else names:
-                if getattr(model, name) != getattr(usual, name):
+        for needed, (is_enabled, names) in needs.items():
+            for name in () if is_enabled else names:
+                if getattr(model, name) != getattr(defaults, name):
                     yield f"--model.{spelled(name)} has no effect without {needed}."
 
     def identity(self, name: str) -> dict[str, Any]:
         """The options that must be equal in a checkpoint from which the run ``name`` resumes."""
         names = ("data_dtype", "vocab_size", "holdout", "batch", "seq_len", "accumulate", "seed")
-        found = method_identity(self) | {name: getattr(self, name) for name in names}
-        rank = found.pop("codec_rank")
-        return found | {"codec": name, "rank": rank}
+        values = method_identity(self) | {name: getattr(self, name) for name in names}
+        rank = values.pop("codec_rank")
+        return values | {"codec": name, "rank": rank}
 
 
 def base_model(preset: str | None, published: str | None) -> TransformerConfig | None:
     """The shape of ``--preset`` or ``--published``, if one of them is given."""
     if preset:
         family, _, size = preset.partition("-")
-        return _with_open_fields(getattr(presets, family)(size))
-    return _with_open_fields(pretrained_config(published)) if published else None
+        return _with_auto_fields(getattr(presets, family)(size))
+    return _with_auto_fields(pretrained_config(published)) if published else None
 
 
-def _with_open_fields(shape: TransformerConfig) -> TransformerConfig:
+def _with_auto_fields(shape: TransformerConfig) -> TransformerConfig:
     """Marks ``dtype`` and ``remat`` as unset, so that the command may choose them."""
     fields: dict[str, Any] = {
         "dtype": auto_default(shape.dtype),

@@ -80,6 +80,7 @@ class PrivateBatches:
 
     def __init__(self, text: TokenizedDataset, sampler: PoissonSampler, sharding: Any) -> None:
         self._parts, self._sampler, self._sharding = text.trained, sampler, sharding
+        # The index of each source's first document in the concatenation, followed by the total.
         self._firsts = np.cumsum([0, *map(len, text.trained)])
         self._max_counted = text.max_counted()
         self._placement = BatchPlacement(sharding, (sampler.size, text.seq_len))
@@ -87,9 +88,11 @@ class PrivateBatches:
         self.tokens_per_batch = round(sampler.expected_batch_size * text.seq_len)
 
     def __next__(self) -> PoissonSample:
-        numbers, present = next(self._sampler)
-        sources = np.digitize(numbers, self._firsts) - 1
-        documents = zip(sources.tolist(), (numbers - self._firsts[sources]).tolist(), strict=True)
+        # A sample is padded to a fixed size, and `present` marks its real entries. Each of them
+        # becomes a row with one (source, index within the source); the other rows stay empty.
+        indices, present = next(self._sampler)
+        sources = np.digitize(indices, self._firsts) - 1
+        documents = zip(sources.tolist(), (indices - self._firsts[sources]).tolist(), strict=True)
         rows = [[x] if is_present else [] for x, is_present in zip(documents, present, strict=True)]
         return PoissonSample(
             fill_rows(rows, self._parts, self._placement, self._max_counted),

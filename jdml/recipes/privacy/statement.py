@@ -50,7 +50,7 @@ def of_island(name: str | None, guarantee: Mapping[str, Any]) -> Mapping[str, An
 def promise(guarantee: Mapping[str, Any]) -> list[str]:
     """Returns the sentences that state the guarantee."""
 
-    def of(subject: str, x: Mapping[str, float]) -> str:
+    def describe(subject: str, x: Mapping[str, float]) -> str:
         line = (
             f"{subject} differentially private with ε = {x['epsilon']:g} and δ = {x['delta']:g}, "
             "for adding or removing one training document (DP-SGD)."
@@ -59,19 +59,25 @@ def promise(guarantee: Mapping[str, Any]) -> list[str]:
         return line + (terms + "at most {steps} steps.").format(**x) if "steps" in x else line
 
     if (islands := guarantee.get("islands")) is None:
-        return [of("The model is", guarantee)]
-    if (others := guarantee.get("others")) == []:
+        return [describe("The model is", guarantee)]
+    others = guarantee.get("others")
+    if others == []:  # every island is private; None would mean that this is unknown
         total = {k: sum(x[k] for x in islands.values()) for k in ("epsilon", "delta")}
-        first = of("The model is", total) + " That holds even if every island has the document."
+        overall = (
+            describe("The model is", total) + " That holds even if every island has the document."
+        )
     else:
-        first = (
+        overall = (
             f"No privacy is promised for this model. It includes updates from {', '.join(others)}, "
             "for which the store shows no budget, perhaps on the same documents."
             if others
             else "No privacy is promised for this model, because other islands may have trained on "
             "the same documents without it. An export of the job's store states what holds."
         )
-    return [first, *(of(f"The steps of the island {k} alone are", x) for k, x in islands.items())]
+    return [
+        overall,
+        *(describe(f"The steps of the island {k} alone are", x) for k, x in islands.items()),
+    ]
 
 
 def loss_of(guarantee: Mapping[str, Any] | None) -> tuple[str, ...]:
@@ -103,9 +109,11 @@ def guarantee_of_job(job: Job, round: int) -> dict[str, Any] | None:
     The round's record names the latest launch (``life``) of every island that has ever sent an
     update. So a lost or damaged object, or a stale listing, can only take a guarantee away.
     """
-    islands, others = {}, ["islands of jdml 0.1"] * (job.spec["format"] == FORMATS[0])
+    islands = {}
+    others = ["islands of jdml 0.1"] if job.spec["format"] == FORMATS[0] else []
     for name, last in sorted(job.committed(round).settled.items()):
         declared = [job.life(name, n + 1).get("privacy") or {} for n in range(last.life)]
+        # An island is private only if each of its launches has declared a budget.
         if all(declared):
             islands[name] = {k: max(x[k] for x in declared) for k in ("epsilon", "delta")}
             islands[name] |= {k: declared[-1][k] for k in _TERMS if k in declared[-1]}

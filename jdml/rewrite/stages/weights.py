@@ -7,6 +7,9 @@ on its stage. ``make_pipeline_params`` performs that conversion.
 Layers with the same weight shapes form a *group*. A *column* lists the corresponding input variable
 of each layer in a group, and becomes one stacked array. The *ends* are the code before and after
 the layers, whose inputs are replicated across the stages.
+
+A variable's *origin* is the parameter from which it derives: ``origin.leaf`` is the parameter's
+leaf index, and ``origin.dims`` has the parameter's dim for each dim of the variable.
 """
 
 import copy
@@ -83,7 +86,8 @@ class StageWeightLayout:
         for group in model.groups:
             assignment = self._assignment.among(group.layer_indices)
             for column in group.columns:
-                array, leaves = model.find_stacked_array(column), model.find_column_leaves(column)
+                array = model.find_stacked_array(column)  # not None for layers in a scan
+                leaves = model.find_column_leaves(column)  # not None for layers in a Python loop
                 scanned = None if array is None else model.find_origin(array)
                 if scanned and by_layer and assignment.equal and assignment.chunks == 1:
                     specs[scanned.leaf] = self._add_stage_axis(scanned.leaf, scanned.dims[:1])
@@ -173,6 +177,7 @@ class StageWeightLayout:
         folds = [
             equation_signature(x) for x in producers if get_primitive_name(x) == "random_fold_in"
         ]
+        # Stack the values directly, unless all of them come from the same kind of fold_in.
         if len(folds) < len(column) or len(set(folds)) > 1:
             arrays = [jnp.asarray(values[x], x.aval.dtype) for x in column]
             # Without the barrier, the GPU compiler spends minutes fusing the hashes of all keys.

@@ -8,6 +8,9 @@ every device, and does not itself use those axes::
 
 ``flow.LinearFlow`` uses these checks to postpone the reduction of gradients. They build on the
 table in ``jdml.tracing.batch_splitting.linear``. An unknown primitive counts as nonlinear.
+
+A node's ``equations`` are its enclosing calls and loops, outermost first, followed by the node's
+own equation, ``node.equations[-1]``.
 """
 
 from collections.abc import Sequence
@@ -145,6 +148,7 @@ def is_rewritable(node: GraphNode, axes: Axes) -> bool:
         may_diverge = bool(manual) and kind in (OpKind.COND, OpKind.WHILE)
         if may_diverge or (get_primitive_name(equation) == "jit" and not is_plain_call(equation)):
             return False
+    # Either all axes of the reduction must be manual, or none.
     return len(manual) in (0, len(axes))
 
 
@@ -153,6 +157,7 @@ def find_device_varying_arrays(graph: DataflowGraph, axes: Axes) -> set[GraphArr
     varying: set[GraphArray] = set()
     nodes = [x for x in graph.nodes if not get_enclosing_manual_axes(x).isdisjoint(axes)]
     for node in graph.nodes:
+        # Start from the arguments that a shard_map shards over the axes.
         if node.params.get("is_argument") and _uses_any_axis(node, axes):
             varying.update(node.results)
 
@@ -168,6 +173,7 @@ def find_device_varying_arrays(graph: DataflowGraph, axes: Axes) -> set[GraphArr
             )
         return not varying.isdisjoint(node.operands)
 
+    # Repeat until nothing changes, because loops carry values back to earlier nodes.
     while True:
         size = len(varying)
         for node in filter(differs, nodes):

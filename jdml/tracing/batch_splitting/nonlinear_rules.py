@@ -48,6 +48,7 @@ def find_nonlinear_rules(equation: JaxprEqn, operands: Sequence[Labels]) -> list
 
     ``operands`` labels each operand with ``FROM_WEIGHTS``, ``FROM_BATCH``, both or neither.
     """
+    # For each custom derivative call, the labels of its operands at each visit.
     visits_by_call: dict[JaxprEqn, list[list[Labels]]] = {}
 
     def record_visit(call: JaxprEqn, labels: list[Labels]) -> list[Labels] | None:
@@ -63,7 +64,9 @@ def find_nonlinear_rules(equation: JaxprEqn, operands: Sequence[Labels]) -> list
         # first iteration of a loop may not depend on the batch yet.
         with_weight = [labels for labels in visits if _takes_weight(call, labels)]
         if with_weight and not _is_linear(call):
-            takes_batch = all(NO_LABELS.union(*labels) >= FROM_BATCH for labels in with_weight)
+            takes_batch = all(
+                NO_LABELS.union(*labels).issuperset(FROM_BATCH) for labels in with_weight
+            )
             rules.append(NonlinearRule(call, takes_batch))
     return rules
 
@@ -100,9 +103,9 @@ def _is_linear(call: JaxprEqn) -> bool:
     if (derivative := trace_custom_derivative(call)) is None:
         return False
     num_cotangents = len(derivative.backward.in_avals) - derivative.num_residuals
-    arguments = [_Linearity.CONSTANT] * derivative.num_residuals + [
-        _Linearity.LINEAR
-    ] * num_cotangents
+    residuals = [_Linearity.CONSTANT] * derivative.num_residuals
+    cotangents = [_Linearity.LINEAR] * num_cotangents
+    arguments = residuals + cotangents
     gradients = interpret(derivative.backward, arguments, _classify_equation, _classify_constant)
     return set(gradients) <= {_Linearity.ZERO, _Linearity.LINEAR}
 
@@ -124,18 +127,17 @@ def _classify_equation(equation: JaxprEqn, operands: list[_Linearity]) -> list[_
 
 def _classify_simple_equation(equation: JaxprEqn, operands: list[_Linearity]) -> _Linearity:
     if set(operands) <= {_Linearity.ZERO, _Linearity.CONSTANT}:
-        is_zero = get_primitive_name(equation) in ZERO_PRESERVING_PRIMITIVES and operands == [
-            _Linearity.ZERO
-        ]
+        preserves_zero = get_primitive_name(equation) in ZERO_PRESERVING_PRIMITIVES
+        is_zero = preserves_zero and operands == [_Linearity.ZERO]
         return _Linearity.ZERO if is_zero else _Linearity.CONSTANT
-    linear = find_linear_operands(
+    linear_positions = find_linear_operands(
         equation, [i for i, x in enumerate(operands) if x is _Linearity.LINEAR]
     )
     # Adding a nonzero constant is not linear: it would be added once per micro-batch.
     if (
         _Linearity.OTHER in operands
-        or not linear
-        or any(operands[i] is _Linearity.CONSTANT for i in linear)
+        or not linear_positions
+        or any(operands[i] is _Linearity.CONSTANT for i in linear_positions)
     ):
         return _Linearity.OTHER
     is_quantized = (

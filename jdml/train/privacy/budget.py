@@ -75,6 +75,9 @@ def _read_entry(file: Path) -> tuple[int, dict[str, Any]]:
 class PrivacyBudget:
     """The budget of the current start. All processes make the same calls, and process 0 writes.
 
+    The hook from :meth:`wrap_hook` counts the steps. To avoid a write per step, it reserves blocks
+    of steps in the ledger ahead of time. :meth:`release_unused` refunds the rest of the last block.
+
     Attributes:
       config: The privacy settings.
       spent: The number of steps charged so far, including those of earlier starts.
@@ -87,6 +90,7 @@ class PrivacyBudget:
         self.max_steps: int = run_on_rank0(lambda: config.most_steps(num_steps))
         self._start_id: str = run_on_rank0(lambda: uuid.uuid4().hex[:12])
         self._curve = epsilon_curve(config.steps(min(num_steps, self.max_steps)), config.delta)
+        # The total in the ledger files, including reserved steps. self._ledger is never updated.
         self._recorded = ledger.steps
 
     @property
@@ -138,10 +142,8 @@ class PrivacyBudget:
                 # result is used, so a start that is killed while compiling spends nothing.
                 if self.spent >= self._recorded:
                     before_message()
-                    self._record_steps(
-                        self.spent
-                        + min(self.steps_left, max(1, self._num_steps // _WRITES_PER_RUN))
-                    )
+                    block_size = max(1, self._num_steps // _WRITES_PER_RUN)
+                    self._record_steps(self.spent + min(self.steps_left, block_size))
             result = None if inner is None else inner(state, number, metrics, stopping)
             result = result or HookResult(state, number)
             continues = metrics is None or (result.step < self._num_steps and not result.stop)
@@ -164,9 +166,8 @@ class PrivacyBudget:
                 f"The privacy budget of {self._folder}, ε = {self.config.epsilon:g}, is spent; "
                 "only a larger ε allows further steps."
             )
-        self._record_steps(
-            self.spent
-        )  # a ledger that cannot be written fails before the first step
+        # Write now, so that an unwritable ledger fails before the first step.
+        self._record_steps(self.spent)
 
     def _record_steps(self, total: int) -> None:
         """Durably writes this start's ledger file, so that all starts add up to ``total`` steps."""

@@ -36,11 +36,22 @@ def find_source_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> Sou
     """Compares an unread loader with this process's entry in a saved position.
 
     As a side effect, the loader may be moved to the start of the saved epoch.
+
+    The data counts as a different dataset in any of these cases:
+
+    - The batch size is unchanged, but the saved position is past the end.
+    - The dataset size has changed, and the examples are not known to be the same.
+    - The source is a list, and its examples are known to differ.
+
+    If the first batches cannot be compared, only a change of length is described, and no flag is
+    set.
     """
     has_other_length = loader.length != saved["length"]
-    differences = [
-        f"{_format_length(loader.length)}, not {_format_length(saved['length'])}"
-    ] * has_other_length
+    differences = (
+        [f"{_format_length(loader.length)}, not {_format_length(saved['length'])}"]
+        if has_other_length
+        else []
+    )
     if not _can_peek(loader, saved):
         return SourceChange("".join(differences))
     loader.start_epoch(saved["epoch"])
@@ -49,29 +60,32 @@ def find_source_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> Sou
     current = loader.fingerprint(batch)
     if not saved["first"]:
         return SourceChange("".join(differences), first=current)
-    previous, is_list_source = BatchFingerprint(*saved["first"]), is_list(loader.source)
+    previous = BatchFingerprint(*saved["first"])
+    is_list_source = is_list(loader.source)
 
-    is_same = _has_same_example(previous, current)
+    same_examples = _has_same_example(previous, current)  # None if unknown
     # If batch sizes vary, a new shuffle alone changes the sizes and the number of batches.
-    may_be_shuffled = bool(saved["size_varies"]) and not (is_list_source or is_same)
+    may_be_shuffled = bool(saved["size_varies"]) and not (is_list_source or same_examples)
     is_rebatched = current.batch_size != previous.batch_size and not may_be_shuffled
     is_past_end = not is_rebatched and saved["batches"] > (loader.length or sys.maxsize)
-    if is_same and is_list_source and "last" in saved and not (is_rebatched or is_past_end):
+    if same_examples and is_list_source and "last" in saved and not (is_rebatched or is_past_end):
         last = loader.fingerprint(loader.source[saved["batches"] - 1])
-        is_same = last == BatchFingerprint(*saved["last"])
-    has_other_size = has_other_length and not may_be_shuffled
+        same_examples = last == BatchFingerprint(*saved["last"])
+    dataset_size_changed = has_other_length and not may_be_shuffled
     if is_rebatched:
         differences = [f"batches of {current.batch_size} examples, not {previous.batch_size}"]
-        has_other_size = not saved["size_varies"] and _dataset_sizes_differ(
+        dataset_size_changed = not saved["size_varies"] and _dataset_sizes_differ(
             (saved["length"], previous.batch_size), (loader.length, current.batch_size)
         )
-        differences += ["another number of examples"] * has_other_size
-    if is_same is False:
+        differences += ["another number of examples"] if dataset_size_changed else []
+    if same_examples is False:
         differences.append("other examples, or a new shuffle")
     is_other_data = (
-        is_past_end or (has_other_size and not is_same) or (is_list_source and is_same is False)
+        is_past_end
+        or (dataset_size_changed and not same_examples)
+        or (is_list_source and same_examples is False)
     )
-    is_known_data = bool(is_same) and not has_other_size
+    is_known_data = bool(same_examples) and not dataset_size_changed
     return SourceChange("; ".join(differences), is_other_data, is_rebatched, is_known_data, current)
 
 

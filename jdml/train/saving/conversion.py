@@ -67,7 +67,8 @@ class RestorePlan:
 
     def convert(self, read: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         """Returns the wanted leaves, given the arrays that were read for :meth:`leaves_to_read`."""
-        # No two leaves may share a buffer, because the state is donated to the step.
+        # No two leaves may share a buffer, because the state is donated to the step. So only the
+        # first leaf that needs a saved array may use it directly, and the others get copies.
         first_consumer = {
             source.path: path for path, source in reversed(list(self.sources.items()))
         }
@@ -94,11 +95,17 @@ class RestorePlan:
         return self.sources[path].is_redistributed or self.is_cast(path)
 
     def _get_weight_path(self, path: str) -> str | None:
+        """Returns the path of the workers' weights for averaging this leaf; None if unweighted."""
         source = self.sources[path]
         is_averaged = source.is_redistributed and source.saved.workers is not None
         return self.model_weight if is_averaged and source.path.startswith("params") else None
 
     def _convert_leaf(self, path: str, read: Mapping[str, jax.Array]) -> jax.Array:
+        """Computes one wanted leaf from the arrays that were read.
+
+        In the layouts ``saved`` and ``target``, ``workers`` is the size of the worker dim (None
+        without one), and ``sliced_dim`` is None unless the workers hold slices of one array.
+        """
         like, source = self.wanted[path], self.sources.get(path)
         if source is None:
             return jnp.zeros(like.shape, like.dtype)
@@ -108,6 +115,7 @@ class RestorePlan:
         if path in self.residuals and saved.sliced_dim is None and target.sliced_dim is None:
             x = redistribute(x if saved.workers else x[None], target.workers or 1, self.policy)
             return x.reshape(like.shape).astype(like.dtype)
+        # Combine the saved workers' values into one array, then distribute it to the new workers.
         if weight := self._get_weight_path(path):
             x = _apply_worker_weights(x, read[weight])
         if saved.workers:
@@ -168,9 +176,11 @@ def check_no_mismatch(
     """Raises ``CheckpointMismatch`` if the unmatched leaves differ, ignoring branch metrics."""
     branch_metrics = set(filter(is_branch_metric, saved.keys() ^ wanted.keys()))
     saved, wanted = drop_paths(saved, branch_metrics), drop_paths(wanted, branch_metrics)
-    if not (differences := record.leaf_differences(saved, leaves.get_leaf_infos(wanted))):
+    differences = record.leaf_differences(saved, leaves.get_leaf_infos(wanted))
+    if not differences:
         return
     guesses = [guess_source(path, saved, wanted) for path in wanted]
+    # The distinct (saved, wanted) worker counts, with None for leaves that have no source.
     counts = {x and (x.saved.workers or 1, x.target.workers or 1) for x in guesses}
     # Every difference is the same change of the number of workers.
     if saved.keys() == wanted.keys() and len(counts) == 1 and (change := counts.pop()):
@@ -231,13 +241,13 @@ def _make_read_sharding(like: Any, source: LeafSource, shape: list[int]) -> Shar
     mesh = sharding.mesh
     other_specs = [*sharding.spec, *[None] * (len(like.shape) - len(sharding.spec))]
     workers = entry_to_axes(other_specs.pop(0)) if source.target.workers else ()
-    if (
-        dim := source.saved.sliced_dim
-    ) is not None:  # a slice may be too short for the mesh's other axes
+    dim = source.saved.sliced_dim
+    if dim is not None:  # a slice may be too short for the mesh's other axes
         fits = (
             shape[dim + 1] % math.prod(mesh.shape[a] for a in entry_to_axes(other_specs[dim])) == 0
         )
         other_specs[dim] = other_specs[dim] if fits else None
+    # For example, with 6 saved workers an axis of size 4 becomes 2 (sharded) × 2 (replicated).
     sizes, sharded_axes, remaining = {}, [], source.saved.workers or 1
     for axis, size in mesh.shape.items():
         if axis not in workers:

@@ -156,7 +156,7 @@ def arrays_path(folder: Path, step: int) -> Path:
 def set_aside(folder: Path, steps: Iterable[int]) -> None:
     """Renames damaged steps to ``damaged-<step>``, so that these steps can be saved again."""
     for step in steps:
-        names = (f"damaged-{step}" + f"-{n}" * (n > 1) for n in itertools.count(1))
+        names = (f"damaged-{step}" + (f"-{n}" if n > 1 else "") for n in itertools.count(1))
         free = next(name for name in names if not (folder / name).exists())
         storage.rename(folder / str(step), folder / free)
 
@@ -191,6 +191,7 @@ def check_shared(folder: Path) -> None:
     """
     if jax.process_count() == 1 or storage.scheme_of(folder):
         return
+    # All processes use the random name that process 0 has drawn.
     file = folder / all_gather(f".seen-{secrets.token_hex(8)}")[0]
     if jax.process_index() == 0:
         file.touch()

@@ -103,6 +103,11 @@ def _to_typed_key(key: jax.Array | int) -> jax.Array:
 class TrainStep:
     """``step(state, batch) -> (state, metrics)`` runs one compiled step and donates the state.
 
+    ``init_state`` or ``init_state.abstract`` must run first: it *prepares* the step, by determining
+    the layout of the state and storing the frozen parameters. Each call then assembles the global
+    batch, converts the arguments to Auto axes, runs the jitted program, and converts the results
+    back.
+
     Attributes:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
@@ -136,7 +141,9 @@ class TrainStep:
         self.metrics_bytes = 0
         self._program = program
         self._config = config
+        # If fork() sets this, it selects the program for each batch, in place of self.jitted.
         self._choose_jitted: Callable[[PyTree], JittedStep] | None = None
+        # This stays True once parameters have come with Explicit axes, or a loss has needed them.
         self._got_explicit = False
         self._checks = _OneTimeChecks()
 
@@ -366,6 +373,7 @@ class TrainStep:
         return self._got_explicit or needs_them
 
     def _auto_axes(self, *args: PyTree) -> contextlib.AbstractContextManager[PyTree]:
+        """Returns a context manager that yields ``args`` converted to Auto mesh axes."""
         # Skip the state in args[0]: it has many leaves, and _is_explicit already covers it.
         explicit = self._is_explicit or any(map(has_explicit_axes, jax.tree.leaves(args[1:])))
         return on_auto_axes(self.mesh, args, explicit)
@@ -379,7 +387,14 @@ class TrainStep:
         return restore_axis_types(results, self._config.given_mesh, self._is_explicit)
 
     def _call(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
-        jitted, extra_args, checks = self.jitted_for(batch), self.extra_args, self._checks
+        """Runs the jitted step on arguments with Auto axes, after any pending one-time checks.
+
+        The checks wait for the first call whose arguments are not tracers. They inspect the trace,
+        compare the programs of all processes, and look for excessive communication.
+        """
+        jitted = self.jitted_for(batch)
+        extra_args = self.extra_args
+        checks = self._checks
         self._check_trace(jitted, state, batch, extra_args)
         set_status("a step")
         if checks.has_seen_trace and not checks.has_seen_call:
@@ -472,7 +487,9 @@ class TrainStep:
         if self.steps_per_call == 1 and not self.local_steps:
             # device_get starts all transfers at once, which only costs time on CPUs.
             on_host = list(calls) if platform(self.mesh) == "cpu" else jax.device_get(list(calls))
-            return jax.tree.map(lambda x: np.array(x)[()], on_host)
+            return jax.tree.map(lambda x: np.array(x)[()], on_host)  # [()] unwraps 0-d arrays
+        # Join the calls along a leading step dim, average over workers if needed, and split by
+        # step.
         join = np.stack if self.steps_per_call == 1 else np.concatenate
         local = (
             jax.tree.map(fetch_local_shards, calls) if self.local_steps else jax.device_get(calls)
@@ -488,6 +505,7 @@ class TrainStep:
         return [jax.tree.map(operator.itemgetter(i), steps) for i in indices]
 
     def _check_trace(self, jitted: JittedStep, *arguments: Any) -> None:
+        """Checks once for requested features that have no effect; skipped for tracer arguments."""
         if not self._checks.has_seen_trace and not any(
             isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(arguments)
         ):

@@ -83,10 +83,10 @@ def make_forecast(
     traced = call_on_auto_axes(jax.make_jaxpr(scan), program.mesh, state, gradients, loss)
     jaxpr, is_used = dce_jaxpr(traced.jaxpr, [True])
 
+    # Every input that survives dead code elimination must be a counter in the state.
     counter_flags = jax.tree.map(_may_be_counter, layout.abstract, layout.flags)
-    may_be_counter = jax.tree.leaves(counter_flags) + [False] * len(
-        jax.tree.leaves((gradients, loss))
-    )
+    num_other_inputs = len(jax.tree.leaves((gradients, loss)))
+    may_be_counter = jax.tree.leaves(counter_flags) + [False] * num_other_inputs
     used = tuple(index for index, flag in enumerate(is_used) if flag)
     if not all(may_be_counter[index] for index in used):
         return None
@@ -110,6 +110,8 @@ def _takes_branch(
     loss: jax.Array,
 ) -> jax.Array:
     """Applies the chain repeatedly to the same gradients; returns which calls take a branch."""
+    # Both trees have True for each leaf with a leading worker dim. region.run takes such flags for
+    # the arguments and for the results.
     flags, per_worker = program.layout.flags, jax.tree.map(lambda _: True, gradients)
 
     def update(state: TrainState, _: Any) -> tuple[TrainState, jax.Array]:

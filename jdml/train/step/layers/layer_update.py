@@ -63,6 +63,7 @@ class LayerUpdate:
         self._state, self._trained = state, sorted(trained)
         self._num_layers = len(state[stack[0]])
         self._traced = jax.make_jaxpr(update)(state, {n: state[n] for n in trained}, jnp.zeros(()))
+        # A dry run on layer 0 shows which leaves change, and whether all of them can be computed.
         slices = jax.eval_shape(
             lambda: self.update_layer({}, get_layer({n: state[n] for n in stack}, 0), 0)
         )
@@ -80,6 +81,7 @@ class LayerUpdate:
         positions = sorted(self._state)
         args = [self._slice_input(stacked.get(n, self._state[n]), index) for n in positions]
         args += [_LayerValue(gradients.get(n), n in gradients) for n in self._trained]
+        # The last argument is the loss, which counts as unknown, like gradients outside the stack.
         results = self._evaluate(self._traced, [*args, _LayerValue(None)], index)
         return {n: x.array for n, x in zip(positions, results, strict=True) if x.uses_gradient}
 
@@ -95,9 +97,8 @@ class LayerUpdate:
             if get_op_kind(equation) is OpKind.CALL:
                 return self._evaluate(get_bodies(equation)[0].jaxpr, inputs, index)
             output = self._apply_to_slices(equation, [x.array for x in inputs])
-            return [_LayerValue(output, any(x.uses_gradient for x in inputs))] * len(
-                equation.outvars
-            )
+            uses_gradient = any(x.uses_gradient for x in inputs)
+            return [_LayerValue(output, uses_gradient)] * len(equation.outvars)
 
         return interpret(traced, args, rule, lambda constant: self._slice_input(constant, index))
 

@@ -45,6 +45,8 @@ class LockstepWorkers(NamedTuple):
           are_counts: Whether ``shares`` holds raw counts instead. They are then summed only along
             ``axes``, which must not be empty.
         """
+        # Normalize to a mean of 1 within each lockstep group. Shares already have that mean if a
+        # single group contains all workers.
         if are_counts or math.prod(self.sizes[axis] for axis in self.axes) < len(shares):
             grid = shares.reshape(*self.sizes.values())
             dims = tuple(map(list(self.sizes).index, self.axes))
