@@ -94,6 +94,8 @@ def choco(
             self_weight = jnp.asarray(mixing_graph.weights.diagonal(), jnp.float32)[
                 jax.lax.axis_index(axis)
             ]
+            # ``sent`` is q_i, and ``received`` is sum_j W_ij q_j over the neighbors, whose weights
+            # sum to 1 - W_ii. So ``pull`` grows by sum_j W_ij (q_j - q_i).
             public = jax.tree.map(jnp.add, public, sent)
             pull = jax.tree.map(
                 lambda p, r, s: p + (r - (1 - self_weight) * s), pull, received, sent
@@ -130,11 +132,12 @@ def choco(
 
 
 def _graph(graph: GraphOf, axis: Axis) -> Graph:
-    over = graph_for("choco", graph, axis, doubly=True)
-    if over.period > 1:
+    """Returns the graph for the workers on ``axis``, and checks that it is fixed over time."""
+    built = graph_for("choco", graph, axis, doubly=True)
+    if built.period > 1:
         raise ValueError(
-            f"choco: {over} changes from round to round, which choco does not support, because it "
+            f"choco: {built} changes from round to round, which choco does not support, because it "
             "stores one weighted sum of the neighbors' models. Use a fixed graph, such as ring or "
             "exponential."
         )
-    return over
+    return built

@@ -103,46 +103,54 @@ def elastic_average(
                 f"{num_workers} = {0.9 / num_workers:.3g}."
             )
 
-        behind, velocity = params, state.velocity
+        # With momentum, ``params`` is the look-ahead point x + delta v, so recover x.
+        # ``look_ahead()`` is the Nesterov momentum of a preceding optimizer, or 0; older programs
+        # select EAMSGD in that way.
+        position, velocity = params, state.velocity
         if delta := momentum or look_ahead():
-            behind = jax.tree.map(lambda y, v: y - delta * v, params, velocity)
+            position = jax.tree.map(lambda y, v: y - delta * v, params, velocity)
         if momentum:
-            ahead = jax.tree.map(lambda v, u: (delta * v + u).astype(v.dtype), velocity, updates)
-            updates = jax.tree.map(lambda u, v: u + delta * v, updates, ahead)
-            velocity = ahead
+            new_velocity = jax.tree.map(
+                lambda v, u: (delta * v + u).astype(v.dtype), velocity, updates
+            )
+            updates = jax.tree.map(lambda u, v: u + delta * v, updates, new_velocity)
+            velocity = new_velocity
         elif delta:  # Nesterov's momentum made the updates v' + delta (v' - v)
             velocity = jax.tree.map(
                 lambda v, u: ((u + delta * v) / (1 + delta)).astype(v.dtype), velocity, updates
             )
-        moved = optax.apply_updates(params, updates)
+        new_params = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, PyTree, PyTree, PyTree]:
-            apart = jax.tree.map(
-                lambda x, c: x.astype(jnp.float32) - c.astype(jnp.float32), behind, state.center
+            offsets = jax.tree.map(
+                lambda x, c: x.astype(jnp.float32) - c.astype(jnp.float32), position, state.center
             )
-            mean, residual = exchange_mean(apart, state.residual, axis, codec, topology, wire)
-            moves = jax.tree.map(lambda u, d: (u - alpha * d).astype(u.dtype), updates, apart)
+            mean, residual = exchange_mean(offsets, state.residual, axis, codec, topology, wire)
+            new_updates = jax.tree.map(
+                lambda u, d: (u - alpha * d).astype(u.dtype), updates, offsets
+            )
             center = jax.tree.map(
                 lambda c, d: (c + alpha * num_workers * d).astype(c.dtype), state.center, mean
             )
-            pulled = jax.tree.map(lambda y, d: (y - alpha * d).astype(y.dtype), moved, apart)
-            return moves, pulled, center, residual
+            pulled = jax.tree.map(lambda y, d: (y - alpha * d).astype(y.dtype), new_params, offsets)
+            return new_updates, pulled, center, residual
 
         steps: jax.Array = optax.safe_increment(state.steps)
-        without_exchange = updates, moved, state.center, state.residual
+        without_exchange = updates, new_params, state.center, state.residual
         result, metrics = if_due(
             "elastic_average", every, state.steps % every == 0, exchange, without_exchange
         )
-        moves, moved, center, residual = result
-        note_new_params(wire, moves, moved)
-        return moves, ElasticAverageState(steps, center, residual, metrics, velocity)
+        new_updates, new_params, center, residual = result
+        note_new_params(wire, new_updates, new_params)
+        return new_updates, ElasticAverageState(steps, center, residual, metrics, velocity)
 
     def convert(state: ElasticAverageState, resume: Resume) -> ElasticAverageState:
-        before, now = (alpha * k for k in (resume.saved_workers, resume.num_workers))
-        if "alpha" not in resume.changed_settings and before != now:
+        """Logs if resuming with another number of workers changes how fast the center moves."""
+        old_rate, rate = (alpha * k for k in (resume.saved_workers, resume.num_workers))
+        if "alpha" not in resume.changed_settings and old_rate != rate:
             resume.say(
-                f"the center of elastic_average now moves {now:.3g} of the way to the workers' "
-                f"mean in a round, not {before:.3g}, because alpha is multiplied by their number"
+                f"the center of elastic_average now moves {rate:.3g} of the way to the workers' "
+                f"mean in a round, not {old_rate:.3g}, because alpha is multiplied by their number"
             )
         return state
 

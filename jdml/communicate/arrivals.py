@@ -76,8 +76,8 @@ def pausing(arrivals: Arrivals, probability: Mapping[int, float], pause: float) 
     def draw(key: jax.Array, step: jax.Array, num_workers: int) -> jax.Array:
         _check_workers("pausing", probability, num_workers)
         chances = np.array([probability.get(k, 0) for k in range(num_workers)], np.float32)
-        own = jax.random.fold_in(jax.random.fold_in(key, 1), step)
-        pauses = jax.random.uniform(own, (num_workers,)) < chances
+        pause_key = jax.random.fold_in(jax.random.fold_in(key, 1), step)
+        pauses = jax.random.uniform(pause_key, (num_workers,)) < chances
         return arrivals(key, step, num_workers) + jnp.where(pauses, pause, 0.0)
 
     return draw
@@ -90,8 +90,8 @@ def by_worker(arrivals: Arrivals, others: Mapping[int, Arrivals]) -> Arrivals:
     def draw(key: jax.Array, step: jax.Array, num_workers: int) -> jax.Array:
         _check_workers("by_worker", others, num_workers)
         times = arrivals(key, step, num_workers)
-        for worker, own in others.items():
-            times = times.at[worker].set(own(key, step, num_workers)[worker])
+        for worker, model in others.items():
+            times = times.at[worker].set(model(key, step, num_workers)[worker])
         return times
 
     return draw

@@ -147,7 +147,7 @@ def collective_cost(
         raise ValueError(
             f"collective_cost: pattern={pattern!r} is not one of {(*_TRAFFIC, 'hierarchical')}."
         )
-    coded = 4 * sum(part.coded for part in parts)
+    coded_bytes = 4 * sum(part.coded for part in parts)
     return Cost(
         num_hops=sum(part.num_hops for part in parts),
         bytes_per_axis=tuple(part.sent_bytes for part in parts),
@@ -155,11 +155,15 @@ def collective_cost(
             part.num_hops * each.latency + part.passed_bytes / each.bandwidth
             for part, each in zip(parts, links, strict=True)
         ),
-        codec_seconds=0.0 if codec_rate is None or encoder is None else coded / codec_rate,
+        codec_seconds=0.0 if codec_rate is None or encoder is None else coded_bytes / codec_rate,
     )
 
 
+# Below, k is the number of workers, and d is the number of f32 elements on each worker.
+
+
 def _row_bytes(codec: Codec | None, elements: float) -> int:
+    """Returns the payload bytes of a vector of this length, padded to whole blocks."""
     codec = codec or Uncompressed()
     return codec.payload_bytes(codec.padded_length(math.ceil(elements)))
 
@@ -170,6 +174,7 @@ def _chunk_bytes(k: int, d: int, codec: Codec | None) -> int:
 
 
 def _two_phase(k: int, d: int, codec: Codec | None) -> _AxisCost:
+    # Without a codec: 2 phases of k - 1 chunks of 4 d / k bytes, rounded up.
     sent = -(-8 * (k - 1) * d // k)
     if codec is not None:
         sent = 2 * (k - 1) * _chunk_bytes(k, d, codec)
@@ -182,12 +187,17 @@ def _ring(k: int, d: int, codec: Codec | None) -> _AxisCost:
 
 
 def _tree(k: int, d: int, codec: Codec | None) -> _AxisCost:
-    rounds, whole = k.bit_length() - 1, _row_bytes(codec, d)
-    is_folded = k > 1 << rounds
-    hops = rounds + 2 * is_folded
+    rounds = k.bit_length() - 1  # floor(log2(k))
+    message_bytes = _row_bytes(codec, d)
+    # Workers beyond a power of two are folded in: one hop to a partner first, and one back last.
+    num_folds = 1 if k > 2**rounds else 0
+    hops = rounds + 2 * num_folds
     # The worker that sends the mean to a partner does not send in the first of these hops.
     return _AxisCost(
-        hops, (rounds + is_folded) * whole, hops * whole, d * (3 * rounds + 4 * is_folded)
+        hops,
+        (rounds + num_folds) * message_bytes,
+        hops * message_bytes,
+        d * (3 * rounds + 4 * num_folds),
     )
 
 
@@ -202,14 +212,15 @@ def _scatter(k: int, d: int, codec: Codec | None) -> _AxisCost:
 
 
 def _broadcast(k: int, d: int, codec: Codec | None) -> _AxisCost:
-    whole = _row_bytes(codec, d)
-    pieces = num_pieces(whole, k)
-    hops = (k - 1).bit_length()
-    if pieces:
-        hops = pieces + k - 2
-        word = 4 if codec is None else 1
-        whole = math.ceil(whole / word / pieces) * word
-    return _AxisCost(hops, hops * whole, hops * whole, 2 * d if k > 1 else 0)
+    """Returns the cost of a binomial tree, or of a chain that pipelines a long vector in chunks."""
+    message_bytes = _row_bytes(codec, d)
+    num_chunks = num_pieces(message_bytes, k)
+    hops = (k - 1).bit_length()  # ceil(log2(k))
+    if num_chunks:
+        hops = num_chunks + k - 2
+        item_bytes = 4 if codec is None else 1
+        message_bytes = math.ceil(message_bytes / item_bytes / num_chunks) * item_bytes
+    return _AxisCost(hops, hops * message_bytes, hops * message_bytes, 2 * d if k > 1 else 0)
 
 
 def _hierarchical(slow: int, fast: int, d: int, codec: Codec | None) -> tuple[_AxisCost, _AxisCost]:

@@ -104,8 +104,8 @@ def delayed(
         updates: PyTree, state: DelayedState, params: PyTree | None = None, **extra: Any
     ) -> tuple[PyTree, DelayedState]:
         oldest, *rest = (*state.waiting, updates)
-        # If the exchange also sent this step's metrics, it would have to wait for this step's
-        # computation.
+        # ``wire`` is the step's context for exchanges, and its ``cargo`` holds metrics to send
+        # along. Drop them, or the exchange would have to wait for this step's computation.
         if steps and extra.get("wire"):
             extra["wire"] = dataclasses.replace(extra["wire"], cargo=None)
         out, inner_state = inner.update(oldest, state.inner, params, **extra)

@@ -86,15 +86,20 @@ class TimeLimits:
         self.threads = DaemonThreads()
         self._lock = threading.Lock()
         self._seconds_per_byte: dict[str, float] = {}  # by action: links are often asymmetric
+        # By (action, name), the limit that the last attempt exceeded, until an attempt ends in
+        # time.
         self._exceeded: dict[tuple[str, str], float] = {}
+        # The requests that timed out, and whose threads may still be blocked.
         self._abandoned: list[concurrent.futures.Future[Any]] = []
 
     def limit(self, action: str, name: str, size: int, timeout: float) -> float:
         """Returns the time limit in seconds that :meth:`run` would apply to this request."""
-        usual = timeout + size * self._seconds_per_byte.get(action, 1 / SLOWEST)
+        base_limit = timeout + size * self._seconds_per_byte.get(action, 1 / SLOWEST)
         # Cap the doubling. Otherwise a long outage could delay the next request by as long as the
         # outage itself lasted.
-        return min(max(usual, 2 * self._exceeded.get((action, name), 0.0)), 4 * usual + 600)
+        return min(
+            max(base_limit, 2 * self._exceeded.get((action, name), 0.0)), 4 * base_limit + 600
+        )
 
     def run(self, request: Callable[[], T], action: str, name: str, size: int, timeout: float) -> T:
         """Runs a request within its time limit, and returns its result or raises its error.

@@ -102,6 +102,16 @@ class JitSettings:
 class JitProgram:
     """The compiled function for arguments of one structure.
 
+    The constructor finds the state, and :meth:`prepare` builds ``jitted``. Each call then goes
+    through :meth:`place_arguments`, :meth:`run` and :meth:`assemble_result`.
+
+    The user's function is traced inside these wrappers, outermost first:
+
+    1. ``_pure`` converts ``(state, data)`` to arguments, and separates the new state again.
+    2. ``_trace`` tries Auto mesh axes, and falls back to Explicit axes.
+    3. ``_call_with_pass`` adds sharding constraints and XLA workarounds.
+    4. ``_call`` rebuilds NNX objects, and records the output structure for ``assemble_result``.
+
     Attributes:
       is_explicit: whether the arguments came with Explicit axes, or the function needs them.
       weight_indices: the indices of the arguments that are state or read-only weights.
@@ -110,13 +120,16 @@ class JitProgram:
     def __init__(self, settings: JitSettings, call: CallArguments, is_explicit: bool) -> None:
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
         self._settings, self._names, self._keywords = settings, call.names, call.keywords
+        # The NNX graph of the non-state outputs, if they contain modules. Tracing sets it.
         self._result_graph: Any = None
         self._activation_pass: ActivationPass | None = None
+        # These flags limit the checks in ``run`` and the warning in ``_call`` to the first time.
         self._was_called = self._was_traced = False
         self.jitted: Any = None
         self.is_explicit = is_explicit
         self._specs = jax.tree.map(explicit.get_array_spec, (call.variables, call.args))
         _, outputs = jax.eval_shape(self._trace, call.variables, call.args)
+        # Maps the index of each state argument to the index of the output with its new value.
         self._returned = find_returned_state(call.args, outputs)
         self._not_donated = find_unsafe_to_donate(call.args, self._returned)
         if settings.donated:
@@ -144,6 +157,8 @@ class JitProgram:
         self._donates = bool(settings.donate)
         state, data = self.place_arguments(call)
         self._specs = jax.tree.map(explicit.get_array_spec, self._merge_arguments(state, data))
+        # The rewrite passes take the batch leaves separately from all others ("weights").
+        # ``_is_batch`` has one flag per leaf of ``(NNX variables, args)``.
         flags = self._batch_flags(data, weights, mesh)
         dims = zip(jax.tree.leaves(flags), itertools.chain(*self._sample_dims), strict=True)
         self._batch_dims = [dim for is_batch, dim in dims if is_batch]
@@ -256,12 +271,12 @@ class JitProgram:
 
     def _merge_arguments(self, state: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
         """Reverses :meth:`_split_arguments`, and returns ``(NNX variables, args)``."""
-        variables, *given = state if self._graphdef is not None else ((), *state)
-        known = dict(zip(self._returned, given, strict=True))
-        return variables, tuple(known.get(i, x) for i, x in enumerate(data))
+        variables, *state_args = state if self._graphdef is not None else ((), *state)
+        state_by_index = dict(zip(self._returned, state_args, strict=True))
+        return variables, tuple(state_by_index.get(i, x) for i, x in enumerate(data))
 
     def assemble_result(self, call: CallArguments, returned: Sequence[Any], others: PyTree) -> Any:
-        """Reassembles the return value of the function."""
+        """Rebuilds the return value from the new state (``returned``) and the other outputs."""
         if self._result_graph is not None:
             others = nnx.merge(self._result_graph, others)
         outputs = list(others)
@@ -320,8 +335,10 @@ class JitProgram:
         leaves, treedef = jax.tree.flatten(arrays)
 
         def call(weights: list[Any], batch: list[Any]) -> tuple[PyTree, Any]:
-            parts = iter(weights), iter(batch)
-            joined = [next(parts[flag]) for flag in self._is_batch]
+            weight_leaves, batch_leaves = iter(weights), iter(batch)
+            joined = [
+                next(batch_leaves if is_batch else weight_leaves) for is_batch in self._is_batch
+            ]
             return function(*jax.tree.unflatten(treedef, joined))
 
         weights, batch = _partition_leaves(leaves, self._is_batch)
@@ -338,6 +355,7 @@ class JitProgram:
         outputs = (outputs,) if self._has_single_output else outputs
         # As under nnx.jit, an argument that is returned is the caller's object, and not a copy.
         index_by_id = {id(x): index for index, x in by_index.items()}
+        # This dict maps output positions to argument indices.
         self._returned_modules = {
             position: index_by_id[id(x)]
             for position, x in enumerate(outputs)

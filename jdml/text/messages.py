@@ -20,7 +20,7 @@ Span = tuple[int, int]
 MAX_MESSAGES = 10_000
 """The maximum number of messages in a conversation; finding its answers takes quadratic time."""
 
-_USUAL = ("system", "developer", "user", "assistant", "tool", "ipython")
+_STANDARD_ROLES = ("system", "developer", "user", "assistant", "tool", "ipython")
 _ROLES = {
     **dict.fromkeys(("human", "prompter"), "user"),
     **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "ai", "model"), "assistant"),
@@ -78,26 +78,28 @@ def messages_in_json(text: str) -> Any:
     # A record such as {"from": "depot", "value": 5} has these fields too, but no known role.
     fields = (field for x in listed if is_message(x) for field in x.items())
     roles = {str(x).strip().lower() for name, x in fields if name.lower() in ("role", "from")}
-    return value if roles & {*_USUAL, *_ROLES, *_CALLS} else None
+    return value if roles & {*_STANDARD_ROLES, *_ROLES, *_CALLS} else None
 
 
 def check_messages(messages: list[Message], note: Callable[[str], object]) -> None:
     """Gives empty answers the weight 0, and reports them and other anomalies to ``note``."""
-    found = []
+    anomalies = []
     for message in messages:
         role = message["role"]
-        if role not in _USUAL:
-            found.append(f"the unknown role {role[:40]}, which is not learnt")
+        if role not in _STANDARD_ROLES:
+            anomalies.append(f"the unknown role {role[:40]}, which is not learnt")
         elif role != "assistant" and message.pop("weight", None):
-            found.append(f"{role} messages that are marked to be learnt, which only answers are")
+            anomalies.append(
+                f"{role} messages that are marked to be learnt, which only answers are"
+            )
         elif role == "assistant" and "weight" not in message and _is_empty(message):
             message["weight"] = 0
-            found.append("empty answers, which are not learnt")
+            anomalies.append("empty answers, which are not learnt")
         calls = message.get("tool_calls", ())
         if not all(isinstance(call["function"]["arguments"], Mapping) for call in calls):
-            found.append("a tool call whose arguments are no JSON object")
-    for what in dict.fromkeys(found):
-        note(f"conversations with {what}")
+            anomalies.append("a tool call whose arguments are no JSON object")
+    for anomaly in dict.fromkeys(anomalies):
+        note(f"conversations with {anomaly}")
 
 
 def has_new_rule(given: Any, messages: list[Message]) -> bool:
@@ -143,6 +145,12 @@ def shown(value: Any) -> str:
 
 
 def _message(given: Mapping[str, Any], where: str) -> Message:
+    """Converts one message to the form that :func:`parse_messages` describes.
+
+    Known fields are popped in this order: role, content and tool calls; masked character ranges;
+    marks for the whole message. The remaining fields are kept for the template. A marked message
+    that is not an answer may get ``weight=1``, which :func:`check_messages` reports and removes.
+    """
     rest = {name: x for name, x in given.items() if x is not None}
     role = rest.pop("role" if "role" in rest else "from", None)
     content = rest.pop("content" if "content" in rest else "value", None)
@@ -170,21 +178,25 @@ def _message(given: Mapping[str, Any], where: str) -> Message:
     if calls:
         calls = as_list(parsed(calls, where, "its tool calls are "))
         message["tool_calls"] = [_call(call, where) for call in calls]
-    if _is_parts(thoughts := rest.get("reasoning_content")):
-        own: dict[str, list[Span]] = {}
-        rest["reasoning_content"] = _joined(thoughts, own, where)["content"]
-        unlearnt["reasoning_content"] = own.get("content", [])
+    if _is_parts(reasoning := rest.get("reasoning_content")):
+        reasoning_spans: dict[str, list[Span]] = {}
+        rest["reasoning_content"] = _joined(reasoning, reasoning_spans, where)["content"]
+        unlearnt["reasoning_content"] = reasoning_spans.get("content", [])
     for name in _DETAILS:
         if name in rest:
-            ranges = _outside(rest.pop(name), len(message["content"]), f"{where}: {name}")
+            ranges = _find_masked_ranges(
+                rest.pop(name), len(message["content"]), f"{where}: {name}"
+            )
             unlearnt.setdefault("content", []).extend(ranges)
-    for name, usual in (("ipython", False), ("eot", True)):  # torchtune writes its defaults
-        if rest.get(name) is usual:
+    for name, default in (("ipython", False), ("eot", True)):  # torchtune writes its defaults
+        if rest.get(name) is default:
             del rest[name]
     is_learnt = _take_mark(rest, where)
     message |= rest
     if message["role"] != "assistant":
-        return message | {"weight": 1} if is_learnt and message["role"] in _USUAL else message
+        return (
+            message | {"weight": 1} if is_learnt and message["role"] in _STANDARD_ROLES else message
+        )
     unlearnt = {name: spans for name, spans in unlearnt.items() if spans}
     # An answer whose every character is masked is unwanted as a whole, including its end token.
     if is_learnt is False or (unlearnt and _is_empty(_without(message, unlearnt))):
@@ -206,7 +218,7 @@ def _take_mark(fields: dict[str, Any], where: str) -> bool | None:
     return all(marks) if marks else None
 
 
-def _outside(details: Any, size: int, where: str) -> list[Span]:
+def _find_masked_ranges(details: Any, size: int, where: str) -> list[Span]:
     """Returns the character ranges that Axolotl's ``details`` exclude from the loss.
 
     The ``end_offset`` of a detail is inclusive.
@@ -222,6 +234,7 @@ def _outside(details: Any, size: int, where: str) -> list[Span]:
             )
         if _take_mark(fields, where) is not False:
             learnt.append((min(first, size), last + 1))
+    # Collect the gaps between the learned ranges. The empty range at the end closes the last gap.
     gaps, end = [], 0
     for start, stop in [*sorted(learnt), (size, size)]:
         if end < start:
@@ -237,11 +250,12 @@ def _without(message: Message, unlearnt: dict[str, list[Span]]) -> Message:
 
 
 def _is_empty(message: Message) -> bool:
-    said = (x for name, x in message.items() if name not in ("role", "name"))
-    return not any(x.strip() if isinstance(x, str) else x for x in said)
+    values = (x for name, x in message.items() if name not in ("role", "name"))
+    return not any(x.strip() if isinstance(x, str) else x for x in values)
 
 
 def _is_parts(value: Any) -> TypeGuard[list[Any]]:
+    """Checks whether content is a list of parts: strings, or mappings with a ``type``."""
     return isinstance(value, list) and all(
         isinstance(x, str) or (isinstance(x, Mapping) and "type" in x) for x in value
     )
@@ -269,10 +283,11 @@ def _joined(parts: list[Any], unlearnt: dict[str, list[Span]], where: str) -> Me
             unlearnt.setdefault(field, []).append((sizes[field], sizes[field] + len(text)))
         texts.setdefault(field, []).append(text)
         sizes[field] += len(text)
-    return {field: "".join(own) for field, own in texts.items()}
+    return {field: "".join(fragments) for field, fragments in texts.items()}
 
 
 def _call(given: Any, where: str) -> dict[str, Any]:
+    """Converts a tool call to OpenAI's nested form, and parses its JSON arguments."""
     call = dict(given) if isinstance(given, Mapping) else {}
     function = call.pop("function", None)
     if function is None:
@@ -282,7 +297,8 @@ def _call(given: Any, where: str) -> dict[str, Any]:
     arguments = function.get("arguments", function.get("parameters")) or {}
     arguments = parsed(arguments, where, printable(f"the arguments of {function['name']} are "))
     with contextlib.suppress(ValueError):  # some files hold JSON text within JSON text
-        arguments = inner if isinstance(inner := parsed(arguments, where, ""), dict) else arguments
+        inner = parsed(arguments, where, "")
+        arguments = inner if isinstance(inner, dict) else arguments
     return {
         "type": "function",
         **call,

@@ -126,6 +126,7 @@ def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[TracedBlock]
         default=[],
     )
     blocks = [block for section_blocks in best for block in section_blocks]
+    # Assign the helper equations one jaxpr at a time. The keys are ``id(block)``.
     helpers: dict[int, list[int]] = {}
     for search in dict.fromkeys(block.section.search for block in blocks):
         in_jaxpr = [block for block in blocks if block.section.search is search]
@@ -197,11 +198,13 @@ class _BlockSearch:
         ``total_bytes`` is the size of the activations that the entire loss saves.
         """
         main = [self.jaxpr.eqns[index] for index in self.main]
+        # All positions below index ``main``; ``self.main`` maps them to indices in the jaxpr.
         layers = [copy for repeat in find_repeated_layers(main) for copy in repeat.copies]
         in_layer = {position for layer in layers for position in layer}
         nested = {
             i for i, index in enumerate(self.main) if self._should_search_bodies(index, total_bytes)
         }
+        # A section ends at each layer boundary, and at each equation that cannot join a block.
         isolated = nested | {i for i, equation in enumerate(main) if self._is_excluded(equation)}
         boundaries = {0, len(main), *isolated, *(i + 1 for i in isolated)}
         boundaries.update(i for layer in layers for i in (layer.start, layer.stop))
@@ -252,6 +255,7 @@ class _BlockSearch:
         # The iterations of a chunk loop are not layers, and are already rematerialized.
         if CHUNK_LOOP_SCOPE in get_name_stack(equation):
             return False
+        # An equation is large if it saves over a third of all activation bytes.
         is_large = 3 * activation_bytes(self.residuals[index]) > total_bytes
         if matmuls > _MAX_MATMULS_PER_LAYER or has_effects(equation):
             return True
@@ -358,6 +362,7 @@ class _MatmulSection:
             inputs: set[Var] = set()
             self.candidates_by_end.append([])
             for start in reversed(range(max(end - _MAX_MATMULS_PER_BLOCK, 0), end)):
+                # Extend the block backward by one segment, whose results stop being inputs.
                 inputs = (inputs - writes[start]) | reads[start]
                 input_bytes = _count_runs(search.path) * sum(map(num_bytes, inputs))
                 self.candidates_by_end[-1].append(
@@ -376,6 +381,7 @@ class _MatmulSection:
             allowed = [x for x in candidates if x.residual_bytes <= limit] or candidates[:1]
             last.append(min(reversed(allowed), key=lambda x: totals[x.start] + x.input_bytes))
             totals.append(totals[last[-1].start] + last[-1].input_bytes)
+        # Read off the solution, from the last block back to the first.
         chosen = [last[-1]]
         while chosen[-1].start:
             chosen.append(last[chosen[-1].start - 1])

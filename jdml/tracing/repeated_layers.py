@@ -119,13 +119,16 @@ def _find_longest_repeat(
     for period in _find_likely_periods(keys, matmuls):
         # The edges delimit stretches in which each equation equals the one a period later.
         edges = np.flatnonzero(np.r_[True, keys[period:] != keys[:-period], True])
-        # A run without matmuls, such as a sum of the layers' losses, must not hide the layers.
+        # A run without matmuls, such as a sum of the layers' losses, must not hide the layers, so
+        # its length counts as 0.
         has_matmuls = matmuls_before[edges[1:] - 1] > matmuls_before[edges[:-1]]
         longest = int(np.argmax(np.diff(edges) * has_matmuls))
         start, end = int(edges[longest]), int(edges[longest + 1]) - 1 + period
-        count, per_layer = (end - start) // period, matmuls[start : start + period].sum()
-        if per_layer and count >= (2 if per_layer >= min_matmuls_if_two_copies else 3):
+        count = (end - start) // period
+        layer_matmuls = matmuls[start : start + period].sum()
+        if layer_matmuls and count >= (2 if layer_matmuls >= min_matmuls_if_two_copies else 3):
             runs.append((-count * period, period, start, end))
+    # Try the run that covers the most equations first, and on a tie the shortest period.
     for _, period, start, end in sorted(runs):
         repeat = _align_layer_boundaries(equations[start:end], period)
         if _is_sequential(equations[start + repeat.start :], period):

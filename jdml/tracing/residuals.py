@@ -106,6 +106,7 @@ def estimate_residuals(
       in_scan: Whether the jaxpr runs inside a scan.
     """
     from_data = find_dependents(jaxpr.eqns, data)
+    # Maps a variable to the earliest one that counts as the same array, such as tanh(h) to h.
     origins: dict[Var, Var] = {}
     seen: set[Var] = set()
     by_equation = []

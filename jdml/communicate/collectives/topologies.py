@@ -3,6 +3,10 @@
 Each is a function ``(f32 vector, axis, codec, key, feedback) -> (mean, residual or None)``. The
 residual, which is returned only with error feedback, is the worker's share of the compression error
 of this round. The exact mean equals the returned mean plus the mean of the workers' residuals.
+
+A *worker* is one position along ``axis``, and a *payload* is the output of the codec. In the
+formulas, d is the length of the vector. ``in_chunks`` pads and reshapes the vector to one row per
+chunk, ``in_one`` undoes that, and ``key_of`` folds integers into a random key.
 """
 
 from collections.abc import Callable
@@ -135,8 +139,8 @@ def hierarchical(
     chunk = sum_scattered(rows, fast)[0] / num_fast
     residual: jax.Array | None = None
     if jax.lax.axis_size(slow) > 1:
-        of_chunk = key_of(key, jax.lax.axis_index(fast))
-        chunk, residual = two_phase(chunk, slow, codec, of_chunk, feedback)
+        chunk_key = key_of(key, jax.lax.axis_index(fast))
+        chunk, residual = two_phase(chunk, slow, codec, chunk_key, feedback)
     chunks = claim_equal(gather(chunk[None], fast), slow)  # equal along the slow axes
     mean = in_one(chunks, vector)
     if feedback is None:
@@ -239,9 +243,11 @@ def tree(
     in MPICH", IJHPCA 2005.
     """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
+    # The first 2**rounds workers, the "main" ones, do the doubling. Each extra worker has a main
+    # worker as its partner.
     rounds = num_workers.bit_length() - 1
     num_main = 1 << rounds
-    folded = [(num_main + i, i) for i in range(num_workers - num_main)]
+    extra_to_partner = [(num_main + i, i) for i in range(num_workers - num_main)]
     is_main, length = me < num_main, len(vector)
     total = mark_varying(vector, axis)
     residual = jnp.zeros_like(total)
@@ -252,21 +258,24 @@ def tree(
     def compression_error(x: jax.Array, payload: Payload) -> jax.Array:
         return finite(x - codec.decode_rows(payload, length)[0])
 
-    if folded:
+    if extra_to_partner:
+        # Before the doubling, the partners add the extra workers' vectors to their own.
         payload = encode(total, 0, me)
         if feedback is not None:
             residual = jnp.where(is_main, 0, compression_error(total, payload))
-        received = codec.decode_rows(send(payload, axis, folded), length)[0]
-        total = jnp.where(me < len(folded), total + received, total)
+        received = codec.decode_rows(send(payload, axis, extra_to_partner), length)[0]
+        total = jnp.where(me < len(extra_to_partner), total + received, total)
     for r in range(rounds):
-        size = 1 << r
-        pairs = [(i, i ^ size) for i in range(num_main)]
+        group_size = 1 << r
+        # Workers whose indices differ only in bit r exchange their sums.
+        pairs = [(i, i ^ group_size) for i in range(num_main)]
         total = jax.lax.optimization_barrier(total)
         payload = encode(total, 1 + r, me >> r)  # workers with the same sum use the same key
         if feedback is not None:
-            error = compression_error(total, payload) / size
+            error = compression_error(total, payload) / group_size
             residual = residual + jnp.where(is_main, error, 0)
-        received, upper = send(payload, axis, pairs), (me & size) != 0
+        received = send(payload, axis, pairs)
+        upper = (me & group_size) != 0  # whether this worker is in the second of the two groups
         # The sums are added in the order of the groups and not as "own + other", because XLA may
         # round the two operands differently if it fuses the addition with the decoding.
         both = jax.tree.map(
@@ -278,12 +287,13 @@ def tree(
         )
         total = sum_decoded(codec, jax.lax.optimization_barrier(both), length)
     mean = jax.lax.optimization_barrier(total / num_workers)
-    if folded:
+    if extra_to_partner:
+        # After the doubling, the partners send the mean back to the extra workers.
         payload = encode(mean, 1 + rounds)
         if feedback is not None and feedback.two_sided:
             error = compression_error(mean, payload) * (num_workers / num_main)
             residual = residual + jnp.where(is_main, error, 0)
-        received = send(payload, axis, [(i, j) for j, i in folded])
+        received = send(payload, axis, [(i, j) for j, i in extra_to_partner])
         payload = jax.tree.map(lambda a, b: jnp.where(is_main, a, b), payload, received)
         mean = codec.decode_rows(payload, length)[0]
     return claim_equal(mean, axis), None if feedback is None else residual

@@ -35,8 +35,8 @@ def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
     columns = min(graph.period, 2)
     rows = -(-graph.period // columns)
     width = 4.8 if graph.period == 1 else 3.2
-    across, down = np.ptp(_places(graph), axis=0) + 2 * _MARGIN
-    height = width * min(down / across, 1.0)
+    x_extent, y_extent = np.ptp(_places(graph), axis=0) + 2 * _MARGIN
+    height = width * min(y_extent / x_extent, 1.0)
     figure = Figure(figsize=(width * columns, (height + 0.4) * rows + 0.3), layout="constrained")
     for number in range(graph.period):
         panel = figure.add_subplot(rows, columns, number + 1)
@@ -44,32 +44,35 @@ def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
         _panel(panel, graph, graph.at(number))
         if graph.period > 1:
             panel.set_title(f"round {number}", fontsize=FONT)
-    of = f" over {graph.period} rounds" if graph.period > 1 else ""
-    figure.suptitle(f"{graph.name}: spectral gap {graph.spectral_gap:.3g}{of}", fontsize=FONT + 1)
+    suffix = f" over {graph.period} rounds" if graph.period > 1 else ""
+    figure.suptitle(
+        f"{graph.name}: spectral gap {graph.spectral_gap:.3g}{suffix}", fontsize=FONT + 1
+    )
     if file is not None:
         figure.savefig(file, dpi=150, bbox_inches="tight")
     return figure
 
 
 def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
+    """Draws the edges, workers and caption for one round's matrix of weights."""
     places = _places(graph)
     links = _links(matrix)
     label = functools.partial(panel.text, fontsize=FONT - 2, ha="center", va="center")
     weights = [w for _, _, w, _ in links]
-    equal = bool(links) and max(weights) - min(weights) < 1e-9
-    for i, j, weight, both in links:
+    equal_edge_weights = bool(links) and max(weights) - min(weights) < 1e-9
+    for i, j, weight, is_bidirectional in links:
         (x, y), (u, v) = places[i], places[j]
         distance = float(np.hypot(u - x, v - y))
         # Wrap-around edges of a grid are bent by a fixed height, so that they run between the rows.
         bend = 0.56 / distance if len(graph.shape) > 1 and distance > 1.01 else 0.0
-        if not both:
+        if not is_bidirectional:
             bend = bend or 0.12  # two opposite arrows would overlap
         panel.annotate(
             "",
             xy=(u, v),
             xytext=(x, y),
             arrowprops={
-                "arrowstyle": "-" if both else "-|>",
+                "arrowstyle": "-" if is_bidirectional else "-|>",
                 "connectionstyle": f"arc3,rad={bend}",
                 "linewidth": 0.4 + 2.6 * weight / max(weights),
                 "color": colour_of(0),
@@ -78,11 +81,14 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
                 "shrinkB": 9,
             },
         )
-        if not equal and len(links) <= _MOST_LABELS:
+        if not equal_edge_weights and len(links) <= _MOST_LABELS:
             # The middle of the bent line, for matplotlib's connection style arc3.
-            at = (0.5 * (x + u) + 0.25 * bend * 2 * (v - y), 0.5 * (y + v) - 0.5 * bend * (u - x))
+            midpoint = (
+                0.5 * (x + u) + 0.25 * bend * 2 * (v - y),
+                0.5 * (y + v) - 0.5 * bend * (u - x),
+            )
             box = {"boxstyle": "round,pad=0.1", "facecolor": "white", "edgecolor": "none"}
-            label(*at, f"{weight:.2g}", bbox=box)
+            label(*midpoint, f"{weight:.2g}", bbox=box)
     self_weights = np.diag(matrix)
     equal_self_weights = np.ptp(self_weights) < 1e-9
     for i, (x, y) in enumerate(places):
@@ -91,7 +97,7 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
         if not equal_self_weights:
             outside = (x, y - 0.22) if len(graph.shape) > 1 else (1.2 * x, 1.2 * y)
             label(*outside, f"{self_weights[i]:.2g}")
-    captions = [f"weight of an edge {weights[0]:.3g}"] if equal else []
+    captions = [f"weight of an edge {weights[0]:.3g}"] if equal_edge_weights else []
     captions += [f"self-weight {self_weights[0]:.3g}"] if equal_self_weights else []
     label(0.5, 0.0, ", ".join(captions), fontsize=FONT - 1, va="top", transform=panel.transAxes)
     panel.set_aspect("equal")

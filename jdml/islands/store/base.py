@@ -1,5 +1,8 @@
 """The interface of the object store through which islands communicate.
 
+An *island* is a group of devices that trains independently, and exchanges its progress with the
+other islands once per *round*.
+
 The base class adds timeouts, traffic counters and encryption to every backend. Islands agree on
 rounds through :meth:`Store.create`, an atomic create-if-absent write.
 """
@@ -66,7 +69,7 @@ class Store(abc.ABC):
         self.name = name
         self.requests = self.bytes_up = self.bytes_down = 0
         self._counting, self._limits = threading.Lock(), TimeLimits()
-        self._authentic: dict[str, set[str]] = {}  # the names that each folder last had
+        self._authentic: dict[str, set[str]] = {}  # by folder, the names already authenticated
 
     def get(self, key: str, size: int = 0) -> bytes | None:
         """The object, or None if there is none.
@@ -185,6 +188,7 @@ class Store(abc.ABC):
                 except Exception as error:
                     errors.append(error)
 
+        # The calling thread is one of the ``width`` threads.
         others = [self._limits.threads.submit(work) for _ in range(min(width, len(waiting)) - 1)]
         work()
         for other in others:
@@ -216,7 +220,8 @@ class Store(abc.ABC):
             return (
                 f"does not support create-if-absent writes ({' '.join(str(reason).split())[:200]})"
             )
-        # Not create(), which would take any failure for a sign that the condition was heeded.
+        # A second write must be rejected. This bypasses create(), which would mistake any failure
+        # for such a rejection.
         with contextlib.suppress(FileExistsError):
             self._write(key, b"second", once=True)
         if self.get(key) != b"first":

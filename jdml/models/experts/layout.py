@@ -44,41 +44,46 @@ class ExpertAxes(NamedTuple):
         sum over the k experts of each token. The sum over the axes of the hidden units comes after
         it, where the result is k times smaller; the gradient of x is also summed only once.
         """
-        has_gate, summed = kernels.gate is not None, self.hidden_axes
+        has_gate = kernels.gate is not None
+        hidden_axes = self.hidden_axes
 
         def on_device(x: jax.Array, *arrays: jax.Array) -> jax.Array:
+            # The other token arrays come first, and then the kernels: gate (if any), up and down.
             *others, up, down = arrays
             local_kernels = type(kernels)(others.pop() if has_gate else None, up, down)
-            x = jax.lax.pcast(x, summed, to="varying") if summed else x
+            x = jax.lax.pcast(x, hidden_axes, to="varying") if hidden_axes else x
             y = mixture(local_kernels, x, *others).astype(x.dtype).reshape(x.shape)
-            return jax.lax.psum(y, summed) if summed else y
+            return jax.lax.psum(y, hidden_axes) if hidden_axes else y
 
-        names = [UP_NAMES] * (1 + has_gate) + [DOWN_NAMES]
+        names = [UP_NAMES] * (2 if has_gate else 1) + [DOWN_NAMES]
         region = shard_map_gathered(on_device, [TOKENS] * len(of_tokens), names, TOKENS)
         return region(*of_tokens, *jax.tree.leaves(kernels))
 
 
 def expert_axes(num_experts: int) -> ExpertAxes:
     """The layout of a layer's experts; raises ``ValueError`` if the rules do not suit them."""
-    axes, parts = get_activation_axes("experts"), count_activation_shards("experts")
-    over = " × ".join(map(repr, axes))
-    if num_experts % parts:
-        below, above = num_experts // parts * parts, -(-num_experts // parts) * parts
+    axes, shards = get_activation_axes("experts"), count_activation_shards("experts")
+    names = " × ".join(map(repr, axes))
+    if num_experts % shards:
+        below, above = (
+            num_experts // shards * shards,
+            -(-num_experts // shards) * shards,
+        )
         nearest = f"{below} or {above}" if below else str(above)
         divisors = [n for n in range(1, num_experts + 1) if num_experts % n == 0]
         raise ValueError(
-            f"{num_experts} experts cannot be sharded evenly over mesh axis {over} of size "
-            f"{parts}; the nearest numbers of experts that it divides: {nearest}; sizes of the "
+            f"{num_experts} experts cannot be sharded evenly over mesh axis {names} of size "
+            f"{shards}; the nearest numbers of experts that it divides: {nearest}; sizes of the "
             f"axis that divide {num_experts}: {', '.join(map(str, divisors))}"
         )
     tokens = (*get_activation_axes("batch"), *get_activation_axes(TOKENS[1]))
     if not set(axes) <= set(tokens):
         raise ValueError(
-            f"mesh axis {over} shards the experts but not the tokens (batch and seq are sharded "
+            f"mesh axis {names} shards the experts but not the tokens (batch and seq are sharded "
             f"over {tokens}), so all its devices would compute the same; shard the batch over it "
             "too, as jdml.sharding.presets.expert_parallel does"
         )
-    return ExpertAxes(num_experts, axes, parts, get_activation_axes("mlp"))
+    return ExpertAxes(num_experts, axes, shards, get_activation_axes("mlp"))
 
 
 def weighted(found: jax.Array, weights: jax.Array) -> jax.Array:

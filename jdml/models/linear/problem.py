@@ -139,15 +139,16 @@ class LinearProblem:
         """The Hessian of the mean loss, at these margins, times ``change``."""
 
         def bend(moved: jax.Array, margins: jax.Array, y: jax.Array, weight: jax.Array):
+            """Maps ``moved = X @ change.w`` to the resulting change of ``slopes``."""
             moved = self.loss.curvature_product(margins, y, with_intercept(moved, change.b))
             return scale_rows(weight / self.num_samples, moved)
 
-        of_samples = margins, self.y, self.sample_weight
+        per_sample = margins, self.y, self.sample_weight
         # streamed data needs only one pass for both products
         if hasattr(self.rows, "there_and_back"):
-            w, total = self.rows.there_and_back(change.w, bend, *of_samples)
+            w, total = self.rows.there_and_back(change.w, bend, *per_sample)
             return Weights(w, total if self.intercept else None)
-        return self.pull(bend(self.rows.matvec(change.w), *of_samples))
+        return self.pull(bend(self.rows.matvec(change.w), *per_sample))
 
     def hessian(self, margins: jax.Array) -> jax.Array:
         """The mean loss's Hessian at these margins, ``(1/n) Σ_i s_i [x_i; 1] φ''_i [x_i; 1]ᵀ``.
@@ -160,15 +161,16 @@ class LinearProblem:
         curvature = self.loss.curvature(margins, self.y)
         if self.loss.num_outputs is None:
             weights = scale * curvature
-            block = self.rows.gram(weights)
-            edge, corner = self.rows.rmatvec(weights)[:, None], jnp.sum(weights)[None, None]
+            h_ww = self.rows.gram(weights)
+            h_wb, h_bb = self.rows.rmatvec(weights)[:, None], jnp.sum(weights)[None, None]
         else:
             weights = scale[:, None, None] * curvature
-            block, (n, outputs, _) = _blocks(self.rows, weights), weights.shape
+            h_ww = _blocks(self.rows, weights)
+            n, outputs, _ = weights.shape
             # The mixed second derivatives with respect to w and b, [d · outputs, outputs].
-            edge = self.rows.rmatvec(weights.reshape(n, outputs**2)).reshape(-1, outputs)
-            corner = jnp.sum(weights, axis=0)
-        return jnp.block([[block, edge], [edge.T, corner]]) if self.intercept else block
+            h_wb = self.rows.rmatvec(weights.reshape(n, outputs**2)).reshape(-1, outputs)
+            h_bb = jnp.sum(weights, axis=0)
+        return jnp.block([[h_ww, h_wb], [h_wb.T, h_bb]]) if self.intercept else h_ww
 
     def prox(self, params: Weights, step: jax.Array | float) -> Weights:
         """Applies the proximal operator of R to w; b does not change."""
@@ -202,39 +204,40 @@ def checked_sample_weight(weight: npt.ArrayLike | None, n: int) -> np.ndarray:
     """Converts sample weights to f64 ``[n]``, ones for None; raises ``ValueError`` if invalid."""
     if weight is None:
         return np.ones(n)
-    found = np.asarray(weight)
-    if found.shape != (n,):
+    values = np.asarray(weight)
+    if values.shape != (n,):
         raise ValueError(
-            f"sample_weight has shape {found.shape}; expected ({n},), one weight for each row."
+            f"sample_weight has shape {values.shape}; expected ({n},), one weight for each row."
         )
-    if found.dtype.kind not in "biuf":
-        raise ValueError(f"sample_weight has dtype {found.dtype}; expected numbers.")
-    found = found.astype(np.float64)
-    bad = np.flatnonzero(~(np.isfinite(found) & (found >= 0)))
+    if values.dtype.kind not in "biuf":
+        raise ValueError(f"sample_weight has dtype {values.dtype}; expected numbers.")
+    values = values.astype(np.float64)
+    bad = np.flatnonzero(~(np.isfinite(values) & (values >= 0)))
     if bad.size:
         raise ValueError(
             f"sample_weight of rows {', '.join(map(str, bad[:10]))} is not a number >= 0."
         )
-    if not found.any():
+    if not values.any():
         raise ValueError("sample_weight is zero for all rows; expected some above 0.")
-    return found
+    return values
 
 
 def _class_weight(weights: Mapping[Any, float] | str, labels: np.ndarray) -> np.ndarray:
-    found, which, counts = np.unique(labels, return_inverse=True, return_counts=True)
+    classes, class_indices, counts = np.unique(labels, return_inverse=True, return_counts=True)
     if isinstance(weights, str):
         if weights != "balanced":
             raise ValueError(f'class_weight={weights!r}; expected "balanced" or a dict.')
-        return (len(labels) / (len(found) * counts))[which]
-    unknown = [label for label in weights if label not in found]
+        return (len(labels) / (len(classes) * counts))[class_indices]
+    unknown = [label for label in weights if label not in classes]
     if unknown:
         raise ValueError(
-            f"class_weight names {unknown}, which are not labels; the labels are {found.tolist()}."
+            f"class_weight names {unknown}, which are not labels; "
+            f"the labels are {classes.tolist()}."
         )
-    factors = np.array([weights.get(label, 1.0) for label in found.tolist()], np.float64)
+    factors = np.array([weights.get(label, 1.0) for label in classes.tolist()], np.float64)
     if not (np.isfinite(factors) & (factors >= 0)).all():
         raise ValueError(f"class_weight={dict(weights)}: expected numbers >= 0.")
-    return factors[which]
+    return factors[class_indices]
 
 
 def _blocks(rows: Any, weights: jax.Array) -> jax.Array:
@@ -243,10 +246,10 @@ def _blocks(rows: Any, weights: jax.Array) -> jax.Array:
     It computes one Gram matrix for each pair of outputs.
     """
     d, outputs = rows.shape[1], weights.shape[1]
-    above, right = jnp.triu_indices(outputs)
-    grams = jax.lax.map(rows.gram, weights[:, above, right].T)
-    number = jnp.zeros((outputs, outputs), jnp.int32)
-    pairs = jnp.arange(len(above), dtype=jnp.int32)
-    number = number.at[above, right].set(pairs).at[right, above].set(pairs)
-    # Only half of the pairs are computed, because the result is symmetric.
-    return grams[number].transpose(2, 0, 3, 1).reshape(d * outputs, d * outputs)
+    i, j = jnp.triu_indices(outputs)
+    grams = jax.lax.map(rows.gram, weights[:, i, j].T)
+    gram_index = jnp.zeros((outputs, outputs), jnp.int32)
+    pairs = jnp.arange(len(i), dtype=jnp.int32)
+    gram_index = gram_index.at[i, j].set(pairs).at[j, i].set(pairs)
+    # By symmetry, the output pairs (i, j) and (j, i) share one Gram matrix.
+    return grams[gram_index].transpose(2, 0, 3, 1).reshape(d * outputs, d * outputs)

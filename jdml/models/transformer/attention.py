@@ -76,13 +76,16 @@ class Attention(nnx.Module):
         scale = config.attention_scale
         self.scale = 1.0 if scale is None else scale * math.sqrt(head)
 
-        def into(num: int, name: str, width: int = head) -> Dense:
+        def input_projection(num: int, name: str, width: int = head) -> Dense:
             names, bias = ("embed", name, "head_dim"), config.biases != "none"
             return projection(config, (embed,), (num, width), names, rngs, bias=bias)
 
-        self.query = into(heads, "heads", head * (1 + config.parts.attention_gate))
-        self.key = nnx.data(into(kv_heads, "kv_heads") if has_keys else None)
-        self.value = nnx.data(into(kv_heads, "kv_heads") if has_values else None)
+        # With an output gate, this projection computes both the queries and the gate.
+        self.query = input_projection(
+            heads, "heads", head * (2 if config.parts.attention_gate else 1)
+        )
+        self.key = nnx.data(input_projection(kv_heads, "kv_heads") if has_keys else None)
+        self.value = nnx.data(input_projection(kv_heads, "kv_heads") if has_values else None)
         names, bias = ("heads", "head_dim", "embed"), config.biases == "all"
         self.out = projection(
             config, (heads, head), (embed,), names, rngs, bias=bias, residual=True
@@ -111,7 +114,10 @@ class Attention(nnx.Module):
         segment_ids: jax.Array | None = None,
         slot: Slot | None = None,
     ) -> tuple[jax.Array, LayerCache | None]:
-        """The layer's output and its cache.
+        """Returns the layer's output and its cache.
+
+        There are three modes. Training attends within ``x``. Prefill (``slot.is_empty``) does so
+        too, and also fills the cache. Decoding appends to the cache and attends to its contents.
 
         Args:
           x: [batch, seq, embed].
@@ -131,19 +137,21 @@ class Attention(nnx.Module):
         if self.config.parts.attention_gate:
             query, gate = jnp.split(query, 2, axis=-1)
         query = self._query(query, table, start, first, segment_ids)
-        limit = self.window if window is None else window
+        window_size = self.window if window is None else window
         # A layer that borrows keys and values gets a cache in training too, but no slot.
         if self.key is None:
             assert cache is not None
-            new = cache if slot is None else _of_layer(cache, slot, query.dtype, x.shape[1])
+            new_kv = (
+                cache if slot is None else _read_layer_cache(cache, slot, query.dtype, x.shape[1])
+            )
             is_training = slot is None
         else:
-            new, is_training = self._keys_and_values(self.key, x, table), cache is None
+            new_kv, is_training = self._keys_and_values(self.key, x, table), cache is None
             if cache is not None:
-                cache = _written(cache, *new, start, slot)
+                cache = _write_to_cache(cache, *new_kv, start, slot)
         if cache is None or is_training:
-            mixed = attend_as(self.config, query, *new, limit, segment_ids)
-            cache = new if self.lends else cache
+            attended = attend_as(self.config, query, *new_kv, window_size, segment_ids)
+            cache = new_kv if self.lends else cache
         # In prefill the prompt only attends to itself, so the training algorithms apply.
         elif slot is not None and slot.is_empty:
             # Otherwise the cache would get cuDNN's memory layout and be transposed afterwards.
@@ -151,14 +159,17 @@ class Attention(nnx.Module):
             # Decoding never uses zig-zag order, and may run on other devices than training.
             config = dataclasses.replace(self.config, attention="auto", seq_order="contiguous")
             padding = None if first is None else segments_of_padding(first, 0, x.shape[1])
-            mixed = attend_as(config, query, *new, limit, padding)
+            attended = attend_as(config, query, *new_kv, window_size, padding)
         else:
             # Without the barrier, XLA's CPU compiler repeats the update for the slice, in a copy.
             cache = jax.lax.optimization_barrier(cache)
-            own, softcap = _of_layer(cache, slot, query.dtype), self.config.attention_softcap
-            mixed = _attend_grouped(query, own, start, limit, softcap, first)
-        mixed = constrain(mixed, "batch", "heads", _POSITIONS, "head_dim").transpose(0, 2, 1, 3)
-        return self.out(mixed if gate is None else mixed * jax.nn.sigmoid(gate)), cache
+            layer_cache = _read_layer_cache(cache, slot, query.dtype)
+            softcap = self.config.attention_softcap
+            attended = _attend_grouped(query, layer_cache, start, window_size, softcap, first)
+        attended = constrain(attended, "batch", "heads", _POSITIONS, "head_dim").transpose(
+            0, 2, 1, 3
+        )
+        return self.out(attended if gate is None else attended * jax.nn.sigmoid(gate)), cache
 
     def _query(
         self,
@@ -193,7 +204,7 @@ class Attention(nnx.Module):
         return LayerCache(key if table is None else rotate(key, table), value)
 
 
-def _of_layer(
+def _read_layer_cache(
     cache: LayerCache, slot: Slot | None, dtype: jnp.dtype, length: int | None = None
 ) -> LayerCache:
     """The first ``length`` positions of a layer's part of the cache."""
@@ -201,7 +212,7 @@ def _of_layer(
     return jax.tree.map(lambda x: x[:, :, :length].astype(dtype), own)
 
 
-def _written(
+def _write_to_cache(
     cache: LayerCache, key: jax.Array, value: jax.Array, start: jax.Array | int, slot: Slot | None
 ) -> LayerCache:
     """Writes keys and values to the cache at position ``start``, and returns the new cache."""

@@ -85,7 +85,7 @@ def run_layers(
     # The scans read ``lent`` when they are traced, which is after the period of their lender.
     lent: States = {}  # by the name of a lender, its keys and values
     scans = {
-        stack.name: _scan_of(block_of(layers, stack), stack, inputs, bool(states), lent)
+        stack.name: _build_scan(block_of(layers, stack), stack, inputs, bool(states), lent)
         for stack in config.stacks
     }
     balances = []
@@ -111,9 +111,16 @@ class _Scan(NamedTuple):
     xs: PyTree
 
 
-def _scan_of(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: States) -> _Scan:
-    """Builds the scan body of a stack, with its stacked parameters and per-layer inputs."""
+def _build_scan(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: States) -> _Scan:
+    """Builds the scan body of a stack, with its stacked parameters and per-layer inputs.
+
+    The body carries ``(x, states)``. For each layer it outputs the expert load statistics
+    (``Balance``) and, for a lender in training, the keys and values. ``lent`` maps each lender's
+    name to its keys and values; the caller fills it before the body is traced.
+    """
     c, layer_ids = stack.config, jnp.array(stack.layers)
+    # If all layers are alike, they share the rotary angles in ``table``. Otherwise each layer's
+    # *form* gives its attention window and the index of its angles in ``tables``.
     table = table_of(c, inputs.places)
     tables, forms = forms_of_layers(c, inputs.places)
     if c.unroll:  # XLA would compute the sines and cosines again for each head of each layer
@@ -128,7 +135,8 @@ def _scan_of(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: St
 
     # The states are in the carry: as an input and an output of the scan they would be copied.
     def layer(carry: Any, params: PyTree, xs: Any) -> tuple[Any, Any]:
-        (x, states), ((key, embedding, form), number) = carry, xs
+        x, states = carry
+        (key, embedding, form), number = xs  # number: the index within the stack, in decoding
         if slices_bits:
             params = jax.tree.map(
                 lambda x, whole: _sliced_as_bits(x, whole, number), params, stacked
@@ -148,6 +156,7 @@ def _scan_of(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: St
         return (x, states), (balance, cache if stack.lends and not decodes else None)
 
     per_layer = (inputs.keys, inputs.embeddings, forms)
+    # Stacks have names only if there are several; each then takes the inputs of its own layers.
     if stack.name:
         per_layer = jax.tree.map(lambda x: x[layer_ids], per_layer)
     numbers = jnp.arange(len(layer_ids)) if decodes else None
@@ -188,8 +197,9 @@ def _run_period(
     def once(carry: Any, run_inputs: list[PyTree]) -> tuple[Any, list[PyTree]]:
         results = []
         for run, (params, xs) in zip(period.runs, run_inputs, strict=True):
-            layer, times = scans[run.stack.name].layer, run.length if unroll else 1
-            carry, result = scan_layers(layer, carry, params, xs, unroll=times)
+            layer = scans[run.stack.name].layer
+            unroll_factor = run.length if unroll else 1
+            carry, result = scan_layers(layer, carry, params, xs, unroll=unroll_factor)
             results.append(result)
         return carry, results
 

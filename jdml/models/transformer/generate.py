@@ -117,12 +117,12 @@ class _Sampler:
         logits = logits / self.numbers[0]
         if self.top_k is None and not self.has_top_p:
             return jax.random.categorical(key, logits).astype(jnp.int32)
-        best, ids = jax.lax.top_k(logits, self.top_k or logits.shape[-1])
+        top_logits, ids = jax.lax.top_k(logits, self.top_k or logits.shape[-1])
         if self.has_top_p:
-            share = jax.nn.softmax(best, axis=-1)
-            before = jnp.cumsum(share, axis=-1) - share  # the most likely token is always kept
-            best = jnp.where(before < self.numbers[1], best, -jnp.inf)
-        pick = jax.random.categorical(key, best)
+            probs = jax.nn.softmax(top_logits, axis=-1)
+            mass_before = jnp.cumsum(probs, axis=-1) - probs  # the most likely token is always kept
+            top_logits = jnp.where(mass_before < self.numbers[1], top_logits, -jnp.inf)
+        pick = jax.random.categorical(key, top_logits)
         return jnp.take_along_axis(ids, pick[:, None], axis=1)[:, 0].astype(jnp.int32)
 
 
@@ -239,6 +239,13 @@ def _generate(
     ends: jax.Array | None,
     unstacked: Unstacked | None = None,
 ) -> jax.Array:
+    """Prefills the cache and samples the tokens, int32 [batch, num_tokens].
+
+    ``first`` is the position where each right-aligned prompt starts, or None without padding.
+    ``ends`` holds the stop ids. Without them a scan samples all tokens; with them a while loop
+    exits once all texts have ended. ``unstacked`` optionally has per-layer views of the parameters,
+    for decoding on CPUs.
+    """
     model = _with_narrow_kernels(nnx.merge(graphdef, params))
     graphdef, params = nnx.split(model)
     keys = jax.random.split(key, num_tokens)
@@ -257,17 +264,17 @@ def _generate(
         return jnp.concatenate([token[:, None], rest.T], axis=1)
 
     def go_on(carry: Any) -> jax.Array:
-        number, _, done, _, _ = carry
-        return (number < num_tokens) & ~done.all()
+        position, _, done, _, _ = carry
+        return (position < num_tokens) & ~done.all()
 
     def add(carry: Any) -> Any:
-        number, token, done, cache, text = carry
-        new, cache = _next_token(graphdef, params, token, cache, keys[number], sampler, unstacked)
+        position, token, done, cache, text = carry
+        new, cache = _next_token(graphdef, params, token, cache, keys[position], sampler, unstacked)
         token = jnp.where(done, token, new)
         # Fill the rest of the text with this token, in case the loop ends here.
-        late = jnp.arange(num_tokens) >= number
-        text = jnp.where(late, token[:, None], text)
-        return number + 1, token, done | jnp.isin(token, ends), cache, text
+        is_remaining = jnp.arange(num_tokens) >= position
+        text = jnp.where(is_remaining, token[:, None], text)
+        return position + 1, token, done | jnp.isin(token, ends), cache, text
 
     text = jnp.broadcast_to(token[:, None], (batch, num_tokens))
     carry = (jnp.int32(1), token, jnp.isin(token, ends), cache, text)

@@ -106,6 +106,7 @@ class Dense(nnx.Module):
         return y if self.bias is None else y + self.bias[...].astype(y.dtype)
 
     def _gathered_product(self, x: jax.Array, kernel: nnx.Param) -> jax.Array:
+        """Multiplies by the kernel, which is all-gathered through the FSDP codec if one is set."""
         if current_fsdp_codec() is None:
             return self._product(x, kernel[...])
         names = P(*kernel.get_metadata()["out_sharding"][-kernel.ndim :])
@@ -113,17 +114,18 @@ class Dense(nnx.Module):
         return checkpoint_name(y, PRODUCT)
 
     def _product(self, x: jax.Array, kernel: jax.Array) -> jax.Array:
+        """Contracts the last ``num_inputs`` dims of ``x`` with the kernel, as one matmul."""
         outputs = kernel.shape[self.num_inputs :]
-        lead = x.shape[: x.ndim - self.num_inputs]
+        leading_shape = x.shape[: x.ndim - self.num_inputs]
         kernel = kernel.reshape(-1, math.prod(outputs))
-        x = x.reshape(*((-1,) if self.flatten else lead), kernel.shape[0])
+        x = x.reshape(*((-1,) if self.flatten else leading_shape), kernel.shape[0])
         if self.matmul == "dtype":
             y = product(x, kernel.astype(x.dtype))
         else:
             if self.matmul == "fp8":
                 check_backend()
             y = fp8_matmul(x, kernel.astype(jnp.float32))
-        return y.reshape(*lead, *outputs)
+        return y.reshape(*leading_shape, *outputs)
 
 
 def projection(
@@ -158,7 +160,7 @@ def normalised(x: jax.Array, epsilon: float, dims: int | tuple[int, ...] = -1) -
     return wide * jnp.broadcast_to(factor, x.shape)
 
 
-def _for_each_token(scale: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+def _broadcast_to_tokens(scale: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     """Broadcasts ``scale``; on GPUs its gradient is first summed over groups of positions.
 
     For one sum over all tokens, XLA would write the per-token gradients in float32 and read them
@@ -198,7 +200,7 @@ class RMSNorm(nnx.Module):
         """``x`` [..., size], same dtype out."""
         wide = normalised(x, self.epsilon)
         scale = 1 + self.scale[...] if self.zero_centered else self.scale[...]
-        return (wide * _for_each_token(scale, x.shape)).astype(x.dtype)
+        return (wide * _broadcast_to_tokens(scale, x.shape)).astype(x.dtype)
 
 
 class NormAcrossHeads(nnx.Module):
@@ -275,6 +277,8 @@ class Embed(nnx.Module):
 
     def __call__(self, tokens: jax.Array, dtype: jnp.dtype) -> jax.Array:
         """Ids [...] → vectors [..., embed_dim]; NaN for an id outside the vocabulary."""
+        # If a large table has its columns sharded over batch axes, as in FSDP, the devices exchange
+        # the rows that they look up instead of gathering the table.
         axes = divided_axes(self.embedding[...], tokens)
         if axes:
             return exchanged_rows(self.embedding[...], tokens, dtype, axes)
@@ -307,14 +311,14 @@ class LearnedPositions(nnx.Module):
         0.
         """
         if isinstance(start, int) and start + num <= len(self.table[...]):
-            return self._laid_out(dtype)[start : start + num]
+            return self._sharded_table(dtype)[start : start + num]
         return self.at(jnp.maximum(start + jnp.arange(num), 0), dtype)
 
     def at(self, places: jax.Array, dtype: jnp.dtype) -> jax.Array:
         """The vectors of positions [...], as [..., embed_dim]; NaN past the end of the table."""
-        return jnp.take(self._laid_out(dtype), places, axis=0, mode="fill", fill_value=jnp.nan)
+        return jnp.take(self._sharded_table(dtype), places, axis=0, mode="fill", fill_value=jnp.nan)
 
-    def _laid_out(self, dtype: jnp.dtype) -> jax.Array:
+    def _sharded_table(self, dtype: jnp.dtype) -> jax.Array:
         """The table with the sharding of activations, as in ``Embed``."""
         return constrain(self.table[...].astype(dtype), None, "embed")
 

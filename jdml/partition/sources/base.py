@@ -106,9 +106,10 @@ class PlacedBatches:
           ValueError: the state was saved with another source or size of the global batch. The
             message lists each difference, and the position does not change.
         """
-        source, drawn_for, saved = self.source, self._drawn_for, state.get("num_workers")
-        if isinstance(saved, int) and saved > 0 and hasattr(source, "drawn_for"):
-            source, drawn_for = source.drawn_for(saved), saved
+        source, drawn_for = self.source, self._drawn_for
+        saved_workers = state.get("num_workers")
+        if isinstance(saved_workers, int) and saved_workers > 0 and hasattr(source, "drawn_for"):
+            source, drawn_for = source.drawn_for(saved_workers), saved_workers
         step = check_state(
             state,
             {"step": 0, "num_workers": drawn_for, **source.state()},
@@ -126,6 +127,7 @@ class PlacedBatches:
         That number differs from the mesh's after a run resumes on a different number of workers.
         """
         self._drawn_for = num_workers
+        # (source worker, start, end) for each slice that the local workers (``_mine``) need.
         self._shares = [
             source_slice
             for k in self._mine

@@ -5,7 +5,10 @@ one set of formulas trades off sharding, gradient accumulation and rematerializa
 
 Micro-batches are chosen only if the split is *exact*, meaning that it reproduces the result of the
 unsplit batch. If a loss mixes examples, exactness can cost extra forward passes and buffers for the
-full batch. A split report records these costs, and takes an additional trace to compute.
+full batch. A ``CutReport`` records these costs, and takes an additional trace to compute.
+
+A ``Layout`` gives the sizes of the mesh axes. A *case* (``LossCase``) describes the loss, batch and
+chips of a run, and predicts its time and memory on a layout.
 """
 
 import dataclasses
@@ -122,6 +125,12 @@ class TracedCostModel:
     def _find_best_for_split(
         self, split: CutReport, layout: Layout, memory: float, above: int
     ) -> PredictedAccumulation | None:
+        """Returns the best count greater than ``above`` given the costs in ``split``, or None.
+
+        The candidates are the user's count, if it fits, and the counts that fit with headroom. Only
+        if there are none is all of ``memory`` used. Among about equally fast candidates, the user's
+        count wins, and otherwise the one that recomputes least.
+        """
         base = PredictedAccumulation(
             self.base_case.accumulate, self.case(layout, memory).predict(layout)
         )
@@ -141,6 +150,7 @@ class TracedCostModel:
         self, split: CutReport, layout: Layout, memory: float, above: int
     ) -> Iterator[PredictedAccumulation]:
         """Yields the counts that fit, until more micro-batches can no longer reduce remat."""
+        # Micro-batches cannot shrink the state, and their accumulator doubles the gradients.
         state = self.case(layout, memory).lower_bound(layout).memory
         if not split.is_exact or state.parameters + 2 * state.gradients + state.optimiser > memory:
             return
@@ -161,10 +171,11 @@ class TracedCostModel:
 
         Pipelines get none, because they already split the batch into micro-batches.
         """
-        samples = batch_size_gcd(self.base_case.batch, self.base_case.sample_dims)
-        if not self.may_accumulate or layout.stage > 1 or samples % layout.samples:
+        # ``layout.samples`` is the number of shards of the batch.
+        batch_size = batch_size_gcd(self.base_case.batch, self.base_case.sample_dims)
+        if not self.may_accumulate or layout.stage > 1 or batch_size % layout.samples:
             return []
-        local_batch, counts = samples // layout.samples, [1]
+        local_batch, counts = batch_size // layout.samples, [1]
         for count in range(2, local_batch + 1):
             if local_batch % count == 0 and count >= _MIN_COUNT_RATIO * counts[-1]:
                 counts.append(count)

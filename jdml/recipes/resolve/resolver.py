@@ -15,7 +15,7 @@ from jdml.recipes.parse.unset import unset_options
 
 # ``ConfigResolver.keep`` restores these options without reporting them.
 _DETAILS = ("holdout_from", "eval_batches", "dtype", "model.dtype", "mesh.model")
-_USUAL_NAMES = {"schedule.peak": "learning-rate"}
+_DISPLAY_NAMES = {"schedule.peak": "learning-rate"}
 
 
 class ConfigResolver(Generic[OptionsT]):
@@ -30,7 +30,8 @@ class ConfigResolver(Generic[OptionsT]):
 
     def __init__(self, given: OptionsT) -> None:
         self._options = given
-        self._pending: dict[str, Any] = {}
+        self._pending: dict[str, Any] = {}  # choices not yet applied to ``_options``
+        # An option that another one replaces, as --epochs does --steps, needs no value.
         self._unset = set(unset_options(given)) - given.replaced().keys()
         self.reasons: dict[str, str] = {}
         self.length_follows_data = False
@@ -64,7 +65,7 @@ class ConfigResolver(Generic[OptionsT]):
         """Fills in unset options from the recorded values of an existing run."""
         for name, value in values.items():
             is_shown = name not in _DETAILS and (name, value) != ("codec", "auto")
-            self.choose(name, value, reason * is_shown)
+            self.choose(name, value, reason if is_shown else "")
 
     def lines(self) -> list[str]:
         """Returns messages that list the choices as command-line options, with their reasons."""
@@ -81,7 +82,7 @@ def as_option(name: str, value: Any) -> str:
     if value is False:
         group, dot, last = spelled(name).rpartition(".")
         return f"--{group}{dot}no-{last}"
-    option = f"--{_USUAL_NAMES.get(name) or spelled(name)}"
+    option = f"--{_DISPLAY_NAMES.get(name) or spelled(name)}"
     items = value if isinstance(value, tuple) else [value]
     words = " ".join(f"{x:g}" if isinstance(x, float) else str(x) for x in items)
     return option if value is True else f"{option} {words}"

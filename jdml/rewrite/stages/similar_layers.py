@@ -57,6 +57,8 @@ def find_similar_layers(
     ]
     if not candidates:
         return []
+    # ``repeat`` indexes ``uses``, whose entries index ``dependent``. At the end, ``positions``
+    # converts these to indices into ``instructions``.
     repeat, uses = max(candidates, key=lambda pair: pair[0].count)
     # Between the first layer's last use and the second layer's first use, place the boundary where
     # the fewest array elements are live.
@@ -65,7 +67,8 @@ def find_similar_layers(
     boundary = min(range(next_use, last_use, -1), key=live_sizes.__getitem__)
     # Apply the same offsets to the other boundaries, without crossing a neighboring use.
     earliest = uses[repeat.start - 1] + 1 if repeat.start else 0
-    start, uses = max(uses[repeat.start] - (next_use - boundary), earliest), [*uses, len(dependent)]
+    start = max(uses[repeat.start] - (next_use - boundary), earliest)
+    uses = [*uses, len(dependent)]  # The sentinel gives the last layer a following use.
     ends = [min(uses[layer[-1]] + boundary - last_use, uses[layer.stop]) for layer in repeat.copies]
     boundaries = [positions[start], *(positions[end - 1] + 1 for end in ends)]
     return [range(*pair) for pair in itertools.pairwise(boundaries)]

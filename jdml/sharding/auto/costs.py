@@ -71,6 +71,8 @@ class ReshardCosts:
         placement = self.placement
         default, num_shards = placement.get_default_layout(array), placement.count_shards
         size = placement.shard_bytes(array, split) * self.get_widening_factor(array)
+        # Both layouts map mesh axes to dims. An axis is gathered if only the default layout uses
+        # it, and resharded if the two layouts use it for different dims.
         gathered = default.keys() - split.keys()
         resharded = {axis for axis in split if default.get(axis, split[axis]) != split[axis]}
         if self.can_place_weights and placement.is_weight_like(array):

@@ -76,8 +76,10 @@ class PartialGradientRewriter:
     ) -> None:
         self._graph, self._plan, self._sources = graph, plan, sources
         self._mesh, self._reduce_fn = mesh, reduce_fn
+        # Maps each array that is computed as partials to the mesh axes of its pending sum.
         self._partial_axes = plan.unreduced | plan.reduced
         self._nodes: dict[_EquationPath, list[GraphNode]] = collections.defaultdict(list)
+        # The equations that read or produce partials, and the calls and loops around them.
         self._changed_paths: set[_EquationPath] = set()
         for node in graph.nodes:
             path = tuple(map(id, node.equations))
@@ -150,6 +152,7 @@ class PartialGradientRewriter:
             result_axes = list(map(self._partial_axes.get, arrays))
             results = bind(equation, list(map(self._convert, result_axes, operands)))
             return list(map(_wrap_partials, result_axes, results))
+        # The remaining operations are linear in some operands, and are mapped over those.
         dims = [0 if i in self._plan.linear_operands[first] else None for i in range(len(operands))]
         operands = [
             cast_to_varying(reduce_if_partial(x), axes) if dim is None else self._convert(axes, x)
@@ -169,6 +172,7 @@ class PartialGradientRewriter:
             return [constrain_partials(operands[0], axes, self._mesh, params["sharding"].spec)]
         # vmap may turn these into a gather and a scatter, which XLA's partitioner handles worse.
         if name in ("dynamic_slice", "dynamic_update_slice") and None in dims:
+            # The start indices follow the arrays. Insert a start index of 0 for the device dim.
             start = dims.index(None)
             operands = [*operands[:start], jnp.zeros_like(operands[start]), *operands[start:]]
             if name == "dynamic_slice":
@@ -187,13 +191,19 @@ class PartialGradientRewriter:
         scopes: Sequence[Any],
         path: _EquationPath,
     ) -> list[Any]:
-        """Retraces the equation's bodies, with partials as arguments and results where planned."""
+        """Retraces the equation's bodies, with partials as arguments and results where planned.
+
+        The plan for the bodies' arguments determines which operands become partials. Each body is
+        then traced with the new shapes, and the equation is bound with the new bodies. ``arrays``
+        are its results in the graph, and ``scopes`` has one ``GraphScope`` per body.
+        """
         kind, params = get_op_kind(equation), equation.params
         axes_by_body = [list(map(self._plan.unreduced.get, scope.arguments)) for scope in scopes]
         operand_axes, result_axes = axes_by_body[0], list(map(self._partial_axes.get, arrays))
         # The positions where the stacked operands and results begin. Only a scan has any.
         xs_start, ys_start = len(operands), len(arrays)
         if kind is OpKind.COND:
+            # The first operand is the branch index.
             operand_axes = [None, *operand_axes]
         elif kind is OpKind.WHILE:
             by_name = dict(zip((x.name for x in get_bodies(equation)), axes_by_body, strict=True))
@@ -203,6 +213,7 @@ class PartialGradientRewriter:
         elif kind is OpKind.SCAN:
             num_constants, ys_start = get_scan_counts(equation)
             xs_start = num_constants + ys_start
+            # The first ``ys_start`` results are carries, which must match their operands.
             result_axes[:ys_start] = operand_axes[num_constants:xs_start]
 
         operands = list(map(self._convert, operand_axes, operands))

@@ -117,7 +117,7 @@ def find_transposed_matmuls(graph: DataflowGraph) -> set[GraphArray]:
 def make_partial_sum_source(
     node: GraphNode, estimate: ShardingEstimate, mesh: Mesh, is_transposed: bool = False
 ) -> PartialSumSource | None:
-    """Returns the source for a sum over the batch, or None if the summed dims are not sharded.
+    """Returns the source for a sum over the batch, or None if it is unsharded or unsupported.
 
     Args:
       node: A node from :func:`find_batch_reductions`.
@@ -220,6 +220,7 @@ def _make_swapped_matmul(
     matmul = contraction_on_shards(
         equation.replace(params=params), swapped, partitioning, mesh, keep_partial_sums=True
     )
+    # Undo the permutation, leaving the device dim of the partials in front.
     inverse_order = (0, *(1 + order.index(i) for i in range(len(order))))
     return lambda x, y: jax.lax.transpose(matmul(y, x), inverse_order)
 
@@ -257,10 +258,12 @@ def _make_embedding_source(
     sizes = zip(rows.shape, batch_layout, strict=False)
     if not adds_rows or any(size % count_shards(axes, mesh) for size, axes in sizes):
         return None
+    # A layout has one tuple of mesh axes per dim, so this sum concatenates them.
     axes = sum(batch_layout, ())
     table_layout: AxesPerDim = without_axes(estimate.get_layout(node.results[0]), axes)
 
     def on_device(local_ids: jax.Array, ids: jax.Array, rows: jax.Array) -> jax.Array:
+        """Scatters ``rows`` into the local table shard, which holds the ids ``local_ids``."""
         ids = ids.astype(local_ids.dtype)
         if node.params["mode"] == jax.lax.GatherScatterMode.CLIP:
             ids = jnp.clip(ids, 0, table.shape[0] - 1)

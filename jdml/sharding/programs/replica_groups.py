@@ -23,6 +23,7 @@ def _ints(text: str) -> list[int]:
 
 
 def _iota(dims: str, transpose: str | None) -> np.ndarray:
+    """Evaluates HLO's ``[dims]T(transpose)``: consecutive ids, reshaped and then transposed."""
     ids = np.arange(math.prod(_ints(dims))).reshape(_ints(dims))
     return ids.transpose(_ints(transpose)) if transpose else ids
 
@@ -30,7 +31,8 @@ def _iota(dims: str, transpose: str | None) -> np.ndarray:
 def _parse_mesh_groups(match: re.Match[str]) -> list[list[int]]:
     """Parses groups written as ``mesh['a'=2,'b'=4], device_ids=([4,2]T(1,0)) {'a','b':(2)2}``.
 
-    ``'b':(p)s`` is the factor of size s of b that has p positions to its left (major) side.
+    A group consists of the devices that differ only along the axes in braces. ``'b':(p)s`` is a
+    sub-axis: the middle dim after axis b is reshaped to ``[p, s, -1]``.
     """
     sizes = {name: int(size) for name, size in re.findall(r"'?([^',=<>]+)'?=(\d+)", match["mesh"])}
     shape = list(sizes.values())
@@ -40,27 +42,34 @@ def _parse_mesh_groups(match: re.Match[str]) -> list[list[int]]:
         ids = np.array(_ints(match["list"])).reshape(shape)
     else:
         ids = np.arange(math.prod(shape)).reshape(shape)
-    chosen: dict[str, list[tuple[int, int]]] = {}
+    # Collect the (p, s) pairs of each axis in braces. A whole axis is (1, its size).
+    sub_axes: dict[str, list[tuple[int, int]]] = {}
     for ref in filter(None, (part.strip() for part in match["axes"].split(","))):
         name, _, sub = ref.partition(":(")
         pre, size = _ints(sub) if sub else (1, sizes[name.strip("'")])
-        chosen.setdefault(name.strip("'"), []).append((pre, size))
-    split: list[int] = []
-    grouped: list[int] = []
+        sub_axes.setdefault(name.strip("'"), []).append((pre, size))
+    # Reshape the mesh so that each sub-axis has its own dims, and then move these dims last.
+    split_shape: list[int] = []
+    group_dims: list[int] = []
     for name, size in sizes.items():
-        parts = chosen.get(name, [])
+        parts = sub_axes.get(name, [])
         boundaries = sorted({1, size, *(p for p, _ in parts), *(p * s for p, s in parts)})
         for low, high in itertools.pairwise(boundaries):
             if any(p <= low and high <= p * s for p, s in parts):
-                grouped.append(len(split))
-            split.append(high // low)
-    rest = [d for d in range(len(split)) if d not in grouped]
-    num_groups = math.prod(split[d] for d in rest)
-    return ids.reshape(split).transpose(rest + grouped).reshape(num_groups, -1).tolist()
+                group_dims.append(len(split_shape))
+            split_shape.append(high // low)
+    other_dims = [d for d in range(len(split_shape)) if d not in group_dims]
+    num_groups = math.prod(split_shape[d] for d in other_dims)
+    return (
+        ids.reshape(split_shape).transpose(other_dims + group_dims).reshape(num_groups, -1).tolist()
+    )
 
 
+# Explicit lists: replica_groups={{0,1},{2,3}}
 _LISTS = re.compile(r"\breplica_groups=(\{(?:\{[\d,]*\},?\s*)*\})")
+# [number of groups, group size] filled from an iota: replica_groups=[2,4]<=[4,2]T(1,0)
 _IOTA = re.compile(r"\breplica_groups=\[([\d,]+)\]<=\[([\d,]+)\](?:T\(([\d,]+)\))?")
+# Named mesh axes; see _parse_mesh_groups.
 _MESH = re.compile(
     r"\breplica_groups=@?mesh[\[<](?P<mesh>[^\]>]*)[\]>]"
     r"(?:,\s*device_ids=\((?:\[(?P<iota>[\d,]+)\](?:T\((?P<transpose>[\d,]+)\))?|(?P<list>[\d,]+))\))?"
@@ -106,6 +115,7 @@ def parse_groups(module: HloModule, kind: str, attributes: str) -> DeviceGroups:
     """Returns a collective's groups of device numbers; (source, target) pairs for a permute."""
     if kind != "collective-permute":
         return _to_device_numbers(module, attributes, _parse_replica_groups(attributes), kind)
+    # Matches source_target_pairs={{0,1},{1,0}} up to the next attribute.
     match = re.search(r"\bsource_target_pairs=\{([\d,{}\s]*?)\}(?:,\s*[a-z_]|\s*$|\s)", attributes)
     pairs = [_ints(p) for p in re.findall(r"\{([\d,]+)\}", match[1] + "}")] if match else []
     return _to_device_numbers(module, attributes, pairs, kind) if pairs else ()
@@ -131,12 +141,13 @@ def longest_chain(pairs: Sequence[Sequence[int]]) -> int:
     following = {source: target for source, target in pairs if source != target}
     heads = set(following) - set(following.values())
     longest, unvisited = 1, set(following)
+    # Walk the chains from their heads first, so that only cycles remain.
     for start in [*heads, *following]:
         length, device = 1, start
         while device in unvisited:
             unvisited.remove(device)
             device = following[device]
-            length += device != start
+            length += 0 if device == start else 1  # a cycle counts its start only once
         longest = max(longest, length)
     return longest
 
@@ -166,7 +177,8 @@ class MeshPositions:
             index = {device: i for i, device in enumerate(devices)}
             positions = np.array([index[device] for device in order])
         slices = np.array([getattr(d, "slice_index", None) or 0 for d in devices or []])
-        if num_devices * len(set(slices.tolist())) == positions.size > num_devices:
+        num_slices = len(set(slices.tolist()))
+        if num_devices * num_slices == positions.size and positions.size > num_devices:
             # On TPU each slice runs its own program, which numbers only the devices of the slice.
             positions = positions[slices[positions] == slices[positions[0]]]
         if positions.size != num_devices:
@@ -195,10 +207,8 @@ class MeshPositions:
 
         Pass ``check_coverage=False`` for the pairs of a permutation, which never cover their axes.
         """
-        if (
-            positions,
-            check_coverage,
-        ) not in self._axes_cache:  # a step uses a few groups many times
+        # A step uses a few groups many times.
+        if (positions, check_coverage) not in self._axes_cache:
             differs = np.zeros(len(self.names), bool)
             for group in positions:
                 points = np.stack(np.unravel_index(list(group), self.sizes))

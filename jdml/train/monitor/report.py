@@ -47,8 +47,8 @@ def plot_runs(
       metrics: Results of evaluations, such as ``val_accuracy``, which each get a further panel.
     """
     keys = {key for rows in runs.values() for row in rows for key in row}
-    evaluated = "train_loss" if "train_loss" in keys and "val_loss" not in keys else "val_loss"
-    curves = [_PanelSpec("step", "loss", evaluated, f"loss, {unit}" if unit else "loss")]
+    eval_key = "train_loss" if "train_loss" in keys and "val_loss" not in keys else "val_loss"
+    curves = [_PanelSpec("step", "loss", eval_key, f"loss, {unit}" if unit else "loss")]
     if len({rows[-1].get("bytes_sent") for rows in runs.values() if rows}) > 1:
         curves.append(curves[0]._replace(x="bytes_sent"))
     for metric in metrics:
@@ -84,23 +84,23 @@ def _draw_panel(
     """Plots each run's evaluations with markers, and its training values as a faint line."""
     x, train_key, eval_key, label = curves
     keys = {key for rows in runs.values() for row in rows for key in row}
-    has_steps = train_key in keys and train_key != eval_key
+    has_training_curve = train_key in keys and train_key != eval_key
     names: list[Named] = []
     visible_values: list[float] = []
-    saved: list[str] = []
+    saved_labels: list[str] = []
     for number, (name, rows) in enumerate(runs.items()):
         color = colour_of(number)
         style = {"color": color, "linestyle": "--" if number else "-"}  # lines may overlap
-        steps, training = _points(rows if has_steps else (), x, train_key)
-        evaluations, validation = _points(rows, x, eval_key)
-        panel.plot(steps, training, **(_FAINT if eval_key in keys else {"linewidth": 1}), **style)
-        panel.plot(evaluations, validation, **_MARKED, **style)
+        train_x, training = _points(rows if has_training_curve else (), x, train_key)
+        eval_x, validation = _points(rows, x, eval_key)
+        panel.plot(train_x, training, **(_FAINT if eval_key in keys else {"linewidth": 1}), **style)
+        panel.plot(eval_x, validation, **_MARKED, **style)
         # The first training losses are far above all others, and would flatten the curves.
         visible_values += validation + training[len(training) // 20 :]
         best = [row for row in rows[:-1] if row["step"] == saved_steps.get(name)]
         best_x, best_y = _points(best, x, eval_key)
         if best_y:
-            saved.append(format_value(best_y[0]))
+            saved_labels.append(format_value(best_y[0]))
             panel.plot(best_x, best_y, **_RING, color=color)
         if values := validation or training:
             text = textwrap.fill(name or ("validation" if validation else "training"), 16)
@@ -111,10 +111,10 @@ def _draw_panel(
     panel.set_ylabel(label, parse_math=False)
     if eval_key in keys:
         kind = "evaluation" if eval_key == "train_loss" else "validation"
-        entries = {"training": _FAINT} if has_steps else {}
+        entries = {"training": _FAINT} if has_training_curve else {}
         entries[kind] = _MARKED
-        if saved:
-            entries[f"kept model: {' and '.join(saved)}"] = _RING
+        if saved_labels:
+            entries[f"kept model: {' and '.join(saved_labels)}"] = _RING
         _add_legend(panel, entries, colour_of(0) if len(runs) == 1 else GREY)
     name_lines(panel, names, FONT)
 
@@ -162,10 +162,10 @@ def write_report(
     """Writes ``metrics.jsonl`` (all records), ``loss.png`` and ``summary.txt``; returns the folder.
 
     Raises:
-      ValueError: the folder has a ``metrics.jsonl`` with other contents. Nothing is written.
+      ValueError: the folder has a ``metrics.jsonl`` that is not a metrics log. Nothing is written.
     """
     folder = storage.as_path(folder)
-    read_metrics(folder / "metrics.jsonl")
+    read_metrics(folder / "metrics.jsonl")  # raises rather than overwrite an unrelated file
     folder.mkdir(parents=True, exist_ok=True)
     with storage.replacing(folder / "metrics.jsonl") as file:
         for name, rows in runs.items():

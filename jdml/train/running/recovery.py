@@ -91,7 +91,7 @@ class Rollback:
         if policy == "back" and checkpointer is None:
             raise ValueError('fit: if_not_finite="back" needs a checkpointer to go back to.')
         self._policy, self._checkpointer, self._console = policy, checkpointer, console
-        self._num_rollbacks: dict[int, int] = {}
+        self._num_rollbacks: dict[int, int] = {}  # by the step of the checkpoint
 
     def roll_back_or_raise(
         self, error: NotFiniteError, live: LiveState, is_stopping: bool, advice: str = ""
@@ -134,7 +134,8 @@ def reload(checkpointer: Checkpointer, live: LiveState, number: int | None = Non
     )
     for array in jax.tree.leaves(current):  # frees memory for the checkpoint
         array.delete()
-    # The checkpoint may have another number of workers, so reuse the policy of the first restore.
+    # The checkpoint may have another number of workers. Redistribute their error-feedback residuals
+    # by the same policy as in the first restore.
     residual = checkpointer.restored_with.get(number or checkpointer.latest_step() or 0, "mean")
     state = resume(checkpointer, shapes, live.step, residual, number)[0]
     live.replace(state, int(state.step))

@@ -32,7 +32,8 @@ def find_method_with_rounds(step: TrainStep) -> MethodDescription | None:
 
 def last_exchange_step(method: MethodDescription, num_steps: int) -> int | None:
     """Returns the last step up to ``num_steps`` with an exchange: 0 if none, None if unknown."""
-    if (first := method.first_exchange or method.period) is not None and num_steps < first:
+    first = method.first_exchange or method.period
+    if first is not None and num_steps < first:
         return 0
     if first is None or method.period is None:
         return None
@@ -41,6 +42,9 @@ def last_exchange_step(method: MethodDescription, num_steps: int) -> int | None:
 
 class RoundTracker:
     """The observed ends of rounds. All processes make the same calls and get the same results.
+
+    Call :meth:`start` once the step is compiled, and :meth:`add` after every step. Reading metrics
+    waits for the devices, so they stay queued until a query needs them.
 
     Attributes:
       method: The step's method with rounds, or None.
@@ -51,12 +55,16 @@ class RoundTracker:
         self.method, self.ends_are_known = find_method_with_rounds(step), False
         self._step, self._metrics_log = step, metrics_log
         self._unread: deque[tuple[int, Mapping[str, Any]]] = deque()
+        # The last step known to end a round, and whether it ran since ``start``, as opposed to
+        # being read from the log.
         self._last_end, self._has_seen_end = 0, False
-        # With local steps, a worker that skips still takes part in the round.
+        # Skipping a non-finite step also undoes its exchange. With local steps, however, a worker
+        # that skips still takes part in the round.
         self._undoes_steps = step.program.config.skip_not_finite and not step.local_steps
 
     def start(self, traffic: StepTraffic) -> None:
         """Starts tracking after the last logged step, given the compiled step's collectives."""
+        # Probe with dummy values: ``had_round`` gives None if these metrics cannot show a round.
         branches = dict.fromkeys(self._step.program.get_unweighted_metrics(), 0)
         has_branch_metrics = (
             traffic.had_round(branches) is not None and self._step.steps_per_call == 1
@@ -86,7 +94,8 @@ class RoundTracker:
 
     def next_possible_end(self, number: int) -> int:
         """Returns the first step after the latest one, ``number``, that may end a round."""
-        last, period = self.last_end_up_to(number), self.method and self.method.period
+        last = self.last_end_up_to(number)
+        period = self.method and self.method.period
         # Rounds logged before a resume may belong to another method, or have another period.
         return max(last + period, number + 1) if period and self._has_seen_end else number + 1
 

@@ -33,6 +33,7 @@ from jdml.train.saving.record import RECORD_FILE, Json, seal
 
 _log = logging.getLogger(__name__)
 _S3 = re.compile(r"s3:/+")
+# The beginnings of the error messages from requests that Orbax abandons after a failure.
 _ABANDONED = (
     "Event loop is closed",
     "Encountered error while reading array index",
@@ -66,13 +67,13 @@ def _hide_abandoned_requests() -> None:
     closed event loop, as a cancelled read may, or are garbage-collected unfinished. Each prints a
     long trace.
     """
-    before = sys.unraisablehook
+    previous_hook = sys.unraisablehook
 
     def hook(unraisable: Any) -> None:
         if not str(unraisable.exc_value).startswith(_ABANDONED):
-            before(unraisable)
+            previous_hook(unraisable)
 
-    if getattr(before, "__module__", None) != __name__:
+    if getattr(previous_hook, "__module__", None) != __name__:
         sys.unraisablehook = hook
 
 
@@ -103,6 +104,9 @@ class OrbaxManager(ocp.CheckpointManager):
         The run's next save raises the same error, with its cause and advice. The original traces
         are logged at debug level. So is Orbax's warning about a slow save, because the run reports
         saving time itself.
+
+        If a background save fails in a multi-process job, the filter also starts a timer that ends
+        this process unless the save has stopped by then.
         """
         if str(record.msg).startswith(_SLOW_SAVE):
             _log.debug(record.getMessage())
@@ -121,7 +125,7 @@ class OrbaxManager(ocp.CheckpointManager):
         return False
 
     def _end_if_still_saving(self, error: Exception) -> None:
-        """Exits, because after a failed save this process waits at another barrier than others."""
+        """Exits if a failed save still hangs at a barrier that the other processes never reach."""
         if self.is_saving_in_progress():
             end_process(
                 str(make_os_error(error, "a checkpoint was not saved", Path(self._folder_name)))
@@ -226,11 +230,11 @@ class _CancellingArrayHandler(ocp.type_handlers.ArrayHandler):
     """
 
     async def deserialize(self, *args: Any, **options: Any) -> Any:
-        callers = asyncio.all_tasks()
+        earlier_tasks = asyncio.all_tasks()
         try:
             return await super().deserialize(*args, **options)
         except Exception:
-            reads = asyncio.all_tasks() - callers
+            reads = asyncio.all_tasks() - earlier_tasks
             for read in reads:
                 read.cancel()
             await asyncio.gather(*reads, return_exceptions=True)

@@ -86,6 +86,8 @@ class LeafMatcher:
         )
         if saved is None or (len(dtypes) > 1 and not may_cast):
             return None
+        # An extra leading dim is accepted only if it indexed workers. If the checkpoint does not
+        # list its per-worker leaves, assume that they are the same as in the current state.
         had_worker_dim = saved_path in self._saved_per_worker or (
             not self._lists_per_worker and path in self._per_worker
         )

@@ -25,7 +25,8 @@ from jdml.train.step.validate import WorkerAxis
 
 def average_workers(region: WorkerRegion, per_worker: TrainState, state: TrainState) -> PyTree:
     """Returns ``(params, model_state)``, averaged over dim 0 wherever ``per_worker`` is True."""
-    (mesh, workers), flags = region, jax.tree.leaves((per_worker.params, per_worker.model_state))
+    mesh, workers = region
+    flags = jax.tree.leaves((per_worker.params, per_worker.model_state))
     leaves, treedef = jax.tree.flatten((state.params, state.model_state))
     stacked = {i: x for i, (x, flag) in enumerate(zip(leaves, flags, strict=True)) if flag}
     is_traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
@@ -87,12 +88,14 @@ def _compute_checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
     """Returns uint32 ``[workers, arrays, 2]``: sums of hashes of each element's bits and index."""
 
     def checksum(x: jax.Array) -> jax.Array:
+        # Each element's flat index within its worker's array makes the sum depend on the order.
         index = jnp.zeros(x.shape, jnp.uint32)
         for dim in range(1, x.ndim):
             index = index * np.uint32(x.shape[dim]) + jax.lax.broadcasted_iota(
                 "uint32", x.shape, dim
             )
         bits = jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.uint32)
+        # Two different seeds give two 32-bit checksums.
         hashes = (mix_bits(bits ^ mix_bits(index + np.uint32(seed))) for seed in (1, 0x9E3779B9))
         return jnp.stack([h.sum(range(1, x.ndim), dtype=jnp.uint32) for h in hashes], axis=1)
 
@@ -101,7 +104,7 @@ def _compute_checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
 
 
 def spans_processes(mesh: Mesh, workers: WorkerAxis) -> bool:
-    """Checks whether some worker has no device in some process."""
+    """Checks whether the workers differ in the set of processes that hold their devices."""
     dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
     grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(
         count_shards(workers, mesh), -1

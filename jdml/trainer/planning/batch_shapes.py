@@ -55,6 +55,9 @@ def plan_step_for_shapes(
 ) -> BuiltStep:
     """Returns the step for a global batch of these shapes. Every process must call this.
 
+    It first tries the existing memory policy (micro-batches, remat and chunking). If that may not
+    fit or would change the result, it searches for a new policy.
+
     Args:
       planned: The step for the example batch.
       costs: The cost models for the example batch.
@@ -80,6 +83,7 @@ def plan_step_for_shapes(
 
     layout, devices = plan_to_layout(plan), costs.devices
     if not is_even:  # The batch is replicated, so model the mesh without its batch axes.
+        # ``layout.samples`` is the number of shards of the batch.
         devices = devices[: len(devices) // layout.samples]
         layout = dataclasses.replace(layout, data=1, fsdp=1)
 
@@ -141,12 +145,12 @@ def _report(
     built: BuiltStep, before: StepPlan, budget: MemoryBudget, log: Callable[[str], None]
 ) -> None:
     """Warns if the new step exceeds the memory limit, or else logs a changed policy."""
-    plan, about = built.plan, f"a batch of another shape ({format_shapes(built.task.batch)})"
+    plan, subject = built.plan, f"a batch of another shape ({format_shapes(built.task.batch)})"
     assert plan.memory is not None
     if plan.memory.size > budget.limit:
         warn_once_per_job(
-            f"Trainer: {about} needs about {format_bytes(plan.memory.size)} on a device, which may "
-            f"use {format_bytes(budget.limit)}. Give the largest batch as the example."
+            f"Trainer: {subject} needs about {format_bytes(plan.memory.size)} on a device, which "
+            f"may use {format_bytes(budget.limit)}. Give the largest batch as the example."
         )
     elif plan.policy != before.policy:
-        log(f"{about} has a plan of its own: {'; '.join(describe_memory(plan))}")
+        log(f"{subject} has a plan of its own: {'; '.join(describe_memory(plan))}")

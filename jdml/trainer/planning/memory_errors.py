@@ -32,6 +32,7 @@ def make_no_mesh_error(
     elif any(costs.chunk_choices):
         advice = f". With remat='auto', huge arrays can be computed in chunks{advice}"
     advice, model = costs.chunk_choices.advice + advice, costs.chunked_model(max_chunks)
+    # Report the best attempt: the layout that needs least memory, with the most micro-batches.
     case = model.case(Layout(), limit)
     smallest = min(layouts, key=lambda x: case.predict(x).memory.total)
     case = model.case(smallest, limit, max(model.list_micro_batch_counts(smallest), default=None))

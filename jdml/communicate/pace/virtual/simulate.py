@@ -3,6 +3,8 @@
 It uses the same server and workers as the other backends. Updates and messages are really computed;
 only the times come from a random model. Events at the same time run in the order in which they were
 scheduled, and all random numbers depend on the seed, so that runs are reproducible bit for bit.
+
+A worker's *lease* is the time for which the server keeps it as a member without a heartbeat.
 """
 
 import math
@@ -96,14 +98,15 @@ def simulate(
             limits_versions and server.version >= num_versions
         ):
             break
+        # The periodic renewal of leases reschedules itself, so one queued event may be a deadlock.
         if len(queue) < 2:
             _check_deadlock(simulation)
-        now = queue.next_time
-        while next_evaluation <= now and next_evaluation <= end:
+        next_event_time = queue.next_time
+        while next_evaluation <= next_event_time and next_evaluation <= end:
             clock.virtual_seconds = VirtualSeconds(next_evaluation)
             record_evaluation()
             next_evaluation += every
-        if now > end:
+        if next_event_time > end:
             clock.virtual_seconds = VirtualSeconds(end)
             break
         queue.run_next()

@@ -51,7 +51,8 @@ class StackInterpreter:
 
     def __init__(self, stacks: Collection[StackedWeight]) -> None:
         self._stacks = stacks
-        # An entry keeps its operands alive, so that their ids stay unique.
+        # Maps an operation and its operands to (operands, results). An entry keeps its operands
+        # alive, so that their ids stay unique.
         self._cache: dict[Hashable, tuple[Any, list[Any]]] = {}
         # The arrays that were sliced out of stacks, or computed from such arrays, by id.
         self._unstacked: dict[int, Any] = {}
@@ -70,6 +71,7 @@ class StackInterpreter:
         ):
             return stack.join(*map(self.to_array, values))
         arrays = {id(x.array): x.array for x in values}
+        # With equally many layers in every chunk, there is no padding to reset to zero.
         if len(arrays) == 1 and assignment.equal:
             return values[0].array
         # Select each layer from its array. The arrays differ if the layers went through different
@@ -85,6 +87,8 @@ class StackInterpreter:
         if not isinstance(value, LayerSlice):
             return value
         array, stack, layer = value
+        # The first 3 dims index the layers. The weight's spec does not fit a reduced array, such as
+        # a norm, so that array is replicated.
         is_like_weight = array.ndim - 3 == len(stack.unstacked_spec) and 1 not in array.shape[3:]
         stack = stack if is_like_weight else dataclasses.replace(stack, unstacked_spec=P())
         sliced = self._memoize("split", [array], lambda: stack.split(array))[layer]
@@ -92,6 +96,15 @@ class StackInterpreter:
         return sliced
 
     def _apply(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        """Evaluates one equation by the first rule that applies.
+
+        1. The pipeline's stack and unstack primitives convert between slices and their stack.
+        2. An equation without ``LayerSlice`` operands runs on ordinary arrays.
+        3. Sharding constraints are dropped, calls are inlined, and a pure ``cond`` with an
+           ordinary index becomes a select.
+        4. The fallback cases of the module docstring slice their layers out of the stacks.
+        5. Anything else is vmapped over the stacks.
+        """
         kind = get_op_kind(equation)
         if equation.primitive is stack_p:
             first, stack = operands[0], equation.params["stack"]
@@ -105,10 +118,8 @@ class StackInterpreter:
         slices = [x for x in operands if isinstance(x, LayerSlice)]
         if not slices:
             return self._apply_to_arrays(equation, operands)
-        if (
-            get_primitive_name(equation) == "sharding_constraint"
-        ):  # its spec applies only to unstacked layers
-            return operands
+        if get_primitive_name(equation) == "sharding_constraint":
+            return operands  # the spec applies only to unstacked layers
         if kind is OpKind.CALL:  # the step has been differentiated, so a call is just its body
             return self.evaluate(get_bodies(equation)[0].jaxpr, operands)
         if (
@@ -178,6 +189,7 @@ class StackInterpreter:
     def _memoize(
         self, operation: Hashable, operands: Sequence[Any], compute: Callable[[], list[Any]]
     ) -> list[Any]:
+        # Arrays are compared by identity, and concrete scalars by value.
         key = operation, *(id(x) if np.ndim(x) else digest_constant(x) for x in operands)
         if key not in self._cache:
             self._cache[key] = operands, compute()

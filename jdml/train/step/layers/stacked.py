@@ -4,6 +4,8 @@ Normally the state has the model's pytree structure, with separate arrays for ea
 loop. Every step must then stack these arrays and send each layer to its pipeline stage
 (``jdml.partition.pipeline.stacked_weights``). To avoid this, a training loop converts the state to
 a ``StackedState`` once, and converts it back only for checkpoints, evaluation, or the user.
+
+A *stack* is one array that holds the same weight of all layers; a ``StackedWeight`` describes it.
 """
 
 import collections
@@ -68,8 +70,11 @@ class StateStacker:
         uses = collections.Counter(path for stack in stacks for path in stack.paths)
         mirrors = _find_mirroring_leaves(abstract)
         self.persistent_stacks: set[StackedWeight] = set()
+        # One group per array of ``StackedState.stacks``: a weight, or one of its optimizer moments.
         self._groups: list[_StackGroup] = []
         for stack in stacks:
+            # For each layer, {prefix: leaf index}, with prefixes like "params" and
+            # "opt_state/0/mu".
             layer_positions = [mirrors.get(path, {}) for path in stack.paths]
             layer_types = [
                 {name: self._leaves[i] for name, i in x.items()} for x in layer_positions
@@ -136,6 +141,7 @@ class StateStacker:
     def _join_leaves(
         self, leaves: list[Any], join: Callable[[StackedWeight, list[Any]], Any]
     ) -> StackedState:
+        """Builds a stacked state from an ordinary state's leaves, calling ``join`` per group."""
         stacks = [join(stack, [leaves[i] for i in positions]) for stack, positions in self._groups]
         rest = [None if i in self._in_stacks else x for i, x in enumerate(leaves)]
         return StackedState(jax.tree.unflatten(self._structure, rest), stacks)
@@ -143,6 +149,7 @@ class StateStacker:
     def _split_stacks(
         self, state: StackedState, split: Callable[[StackedWeight, Any], list[Any]]
     ) -> list[Any]:
+        """Returns the ordinary state's leaves, calling ``split`` to get each stack's layers."""
         layers: dict[int, Any] = {}
         for (stack, positions), array in zip(self._groups, state.stacks, strict=True):
             layers |= zip(positions, split(stack, array), strict=True)
