@@ -132,6 +132,7 @@ def one_bit_adam(
         return direction, OneBitAdamState(steps, mu, nu, residual, metrics)
 
     def convert(state: tuple[Any, ...], resume: Resume) -> tuple[Any, ...]:
+        """Adapts the restored state of the chain to a changed ``warmup_steps`` or ``b2``."""
         adam_state, saved = state[0], resume.saved_settings
         if "nu" in resume.new_fields:  # No variance was restored, so the warm-up restarts.
             return adam_state._replace(steps=jnp.zeros_like(adam_state.steps)), *state[1:]

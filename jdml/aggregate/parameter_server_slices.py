@@ -10,6 +10,9 @@ A leaf ``x`` is split along dim ``d``. Worker k of K owns every K-th index, begi
 The slices are interleaved and not contiguous, because a leaf may also be sharded over other mesh
 axes, and ``init`` does not know its spec. With interleaved slices, each device owns a part of the
 shard that it holds, for any spec. A slice has the rank and the spec of its leaf.
+
+``wire`` holds the step's random key and the leaves' specs, with which ``on_shards`` runs a function
+on each device's shards. A *residual* is the compression error that is added to the next message.
 """
 
 import dataclasses
@@ -79,11 +82,12 @@ class ServerSlices:
         means, new_errors = self._exchange(
             reduce_scatter_mean, self.num_workers, flat, errors, codec, wire
         )
-        if whole := drop_paths(flat, means):
-            mean, rest = exchange_mean(
-                whole, drop_paths(errors, means), self.axis, codec, None, wire
+        # Leaves that are not split have no owner, so every worker gets their full mean.
+        if unsplit := drop_paths(flat, means):
+            mean, unsplit_errors = exchange_mean(
+                unsplit, drop_paths(errors, means), self.axis, codec, None, wire
             )
-            means, new_errors = means | mean, new_errors | dict(rest)
+            means, new_errors = means | mean, new_errors | dict(unsplit_errors)
         return _like(tree, means), _like(residual, new_errors)
 
     def owned_to_all(
@@ -141,20 +145,25 @@ class ServerSlices:
         feedback = keeps_errors(codec)
 
         def on_shard(leaves: Flat, errors: Flat, key: jax.Array | None) -> tuple[Flat, ...]:
-            rows, owed = (
-                {path: self._apart(path, x, num_rows).swapaxes(0, 1) for path, x in tree.items()}
+            rows, error_rows = (
+                {
+                    path: self._deinterleave(path, x, num_rows).swapaxes(0, 1)
+                    for path, x in tree.items()
+                }
                 for tree in (leaves, errors)
             )
-            result = collective(rows, self.axis, codec, key=key, residual=owed or None)
+            result = collective(rows, self.axis, codec, key=key, residual=error_rows or None)
             trees = result if feedback else [result]
             return tuple({path: self._joined(path, x) for path, x in t.items()} for t in trees)
 
-        if not (leaves := self.cut(flat)):
+        leaves = self.cut(flat)
+        if not leaves:
             return {}, {}
-        out = on_shards(on_shard, wire, (leaves, self.cut(errors)), (wire.key,), 1 + feedback)
+        num_outputs = 2 if feedback else 1
+        out = on_shards(on_shard, wire, (leaves, self.cut(errors)), (wire.key,), num_outputs)
         return out[0], out[1] if feedback else {}
 
-    def _apart(self, path: str, x: jax.Array, num_rows: int) -> jax.Array:
+    def _deinterleave(self, path: str, x: jax.Array, num_rows: int) -> jax.Array:
         """Reshapes ``x`` to ``[n, num_rows, ...]``, where dim 1 indexes the slices.
 
         The split dim is moved to the front, because TPUs pad short trailing dims.
@@ -163,7 +172,7 @@ class ServerSlices:
         return first.reshape(-1, num_rows, *first.shape[1:])
 
     def _slice(self, path: str, x: jax.Array, me: jax.Array) -> jax.Array:
-        apart = self._apart(path, x, self.num_workers)
+        apart = self._deinterleave(path, x, self.num_workers)
         own = jax.lax.dynamic_index_in_dim(apart, me, 1, keepdims=False)
         return jnp.moveaxis(own, 0, self.dims[path])
 

@@ -22,6 +22,7 @@ BACKUP_SHARE = 3 / 16
 ABOUT_EQUAL = 1.05
 """A method that takes at most this many times as long as the fastest counts as equally fast."""
 _DRAWS = 1 << 18
+"""The approximate number of step times that ``step_factor`` simulates."""
 
 
 @dataclass(frozen=True)
@@ -86,38 +87,38 @@ def rank(setting: Setting, max_loss_gap: float = 0.02) -> list[Estimate]:
       setting: The run.
       max_loss_gap: Relative amount by which the final loss may exceed that of exact training.
     """
-    found = [estimate(method, setting, max_loss_gap) for method in MEASURED[setting.task]]
-    return sorted(found, key=lambda one: (one.refusal is not None, one.seconds))
+    estimates = [estimate(method, setting, max_loss_gap) for method in MEASURED[setting.task]]
+    return sorted(estimates, key=lambda x: (x.refusal is not None, x.seconds))
 
 
 def best(found: list[Estimate]) -> Estimate:
     """The method with the lowest loss among those within ``ABOUT_EQUAL`` times the fastest."""
-    fastest = min(one.seconds for one in found if one.refusal is None)
-    near = [one for one in found if not one.refusal and one.seconds <= ABOUT_EQUAL * fastest]
+    fastest = min(x.seconds for x in found if x.refusal is None)
+    fast_enough = [x for x in found if not x.refusal and x.seconds <= ABOUT_EQUAL * fastest]
     # Among equal losses, prefer the method closest to exact training: synchronous, and with the
     # most communication.
     return min(
-        near,
-        key=lambda one: (one.method.loss_gap, get_args(Kind).index(one.method.kind), -one.seconds),
+        fast_enough,
+        key=lambda x: (x.method.loss_gap, get_args(Kind).index(x.method.kind), -x.seconds),
     )
 
 
 def estimate(method: MeasuredMethod, setting: Setting, max_loss_gap: float) -> Estimate:
     """The prediction for one method."""
-    workers, spread = setting.workers, (setting.jitter, setting.slow_worker)
+    workers, variability = setting.workers, (setting.jitter, setting.slow_worker)
     backups = round(BACKUP_SHARE * workers)
     if method.kind == "asynchronous":
-        factor = asynchronous_factor(workers, *spread)
+        factor = asynchronous_factor(workers, *variability)
     else:
         num_backups = backups if method.kind == "backup" else 0
-        factor = step_factor(workers, *spread, every=method.every, num_backups=num_backups)
+        factor = step_factor(workers, *variability, every=method.every, num_backups=num_backups)
     refusal = None
     rounds = setting.steps // method.every
     if method.loss_gap > max_loss_gap:
         refusal = f"loss {method.loss_gap:+.1%}"
     elif rounds < method.min_rounds:
         refusal = f"{rounds} exchanges; needs {method.min_rounds}"
-    elif method.kind != "synchronous" and spread == (0, 1):
+    elif method.kind != "synchronous" and variability == (0, 1):
         refusal = "no slow workers"
     elif method.kind == "backup" and not backups:
         refusal = "too few workers"
@@ -176,6 +177,7 @@ def step_factor(
     for _ in range(every):
         totals += np.exp(jitter * rng.standard_normal(totals.shape))
     totals[:, 0] *= slow_worker
+    # Each simulated round ends with the slowest worker that is waited for.
     last = num_workers - 1 - num_backups
     return float(np.partition(totals, last, axis=1)[:, last].mean()) / every
 

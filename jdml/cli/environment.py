@@ -79,12 +79,12 @@ def restart_tuned() -> None:
     The process keeps its id and its standard streams. Another program that has called the command
     must not run twice, and is left alone.
     """
-    if _is_the_program() and (environment := tuned(os.environ)) != os.environ:
+    if _is_jdml_main_program() and (environment := tuned(os.environ)) != os.environ:
         with contextlib.suppress(OSError):
             os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
 
 
-def _is_the_program() -> bool:
+def _is_jdml_main_program() -> bool:
     """Whether Python is running only ``-m jdml``, or the script that pip has installed."""
     schemes = (sysconfig.get_default_scheme(), sysconfig.get_preferred_scheme("user"))
     scripts = [Path(sysconfig.get_path("scripts", scheme), "jdml").resolve() for scheme in schemes]

@@ -6,6 +6,10 @@ records the collective that sharding any other dim would cause. For ``y = x.sum(
     op.graph.join([x.dims[0]], [y.dims[0]])   # Sharding the rows of x shards y.
     op.reduce_if_sharded([x.dims[1]])         # Sharding the columns costs an all-reduce of y.
 
+``x.dims`` holds a graph-wide id for each dim of ``x``. ``join`` pairs up its arguments like
+``zip``, and skips pairs of unequal size or of size 1. A *scope* holds the graph's records for one
+(nested) jaxpr, and ``scope.repeats`` is the number of times that enclosing loops run that jaxpr.
+
 An unknown primitive joins nothing, and is assumed to all-gather its operands and results. A wrong
 or missing rule can cause extra communication, but it cannot change a value.
 
@@ -65,11 +69,9 @@ def add_jaxpr(
         operands = [read(variable) for variable in equation.invars]
         results = [graph.new_array(variable.aval) for variable in equation.outvars]
         values.update(zip(equation.outvars, results, strict=True))
-        kind, name, params = (
-            get_op_kind(equation),
-            get_primitive_name(equation),
-            get_equation_params(equation),
-        )
+        kind = get_op_kind(equation)
+        name = get_primitive_name(equation)
+        params = get_equation_params(equation)
         node = GraphNode(kind, name, params, operands, results, (*enclosing, equation))
         is_entered = kind is OpKind.SHARD_MAP and graph.enters_shard_maps
         rule = _shard_map_body_rule if is_entered else get_graph_rule(kind, name)
@@ -209,6 +211,7 @@ def _ragged_dot_rule(op: RuleContext, ragged: RaggedMatmul) -> None:
     (left, right, sizes), (result,), indices = op.operands, op.results, ragged.indices
     dim_by_index: dict[str, DimId] = {}
     for array, names in zip((left, right, result), indices[:3], strict=True):
+        # Each dim is joined with the first dim that had the same index.
         op.graph.join(array.dims, map(dim_by_index.setdefault, names, array.dims))
     op.graph.join(sizes.dims[:-1], (dim_by_index[name] for name in indices.sizes))
     op.graph.unshardable_dims.append(dim_by_index[GROUP])
@@ -326,6 +329,8 @@ def _reshape_rule(op: RuleContext) -> None:
 
     before = index_by_prefix_size(operand, op.params.get("dimensions"))
     after = index_by_prefix_size(result)
+    # Dims with equal prefix sizes lead the same merged or split dims: in [8, 4, 16] -> [8, 64], 8
+    # pairs with 8 and 4 with 64. Sharding an unpaired dim, here 16, costs an all-gather.
     for start in before.keys() & after.keys():
         old, new = before.pop(start), after.pop(start)
         op.graph.join_reshaped(op.make_all_gather(operand, old), op.make_all_gather(result, new))
@@ -381,6 +386,7 @@ def get_mixed_dims(node: GraphNode) -> Sequence[int]:
         return [i for i, size in enumerate(params["window_dimensions"]) if size > 1]
     if node.name == "fft":
         return range(rank - len(params["fft_lengths"]), rank)
+    # Primitives name this parameter differently. Without one, they operate on the last dim.
     names = ("axes", "axis", "dimensions", "dimension", "reduction_dimension")
     mixed = next((params[name] for name in names if name in params), -1)
     return [position % rank for position in (mixed if isinstance(mixed, Sequence) else [mixed])]
@@ -446,6 +452,7 @@ def _add_carries(op: RuleContext, initial: Sequence[GraphArray]) -> list[GraphAr
 
 
 def _scan_rule(op: RuleContext) -> None:
+    """Handles a scan, which maps ``(*constants, *carries, *xs)`` to ``(*carries, *ys)``."""
     num_constants, num_carries = get_scan_counts(op.equation)
     num_unstacked, length = num_constants + num_carries, op.params["length"]
     unstacked, stacked = op.operands[:num_unstacked], op.operands[num_unstacked:]

@@ -57,11 +57,13 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
 
     If several calls share a body, a matmul that is sensitive in one call is sensitive in all.
     """
-    # Each array is labeled with the arguments and the most recent matmuls that it depends on.
+    # Each array has a set of labels: ("argument", i) for the arguments and id(equation) for the
+    # most recent matmuls that it depends on, plus "integers" if it holds integer values. `<=` and
+    # `>=` below are subset tests.
     arguments = [frozenset({("argument", i)}) for i in range(len(open_jaxpr(jaxpr).invars))]
-    matmul_inputs: dict[int, Labels] = {}
-    integer_matmuls: set[int] = set()
-    sensitive: set[Hashable] = set()
+    matmul_inputs: dict[int, Labels] = {}  # Maps id(matmul) to the labels of its operands.
+    integer_matmuls: set[int] = set()  # The ids of matmuls that read integer values.
+    sensitive: set[Hashable] = set()  # The labels that reach an operand that must be exact.
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         kind = get_op_kind(equation)

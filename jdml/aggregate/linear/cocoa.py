@@ -4,6 +4,11 @@ Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R t
 sample weights, and the *margins* are the predictions ``X w + b``. D is the dual objective, α holds
 one dual variable per sample, and λ is the l2 strength. ``problem.rows`` is X in K blocks, one per
 worker, and ``rows.each(f, per_worker, shared)`` runs f on every block.
+
+``u = (1/λn) Σ s_i α_i x_i`` determines the weights by soft thresholding: ``w = soft(u, κ)`` with
+``κ = l1 / l2``. In a round, each worker proposes changes Δα and Δu from a subproblem whose
+curvature is multiplied by σ' (``sigma``), and the changes are applied with the step size γ.
+:func:`cocoa` explains the three ways to set γ and σ': fixed, measured and searched.
 """
 
 import dataclasses
@@ -69,12 +74,13 @@ class LocalSDNA:
         check_int("LocalSDNA", "block", self.block)
 
     def __call__(self, loss, samples, weight, alpha, u, seed, sigma):
-        stretched = samples._replace(scale=sigma * samples.scale, q=sigma * samples.q)
+        scaled = samples._replace(scale=sigma * samples.scale, q=sigma * samples.q)
         n, size = len(alpha), min(self.block, len(alpha))
+        # Each of the ceil(n / size) rows indexes one block. The last block wraps around.
         order = jnp.resize(jnp.arange(n), (-(-n // size), size))
         order = jnp.tile(order, (self.passes, 1))
-        new, ahead = ascend_blocks(loss, stretched, weight, alpha, u, order)
-        return new - alpha, (ahead - u) / sigma
+        new_alpha, new_u = ascend_blocks(loss, scaled, weight, alpha, u, order)
+        return new_alpha - alpha, (new_u - u) / sigma
 
 
 class CoCoAState(NamedTuple):
@@ -130,20 +136,20 @@ class CoCoA(gap.DualMethod, Stochastic):
     def init(self, problem, params):
         rows = problem.rows
         alpha = gap.first_alpha(problem, params)
-        num, d = max(rows.grid), rows.shape[1]
+        num_workers, d = max(rows.grid), rows.shape[1]
         state = CoCoAState(
             rows.parts(alpha),
             gap.dual_to_primal(problem, alpha),
             jnp.zeros((), jnp.int32),
             jax.random.key(0),
-            () if self.codec is None else jnp.zeros((num, d), jnp.float32),
-            jnp.full((), num, problem.dtype) if self.sigma == "measured" else (),
+            () if self.codec is None else jnp.zeros((num_workers, d), jnp.float32),
+            jnp.full((), num_workers, problem.dtype) if self.sigma == "measured" else (),
         )
         if not self._searches(problem):
             return state
         kappa = kappa_of(problem)
         return state._replace(
-            sigma=jnp.full((), min(self.sigma or LEAST_SIGMA, num), problem.dtype),
+            sigma=jnp.full((), min(self.sigma or LEAST_SIGMA, num_workers), problem.dtype),
             v=params.w if kappa is None else params.w + kappa * jnp.sign(params.w),
             value=problem.value(params),
             dual=gap.dual_value(problem, alpha, state.u),
@@ -154,7 +160,7 @@ class CoCoA(gap.DualMethod, Stochastic):
 
     def step(self, problem, state):
         if self._searches(problem):
-            return self._searched(problem, state)
+            return self._step_with_search(problem, state)
         rows = problem.rows
         num_workers = max(rows.grid)
         gamma: Any = 1 / num_workers if self.gamma is None else self.gamma
@@ -163,19 +169,19 @@ class CoCoA(gap.DualMethod, Stochastic):
         if gamma == "search":  # A single worker needs no search.
             gamma, sigma = 1.0, 1.0
         sigma = gamma * num_workers if sigma is None else sigma
-        d_alpha, d_u = self._ascents(problem, state, state.u, sigma)
+        d_alpha, d_u = self._solve_subproblems(problem, state, state.u, sigma)
         total, residual = self._sum(rows, d_u, state)
         if measured:
             # The workers' gains add up if |Σ Δu_k|² <= σ' Σ |Δu_k|²; otherwise the step is reduced.
-            apart = jnp.sum(d_u * d_u)
-            together = jnp.where(apart > 0, jnp.sum(total * total) / apart, 1.0)
-            gamma = jnp.minimum(1.0, sigma / together).astype(sigma.dtype)
-            sigma = jnp.clip(together, 1.0, num_workers).astype(sigma.dtype)
+            sum_of_squares = jnp.sum(d_u * d_u)
+            ratio = jnp.where(sum_of_squares > 0, jnp.sum(total * total) / sum_of_squares, 1.0)
+            gamma = jnp.minimum(1.0, sigma / ratio).astype(sigma.dtype)
+            sigma = jnp.clip(ratio, 1.0, num_workers).astype(sigma.dtype)
             state = state._replace(sigma=sigma)
         alpha, u = state.alpha + gamma * d_alpha, state.u + gamma * total
         return state._replace(alpha=alpha, u=u, num_rounds=state.num_rounds + 1, residual=residual)
 
-    def _ascents(self, problem, state, u, sigma):
+    def _solve_subproblems(self, problem, state, u, sigma):
         """Changes of each worker's α and u, starting from u: ``[K, n_k]``, ``[K, d]``."""
         rows = problem.rows
         samples = samples_of(problem)
@@ -193,29 +199,32 @@ class CoCoA(gap.DualMethod, Stochastic):
             (u, samples.kappa, sigma),
         )
 
-    def _searched(self, problem, state):
+    def _step_with_search(self, problem, state):
         """A round with ``gamma="search"``, which searches the steps of both α and v."""
         penalty, num_workers = problem.penalty, max(problem.rows.grid)
         kappa = kappa_of(problem)
-        share = state.sigma / num_workers
-        seen = share * state.u + (1 - share) * state.v
-        d_alpha, d_u = self._ascents(problem, state, seen, state.sigma)
+        tau = state.sigma / num_workers
+        start = tau * state.u + (1 - tau) * state.v
+        d_alpha, d_u = self._solve_subproblems(problem, state, start, state.sigma)
         total = jnp.sum(d_u, axis=0)
 
         # A parabola in γ is a lower bound of D, because the conjugate losses are convex and the
         # curvature of R* is bounded.
-        whole = gap.dual_value(problem, (state.alpha + d_alpha).ravel(), jnp.zeros_like(total))
-        rise = whole - state.dual - penalty.conjugate(penalty.l2 * state.u)
-        rise = rise - penalty.l2 * dot(soft(state.u, kappa), total)
-        bend = penalty.l2 * dot(total, total)
-        gamma = jnp.where(bend > 0, jnp.clip(rise / bend, 0.0, 1.0), 0.0)
+        dual_loss_term = gap.dual_value(
+            problem, (state.alpha + d_alpha).ravel(), jnp.zeros_like(total)
+        )
+        slope = dual_loss_term - state.dual - penalty.conjugate(penalty.l2 * state.u)
+        slope = slope - penalty.l2 * dot(soft(state.u, kappa), total)
+        curvature = penalty.l2 * dot(total, total)
+        gamma = jnp.where(curvature > 0, jnp.clip(slope / curvature, 0.0, 1.0), 0.0)
         alpha, u = state.alpha + gamma * d_alpha, state.u + gamma * total
         dual = gap.dual_value(problem, alpha.ravel(), u)
 
+        # Search the primal step, then adapt σ' to how much of the duality gap is left.
         v, value = lowest(problem, state.v, state.u + total)
-        slow = value - dual > SLOW * (state.value - state.dual)
-        least = min(self.sigma or LEAST_SIGMA, num_workers)
-        sigma = jnp.where(slow, 2 * state.sigma, jnp.maximum(state.sigma / 2, least))
+        is_slow = value - dual > SLOW * (state.value - state.dual)
+        min_sigma = min(self.sigma or LEAST_SIGMA, num_workers)
+        sigma = jnp.where(is_slow, 2 * state.sigma, jnp.maximum(state.sigma / 2, min_sigma))
         state = state._replace(alpha=alpha, u=u, num_rounds=state.num_rounds + 1)
         return state._replace(sigma=jnp.minimum(sigma, num_workers), v=v, value=value, dual=dual)
 

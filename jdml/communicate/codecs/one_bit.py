@@ -34,20 +34,20 @@ class OneBit(BlockCodes):
         return 4 if self.scale == "mean" else 8
 
     def measure(self, blocks: jax.Array) -> dict[str, jax.Array]:
-        # After scaling, the largest element lies between 2^-80 and 2^80. Sums then do not overflow,
-        # and no significant element underflows.
-        top = largest(blocks)
-        by = lift_for(top)
-        lifted = lift(blocks, jax.tree.map(lambda x: x[..., None], by))
+        # `lift` rescales each block, and `lower` undoes that. In between, the largest element lies
+        # between 2^-80 and 2^80, so sums do not overflow and no significant element underflows.
+        peak = largest(blocks)
+        scaling = lift_for(peak)
+        scaled = lift(blocks, jax.tree.map(lambda x: x[..., None], scaling))
         if self.scale == "mean":
-            return {"mean": lower(total(jnp.abs(lifted)) / self.block, by)}
-        num_negative = total((bits_of(blocks) >> 31) & 1)
-        negative = total(jnp.minimum(lifted, 0)) / jnp.maximum(num_negative, 1)
-        positive = total(jnp.maximum(lifted, 0)) / jnp.maximum(self.block - num_negative, 1)
-        zero_or_nan = top - top  # 0, or NaN if the block has an infinity
+            return {"mean": lower(total(jnp.abs(scaled)) / self.block, scaling)}
+        num_negative = total((bits_of(blocks) >> 31) & 1)  # Bit 31 is the sign.
+        negative = total(jnp.minimum(scaled, 0)) / jnp.maximum(num_negative, 1)
+        positive = total(jnp.maximum(scaled, 0)) / jnp.maximum(self.block - num_negative, 1)
+        zero_or_nan = peak - peak  # 0, or NaN if the block has an infinity
         return {
-            "negative": lower(negative + zero_or_nan, by),
-            "positive": lower(positive + zero_or_nan, by),
+            "negative": lower(negative + zero_or_nan, scaling),
+            "positive": lower(positive + zero_or_nan, scaling),
         }
 
     def grid(self, scales: dict[str, jax.Array]) -> dict[str, jax.Array]:

@@ -56,9 +56,9 @@ def exchange_rows(
     check_names(name, axis)
     check_codec(name, codec, reducers=False)
     num_workers = check_call(name, x, axis, codec, key, residual)
-    inner, feedback = split_feedback(codec)
-    assert inner is None or isinstance(inner, Codec)
-    encoder = Uncompressed() if inner is None or num_workers == 1 else inner
+    base_codec, feedback = split_feedback(codec)
+    assert base_codec is None or isinstance(base_codec, Codec)
+    encoder = Uncompressed() if base_codec is None or num_workers == 1 else base_codec
     for path, leaf in leaves_with_paths(x):
         _check_dims(name, path, jnp.shape(leaf), num_workers, cut, join)
     leaves, treedef = jax.tree.flatten(jax.tree.map(jnp.asarray, x))
@@ -66,19 +66,19 @@ def exchange_rows(
     if feedback:
         residuals = jax.tree.leaves(residual)
         values = [a.astype(jnp.float32) + e for a, e in zip(leaves, residuals, strict=True)]
-    elif inner is not None:
+    elif base_codec is not None:
         values = [a.astype(jnp.float32) for a in leaves]
     num_rows = 1 if cut is None else num_workers
     matrices = [_split(mark_varying(a, axis), num_rows, cut or 0) for a in values]
-    num_back = 1 if join is None else num_workers
-    results, errors = _in_buckets(exchange, matrices, num_back, encoder, key)
+    num_received = 1 if join is None else num_workers
+    results, errors = _in_buckets(exchange, matrices, num_received, encoder, key)
     out, new_residuals = [], []
     for leaf, result, error in zip(leaves, results, errors, strict=True):
-        block = list(leaf.shape)
+        chunk_shape = list(leaf.shape)
         if cut is not None:
-            block[cut] //= num_workers
-        out.append(_merge(result, block, cut or 0, join or 0).astype(leaf.dtype))
-        new_residuals.append(_merge(error, block, cut or 0, cut or 0))
+            chunk_shape[cut] //= num_workers
+        out.append(_merge(result, chunk_shape, cut or 0, join or 0).astype(leaf.dtype))
+        new_residuals.append(_merge(error, chunk_shape, cut or 0, cut or 0))
     tree = jax.tree.unflatten(treedef, out)
     return (tree, jax.tree.unflatten(treedef, new_residuals)) if feedback else tree
 
@@ -131,6 +131,10 @@ def _in_buckets(
     """Concatenates small matrices and exchanges them together.
 
     Only matrices of the same dtype that vary over the same mesh axes are concatenated.
+
+    Returns:
+      Two lists with an entry per matrix: the ``num_back`` received rows, and the compression error
+      of the sent rows.
     """
     kinds = [(varying_axes(rows), rows.dtype) for rows in matrices]
     buckets = group_into_buckets(kinds, [rows.size for rows in matrices], BUCKET_ELEMENTS)

@@ -1,5 +1,9 @@
 """A Pallas TPU kernel for block-wise quantization in one pass over the data.
 
+A *block* is a group of elements that share a scale. To pack p codes into a byte, the blocks of a
+row are split into p consecutive *runs*, each of which fills its own bits of the bytes. One step of
+the kernel's grid processes a *tile*: the same range of blocks from every run.
+
 The scale of a block must be known before its first element is encoded. XLA therefore makes two
 passes and reads every element twice, while the kernel keeps the block in the chip's memory. For 16
 Mi elements in blocks of 256, encoded to int8 and compiled for v5e (libtpu 0.0.51):
@@ -89,12 +93,13 @@ def encode_blocks(
 
     num_rows, n, block = blocks.shape
     num_runs = 8 // width
-    run = n // num_runs
-    tile = _tile(run, block, num_runs)
-    num_tiles = -(-run // tile)
+    run_length = n // num_runs
+    tile = _tile(run_length, block, num_runs)
+    num_tiles = -(-run_length // tile)
+    # The maxima of a tile are stored as `lines` rows of LANES elements.
     lines = num_runs * tile // LANES
 
-    def of_run(k: int) -> pl.BlockSpec:
+    def run_spec(k: int) -> pl.BlockSpec:
         return pl.BlockSpec((1, tile, block), lambda r, i: (r, i + k * num_tiles, 0))
 
     # The results vary over the same mesh axes as the blocks.
@@ -102,18 +107,19 @@ def encode_blocks(
     codes, largest = pl.pallas_call(
         functools.partial(_kernel, width=width, to_codes=to_codes),
         grid=(num_rows, num_tiles),
-        in_specs=[of_run(k) for k in range(num_runs)],
-        out_specs=[of_run(0), pl.BlockSpec((1, 1, lines, LANES), lambda r, i: (r, i, 0, 0))],
+        in_specs=[run_spec(k) for k in range(num_runs)],
+        out_specs=[run_spec(0), pl.BlockSpec((1, 1, lines, LANES), lambda r, i: (r, i, 0, 0))],
         out_shape=[
-            out((num_rows, run, block), jnp.uint8),
+            out((num_rows, run_length, block), jnp.uint8),
             out((num_rows, num_tiles, lines, LANES), jnp.float32),
         ],
         compiler_params=pltpu.CompilerParams(dimension_semantics=("parallel", "parallel")),
         interpret=interpret,
         name="encode_blocks",
     )(*[blocks] * num_runs)
+    # Reorder the maxima by run instead of by tile, and drop the padding of the last tile.
     largest = largest.reshape(num_rows, num_tiles, num_runs, tile).swapaxes(1, 2)
-    return codes, largest.reshape(num_rows, num_runs, -1)[:, :, :run].reshape(num_rows, n)
+    return codes, largest.reshape(num_rows, num_runs, -1)[:, :, :run_length].reshape(num_rows, n)
 
 
 def _tile(run: int, block: int, num_runs: int) -> int:
@@ -134,6 +140,7 @@ def _kernel(*refs: Any, width: int, to_codes: ToCodes) -> None:
         # the results for many blocks fill a register, instead of one lane in each of many
         # registers.
         x = ref[0].T
+        # Clearing the sign bit gives integers that are ordered like |x|, with NaN the largest.
         bits = jax.lax.bitcast_convert_type(x, jnp.int32) & jnp.int32(0x7FFFFFFF)
         largest = jnp.max(bits, axis=0, keepdims=True)
         largest = jax.lax.bitcast_convert_type(largest, jnp.float32)

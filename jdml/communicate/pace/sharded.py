@@ -1,4 +1,9 @@
-"""A parameter server that is sharded over several servers, with equal bytes per shard."""
+"""A parameter server that is sharded over several servers, with equal bytes per shard.
+
+Workers *pull* the parameters and *push* updates. A server's *version* counts changes of its
+parameters, and a worker's *clock* counts its pushes. The *pace* decides when workers must wait. A
+*share* lists the slices of leaves that one server holds, and a ``Parcel`` is an encoded message.
+"""
 
 import itertools
 from collections.abc import Callable, Iterable, Sequence
@@ -24,14 +29,17 @@ class LeafSlice(NamedTuple):
 
 def equal_shares(leaves: Sequence[np.ndarray], num_shares: int) -> list[list[LeafSlice]]:
     """Splits the elements of all leaves, in order, into shards of equal size in bytes."""
-    ends = np.cumsum([0] + [x.nbytes for x in leaves])
-    cuts = [int(ends[-1]) * k // num_shares for k in range(num_shares + 1)]
+    offsets = np.cumsum([0] + [x.nbytes for x in leaves])
+    boundaries = [int(offsets[-1]) * k // num_shares for k in range(num_shares + 1)]
     shares: list[list[LeafSlice]] = []
-    for low, high in itertools.pairwise(cuts):
+    for low, high in itertools.pairwise(boundaries):
         share = []
         for i, x in enumerate(leaves):
+            # Convert both byte boundaries to element indices of this leaf, rounded up and clipped
+            # to [0, x.size].
             start, stop = (
-                min(max(-(-(cut - int(ends[i])) // x.itemsize), 0), x.size) for cut in (low, high)
+                min(max(-(-(byte - int(offsets[i])) // x.itemsize), 0), x.size)
+                for byte in (low, high)
             )
             if start < stop:
                 share.append(LeafSlice(i, start, stop))
@@ -149,8 +157,8 @@ class ShardedServer:
 
     def resume(self, worker: int) -> tuple[int, int] | None:
         """As ``Server.resume``; returns ``None`` if the servers have different answers."""
-        standings = {s.resume(worker) for s in self.servers}
-        return standings.pop() if len(standings) == 1 else None
+        answers = {s.resume(worker) for s in self.servers}
+        return answers.pop() if len(answers) == 1 else None
 
     def heartbeat(self, worker: int, incarnation: int) -> None:
         self._each(lambda s: s.heartbeat(worker, incarnation))
@@ -221,7 +229,7 @@ class ShardedServer:
             if shard is None:
                 return None
             shards.append(shard)
-        return self._together(shards)
+        return self._combine_snapshots(shards)
 
     def pull(
         self,
@@ -231,9 +239,11 @@ class ShardedServer:
         **at: Any,
     ) -> ShardedSnapshot:
         """As ``Server.pull``; ``timeout`` applies to each server separately."""
-        return self._together(self._each(lambda s: s.pull(worker, max_staleness, timeout, **at)))
+        return self._combine_snapshots(
+            self._each(lambda s: s.pull(worker, max_staleness, timeout, **at))
+        )
 
-    def _together(self, shards: Sequence[Snapshot]) -> ShardedSnapshot:
+    def _combine_snapshots(self, shards: Sequence[Snapshot]) -> ShardedSnapshot:
         return ShardedSnapshot(
             tuple(s.version for s in shards), min(s.min_clock for s in shards), tuple(shards), self
         )

@@ -1,5 +1,7 @@
 """Common communication graphs, and graphs from a list of edges.
 
+In a *round* of gossip, worker i replaces its value by ``sum_j W_ij x_j``; W is the mixing matrix.
+
 Undirected graphs have Metropolis weights. These only depend on the degrees of neighbors, and give
 a symmetric, doubly stochastic matrix for every connected graph (Xiao & Boyd, "Fast Linear
 Iterations for Distributed Averaging", 2004; Xiao, Boyd & Lall 2005)::
@@ -66,7 +68,7 @@ def exponential(n: int) -> Graph:
     check_int("exponential", "n", n)
     hops = _powers(n)
     edges = [(i, (i + hop) % n) for hop in hops for i in range(n)]
-    return _pushing(n, edges, f"exponential({n})")
+    return _push_sum_graph(n, edges, f"exponential({n})")
 
 
 def one_peer_exponential(n: int) -> Graph:
@@ -114,19 +116,19 @@ def random_regular(n: int, degree: int, seed: int) -> Graph:
     """
     check_int("random_regular", "n", n)
     name = f"random_regular({n}, {degree}, {seed})"
-    least = 0 if n == 1 else 1 if n == 2 else 2
-    if not is_int(degree) or not least <= degree < n or n * degree % 2:
+    min_degree = 0 if n == 1 else 1 if n == 2 else 2
+    if not is_int(degree) or not min_degree <= degree < n or n * degree % 2:
         raise ValueError(
             f"{name}: {n} workers cannot all have {degree!r} neighbors and be connected; expected "
-            f"{least} <= degree <= {n - 1} with n * degree even."
+            f"{min_degree} <= degree <= {n - 1} with n * degree even."
         )
     check_int("random_regular", "seed", seed, 0, 2**64 - 1)
     rng = np.random.Generator(np.random.Philox(key=np.array([seed, degree], np.uint64)))
     # For a dense graph, draw its complement, which is sparse and therefore easier.
-    lacks = n - 1 - degree
+    complement_degree = n - 1 - degree
     for _ in range(1000):
-        edges = _pair(n, min(degree, lacks), rng)
-        if lacks < degree:
+        edges = _pair(n, min(degree, complement_degree), rng)
+        if complement_degree < degree:
             edges = {(i, j) for i in range(n) for j in range(i + 1, n)} - edges
         if _connected(n, sorted(edges)):
             return _metropolis(n, sorted(edges), name)
@@ -162,11 +164,14 @@ def random_pairs(n: int, period: int, seed: int) -> Graph:
     check_int("random_pairs", "period", period)
     check_int("random_pairs", "seed", seed, 0, 2**64 - 1)
     rng = np.random.Generator(np.random.Philox(key=np.array([seed, period], np.uint64)))
+    # A single round of pairs cannot connect more than two workers, so no draw is tried then.
     for _ in range(1000 if n <= 2 or period > 1 else 0):
         orders = [rng.permutation(n).tolist() for _ in range(period)]
         rounds = [list(zip(order[0::2], order[1::2], strict=False)) for order in orders]
         if _connected(n, [pair for pairs in rounds for pair in pairs]):
-            return Graph([_with_own(_matrix(n, pairs, 1 / 2)) for pairs in rounds], name=name)
+            return Graph(
+                [_with_self_weights(_matrix(n, pairs, 1 / 2)) for pairs in rounds], name=name
+            )
     raise ValueError(
         f"{name}: in 1000 random draws, the pairs of {period} rounds did not connect {n} workers. "
         "Use a longer period."
@@ -201,7 +206,7 @@ def from_edges(
     name = f"from_edges({n}, {len(edges)} edges)"
     pairs = _checked_edges(n, edges, directed, name)
     if weights is None:
-        return _pushing(n, pairs, name) if directed else _metropolis(n, pairs, name)
+        return _push_sum_graph(n, pairs, name) if directed else _metropolis(n, pairs, name)
     given = np.asarray(weights, dtype=np.float64)
     if given.shape == (n, n):
         _check_support(given, pairs, directed, name)
@@ -211,7 +216,7 @@ def from_edges(
             f"{name}: weights has shape {given.shape}; expected one per edge ({len(pairs)},) or "
             f"the mixing matrix ({n}, {n})."
         )
-    return Graph([_with_own(_matrix(n, pairs, given, directed))], directed, name)
+    return Graph([_with_self_weights(_matrix(n, pairs, given, directed))], directed, name)
 
 
 def _matrix(
@@ -230,16 +235,16 @@ def _metropolis(n: int, edges: Sequence[Edge], name: str, shape: tuple[int, ...]
     linked = _matrix(n, edges)
     degree = linked.sum(axis=0)
     matrix = linked / (1 + np.maximum.outer(degree, degree))
-    return Graph([_with_own(matrix)], name=name, shape=shape)
+    return Graph([_with_self_weights(matrix)], name=name, shape=shape)
 
 
-def _pushing(n: int, edges: Sequence[Edge], name: str) -> Graph:
+def _push_sum_graph(n: int, edges: Sequence[Edge], name: str) -> Graph:
     """A directed graph in which each worker divides its value equally."""
     linked = _matrix(n, edges, directed=True)
-    return Graph([_with_own(linked / (1 + linked.sum(axis=0)))], directed=True, name=name)
+    return Graph([_with_self_weights(linked / (1 + linked.sum(axis=0)))], directed=True, name=name)
 
 
-def _with_own(matrix: Matrix) -> Matrix:
+def _with_self_weights(matrix: Matrix) -> Matrix:
     """Sets the diagonal so that every column sums to 1."""
     return matrix + np.diag(1 - matrix.sum(axis=0))
 
@@ -253,21 +258,25 @@ def _ascending(i: int, j: int) -> Edge:
 
 
 def _pair(n: int, degree: int, rng: np.random.Generator) -> set[Edge]:
-    """Draws random edges, ``degree`` for each of ``n`` workers."""
+    """Draws random edges, ``degree`` for each of ``n`` workers.
+
+    Each worker has ``degree`` stubs (edge ends), which are paired at random. Stubs that would form
+    a self-loop or a repeated edge are shuffled again. After 100 shuffles the draw starts over.
+    """
     while True:
         edges: set[Edge] = set()
         stubs = np.repeat(np.arange(n), degree)
         for _ in range(100):
             rng.shuffle(stubs)
-            left = []
+            unpaired = []
             for i, j in stubs.reshape(-1, 2).tolist():
                 if i == j or _ascending(i, j) in edges:
-                    left += [i, j]
+                    unpaired += [i, j]
                 else:
                     edges.add(_ascending(i, j))
-            if not left:
+            if not unpaired:
                 return edges
-            stubs = np.array(left)
+            stubs = np.array(unpaired)
 
 
 def _connected(n: int, edges: Sequence[Edge]) -> bool:

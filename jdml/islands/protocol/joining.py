@@ -1,5 +1,9 @@
 """Joins an island to a job: creates or validates the job, and claims the island's name.
 
+An *island* trains on its own, and exchanges weight updates with the other islands of its *job*
+through a *store* (a folder or bucket). It rewrites a heartbeat there at least every ``beat``
+seconds. ``create`` never overwrites and returns the stored object, so a race has one winner.
+
 The first island writes ``run.json`` to the shared store, and later islands check that their
 settings and initial weights match it. Each launch of an island is an *incarnation* (``life`` in the
 store). It claims the name by creating a numbered record, so that no two processes use one name. An
@@ -117,7 +121,8 @@ def open_job(
     if job is None:
         for name, data in files.items():
             store.create(f"files/{name}", data)
-        _check_same_job(job := Job(store, create(store, "run.json", spec, dict), scratch), spec)
+        job = Job(store, create(store, "run.json", spec, dict), scratch)
+        _check_same_job(job, spec)  # Another island may have won the race to create the job.
     return job
 
 
@@ -126,7 +131,7 @@ def check_length(
 ) -> bool:
     """Returns whether an island with ``num_steps`` steps extends the job.
 
-    ``is_early`` is as for :func:`check_name`.
+    With ``is_early``, islands whose heartbeat is old by this machine's clock count as stopped.
 
     Raises:
       ValueError: it has fewer steps than the job, or more while the job is running.
@@ -198,10 +203,11 @@ def _check_same_job(job: Job, expected: dict[str, Any]) -> None:
         _refuse(job, "the trained weights in a different order")
     if spec["frozen"] != expected["frozen"]:
         _refuse(job, "different frozen weights")
-    for (path, *_), there, here in zip(
+    for (path, *_), stored_sketch, local_sketch in zip(
         spec["leaves"], spec["sketch"], expected["sketch"], strict=True
     ):
-        if not np.allclose(there, here, rtol=0, atol=ROUNDING * there[1]):
+        # Each sketch is [sum, norm].
+        if not np.allclose(stored_sketch, local_sketch, rtol=0, atol=ROUNDING * stored_sketch[1]):
             _refuse(job, f"different initial weights ({path} differs)")
 
 
@@ -230,29 +236,39 @@ def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, log: 
     """Begins the next incarnation of the island's name, by creating its record.
 
     An earlier incarnation that was only suspended ends when it finds the new one. The function may
-    be repeated with the same ``me``.
+    be repeated with the same ``me``, the record from :func:`this_process`.
 
     Raises:
       ValueError: an island of this name is running, or the privacy accounting cannot continue.
     """
-    name, last = island.name, job.member(island.name)
-    number, holder = _last_start(job, name, last)
-    if holder is None or holder["token"] != me["token"]:  # or else only the reply was lost
-        _check_free(job, name, (number, holder, last), me.get("privacy"), clock, log)
-        number += 1
-        record = me | {"name": name, "life": number, "beat": island.beat, "job": job.spec["id"]}
-        holder = create(job.store, incarnation_key(name, number), record, dict)
+    name, last_heartbeat = island.name, job.member(island.name)
+    incarnation, holder = _last_incarnation(job, name, last_heartbeat)
+    # If the last record has this process's token, an earlier attempt succeeded and only the store's
+    # reply was lost.
+    if holder is None or holder["token"] != me["token"]:
+        _check_free(job, name, (incarnation, holder, last_heartbeat), me.get("privacy"), clock, log)
+        incarnation += 1
+        record = me | {
+            "name": name,
+            "life": incarnation,
+            "beat": island.beat,
+            "job": job.spec["id"],
+        }
+        holder = create(job.store, incarnation_key(name, incarnation), record, dict)
         if holder["token"] != me["token"]:
             raise _in_use(job, name, holder)
     offers = [offer_key(*x) for x in job.offers() if x[0] == name]
-    position = last and last.position
+    # The data position comes from the last offer, or else from the last heartbeat.
+    position = last_heartbeat and last_heartbeat.position
     with contextlib.suppress(DamagedError):
         if offers and (offer := read(job.store, offers[-1], dict)):
             position = offer.get("position")
-    first = Heartbeat(name, number, beat=island.beat)
-    if last is not None:
-        first = dataclasses.replace(first, val_loss=last.val_loss, val_round=last.val_round)
-    return Claim(first, position, offers)
+    heartbeat = Heartbeat(name, incarnation, beat=island.beat)
+    if last_heartbeat is not None:
+        heartbeat = dataclasses.replace(
+            heartbeat, val_loss=last_heartbeat.val_loss, val_round=last_heartbeat.val_round
+        )
+    return Claim(heartbeat, position, offers)
 
 
 def check_name(
@@ -266,7 +282,7 @@ def check_name(
     last = job.member(name)
     if last is not None and not _is_recent(last, clock):
         last = dataclasses.replace(last, state="left")
-    _check_free(job, name, (*_last_start(job, name, last), last), privacy, clock, log)
+    _check_free(job, name, (*_last_incarnation(job, name, last), last), privacy, clock, log)
 
 
 def lost_steps(job: Job, last: Heartbeat | None) -> range:
@@ -278,13 +294,15 @@ def lost_steps(job: Job, last: Heartbeat | None) -> range:
         step = job.committed(last.round).step
         if offered:  # an island begins at the job's step, and may later trail it
             step -= allowed_lag(job, step)
-        kept = max([step, *(x.step for x in offered if x)])
+        last_sent = max([step, *(x.step for x in offered if x)])
     except DamagedError:  # that must not keep the island from joining
         return range(0)
-    return range(kept + 1, last.step + 1)
+    return range(last_sent + 1, last.step + 1)
 
 
-def _last_start(job: Job, name: str, last: Heartbeat | None) -> tuple[int, dict[str, Any] | None]:
+def _last_incarnation(
+    job: Job, name: str, last: Heartbeat | None
+) -> tuple[int, dict[str, Any] | None]:
     """The number of a name's last incarnation, and its record."""
     # No number is used twice, even if the store has lost the heartbeat or a start's record.
     settled = job.newest_record().settled.get(name)
@@ -343,7 +361,11 @@ def _is_recent(heartbeat: Heartbeat, clock: Clock) -> bool:
 def _still_running(
     job: Job, last: Mapping[str, Heartbeat | None], beat: float, clock: Clock
 ) -> list[str]:
-    """Polls until heartbeats change, and returns those islands; it does not trust their clocks."""
+    """Polls for heartbeats that differ from ``last``, and returns the first islands seen running.
+
+    Returns [] if all islands leave, or stay silent for ``BEATS_OF_A_CLAIM * beat`` seconds. The age
+    of a heartbeat is not used, because another island's clock may be wrong.
+    """
     until, names = clock.now() + BEATS_OF_A_CLAIM * beat, list(last)
     while names and clock.now() < until:
         clock.sleep(beat / 2)
@@ -362,7 +384,7 @@ def claim_data_rank(
     A job in lockstep (with ``island.delay``) must be reproducible, so its islands are ranked by
     name instead of by arrival.
     """
-    first = 0
+    first_rank = 0
     if is_new and island.delay is not None and island.min > 1:
         began, has_logged = clock.now(), False
         while len(orders := {x["name"]: x.get("order") for x in job.lives()}) < island.min:
@@ -370,8 +392,12 @@ def claim_data_rank(
                 has_logged = True
                 log(f"waiting for at least {island.min} islands, to split the data in lockstep")
             clock.sleep(min(island.beat, 0.02 + (clock.now() - began) / 4))
-        first = sum(other == order and name < island.name for name, other in orders.items())
-    name, ranks, salt = island.name.encode(), itertools.count(first), job.spec.get("seat_salt")
+        first_rank = sum(other == order and name < island.name for name, other in orders.items())
+    name = island.name.encode()
+    ranks = itertools.count(first_rank)
+    salt = job.spec.get("seat_salt")
+    # A seat is an object with the name of a rank's owner. Take the first seat that is free or
+    # already has this name.
     return next(n for n in ranks if job.store.create(seat_key(order, n, salt), name) == name)
 
 

@@ -33,6 +33,7 @@ class BucketStore(Store):
 
     @contextlib.contextmanager
     def _explained(self) -> Iterator[None]:
+        """Translates a request's errors, and on success records the CPU time of fsspec's thread."""
         with storage.explained(self.name, writing=True, refused=UnusableError):
             yield
         self._files.loop.call_soon_threadsafe(self._read_clock)
@@ -41,7 +42,7 @@ class BucketStore(Store):
         self.processor_seconds = time.thread_time()
 
     def _is_unsupported(self, error: OSError) -> bool:
-        return _status(error) in (400, 405, 501)
+        return _status(error) in (400, 405, 501)  # Bad request, not allowed, not implemented.
 
     def _get(self, key: str) -> bytes | None:
         with self._explained(), contextlib.suppress(FileNotFoundError):
@@ -54,7 +55,7 @@ class BucketStore(Store):
             with self._explained():
                 self._files.pipe_file(path, data, mode=mode, timeout=seconds_left())
         except OSError as error:
-            if once and _status(error) in (409, 412):
+            if once and _status(error) in (409, 412):  # Conflict, precondition failed.
                 raise FileExistsError(
                     f"{self.name}/{key}: another writer created it first"
                 ) from error

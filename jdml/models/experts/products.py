@@ -30,6 +30,7 @@ def block_size(num_rows: int, num_groups: int, platform: str) -> int:
     if platform == "tpu":
         return 1
     half = max(1, num_rows // (2 * num_groups))
+    # The shift rounds down to a power of two.
     return min(_MAX_BLOCK, max(8, 1 << (half.bit_length() - 1)))
 
 
@@ -37,6 +38,8 @@ def grouped(
     group: jax.Array, num_groups: int, block: int, is_sorted: bool = False
 ) -> tuple[RowMapping, jax.Array]:
     """Sorts copies of rows by group; the order within a group does not change.
+
+    A row (token) has one *copy* for each expert that it is routed to.
 
     Args:
       group: int32 [rows, copies], the group of each copy; ``num_groups`` or more for no group.
@@ -48,6 +51,8 @@ def grouped(
       The places of the copies, and the size of each group with padding, int32 [E].
     """
     flat = jnp.minimum(group.ravel(), num_groups)
+    # The buffer has a static size: all copies, rounded up to blocks, plus one block per group for
+    # padding. Each group's size is also rounded up to blocks.
     num_places = -(-flat.size // block) * block + (num_groups * block if block > 1 else 0)
     counts = group_sizes(flat, num_groups)
     sizes = -(-counts // block) * block
@@ -55,6 +60,7 @@ def grouped(
     # The total padding before each group.
     shift = _starts(sizes) - _starts(counts)
     place = jnp.arange(flat.size, dtype=jnp.int32) + shift[flat[order]]
+    # Copies without a group get an out-of-range place. The scatter then undoes the sort.
     place = jnp.where(flat[order] < num_groups, place, num_places)
     target = jnp.zeros_like(place).at[order].set(place, unique_indices=True)
     return places_of(target.reshape(group.shape), num_places), sizes
@@ -105,17 +111,17 @@ def kernel_gradients(
     rows: jax.Array, gradient: jax.Array, sizes: jax.Array, block: int
 ) -> jax.Array:
     """``rows.T @ gradient`` for each group, in float32 or more; see :func:`product`."""
-    return _for_block(_transposed, block)(rows, gradient, sizes)
+    return _bind_block_size(_grouped_transposed_matmul, block)(rows, gradient, sizes)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
 def _product(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) -> jax.Array:
-    return _for_block(_times, block)(rows, kernels, sizes)
+    return _bind_block_size(_times, block)(rows, kernels, sizes)
 
 
 def _backward(block: int, kept: Any, gradient: jax.Array) -> tuple[jax.Array, Any, None]:
     rows, kernels, sizes = kept
-    d_rows = _for_block(_times, block)(gradient, kernels.swapaxes(1, 2), sizes)
+    d_rows = _bind_block_size(_times, block)(gradient, kernels.swapaxes(1, 2), sizes)
     d_kernels = kernel_gradients(rows, gradient, sizes, block)
     return d_rows, d_kernels.astype(kernels.dtype), None
 
@@ -124,7 +130,7 @@ _product.defvjp(lambda block, *arrays: (_product(block, *arrays), arrays), _back
 
 
 @functools.cache  # JAX reuses the trace of a function that it has seen
-def _for_block(function: Callable[..., jax.Array], block: int) -> Callable[..., jax.Array]:
+def _bind_block_size(function: Callable[..., jax.Array], block: int) -> Callable[..., jax.Array]:
     return sequential_under_vmap(functools.partial(function, block))
 
 
@@ -135,20 +141,22 @@ def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) ->
         return wide.astype(rows.dtype)
     ends = jnp.cumsum(sizes)
 
-    def one(number: jax.Array, out: jax.Array) -> jax.Array:
-        at = number * block
-        part = jax.lax.dynamic_slice_in_dim(rows, at, block)
-        kernel = jax.lax.dynamic_index_in_dim(kernels, _group_at(ends, at), keepdims=False)
-        done = jnp.matmul(part, kernel, preferred_element_type=dtype_of_sums(rows))
-        return jax.lax.dynamic_update_slice_in_dim(out, done.astype(out.dtype), at, axis=0)
+    def multiply_block(index: jax.Array, out: jax.Array) -> jax.Array:
+        start = index * block
+        part = jax.lax.dynamic_slice_in_dim(rows, start, block)
+        kernel = jax.lax.dynamic_index_in_dim(kernels, _group_at(ends, start), keepdims=False)
+        result = jnp.matmul(part, kernel, preferred_element_type=dtype_of_sums(rows))
+        return jax.lax.dynamic_update_slice_in_dim(out, result.astype(out.dtype), start, axis=0)
 
     out = jnp.zeros((rows.shape[0], kernels.shape[2]), rows.dtype)
     return jax.lax.fori_loop(
-        0, ends[-1] // block, one, unify_varying_axes(out, rows, kernels, sizes)[0]
+        0, ends[-1] // block, multiply_block, unify_varying_axes(out, rows, kernels, sizes)[0]
     )
 
 
-def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Array) -> jax.Array:
+def _grouped_transposed_matmul(
+    block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Array
+) -> jax.Array:
     """Computes ``rows.T @ gradient`` for each group."""
     if block == 1:
         over_rows = jax.lax.RaggedDotDimensionNumbers(
@@ -161,15 +169,15 @@ def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Arr
         )
     ends = jnp.cumsum(sizes)
 
-    def one(number: jax.Array, out: jax.Array) -> jax.Array:
-        at = number * block
-        parts = (jax.lax.dynamic_slice_in_dim(x, at, block) for x in (rows, gradient))
-        done = jnp.einsum("ri,ro->io", *parts, preferred_element_type=out.dtype)
-        return out.at[_group_at(ends, at)].add(done)
+    def multiply_block(index: jax.Array, out: jax.Array) -> jax.Array:
+        start = index * block
+        parts = (jax.lax.dynamic_slice_in_dim(x, start, block) for x in (rows, gradient))
+        result = jnp.einsum("ri,ro->io", *parts, preferred_element_type=out.dtype)
+        return out.at[_group_at(ends, start)].add(result)
 
     out = jnp.zeros((sizes.shape[0], rows.shape[1], gradient.shape[1]), dtype_of_sums(rows))
     return jax.lax.fori_loop(
-        0, ends[-1] // block, one, unify_varying_axes(out, rows, gradient, sizes)[0]
+        0, ends[-1] // block, multiply_block, unify_varying_axes(out, rows, gradient, sizes)[0]
     )
 
 

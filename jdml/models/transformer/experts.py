@@ -55,18 +55,18 @@ class Experts(nnx.Module):
         self.config = config
         std = embed**-0.5 if config.init_std is None else config.init_std
 
-        def into() -> nnx.Param:
+        def make_input_kernel() -> nnx.Param:
             return param(truncated_normal(rngs.params(), (experts, embed, hidden), std), UP_NAMES)
 
         # The experts' dim of the router is not sharded, because routing needs all logits of a
         # token.
         router = truncated_normal(rngs.params(), (embed, experts), std)
         self.router = param(router, ("embed", None))
-        self.gate = nnx.data(None if config.mlp == "gelu" else into())
-        self.up = into()
-        out = hidden**-0.5 if config.init_std is None else config.init_std
-        out /= math.sqrt(2 * config.num_layers)
-        down = truncated_normal(rngs.params(), (experts, hidden, embed), out)
+        self.gate = nnx.data(None if config.mlp == "gelu" else make_input_kernel())
+        self.up = make_input_kernel()
+        down_std = hidden**-0.5 if config.init_std is None else config.init_std
+        down_std /= math.sqrt(2 * config.num_layers)
+        down = truncated_normal(rngs.params(), (experts, hidden, embed), down_std)
         self.down = param(down, DOWN_NAMES)
         self.shared, self.shared_gate = nnx.data(None), nnx.data(None)
         # Several shared experts are equivalent to one wider MLP.
@@ -109,17 +109,23 @@ class Experts(nnx.Module):
     def _routed(
         self, x: jax.Array, routing: Routing, segment_ids: jax.Array | None, start: jax.Array | int
     ) -> tuple[jax.Array, Balance]:
+        """Returns the weighted sum of the routed experts, and the load-balancing statistics.
+
+        Without a ``capacity_factor``, no token is dropped. Otherwise each expert takes a limited
+        number of tokens (its *capacity*) per sequence, or per document if there are
+        ``segment_ids``.
+        """
         kernels = (GeluKernels if self.config.mlp == "geglu" else Kernels)(
             None if self.gate is None else self.gate[...].astype(x.dtype),
             self.up[...].astype(x.dtype),
             self.down[...].astype(x.dtype),
         )
-        counted = None if segment_ids is None else segment_ids != 0
+        is_token = None if segment_ids is None else segment_ids != 0
         factor, num_experts = self.config.capacity_factor, routing.logits.shape[-1]
         if factor is None:
-            of_text = None if counted is None else counted[..., None]
-            y = evaluate_dropless(x, routing, kernels, kept=of_text)
-            return y, balance_of(routing, None, counted)
+            token_mask = None if is_token is None else is_token[..., None]
+            y = evaluate_dropless(x, routing, kernels, kept=token_mask)
+            return y, balance_of(routing, None, is_token)
 
         def reordered(order: Callable[..., jax.Array], array: jax.Array) -> jax.Array:
             # In a partly manual region XLA's partitioner aborts on a gather from sharded positions.
@@ -130,13 +136,13 @@ class Experts(nnx.Module):
         experts = reordered(unzigzag, routing.experts)
         if segment_ids is None:
             capacity = capacity_of(factor, experts.shape[-1], x.shape[1], num_experts)
-            place = reordered(zigzag, places(experts, num_experts, capacity))
-            y, kept = evaluate_with_capacity(x, routing, kernels, place, capacity), place >= 0
+            slots = reordered(zigzag, places(experts, num_experts, capacity))
+            y, kept = evaluate_with_capacity(x, routing, kernels, slots, capacity), slots >= 0
         else:
             kept = kept_in_documents(experts, reordered(unzigzag, segment_ids), num_experts, factor)
             kept = reordered(zigzag, kept)
             y = evaluate_dropless(x, routing, kernels, kept=kept)
-        return y, balance_of(routing, kept, counted)
+        return y, balance_of(routing, kept, is_token)
 
 
 class ExpertsBesideMlp(Experts):

@@ -59,11 +59,13 @@ def quantise(x: jax.Array, dtype: Any) -> tuple[jax.Array, jax.Array]:
     smaller power of two.
     """
     peak = jnp.max(jnp.abs(x)).astype(jnp.float32)
-    most = float(jnp.finfo(dtype).max)
-    normal = peak / jnp.finfo(jnp.float32).tiny
-    exponent = jax.lax.bitcast_convert_type(normal, jnp.int32) & 0x7F800000
-    power = jax.lax.bitcast_convert_type(exponent, jnp.float32)
-    scale = peak / jnp.where(normal < most, jnp.maximum(power, 1), most)
+    format_max = float(jnp.finfo(dtype).max)
+    # Dividing the peak by more than this would give a subnormal scale.
+    max_divisor = peak / jnp.finfo(jnp.float32).tiny
+    # Keeping only the exponent bits rounds down to a power of two.
+    exponent = jax.lax.bitcast_convert_type(max_divisor, jnp.int32) & 0x7F800000
+    power_of_two = jax.lax.bitcast_convert_type(exponent, jnp.float32)
+    scale = peak / jnp.where(max_divisor < format_max, jnp.maximum(power_of_two, 1), format_max)
     scale = jnp.where((peak > 0) & jnp.isfinite(peak), scale, 1.0)
     return (x.astype(jnp.float32) / scale).astype(dtype), scale
 
@@ -93,11 +95,11 @@ def check_backend() -> None:
 
 def _scaled(product: jax.Array, a: jax.Array, b: jax.Array) -> jax.Array:
     """``product * (a * b)``, also if ``a * b`` would underflow or overflow in float32."""
-    both = a * b
-    holds = (both >= jnp.finfo(jnp.float32).tiny) & jnp.isfinite(both)
+    scale = a * b
+    is_normal = (scale >= jnp.finfo(jnp.float32).tiny) & jnp.isfinite(scale)
     first, second = (
-        jnp.where(holds, both, jnp.minimum(a, b)),
-        jnp.where(holds, 1, jnp.maximum(a, b)),
+        jnp.where(is_normal, scale, jnp.minimum(a, b)),
+        jnp.where(is_normal, 1, jnp.maximum(a, b)),
     )
     return product * first * second
 

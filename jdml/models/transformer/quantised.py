@@ -110,6 +110,7 @@ def encode(kernel: np.ndarray, format: Format, dim: int) -> tuple[np.ndarray, np
             codes.append(np.rint(127 * unit).astype(np.int8))
         else:
             code = np.zeros(unit.shape, np.uint8)
+            # The index of the nearest level is the number of midpoints below the value.
             for middle in (NF4[:-1] + NF4[1:]) / 2:
                 code += unit > middle
             codes.append(code[0::2] | code[1::2] << 4)
@@ -128,6 +129,7 @@ def _decode(codes: jax.Array, scales: jax.Array, format: Format, dim: int, size:
 
     if format == "int8":
         return codes.astype(jnp.float32) * spread(scales / 127, BLOCK)
+    # Each byte is repeated twice. Even positions use its low 4 bits, and odd ones its high 4 bits.
     shifts = 4 * (jnp.arange(size, dtype=jnp.int32) % 2).reshape(
         resized((1,) * codes.ndim, dim, size)
     )
@@ -153,6 +155,8 @@ def _levels(codes: jax.Array) -> jax.Array:
     """
     levels: list[Any] = list(NF4.view(np.int32))
     for bit in range(4):
+        # Each bit halves the candidates. `mask` is all ones where the bit is set, so the bitwise
+        # expression selects `high` there and `low` elsewhere.
         mask = -(codes >> bit & 1)
         pairs = zip(levels[0::2], levels[1::2], strict=True)
         levels = [mask & (low ^ high) ^ low for low, high in pairs]

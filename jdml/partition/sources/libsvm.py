@@ -132,7 +132,9 @@ def scan_libsvm(path: str | os.PathLike[str]) -> LibsvmSummary:
       OSError: the file does not exist or cannot be read; the error has the path.
       ValueError: a line is invalid (the message has its number), or the file has no rows.
     """
-    blocks, max_row_size, smallest, largest = [], 0, 2**62, -1
+    blocks = []
+    max_row_size = 0
+    smallest, largest = 2**62, -1  # Sentinels, until the first feature index is seen.
     for offset, end, line, parsed in _parse_blocks(path):
         blocks.append((offset, end, line, len(parsed.indices), parsed.labels))
         max_row_size = int(np.max(parsed.row_sizes, initial=max_row_size))
@@ -192,8 +194,10 @@ def _parse_blocks(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int,
         rest, offset, line, has_rows = b"", file.tell(), 0, False
         while True:
             data = file.read(PARSED_AT_ONCE)
-            if not (text := rest + data):
+            text = rest + data
+            if not text:
                 break
+            # An incomplete last line is left for the next block, except at the end of the file.
             block_end = text.rfind(b"\n") + 1 if data else len(text)
             text, rest = text[:block_end], text[block_end:]
             if not block_end:  # the line is longer than one read

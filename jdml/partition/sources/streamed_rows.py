@@ -3,6 +3,9 @@
 ``LinearProblem(StreamedRows(stream), stream.labels, loss, penalty)`` can be solved by every method
 of ``jdml.optimize`` that does not access single rows or columns. The compiled program gets each
 chunk from a callback, while a thread reads the next chunk. The callback itself does not use JAX.
+
+A *chunk* is a range of consecutive rows, padded to a fixed shape. On the device, a chunk ``x`` is a
+matrix ``[stream.most_rows, d]``, or the arrays ``(row, column, value)`` if the stream is sparse.
 """
 
 import contextlib
@@ -55,10 +58,12 @@ class StreamedRows:
         self.stream, self.shape, self.dtype = stream, stream.shape, stream.dtype
         self.num_passes = 0
         self._progress = progress
+        # The progress bar of the current pass, and the function that advances it.
         self._bar = contextlib.ExitStack()
         self._show: Callable[[Chunk], None] = lambda chunk: None
         self._lock = threading.Lock()
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="read ahead")
+        # The index and the future of the chunk that is being prefetched.
         self._coming: tuple[int, Future[Chunk]] | None = None
 
     def matvec(self, w: jax.Array) -> jax.Array:
@@ -214,7 +219,10 @@ class StreamedRows:
         return jax.pure_callback(read, (x, struct((), np.int32)), number, vmap_method="sequential")
 
     def _fetch_chunk(self, number: int) -> Chunk:
-        """Returns this chunk, and starts a thread that reads the next one."""
+        """Returns this chunk, and starts a thread that reads the next one.
+
+        Chunk 0 counts a new pass and opens its progress bar, which the last chunk closes.
+        """
         with self._lock:
             prefetched = self._coming
             if prefetched is not None and prefetched[0] == number:

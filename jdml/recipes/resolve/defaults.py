@@ -3,6 +3,9 @@
 ``jobs.py`` calls the rules in order. ``resolver.choose`` sets an option only if it is still unset,
 so the first choice wins. ``begun`` is the metadata of a run that is being resumed, ``one_pass`` the
 number of steps per epoch, and ``rows`` a number of packed sequences.
+
+``given`` holds the options before any rule has run. The third argument of ``choose`` is the reason
+that the user sees; a choice with an empty reason is not shown.
 """
 
 import dataclasses
@@ -86,7 +89,7 @@ def resolver_for(given: OptionsT, begun: RunMetadata | None) -> ConfigResolver[O
 def choose_mesh(resolver: ConfigResolver[OptionsT], devices: Sequence[Any]) -> None:
     """Defaults to no tensor parallelism on accelerators, where it only helps if nothing fits."""
     if devices[0].platform != "cpu" and not resolver.options.mesh.auto:
-        resolver.choose("mesh.model", 1, "no tensor parallelism" * (len(devices) > 1))
+        resolver.choose("mesh.model", 1, "no tensor parallelism" if len(devices) > 1 else "")
 
 
 def needs_no_codec(options: JobOptions, devices: Sequence[Any]) -> bool:
@@ -148,7 +151,7 @@ def choose_steps(
 ) -> None:
     """Chooses steps for one epoch, at least ``fewest``, rounded up to a multiple of ``--every``."""
     options = resolver.options
-    all_read = one_pass
+    steps_to_read_all = one_pass
     if isinstance(data, TokenizedDataset):
         assert options.batch is not None
         # Add a margin, because the sequences per epoch are only estimated to about 1%.
@@ -157,11 +160,11 @@ def choose_steps(
         # full group. With tight packing the group ends with the epoch, but another seed may need
         # one more sequence.
         rows = rows + 1 if data.is_tight else round_up(rows, max(options.batch, BINS))
-        all_read = rows / options.batch
+        steps_to_read_all = rows / options.batch
     reason = "one pass over the data" if one_pass >= fewest else "one pass would be too few steps"
     if fewest > MEMORISING * one_pass:
         reason += "; so many passes memorize the data, so give more data or fewer --steps"
-    resolver.choose("steps", round_up(max(all_read, fewest), options.interval), reason)
+    resolver.choose("steps", round_up(max(steps_to_read_all, fewest), options.interval), reason)
 
 
 def choose_memory_policy(
@@ -212,8 +215,8 @@ def choose_memory_policy(
     layout = layout_with(found.policy)
     reason = "to fit in a device's memory" if layout.fits else "to need the least memory"
     accumulate, remat = layout.memory_policy
-    resolver.choose("accumulate", accumulate, reason * (accumulate > 1))
-    resolver.choose(options.remat_option, remat, reason * (remat != model_config.remat))
+    resolver.choose("accumulate", accumulate, reason if accumulate > 1 else "")
+    resolver.choose(options.remat_option, remat, reason if remat != model_config.remat else "")
     return dataclasses.replace(layout, memory_policies=policies)
 
 
@@ -225,7 +228,12 @@ def choose_selection(
     num_steps: int,
     one_pass: float,
 ) -> None:
-    """Chooses ``--best`` and ``--early-stopping``, and an evaluation interval that suits them."""
+    """Chooses ``--best`` and ``--early-stopping``, and an evaluation interval that suits them.
+
+    ``is_possible`` says whether the run can select a model by its validation loss. Early stopping
+    is turned on only if the user gave neither ``--steps`` nor ``--epochs``. A resumed run keeps its
+    patience, and a new run gets one only if it is long enough to overfit.
+    """
     is_possible &= given.eval_every != 0
     if is_possible and (given.early_stopping or (begun.best if begun else given.data)):
         resolver.choose("best", True, "the model with the lowest validation loss is saved")
@@ -238,8 +246,8 @@ def choose_selection(
         if begun is None:
             # The loss of a few documents rises and falls by chance, so a rise must last a pass.
             patience = max(2, math.ceil(one_pass / resolver.options.eval_every))
-    is_open = given.epochs is None and is_unset(given.steps)
-    if patience and is_possible and resolver.options.best and is_open:
+    is_length_unset = given.epochs is None and is_unset(given.steps)
+    if patience and is_possible and resolver.options.best and is_length_unset:
         resolver.choose("early_stopping", patience, "the run ends when that loss has risen")
     resolver.choose("early_stopping", 0)
 
@@ -257,16 +265,18 @@ def choose_schedule(
     ``eval_every`` and ``save_every`` are the minimum intervals.
     """
     options = resolver.options
-    usual = options.schedule.warmup_steps
-    warmup = min(max(usual, num_steps // 20), _LONGEST_WARMUP, num_steps // 2)
+    default_warmup = options.schedule.warmup_steps
+    warmup = min(max(default_warmup, num_steps // 20), _LONGEST_WARMUP, num_steps // 2)
     resolver.choose(
-        "schedule.warmup_steps", int(warmup), "a small fraction of the run" * (warmup != usual)
+        "schedule.warmup_steps",
+        int(warmup),
+        "a small fraction of the run" if warmup != default_warmup else "",
     )
     # Within a round, workers with local steps should not wait for each other.
-    every = options.interval if layout.num_workers > 1 else 1
-    resolver.choose("eval_every", round_up(max(eval_every, num_steps // 10), every))
-    saves = min(max(save_every, num_steps // 20), RAREST_SAVE)
-    resolver.choose("save_every", round_up(saves, every))
+    multiple = options.interval if layout.num_workers > 1 else 1
+    resolver.choose("eval_every", round_up(max(eval_every, num_steps // 10), multiple))
+    save_interval = min(max(save_every, num_steps // 20), RAREST_SAVE)
+    resolver.choose("save_every", round_up(save_interval, multiple))
 
 
 def choose_outer_step(resolver: ConfigResolver[OptionsT], num_workers: int) -> None:

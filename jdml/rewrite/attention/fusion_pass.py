@@ -131,7 +131,13 @@ class _FusionPass:
     def run(
         self, jaxpr: JaxprT, arguments: Sequence[VariableInfo], frame: RewriteFrame
     ) -> FusionResult[JaxprT]:
-        """Rewrites one jaxpr. ``arguments`` describes its leading inputs; the rest are opaque."""
+        """Rewrites one jaxpr. ``arguments`` describes its leading inputs; the rest are opaque.
+
+        ``frame`` collects the equations of the new jaxpr, and ``frame.materialize`` provides a
+        variable for a mask, by recomputing it or capturing it from the enclosing jaxpr.
+        Replacements are applied only after the last equation, when it is known whether anything
+        else reads the scores.
+        """
         known: dict[Var, VariableInfo] = {}
         producers = {x: equation for equation in jaxpr.eqns for x in equation.outvars}
 
@@ -181,7 +187,7 @@ class _FusionPass:
         outputs = open_jaxpr(jaxpr).outvars
         candidates = _reject_reused_scores(frame.equations, outputs, candidates)
         sites += [candidate.site for candidate in candidates]
-        if any(site.reason is None for site in sites):
+        if any(site.reason is None for site in sites):  # Some attention was fused.
             jaxpr = replace_equations(
                 jaxpr, _apply_replacements(frame.equations, outputs, candidates)
             )
@@ -215,11 +221,13 @@ class _FusionPass:
           The new equation, the records for its results (empty if unknown), and the report entries
           for the attention inside it.
         """
-        unwrapped, kind, repeats = unwrap_cudnn_vjp(call) or call, get_op_kind(call), 1
+        unwrapped = unwrap_cudnn_vjp(call) or call
+        kind = get_op_kind(call)
+        repeats = 1
         if kind is OpKind.SCAN:  # Only loop-invariant operands are tracked into the body.
             operands, repeats = operands[: get_scan_counts(call)[0]], call.params["length"]
         elif kind is OpKind.COND:
-            operands = operands[1:]
+            operands = operands[1:]  # The first operand is the branch index.
         elif not _is_transparent(unwrapped):
             return call, self._track_through_custom_derivative(call, operands, frame), []
         outer = frame if can_add_operands(unwrapped) else None
@@ -255,24 +263,31 @@ class _FusionPass:
             for body, result in zip(get_bodies(call), body_results, strict=True):
                 call = replace_body(call, body._replace(jaxpr=self._deduplicate_body(result.jaxpr)))
             return call
-        added: dict[SymbolicArray, Atom] = {}
-        used: set[int] = set()
+        new_operands: dict[SymbolicArray, Atom] = {}
+        used_positions: set[int] = set()
         for result in body_results:
             jaxpr = open_jaxpr(result.jaxpr)
             read = set(collect_inputs(jaxpr.eqns, jaxpr.outvars))
-            added |= {
+            new_operands |= {
                 x: frame.materialize(x) for x, inner in result.captured.items() if inner in read
             }
-            used |= {i for i, x in enumerate(jaxpr.invars) if x in read or i >= num_shared}
+            used_positions |= {
+                i for i, x in enumerate(jaxpr.invars) if x in read or i >= num_shared
+            }
 
         def finish_body(result: FusionResult) -> AnyJaxpr:
-            arguments = [result.captured.get(x) or Var(x.aval) for x in added]
+            # All branches take all new operands, so a branch gets an unused variable for an array
+            # that it did not capture.
+            arguments = [result.captured.get(x) or Var(x.aval) for x in new_operands]
             return self._deduplicate_body(
-                replace_body_arguments(result.jaxpr, arguments, sorted(used))
+                replace_body_arguments(result.jaxpr, arguments, sorted(used_positions))
             )
 
         return replace_call_operands(
-            call, list(map(finish_body, body_results)), list(added.values()), sorted(used)
+            call,
+            list(map(finish_body, body_results)),
+            list(new_operands.values()),
+            sorted(used_positions),
         )
 
     def _deduplicate_body(self, body: AnyJaxpr) -> AnyJaxpr:
@@ -292,7 +307,8 @@ class _FusionPass:
                 x.with_obstacle(obstacle) if isinstance(x, TrackedScores) else None for x in values
             ]
 
-        if not any(arguments := mark_unfusable(operands)):
+        arguments = mark_unfusable(operands)
+        if not any(arguments):
             return []
         return mark_unfusable(
             self.run(get_bodies(call)[0].jaxpr, arguments, RewriteFrame(frame.depth + 1)).results

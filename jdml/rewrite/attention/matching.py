@@ -4,6 +4,9 @@
 ``softmax(q @ k.T / 8) @ v`` in any dim order, it identifies q, k and v, the role of each dim, the
 scale, the mask and the dtype. Dims are identified by integer *labels*: a label is the index of a
 dim in the first matmul's result, and ``HEAD_DIM`` labels the feature dim.
+
+``DimLabels`` has a tuple of labels for each dim of an array: none for a dim of size 1, and several
+for merged dims. *Weights* are the output of the softmax, not parameters of the model.
 """
 
 import math
@@ -58,20 +61,23 @@ def match_attention(
     summed, _ = matmul.params["dimension_numbers"]
     contracted = flatten_labels([weights.dims[i] for i in summed[side]])
     require(len(contracted) == 1 and weights.reduced == {*contracted}, FusionObstacle.SOFTMAX_DIM)
-    (keys,), qk_matmul, value = contracted, weights.matmul, matmul.invars[1 - side]
+    (key_label,) = contracted
+    qk_matmul = weights.matmul
+    value = matmul.invars[1 - side]
     require(math.prod(weights.sizes) == get_size(matmul.invars[side]), FusionObstacle.OTHER)
 
     # The operand of the first matmul that has this dim is the key, and the other is the query.
     operand_dims = _label_operands(qk_matmul)
-    key_side = 0 if keys in flatten_labels(operand_dims[0]) else 1
+    key_side = 0 if key_label in flatten_labels(operand_dims[0]) else 1
     query, key = qk_matmul.invars[1 - key_side], qk_matmul.invars[key_side]
     query_dims, key_dims = operand_dims[1 - key_side], operand_dims[key_side]
     shared = sorted({*flatten_labels(query_dims)} & {*flatten_labels(key_dims)} - {HEAD_DIM})
     query_only = [label for label in flatten_labels(query_dims) if label not in (*shared, HEAD_DIM)]
     require(
-        sorted(flatten_labels(key_dims)) == sorted([*shared, keys, HEAD_DIM]), FusionObstacle.OTHER
+        sorted(flatten_labels(key_dims)) == sorted([*shared, key_label, HEAD_DIM]),
+        FusionObstacle.OTHER,
     )
-    require(bool(query_only) and keys not in shared, FusionObstacle.OTHER)
+    require(bool(query_only) and key_label not in shared, FusionObstacle.OTHER)
 
     value_dims, result_dims = _label_value_and_result(matmul, side, weights.dims)
     require(
@@ -79,10 +85,11 @@ def match_attention(
     )
     require(get_size(value) == get_size(key), FusionObstacle.VALUE_WIDTH)
 
+    # Derive the scale and the mask from the operations between the first matmul and the softmax.
     sizes = (*weights.sizes, get_shape(key)[key_dims.index((HEAD_DIM,))])
     logits = LogitsAnalysis(weights.ops, MaskViewFactory(sizes, constants))
     masked = {label for condition in logits.conditions for label in condition.view.varying_labels}
-    layout = _choose_layout(sizes, shared, query_only, keys, masked)
+    layout = _choose_layout(sizes, shared, query_only, key_label, masked)
     expressions = MaskExpressionBuilder(layout)
     mask = classify_conditions(logits.conditions, expressions)
     fully_masked = _choose_fully_masked_output(

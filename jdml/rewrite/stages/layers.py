@@ -12,6 +12,9 @@ primitives need no special handling.
 Only instructions that compute *activations* are assigned to a segment. These are mainly the arrays
 that depend on both weights and batch, and they are computed once and sent to later segments. Other
 arrays, such as masks, rotary tables and casts of weights, are recomputed wherever they are needed.
+
+``program.from_batch`` and ``program.from_weights`` are the sets of variables that depend on the
+batch and on the weights.
 """
 
 import collections
@@ -56,10 +59,15 @@ def find_layers(program: FlatProgram) -> list[list[FlatInstruction]]:
     key_producers = list(
         dict.fromkeys(program.producers[x] for x in read if x in keys and x in program.producers)
     )
+    # First, divide all batch-dependent instructions into segments. `assigned` collects those that
+    # will stay there, and `end` is the position after the previous stack.
     positions = {instruction: i for i, instruction in enumerate(from_batch)}
-    segments, assigned, end = [key_producers], set(key_producers), 0
+    segments = [key_producers]
+    assigned = set(key_producers)
+    end = 0
     for stack in stacks:
-        between, end = from_batch[end : positions[stack[0][0]]], positions[stack[-1][-1]] + 1
+        between = from_batch[end : positions[stack[0][0]]]
+        end = positions[stack[-1][-1]] + 1
         added = [*_hoist_per_layer_slices(stack), *_copy_initial_carries(program, stack)]
         assigned.update(added)
         before = [*between, *added]
@@ -73,8 +81,9 @@ def find_layers(program: FlatProgram) -> list[list[FlatInstruction]]:
         segments += [bridge, *stack] if bridge else stack
     segments.append(from_batch[end:])
 
-    # Matmuls without trainable weights are assigned too, because a frozen network that the loss
-    # closes over is too expensive to recompute.
+    # Then keep only the instructions that compute activations. These include matmuls without
+    # trainable weights, because a frozen network that the loss closes over is too expensive to
+    # recompute.
     assigned.update(x for x in from_batch if x.outvars[0] in program.from_weights or num_matmuls(x))
     activations = set(collect_outputs(assigned))
     assigned.update(
@@ -99,6 +108,7 @@ def _find_stacks(
     program: FlatProgram, from_batch: Sequence[FlatInstruction]
 ) -> Iterator[StackInstructions]:
     """Yields a candidate stack for each unrolled scan and each Python loop between the scans."""
+    # `iteration` is None outside of scans, and otherwise its first element identifies the scan.
     for scan, group in itertools.groupby(from_batch, lambda x: x.iteration and x.iteration[0]):
         run = list(group)
         if scan is not None:
@@ -199,6 +209,7 @@ def _copy_initial_carries(program: FlatProgram, stack: StackInstructions) -> lis
     if not _are_aligned(stack[:2]):
         return []
     first_outputs = {x for instruction in stack[0] for x in instruction.outvars}
+    # Maps (initial value, its counterpart in the second layer) to the copy of the initial value.
     copies: dict[tuple[Any, Any], Any] = {}
     for first, second in zip(stack[0], stack[1], strict=True):
         for position, (start, carried) in enumerate(zip(first.invars, second.invars, strict=True)):

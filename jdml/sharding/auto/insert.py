@@ -117,13 +117,16 @@ class ConstraintInserter:
         for position, array in operands.items():
             # Reuse an identical chain of constraints. Otherwise XLA would reshard the array twice,
             # in the forward and in the backward pass.
-            key = array, tuple(specs.get(array, ()))
-            if key[1] and key not in cache:
+            chain = tuple(specs.get(array, ()))
+            key = array, chain
+            if chain and key not in cache:
                 cache[key] = inputs[position]
-                for spec in key[1]:
+                for spec in chain:
                     source, cache[key] = cache[key], Var(inputs[position].aval)
                     before.append(self._make_constraint(equation, source, cache[key], spec))
             inputs[position] = cache.get(key, inputs[position])
+        # Result constraints are built backward from the original output variable, so that later
+        # equations need no change.
         for position, array in enumerate(results):
             for spec in specs.get(array, ()):
                 target, outputs[position] = outputs[position], Var(outputs[position].aval)

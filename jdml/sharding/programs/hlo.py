@@ -96,6 +96,7 @@ NO_OP_OPCODES = frozenset(
 )
 """Opcodes that only name or arrange values."""
 
+# Captures the dtype, dims and optional layout of `f32[8,128]{1,0}`.
 _ARRAY = re.compile(r"([a-z]\w*)\[([\d,<= ]*)\](\{[^}]*\})?")
 
 
@@ -116,9 +117,12 @@ def parse_arrays(type_text: str) -> list[HloArray]:
     return arrays
 
 
+# The first line of a computation: `[ENTRY] %name (parameters) -> type {`.
 _HEADER = re.compile(r"^(ENTRY )?%?([\w.\-]+) (?:\(.*)?\{$")
+# An indented line `[ROOT] %name = rest`.
 _INSTRUCTION = re.compile(r"^\s+(ROOT )?%?([\w.\-]+) = (.*)$")
 _STRING_OR_PARENTHESIS = re.compile(r'"(?:[^"\\]|\\.)*"|[()]')
+# A fast path for arguments without strings or nested parentheses.
 _PLAIN_ARGUMENTS = re.compile(r'\([^()"]*\)')
 _OPERAND = re.compile(r"%([\w.\-]+)")
 _BARE_OPERAND = re.compile(r"([A-Za-z_][\w.\-]*)(?=\s*(?:,|$))")
@@ -136,17 +140,18 @@ def _skip_parentheses(text: str, start: int) -> int:
 
 
 def _parse_instruction(name: str, rest: str) -> Instruction:
+    """Parses ``rest``, which is ``type opcode(arguments), attributes``; the type may be a tuple."""
     rest = _COMMENT.sub("", rest) if "/*" in rest else rest
-    end = _skip_parentheses(rest, 0) if rest.startswith("(") else rest.index(" ")
-    opening = rest.index("(", end)
+    type_end = _skip_parentheses(rest, 0) if rest.startswith("(") else rest.index(" ")
+    opening = rest.index("(", type_end)
     plain = _PLAIN_ARGUMENTS.match(rest, opening)
     closing = plain.end() if plain else _skip_parentheses(rest, opening)
     arguments = rest[opening + 1 : closing - 1]
     operands = _OPERAND.findall(arguments)
     if not operands:  # printed without the percent sign
         operands = _BARE_OPERAND.findall(arguments)
-    opcode = rest[end:opening].strip()
-    return Instruction(name, rest[:end], opcode, tuple(operands), arguments, rest[closing:])
+    opcode = rest[type_end:opening].strip()
+    return Instruction(name, rest[:type_end], opcode, tuple(operands), arguments, rest[closing:])
 
 
 def get_text(compiled: Any) -> str:
@@ -198,6 +203,7 @@ def _parse(text: str) -> HloModule:
     )
 
 
+# Opcode -> role of a callee -> the attributes that may name the callee.
 _CALLEE_ATTRIBUTES: dict[str, dict[str, tuple[str, ...]]] = {
     "while": {"condition": ("condition",), "body": ("body",)},
     "conditional": {"branch": ("branch_computations", "true_computation", "false_computation")},

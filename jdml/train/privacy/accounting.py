@@ -22,6 +22,7 @@ from jdml.runtime.extras import require
 _TRUNCATION_FRACTIONS = (1e-3, 1e-2, 0.1, 0.5)
 """Candidate fractions of δ to reserve for truncation. The smallest that suffices is used."""
 
+# The range of the search for a noise multiplier, and the ratio of bounds at which it stops.
 _MIN_NOISE, _MAX_NOISE, _PRECISION = 0.3, 1000.0, 1.002
 _FINE, _COARSE = 1e-4, 2e-3
 """Discretization intervals of the privacy loss. The coarse one is faster, with a looser bound."""
@@ -147,7 +148,8 @@ def noise_for(
             f"{epsilon_of(before, delta):.3g} is spent already. Raise epsilon or delta, or take "
             "fewer steps."
         )
-    # The coarse result suffices and is usually near the minimum. Search downward in growing steps.
+    # A fast bisection on the coarse grid gives enough noise, usually near the minimum. Step down
+    # from there by growing factors until the noise is too small, then bisect on the fine grid.
     high, factor = bisect(_MIN_NOISE, _MAX_NOISE, _COARSE), _PRECISION
     while (low := high / factor) > _MIN_NOISE and is_enough(low):
         high, factor = low, factor**4

@@ -33,7 +33,7 @@ class RunEvaluator:
     ) -> None:
         self._settings, self._live, self._metrics_log = settings, live, metrics_log
         self._times, self._log = times, log
-        self._differing_metrics: set[str] = set()
+        self._differing_metrics: set[str] = set()  # Names already reported to differ by process.
 
     def evaluate(self) -> dict[str, Any]:
         """Evaluates the current state, and returns the metrics of process 0.
@@ -41,15 +41,19 @@ class RunEvaluator:
         If the evaluation function raises in one process, all processes raise.
         """
         assert self._settings.function is not None
-        step = self._live.step
+        train_step = self._live.step
         with self._times.measure("evaluating"):
-            state = step.for_caller(self._live.read())
+            state = train_step.for_caller(self._live.read())
             evaluate = functools.partial(self._settings.function, state)
             metrics = raising_in_all(evaluate, "an evaluation") or {}
             local_metrics = {
                 name: x.tolist() if hasattr(x, "tolist") else x for name, x in metrics.items()
             }
-        return self._get_process0_metrics(local_metrics) if step.placer.is_active else local_metrics
+        return (
+            self._get_process0_metrics(local_metrics)
+            if train_step.placer.is_active
+            else local_metrics
+        )
 
     def stops_early(self) -> bool:
         """Returns whether the early stopping condition is met."""

@@ -59,7 +59,8 @@ def read_step(
 ) -> PyTree:
     """Returns the state saved at ``step``; see ``Checkpointer.restore`` for the arguments.
 
-    ``inputs`` are given if ``abstract_state`` is a complete training state.
+    ``inputs`` are given if ``abstract_state`` is a complete training state. If ``abstract_state``
+    is None, the result is a flat dict from paths to arrays.
 
     Raises:
       DamagedCheckpoint: in every process, if one of them cannot read the arrays as they were saved.
@@ -105,19 +106,19 @@ def _plan_plain_tree(
             f"The {name} has a velocity of elastic averaging, which is left out; pass "
             "elastic_average(..., momentum=) to keep it."
         )
-    read = drop_paths(
+    to_read = drop_paths(
         wanted, _find_velocity_paths(tree, wanted.keys() - saved.keys(), in_tree=True)
     )
     if unsaved := _find_penalty_paths(tree, wanted.keys() - saved.keys()):
-        read = drop_paths(read, unsaved)  # zeros disable the automatic choice of rho
+        to_read = drop_paths(to_read, unsaved)  # zeros disable the automatic choice of rho
         warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
     # A request that lacks some top-level entries is a partial restore (`<` tests for a proper
     # subset). Any other request must have all leaves of the checkpoint.
-    if set(map(_top_level_key, read)) < set(map(_top_level_key, saved)):
-        saved = {path: x for path, x in saved.items() if path in read}
+    if set(map(_top_level_key, to_read)) < set(map(_top_level_key, saved)):
+        saved = {path: x for path, x in saved.items() if path in to_read}
     residual_paths = residuals.residual_paths(tree)
     plan = conversion.plan_tree_restore(
-        metadata | {"leaves": saved}, read, residual_paths, policy, per_worker
+        metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker
     )
     return dataclasses.replace(plan, wanted=wanted)
 
@@ -173,9 +174,9 @@ def _top_level_key(path: str) -> str:
 
 
 def _find_velocity_paths(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozenset[str]:
-    """Selects paths in the elastic averaging velocities that ``tree`` has or lacks.
+    """Returns the ``paths`` under the ``velocity`` of an elastic averaging state in ``tree``.
 
-    ``in_tree`` selects the velocities that it has.
+    With ``in_tree``, only states that have a velocity count; otherwise only states without one.
     """
     fields = tuple(
         f"{path}/velocity/".removeprefix("<root>/")

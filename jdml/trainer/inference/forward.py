@@ -75,7 +75,8 @@ class ForwardContext:
 
     def budget(self) -> MemoryBudget:
         """Returns the memory per device that training leaves free. Every process must call this."""
-        total, reserved = self.task.options.budget(list(self.plan.mesh.value.devices.flat)), 0
+        total = self.task.options.budget(list(self.plan.mesh.value.devices.flat))
+        reserved = 0
         if self.planner.is_final:
             # With per-worker weights or a pipeline, inference uses an averaged or resharded copy of
             # the weights, so the training weights take memory in addition.
@@ -95,7 +96,7 @@ class ForwardProgram(BatchProgram):
 
     Its ``params`` are ``(weights, streams)``. The model is in evaluation mode, and uses the moving
     average if there is one. A *variant* of the program is a ``MemoryPolicy``, chosen per batch
-    shape.
+    shape: ``accumulate`` is its number of micro-batches, and ``pieces`` its number of chunks.
 
     Attributes:
       streams: The model's random streams after the last batch.
@@ -168,6 +169,7 @@ class ForwardProgram(BatchProgram):
             return MemoryPolicy()
         leaves, structure = jax.tree.flatten(placed.batch)
         shapes = structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
+        # The policy is chosen again once the plan is final, because the budget then shrinks.
         key = self._context.planner.is_final, shapes
         if key not in self._policies:
             self._policies[key] = self._choose_policy(params, placed)
@@ -178,8 +180,10 @@ class ForwardProgram(BatchProgram):
 
         The actual call reuses the last compiled program.
         """
-        context, batch_size = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
-        budget, obstacle = context.budget(), ""
+        context = self._context
+        batch_size = math.gcd(*(x.size for x in placed.samples if x)) or 1
+        budget = context.budget()
+        obstacle = ""
         chunk_counts = _CHUNK_COUNTS if context.plan.pieces.value > 1 else (1, *_CHUNK_COUNTS)
 
         @functools.cache

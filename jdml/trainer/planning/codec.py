@@ -44,10 +44,10 @@ def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
     mesh = planned.value
     devices = sorted(mesh.devices.flat, key=lambda device: device.id)
     slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
-    data = max(len(slices), 1)
-    if mesh.shape[WORKERS] <= data:
+    num_slices = max(len(slices), 1)
+    if mesh.shape[WORKERS] <= num_slices:
         return planned
-    mesh = build_mesh({**mesh.shape, WORKERS: data, "fsdp": -1}, devices)
+    mesh = build_mesh({**mesh.shape, WORKERS: num_slices, "fsdp": -1}, devices)
     return Decision(mesh, "jdml", "FSDP in place of data parallelism, for fsdp_codec")
 
 
@@ -123,6 +123,7 @@ def _choose_exact_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationR
     if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
         return by_compiler
     processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
+    # FSDP spans processes only if the process index varies along its axis.
     if not np.ptp(processes, axis=mesh.axis_names.index("fsdp")).any():
         return by_compiler
     # A private step sums its gradients itself, and the collectives would sum float64 in float32.

@@ -56,7 +56,7 @@ class MaskChoice(NamedTuple):
         """A message that names the chosen style, if the style affects training."""
         if not self.differing:
             return []
-        example = self.examples[self.used.paths == "full"]
+        example = self.examples[1 if self.used.paths == "full" else 0]
         return [f"the optimizer sees {self.used.paths} paths, such as {example}"]
 
     def warn(self) -> None:
@@ -113,14 +113,16 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
     paths = [path for path, _ in leaves_with_paths(trained)]
     keys = (jax.tree.leaves_with_path(tree)[differing[0]][0] for tree in trees)
     examples = tuple(jax.tree_util.keystr(x, simple=True, separator="/") for x in keys)
+    # Both styles work but give different updates. The masks read the names of a style if hiding
+    # those names changes its updates.
     reads_short, reads_full = (
         trace_updates(_anonymize_keys(tree)) != ids
         for tree, ids in zip(trees, (short_ids, full_ids), strict=True)
     )
     # If the result is ambiguous, use full paths, which programs for earlier releases expect.
     used = short if reads_short and not reads_full else full
-    plain = full if reads_full and not reads_short else short
-    return MaskChoice(used, plain, tuple(paths[i] for i in differing), examples)
+    reference = full if reads_full and not reads_short else short
+    return MaskChoice(used, reference, tuple(paths[i] for i in differing), examples)
 
 
 def _anonymize_keys(tree: PyTree) -> PyTree:

@@ -1,4 +1,8 @@
-"""The client for a parameter server in a Ray actor; it has the methods of :class:`Server`."""
+"""The client for a parameter server in a Ray actor; it has the methods of :class:`Server`.
+
+Workers *pull* the parameters and *push* updates. The actor is a ``ServerProcess``, whose method
+``ask`` forwards an attribute access or a call to the :class:`Server` that it wraps.
+"""
 
 import contextlib
 import functools
@@ -80,6 +84,7 @@ class RayServer:
       actor: Handle of the Ray actor.
     """
 
+    # Whether large pushes try shared memory, which needs the server to be on this machine.
     _near: bool
 
     def __init__(
@@ -99,20 +104,20 @@ class RayServer:
         **options: Any,
     ) -> None:
         params = jax.tree.map(np.asarray, params)
-        own = {"push": push, "pull": pull, "seed": seed, **options}
-        own["lease"] = LEASE_OF_SHARD * lease
+        server_options = {"push": push, "pull": pull, "seed": seed, **options}
+        server_options["lease"] = LEASE_OF_SHARD * lease
         if "now" in options:
             raise ValueError(
                 "ray_server(now=...) is not supported: leases are measured in wall-clock seconds."
             )
         # This checks the arguments here, so that errors are not raised in another process.
-        local = Server(params, rule, num_workers, **own)
+        local = Server(params, rule, num_workers, **server_options)
         self.name, self.num_workers, self.now = name, num_workers, time.monotonic
         self.lease, self.patience, self.call_seconds = lease, patience, call_seconds
         self.push_format, self._pull_format, self._seed = local.push_format, local.pull_format, seed
         self._open_shared_memory()
         ray = ray_in_session()
-        chosen = {
+        ray_options = {
             "num_cpus": 0,
             "max_restarts": -1,  # Ray restarts it without state; the run restores it
             "max_task_retries": 0,
@@ -120,8 +125,8 @@ class RayServer:
             "max_concurrency": 2 * num_workers + 16,
             **(actor_options or {}),
         }
-        made = ray.remote(ServerProcess).options(**chosen)
-        self.actor = made.remote(self.push_format, rule, num_workers, own)
+        actor_class = ray.remote(ServerProcess).options(**ray_options)
+        self.actor = actor_class.remote(self.push_format, rule, num_workers, server_options)
         # The parameters are not constructor arguments, because Ray keeps these for restarts.
         self.actor.begin.remote(tuple(jax.tree.leaves(params)))
 
@@ -140,11 +145,11 @@ class RayServer:
         """
         ray = import_ray()
         errors = ray.exceptions
-        end, pause = time.monotonic() + self.patience, 0.02
+        deadline, pause = time.monotonic() + self.patience, 0.02
         while True:
             try:
-                promised = getattr(self.actor, method).remote(*args)
-                answer = ray.get(promised, timeout=seconds + self.call_seconds)
+                ref = getattr(self.actor, method).remote(*args)
+                answer = ray.get(ref, timeout=seconds + self.call_seconds)
                 return answer if read is None else read(answer)
             except errors.RayTaskError as error:
                 if not isinstance(error.cause, NotRestored):
@@ -156,7 +161,7 @@ class RayServer:
                 why = _first_line(error)
             except Stale:
                 why = "the payload in shared memory is gone."
-            if time.monotonic() >= end or not again:
+            if time.monotonic() >= deadline or not again:
                 raise Unreachable(f"{self.name} did not answer {method!r}: {why}")
             time.sleep(pause)
             pause = min(2 * pause, 0.5)
@@ -236,6 +241,11 @@ class RayServer:
     def push(
         self, worker: int, incarnation: int, seq: int, update: PyTree, base_version: int
     ) -> Ack:
+        """Sends an update, as ``Server.push`` does.
+
+        An update of less than ``SHARED_FROM`` bytes is an argument of the call. A larger update
+        goes through shared memory if possible, and otherwise through Ray's object store.
+        """
         update = self.push_format.pushed(update)
         content, nbytes = update.content, update.nbytes
         if nbytes >= SHARED_FROM:
@@ -273,8 +283,8 @@ class RayServer:
 
     def __getstate__(self) -> dict[str, Any]:
         # These attributes belong to the shared memory of a single process and are not pickled.
-        own = {"_shared_memory", "_reader", "_here", "_near"}
-        return {name: value for name, value in self.__dict__.items() if name not in own}
+        process_local = {"_shared_memory", "_reader", "_here", "_near"}
+        return {name: value for name, value in self.__dict__.items() if name not in process_local}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)

@@ -26,6 +26,7 @@ from jdml.communicate.pace.workers.base import Worker
 POLL_SECONDS = 0.25
 """Interval in seconds at which a waiting pull checks whether the run was stopped."""
 BEATS_PER_LEASE = 8
+"""Heartbeats per lease, the time after which the server evicts a silent worker."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -97,21 +98,22 @@ class WorkerProcess:
     def run(self) -> tuple[WorkerReport, dict[str, Any]]:
         """Runs the worker until the end of the run; returns its report and its state."""
         self.prepare()
-        runner, over = self._runner, threading.Event()
+        runner, finished = self._runner, threading.Event()
         runner.connection = connect(runner.server, runner.worker, resumed=None)
 
         def beat() -> None:
             """Sends heartbeats, so that long computations do not end the lease."""
             lease = runner.server.lease
-            while lease < math.inf and not over.wait(lease / BEATS_PER_LEASE):
+            while lease < math.inf and not finished.wait(lease / BEATS_PER_LEASE):
                 runner.renew_lease()
 
-        (heart := threading.Thread(target=beat)).start()
+        heartbeat_thread = threading.Thread(target=beat)
+        heartbeat_thread.start()
         try:
             runner.run()
         finally:
-            over.set()
-            heart.join()
+            finished.set()
+            heartbeat_thread.join()
         detach(runner.connection, runner.worker)
         return self.report(), jax.tree.map(on_host, runner.worker.state())
 
@@ -138,7 +140,12 @@ class WorkerFailed(Exception):
 
 @dataclasses.dataclass
 class WorkerHandle:
-    """Handle of one worker, including all its restarted processes; no method blocks.
+    """Handle of one worker, including all its restarted processes.
+
+    The supervisor calls ``begin``, optionally ``prepare``, then ``run``, and ``poll`` until
+    ``ended``. ``stop`` asks the worker to finish, while ``end`` kills its process. A restart is
+    ``end``, ``begin`` and ``run``. Only ``result`` blocks, and ``poll`` when it fetches the last
+    report of a worker that has raised an exception.
 
     Attributes:
       number: Worker id.
@@ -162,14 +169,16 @@ class WorkerHandle:
         """The final state of the worker, when its run has ended."""
         self.ended = False
         self.num_steps = 0
-        self._earlier = Tally()
-        self._asked = -math.inf
+        self._earlier = Tally()  # Times and counters of this worker's killed processes.
+        self._asked = -math.inf  # The time of the last request for a report.
 
     def begin(self, state: dict[str, Any] | None) -> None:
         """Starts a process, which continues from ``state``."""
-        made = self._ray.remote(WorkerProcess).options(**self.options)
-        self._actor = made.remote(self.number, self.server, self.settings, state, self.num_steps)
-        self._report: WorkerReport | None = None
+        actor_class = self._ray.remote(WorkerProcess).options(**self.options)
+        self._actor = actor_class.remote(
+            self.number, self.server, self.settings, state, self.num_steps
+        )
+        self._report: WorkerReport | None = None  # The latest report of the current process.
         # Ray's references to the pending results of ``report`` and ``run``.
         self._reporting: Any = None
         self._running: Any = None
@@ -232,14 +241,15 @@ class WorkerHandle:
         """Times and counters, summed over all processes of this worker."""
         if self._report is None:
             return self._earlier
-        one, other = vars(self._earlier), vars(self._report.tally)
-        return Tally(**{name: one[name] + other[name] for name in one})
+        earlier, current = vars(self._earlier), vars(self._report.tally)
+        return Tally(**{name: earlier[name] + current[name] for name in earlier})
 
     @property
     def _patience(self) -> float:
         return self.frozen_after if self._report else max(self.frozen_after, START_SECONDS)
 
     def result(self, ref: Any) -> Any:
+        """Waits up to ``START_SECONDS`` for a Ray result; raises ``WorkerFailed`` on failure."""
         errors = self._ray.exceptions
         try:
             return self._ray.get(ref, timeout=START_SECONDS)
@@ -275,7 +285,7 @@ def with_gpus(
     strategy = options.get("scheduling_strategy")
     in_a_group = "placement_group" in options or hasattr(strategy, "placement_group")
     if any(gpus) and not in_a_group:
-        options.setdefault("num_gpus", _equal_part(gpus, num_workers))
+        options.setdefault("num_gpus", _gpus_per_worker(gpus, num_workers))
     if 0 < (options.get("num_gpus") or 0) < 1:
         # Otherwise the first worker on a GPU would reserve three quarters of its memory.
         runtime = dict(options.get("runtime_env") or {})
@@ -284,7 +294,7 @@ def with_gpus(
     return options
 
 
-def _equal_part(gpus: Sequence[int], num_workers: int) -> float:
+def _gpus_per_worker(gpus: Sequence[int], num_workers: int) -> float:
     """The most GPUs that every worker can get from one node; a fraction if there are too few."""
     for each in range(max(gpus), 0, -1):
         if sum(count // each for count in gpus) >= num_workers:
