@@ -138,22 +138,28 @@ def streaming_diloco(
     ) -> tuple[PyTree, StreamingDiLoCoState]:
         ids = fragments(params)
         steps: jax.Array = optax.safe_increment(state.steps)
-        moved = optax.apply_updates(params, updates)
+        local_params = optax.apply_updates(params, updates)
         metrics: dict[str, jax.Array] = {}
 
         def step_of(p: int) -> tuple[PyTree, ...]:
-            """Fragment p's updates, new parameters, anchor, outer state, leaving and residual."""
-            x, u, y, old = (_part(tree, ids, p) for tree in (params, updates, moved, state.anchor))
+            """Advances fragment p: ends its round if one is due, then begins a round if one is due.
+
+            Returns its updates, new parameters, anchor, outer state, ``leaving`` and residual.
+            """
+            # x are the parameters before this step, u the local updates, and y = x + u.
+            x, u, y, old_anchor = (
+                _part(tree, ids, p) for tree in (params, updates, local_params, state.anchor)
+            )
             leaving = _part(state.leaving, ids, p) if delay else ()
 
             # Values that only some steps need are computed inside the branches of these steps.
             def exchange() -> tuple[PyTree, ...]:
-                sent = leaving if delay else _distance(old, y)
+                sent = leaving if delay else _distance(old_anchor, y)
                 mean, residual = exchange_mean(sent, state.residual[p], axis, codec, topology, wire)
-                step, outer_state = optimizer.update(mean, state.outer[p], old, **extra)
-                new = anchor = optax.apply_updates(old, step)
+                step, outer_state = optimizer.update(mean, state.outer[p], old_anchor, **extra)
+                new = anchor = optax.apply_updates(old_anchor, step)
                 if carry and delay:
-                    new = carried(y, anchor, old, sent)
+                    new = carried(y, anchor, old_anchor, sent)
                 elif mixing:
                     new = jax.tree.map(
                         lambda y, a: (mixing * y + (1 - mixing) * a).astype(y.dtype), y, anchor
@@ -162,7 +168,7 @@ def streaming_diloco(
 
             begin = (p + 1) * every // num_fragments  # the step of the fragment's first round
             due = (steps % every == (begin + delay) % every) & (steps >= begin + delay)
-            local_step = u, y, old, state.outer[p], state.residual[p]
+            local_step = u, y, old_anchor, state.outer[p], state.residual[p]
             result, metric = choose(_name(p), due, (lambda: local_step, exchange))
             metrics.update(metric)
             moves, new, anchor, outer_state, residual = result
@@ -220,11 +226,13 @@ def _balanced(params: PyTree, num_fragments: int) -> PyTree:
     total, done = sum(x.size for x in leaves), 0
     ids: list[int] = []
     for i, x in enumerate(leaves):
+        # The fragment in which the leaf's midpoint falls.
         by_size = int((done + x.size / 2) * num_fragments / max(total, 1))
-        # Every fragment gets at least one leaf.
+        # Every fragment gets at least one leaf: ids rise by at most 1, and stay high enough for the
+        # remaining leaves to reach the last fragment.
         previous = ids[-1] if ids else -1
-        latest = num_fragments - (len(leaves) - i)
-        ids.append(min(max(by_size, previous, latest), previous + 1, num_fragments - 1))
+        min_id = num_fragments - (len(leaves) - i)
+        ids.append(min(max(by_size, previous, min_id), previous + 1, num_fragments - 1))
         done += x.size
     return jax.tree.unflatten(treedef, ids)
 

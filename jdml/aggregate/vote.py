@@ -64,28 +64,28 @@ def vote(
         )
     models = gather_models(votes, axis, "vote")
     ballots = _ballots(models, num_classes, ties)
-    everyone: jax.Array | int = models.number
+    total_weight: jax.Array | int = models.number
     if weights is not None:
         w = models.weights(weights, ballots, "vote")
         ballots = w * ballots
-        everyone = models.sum(w)[..., 0] if ties == "outputs" else models.sum(w)
+        total_weight = models.sum(w)[..., 0] if ties == "outputs" else models.sum(w)
     totals = models.sum(ballots)
     tally, probability = (totals[..., 0], totals[..., 1]) if ties == "outputs" else (totals, None)
 
-    most = jnp.max(tally, axis=-1, keepdims=True)
-    leads = most - tally <= _TIED * everyone
+    top_tally = jnp.max(tally, axis=-1, keepdims=True)
+    leads = top_tally - tally <= _TIED * total_weight
     if ties == "abstain":
-        alone = jnp.sum(leads, axis=-1) == 1
-        winner = jnp.where(alone, jnp.argmax(leads, axis=-1), ABSTAIN)
+        is_unique = jnp.sum(leads, axis=-1) == 1
+        winner = jnp.where(is_unique, jnp.argmax(leads, axis=-1), ABSTAIN)
     elif ties == "random":
         assert key is not None
-        lots = jax.random.uniform(key, leads.shape, minval=1.0, maxval=2.0)
-        winner = jnp.argmax(jnp.where(leads, lots, 0), axis=-1)
+        draws = jax.random.uniform(key, leads.shape, minval=1.0, maxval=2.0)
+        winner = jnp.argmax(jnp.where(leads, draws, 0), axis=-1)
     elif probability is not None:
         winner = jnp.argmax(jnp.where(leads, probability, -1), axis=-1)
     else:
         winner = jnp.argmax(leads, axis=-1)  # the first label with the most votes
-    return jnp.where(most[..., 0] > 0, winner, ABSTAIN).astype(jnp.int32)
+    return jnp.where(top_tally[..., 0] > 0, winner, ABSTAIN).astype(jnp.int32)
 
 
 def _ballots(models: Models, num_classes: int | None, ties: Ties) -> jax.Array:

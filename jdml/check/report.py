@@ -54,7 +54,7 @@ def run_checks(
     for check in checks:
         before_each(check.name)
         set_status(f"the check {check.name!r}")
-        status, text = _finding(check)
+        status, text = _run_check(check)
         show(f"{status:<8}{check.name:<{width}}  {text}")
         counts[status] += 1
         if status in ("FAILED", "slow"):
@@ -66,7 +66,7 @@ def run_checks(
     return not counts["FAILED"]
 
 
-def _finding(check: Check) -> CheckResult:
+def _run_check(check: Check) -> CheckResult:
     """Runs a check, and converts an exception into a failed result."""
     try:
         return check.run()

@@ -55,14 +55,19 @@ def read_run(folder: Path) -> MeasuredRun:
     first, last = metrics[(len(metrics) - 2) // 2], metrics[max(len(metrics) - 2, 1)]
     count = last["step"] - first["step"]
     leaves, per_worker = record["leaves"], get_per_worker_paths(record)
-    sizes = {path: math.prod(x["shape"][path in per_worker :]) for path, x in leaves.items()}
+    # Count one worker's elements, by dropping the leading worker dim of per-worker arrays.
+    sizes = {
+        path: math.prod(x["shape"][(1 if path in per_worker else 0) :])
+        for path, x in leaves.items()
+    }
     config = record["config"] if isinstance(record["config"], dict) else {}
+    # jdml train and jdml finetune store their metadata under the key "begun".
     is_of_command, has_frozen = "begun" in config, bool(record.get("inputs", {}).get("frozen"))
     processes = record.get("layout", {}).get("processes", 1)
     return MeasuredRun(
         parameters=sum(size for path, size in sizes.items() if _is_parameter(path)),
         state_bytes=sum(size * _itemsize(leaves[path]) for path, size in sizes.items()),
-        workers=data if (data := _size_of_data(record)) > 1 else processes,
+        workers=data if (data := _data_axis_size(record)) > 1 else processes,
         processes=processes,
         step_seconds=(last["seconds"] - first["seconds"]) / count,
         step_bytes=round((last["bytes_sent"] - first["bytes_sent"]) / count),
@@ -79,7 +84,7 @@ def _itemsize(leaf: Json) -> int:
     return 8 if leaf["dtype"].startswith("key") else jnp.dtype(leaf["dtype"]).itemsize
 
 
-def _size_of_data(record: Json) -> int:
+def _data_axis_size(record: Json) -> int:
     """Returns the size of the ``data`` axis.
 
     jdml 0.5 and earlier did not record the mesh, so the size is then read from the leading dim of

@@ -56,11 +56,12 @@ def gated_delta_rule(
         state = jnp.zeros((batch, heads, key.shape[-1], value_dim), jnp.float32)
     log_decay = jnp.maximum(log_decay, _FORGET)  # sums must stay finite
     if segment_ids is not None:
-        log_decay = jnp.where(_goes_on(segment_ids, 1)[..., None], log_decay, _FORGET)
+        log_decay = jnp.where(_in_same_segment(segment_ids, 1)[..., None], log_decay, _FORGET)
     size = min(CHUNK, seq)
     query, key, value, log_decay, strength = (
         _in_chunks(x, size) for x in (query, key, value, log_decay, strength)
     )
+    # In the module's formulas, decay is D, from_start is e, to_end is D[last], and written is U.
     decay, from_start = _decays(log_decay)
     inverse = _inverse(jnp.tril(_scaled(strength, decay * (key @ key.mT)), -1))
     scores = decay * (query @ key.mT)
@@ -102,16 +103,16 @@ def short_convolution(
     else:
         inputs = jnp.concatenate([earlier.astype(x.dtype), x], axis=1)
     y = jnp.zeros(x.shape, jnp.float32)
-    for place, weight in enumerate(weights):
-        shifted = inputs[:, place : place + seq].astype(jnp.float32)
-        if segment_ids is not None and place < past:
-            counts = _goes_on(segment_ids, past - place)
-            shifted = jnp.where(jnp.expand_dims(counts, range(2, x.ndim)), shifted, 0)
+    for tap, weight in enumerate(weights):
+        shifted = inputs[:, tap : tap + seq].astype(jnp.float32)
+        if segment_ids is not None and tap < past:
+            is_visible = _in_same_segment(segment_ids, past - tap)
+            shifted = jnp.where(jnp.expand_dims(is_visible, range(2, x.ndim)), shifted, 0)
         y += shifted * jnp.broadcast_to(weight.astype(jnp.float32), x.shape)
     return y, inputs[:, seq:]
 
 
-def _goes_on(segment_ids: jax.Array, distance: int) -> jax.Array:
+def _in_same_segment(segment_ids: jax.Array, distance: int) -> jax.Array:
     """Whether the position ``distance`` before each is in the same segment: bool [batch, seq]."""
     before = jnp.pad(segment_ids, ((0, 0), (distance, 0)), mode="edge")
     return segment_ids == before[:, :-distance]

@@ -115,6 +115,7 @@ def _make_split(n: int, d: int, nnz: int, grid: tuple[int, int], size: int) -> D
     """Computes the costs of one grid, for elements of ``size`` bytes."""
     s, f = grid
     by = "sample" if f == 1 else "feature" if s == 1 else "both"
+    # -(-a // b) is a / b rounded up. The formula for the bytes is in choose_partition.
     margins, parameters = -(-n // s), -(-d // f)
     return DataSplit(
         by,

@@ -24,6 +24,7 @@ def install_command(*extras: str) -> str:
     If all their packages are there, one may be too old or broken, and the command names all.
     """
     wanted = dict(_packages(extras, _declared()))
+    # A requirement such as jax[tpu] always counts as missing, since jax may lack that extra.
     missing = [text for text, name in wanted.items() if "[" in text or not installed_version(name)]
     packages = missing or list(wanted) or [f"path/to/jdml[{','.join(extras)}]"]
     return pip_command("install", *packages)
@@ -65,11 +66,12 @@ def _declared() -> dict[str, list[str]]:
         project = tomllib.loads(_PROJECT.read_text(encoding="utf-8")).get("project", {})
         if project.get("name") == "jdml":
             return project["optional-dependencies"]
-    found: dict[str, list[str]] = {}
+    by_extra: dict[str, list[str]] = {}
     for line in (importlib.metadata.requires("jdml") or []) if installed_version("jdml") else []:
+        # Matches lines such as: package>=1.0; extra == "text"
         if marked := re.fullmatch(r"(.*?)\s*; extra == ['\"](.*)['\"]", line):
-            found.setdefault(marked[2], []).append(marked[1])
-    return found
+            by_extra.setdefault(marked[2], []).append(marked[1])
+    return by_extra
 
 
 def _packages(extras: Iterable[str], declared: dict[str, list[str]]) -> Iterator[tuple[str, str]]:

@@ -59,9 +59,10 @@ class StoppedRun:
         self.saved = jax.tree.map(np.array, state._replace(key=()))
         # With a new number of workers, all start from the consensus model, which fits each worker's
         # examples less well than its local model did.
-        of_model = float(jax.jit(loss_fn)(step.consensus(state)[0], batch, state.key)[0])
+        consensus_loss = float(jax.jit(loss_fn)(step.consensus(state)[0], batch, state.key)[0])
+        # The reference for resumed runs: the losses of training on without any change.
         self._losses = [before[-1], *self.train(step, state, num_steps)[1]]
-        self._highest = max(of_model, *self._losses)
+        self._highest = max(consensus_loss, *self._losses)
 
     def train(
         self, step: TrainStep, state: TrainState, num_steps: int

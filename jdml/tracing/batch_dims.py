@@ -9,6 +9,9 @@ dim with an ``ExampleLayout``: the dim cycles ``outer`` times through ``count`` 
     jnp.concatenate([x, x])           # [16, 5, d]   dim 0: outer=2, count=8
     x.swapaxes(0, 1).reshape(40, d)   # [40, d]      dim 0: outer=5, count=8
 
+If the batch is reshaped to ``[groups, group_size]``, both are batch dims, but only the first is
+*major* (``is_major``).
+
 An unknown primitive is assumed to preserve a batch dim if its result has the same size at the same
 position. ``jdml.tracing.trace`` runs the analysis on every graph that it builds.
 """
@@ -129,6 +132,7 @@ class _BatchDimMarker:
     def _visit_scan(self, node: GraphNode) -> None:
         """Handles a scan over groups of examples, as in ``jax.lax.map(batch_size=...)``."""
         (result,) = node.results
+        # A "row" node slices a scanned operand, and a "rows" node stacks the results.
         stacked = node.operands if node.name == "row" else node.params["stacked"]
         groups = next(filter(None, (self._get_layouts(array).get(0) for array in stacked)), None)
         if groups is None:

@@ -280,6 +280,7 @@ class Trainer:
             self._log(line)
         self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._log)
         self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, options)
+        # Describes the last fit if a signal stopped it, so that export can warn about the model.
         self._stop: stopped.StoppedRun | None = None
 
     # Training
@@ -357,6 +358,7 @@ class Trainer:
         data = self._reader.for_fit(batches)
         length = compute_run_length(batches, num_steps, epochs, steps_per_epoch, self._log)
         options.setdefault("console", self._console)
+        # After restore(other, step=N), the new folder inherits the settings of that other run.
         origin = self._state.origin_for(folder)
         request = FitRequest(
             folder=folder,
@@ -676,5 +678,8 @@ class Trainer:
 
 
 def describe_new_exchange(trainer: Trainer) -> list[str]:
-    """Returns the message on a new run's one-message exchange, for callers with a quiet console."""
+    """Returns the log message if jdml lets two workers swap compressed values in a single message.
+
+    Otherwise the list is empty. This is for callers that give the Trainer a quiet console.
+    """
     return describe_one_message(trainer._state.planner.current)

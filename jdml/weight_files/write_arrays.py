@@ -76,6 +76,8 @@ def _wider(name: str, dtype: np.dtype) -> np.dtype:
 
 @contextlib.contextmanager
 def _replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Opens a file that replaces ``path`` on process 0; other processes write to ``os.devnull``."""
+
     def prepare() -> None:
         storage.check_writable(path.parent)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -121,6 +123,8 @@ def _slice(x: jax.Array, dim: int, start: int, stop: int) -> np.ndarray:
     block = np.zeros((*x.shape[:dim], stop - start, *x.shape[dim + 1 :]), x.dtype)
     local_data = {shard.device: shard.data for shard in x.addressable_shards}
     indices: Any = x.sharding.devices_indices_map(x.shape)
+    # Assign each shard's overlap with the range to the first device that holds it; replicas have
+    # the same start indices (`corner`). Each `part` is a view, so writing to it fills `block`.
     parts_by_process, seen = collections.defaultdict(list), set()
     for device in sorted(indices, key=lambda device: (device.process_index, device.id)):
         index = indices[device]
@@ -134,6 +138,7 @@ def _slice(x: jax.Array, dim: int, start: int, stop: int) -> np.ndarray:
                     local_data[device], low - first, high - low, dim
                 )
             parts_by_process[device.process_index].append(part)
+    # The other processes send the parts that they have filled.
     for process, parts in parts_by_process.items():
         if process != 0 and is_global(x):
             received = broadcast_bytes(parts, [part.nbytes for part in parts], process)

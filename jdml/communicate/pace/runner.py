@@ -96,10 +96,10 @@ def attach(server: AnyServer, workers: Sequence[Worker]) -> list[Connection]:
         raise ValueError(
             f"got {len(numbers)} workers, but the server was created for {server.num_workers}."
         )
-    twice = sorted({n for n in numbers if numbers.count(n) > 1})
-    if twice:
+    duplicates = sorted({n for n in numbers if numbers.count(n) > 1})
+    if duplicates:
         raise ValueError(
-            f"several workers have the number {twice}; give each worker its own number."
+            f"several workers have the number {duplicates}; give each worker its own number."
         )
     return [connect(server, worker, server.resume(worker.number)) for worker in workers]
 
@@ -146,6 +146,7 @@ def wait_in_slices(
             return call(min(left, longest))
         except StaleTimeout as error:
             if left <= longest:
+                # Report the total wait, not that of the last call.
                 message = re.sub(r"waited \S+ s", f"waited {timeout:g} s", str(error))
                 raise StaleTimeout(message) from None
     return None
@@ -235,6 +236,12 @@ class Runner:
                 self.tally.returns += 1
 
     def _answer_requests(self, sender: ThreadPoolExecutor) -> None:
+        """Drives the worker's generator until ``stop`` is set.
+
+        Each iteration runs the worker up to its next request, which counts as computing time, and
+        then serves the request. A push is served even after ``stop``. If the worker does not wait
+        for a push, ``sender`` sends it in the background; at most one is ``in_flight``.
+        """
         worker, connection, tally, stop = self.worker, self.connection, self.tally, self.stop
         requests, answer = worker.run(), None
         in_flight: Future[Ack] | None = None
@@ -271,6 +278,7 @@ class Runner:
             self._count(in_flight.result())
 
     def _count(self, ack: Ack) -> Ack:
+        """Counts an acknowledged push, and sets ``stop`` once ``num_versions`` is reached."""
         self.tally.num_pushes += 1
         self.tally.refused += not (ack.accepted or ack.duplicate)
         if ack.version >= self.num_versions:
@@ -331,9 +339,9 @@ def evaluation_times(ended: threading.Event, seconds: float, every: float) -> It
     Intervals that pass while the caller evaluates are skipped.
     """
     began, due = time.monotonic(), every
-    while not ended.is_set() and (now := time.monotonic() - began) < seconds:
-        if now < due:
-            ended.wait(min(seconds - now, due - now, 60.0))  # ``wait`` rejects infinity
+    while not ended.is_set() and (elapsed := time.monotonic() - began) < seconds:
+        if elapsed < due:
+            ended.wait(min(seconds - elapsed, due - elapsed, 60.0))  # ``wait`` rejects infinity
         else:
-            yield now
+            yield elapsed
             due = every * ((time.monotonic() - began) // every + 1)

@@ -63,25 +63,27 @@ def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total
     """
     # A running job keeps adding rounds, so the objects that imply a round are read before the
     # records. Otherwise a new round would seem to lack its record.
-    stored, heartbeats = job.anchors(), job.members()
-    applied = max([0, *stored, *job.numbers("digests"), *(x.round for x in heartbeats)])
+    anchor_rounds, heartbeats = job.anchors(), job.members()
+    # Find the last round that an island has provably applied, and the last provably committed.
+    applied = max([0, *anchor_rounds, *job.numbers("digests"), *(x.round for x in heartbeats)])
     applied = max([applied, *(round - 1 for _, _, round in job.offers())])
     committed, records = max([applied, *job.numbers("merged")]), job.records(digests=False)
     problems = list(contradictions(records))
     if committed > len(records):
         problems.append(f"round {committed} has left objects in the store, but has no record")
-    problems += _check_small_objects(job, _proven_keys(job, records, heartbeats, applied))
-    if records and not stored:
+    problems += _check_small_objects(job, _required_keys(job, records, heartbeats, applied))
+    if records and not anchor_rounds:
         problems.append("no model is stored, so only a running island has it")
-    for record in records[: stored[0]] if stored and job.spec.get("keep_all") else ():
+    for record in records[: anchor_rounds[0]] if anchor_rounds and job.spec.get("keep_all") else ():
         try:  # These rounds cannot be replayed, but keep_all retains their changes.
             _check_changes(job, record.changes)
         except DamagedError as error:
             problems.append(str(error))
-    replayed, sound = [], []
+    # Replay the rounds. `model` is None until an anchor loads, and again after a failed replay.
+    replayed, intact_anchors = [], []
     damage: list[tuple[int, DamagedError]] = []  # each with the round of a model that needs it
     model: GlobalModel | None = None
-    rounds = range(stored[0], len(records) + 1) if stored else range(0)
+    rounds = range(anchor_rounds[0], len(records) + 1) if anchor_rounds else range(0)
     for done, round in enumerate(rounds):
         progress(done, len(rounds) - 1)
         if model is not None:
@@ -94,19 +96,19 @@ def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total
             except DamagedError as error:
                 damage.append((round - 1, error))
                 model = model if model.round == round else None
-        if round in stored:
+        if round in anchor_rounds:
             try:
                 model = job.load(round)
-                sound.append(round)
+                intact_anchors.append(round)
             except DamagedError as error:
                 damage.append((round, error))
     # Meanwhile, running islands may have removed old anchors and the changes that follow them.
     oldest = min(job.anchors(), default=0) if damage else 0
     problems += [str(error) for round, error in damage if round >= oldest]
-    return Verdict(len(records), replayed, sound, problems)
+    return Verdict(len(records), replayed, intact_anchors, problems)
 
 
-def _proven_keys(
+def _required_keys(
     job: Job, records: Sequence[Record], heartbeats: Sequence[Heartbeat], applied: int
 ) -> set[str]:
     """Returns the keys that must exist: other objects imply them, and they are never deleted."""
@@ -176,7 +178,8 @@ def _check_merge(job: Job, record: Record) -> None:
 
 def contradictions(records: Sequence[Record]) -> Iterator[str]:
     """Yields messages for steps merged twice, changes in the wrong round, and invalid weights."""
-    latest: dict[tuple[str, int, int], tuple[int, int]] = {}  # each part's last step, and its round
+    # Maps (island, incarnation, part of the weights) to (last merged step, round that merged it).
+    latest: dict[tuple[str, int, int], tuple[int, int]] = {}
     for round, record in enumerate(records, 1):
         if record.round != round:
             yield f"round {round}: its record has the number {record.round}"

@@ -1,5 +1,8 @@
 """The JSON metadata that islands exchange through their store.
 
+Islands are independent runs that train one model. Each *round* merges their updates for a range of
+the weights, and a *sweep* is a series of rounds that covers the model once.
+
 ``PseudoGradient`` describes an island's weight update, ``Record`` a committed round, and
 ``Heartbeat`` an island's state. The weights themselves are stored separately, in *parts*: ranges of
 the flattened model with one object each. An *offer* announces an uploaded update.
@@ -148,7 +151,11 @@ class LeftOut:
 
 
 class Settled(NamedTuple):
-    """The last change of an island that a round has seen, and the parts that are still on offer."""
+    """The last change of an island that a round has seen, and the parts that are still on offer.
+
+    ``settled[:2]`` is the change's ``(life, round)``, which orders an island's changes in time.
+    ``rest`` has the numbers of the parts that no round has taken yet.
+    """
 
     life: int
     round: int
@@ -249,6 +256,7 @@ class Record:
         """Returns the decision on an island's last change, or None if it is pending."""
         if self.is_settled(*change.key):
             last = self.settled[change.name]
+            # A change that a later change of the same island has superseded counts as refused.
             return last.outcome if last[:2] == change.key[1:] else "refused"
         return "missed" if change.is_fragment and change.round <= self.round else None
 

@@ -1,5 +1,8 @@
 """Decides when an island trains, sends its weight update, waits, or adopts a new global model.
 
+An *island* is one of several independent runs that together train one model (the *job*). Each
+*round* merges their updates into a new global model. An *incarnation* is one launch of an island.
+
 The island's weights ``x`` are ``base`` plus the work that it has not sent. When it sends the
 *change* ``base - x``, ``x`` becomes the base. When a global model ``a`` arrives, ``x <- x + (a -
 base)`` and ``a`` becomes the base, so that the steps taken meanwhile are carried into the next
@@ -93,8 +96,8 @@ class _Unsent(NamedTuple):
     """The local steps that have not been sent in a change yet.
 
     Attributes:
-      base: The weights without it.
-      starts: When it began, for each part.
+      base: The weights without these steps.
+      starts: For each part, when its unsent work began.
       steps, round, time: The incarnation's steps, the round and the wall time at the last change.
     """
 
@@ -131,6 +134,11 @@ class _CarriedBase:
 class SyncScheduler:
     """The side of the protocol that the training's thread drives; only it writes the attributes.
 
+    The training loop calls :meth:`next_action`, and then :meth:`trained`, :meth:`send` or
+    :meth:`adopt` accordingly. An island starts with a reset to the global model. It then repeats a
+    cycle: train, send a change, keep training (or wait) until a round has decided on the change,
+    and adopt the new global model. At most one change is pending at a time.
+
     Attributes:
       adopted: The last global model that the weights have adopted.
       step: The step number, which follows the job's.
@@ -156,16 +164,21 @@ class SyncScheduler:
         self.step_began: float | None = None
         self.validation: tuple[int, float] | None = None
         self.span = slice(0, 0)
+        # The unsent work. None means that the weights must first be reset to a global model.
         self._work: _Unsent | None = None
+        # The value of _work before a fragment was sent; restored if the fragment misses its round.
         self._work_if_missed: _Unsent | None = None
+        # The decision on the previous change, for the sender. A reset counts as "refused".
         self._last_outcome: Outcome = "refused"
         self._missed: set[int] = set()  # parts whose last round had no change of this island
-        self._current: CommittedModel | None = None  # the one that the last action is about
+        self._current: CommittedModel | None = None  # the newest model that _decide has seen
         self._carried = 0  # steps taken while the last round was in flight
         self._share = 1.0  # the fraction of the model in the last send or shift
+        # Recent seconds per step.
         self._durations = collections.deque[float](maxlen=9)
+        # Recent seconds per copy of the weights, extrapolated to the full model.
         self._copies = collections.deque[float](maxlen=6)
-        self._spent = self._processor_seconds()  # until the last change
+        self._spent = self._processor_seconds()  # CPU time at the last send
 
     @property
     def round(self) -> int:
@@ -207,6 +220,15 @@ class SyncScheduler:
         return action
 
     def _decide(self) -> Action:
+        """Returns the action of the first rule that applies.
+
+        1. There is no global model yet: wait.
+        2. The job has ended: reset to its final model, and from then on return ``"train"``.
+        3. A change is pending: train for as long as allowed, then wait.
+        4. The change was refused, or the weights have no base: reset.
+        5. There is a new global model: shift or carry, or reset if the unsent work is too stale.
+        6. Otherwise train until the next change is due, and send it.
+        """
         current = self._current = self._rounds.current
         if current is None:
             return "wait"
@@ -244,7 +266,8 @@ class SyncScheduler:
     def _parts_to_send(self) -> range:
         parts, whole = self._record().next_parts, self._job.parts
         is_late = len(self._missed) > max(len(parts), MOST_MISSED * len(whole))
-        is_slow = self.step_seconds > 2 * self._rounds.round_seconds > 0  # it would miss most
+        # If a step outlasts two rounds (of known duration), most fragments would miss their round.
+        is_slow = self.step_seconds > 2 * self._rounds.round_seconds > 0
         return whole if is_late or is_slow or self.step >= self._num_steps else parts
 
     def _carried_share(self, record: Record) -> float:
@@ -271,6 +294,7 @@ class SyncScheduler:
         return max(self._record().every, USUAL_ROUND, self._num_steps // 4)
 
     def _is_full(self) -> bool:
+        """Checks whether the island has taken a round's steps, or reached the round's last step."""
         record = self._record()
         end = min(record.step + record.every, self._num_steps)
         return self.unsent >= record.every or self.step >= end
@@ -298,21 +322,21 @@ class SyncScheduler:
         merging /= self.steps.cores or math.inf
         # A busy machine slows copies and steps alike. Merging is in processor time, and itself
         # slows the usual step, so it is compared with the shortest one.
-        usual = self.step_seconds or math.inf
-        shortest = min(self._durations, default=0.0) or math.inf
-        return math.ceil(copying / usual / COPYING_SHARE + merging / shortest / MERGING_SHARE)
+        median_step = self.step_seconds or math.inf
+        fastest_step = min(self._durations, default=0.0) or math.inf
+        return math.ceil(
+            copying / median_step / COPYING_SHARE + merging / fastest_step / MERGING_SHARE
+        )
 
     def _processor_seconds(self) -> float:
         """Returns the CPU time that this process has spent on encoding, merging and requests."""
         return self._job.partition.processor_seconds + self._job.store.processor_seconds
 
     def _expiry(self, parts: range) -> tuple[float, int]:
-        """``PseudoGradient.expires`` of the unsent work in these parts."""
+        """Returns the job's ``(sweeps, step)`` past which these parts' unsent work is too stale."""
         assert self._work is not None
-        (_, sweeps, step), age = (
-            min(self._work.starts[part] for part in parts),
-            self._island.max_age,
-        )
+        _, sweeps, step = min(self._work.starts[part] for part in parts)
+        age = self._island.max_age
         return sweeps + 1 + age, step + USUAL_ROUND * age if self._job.is_automatic else -1
 
     def _pooled_steps(self) -> int | None:
@@ -358,15 +382,15 @@ class SyncScheduler:
             parts=tuple(PartOfChange(part, work.starts[part].steps + 1) for part in parts),
             is_fragment=parts != self._job.parts,
         )
-        before = restricted(work.base, [self.span])
+        old_base = restricted(work.base, [self.span])
         self._sender.hand_in(
-            Update(self.sent, before, weights, self._last_outcome, position, model_state)
+            Update(self.sent, old_base, weights, self._last_outcome, position, model_state)
         )
         self._share, self._carried = self._job.share(parts), 0
         self._spent = self._processor_seconds()
         record = self._record()  # work ages by the job's step, which this island's may trail
-        now = _Start(self.count, record.sweeps + self._share, max(self.step, record.step))
-        starts = [now if part in parts else x for part, x in enumerate(work.starts)]
+        new_start = _Start(self.count, record.sweeps + self._share, max(self.step, record.step))
+        starts = [new_start if part in parts else x for part, x in enumerate(work.starts)]
         base = patched(work.base, weights, [self.span])
         self._work = _Unsent(base, starts, self.count, self.round + 1, self._clock.wall())
         self._work_if_missed = work if self.sent.is_fragment else None
@@ -397,6 +421,7 @@ class SyncScheduler:
     def _shift(
         self, model: Vector, record: Record, outcome: Outcome | None, weights: Vector | None
     ) -> Shift:
+        """Rebases the unsent work on ``model``; ``weights`` is given only for a ``"carry"``."""
         work = self._work_if_missed if outcome == "missed" else self._work
         assert work is not None
         updated = self._updated_since(self._record(), record)
@@ -407,12 +432,14 @@ class SyncScheduler:
             new, old = (restricted(x, [self.span]) for x in (model, work.base))
             carried = _CarriedBase(new, self._carried_share(record) - 1, weights, old)
             target = patched(target, carried, [self.span])
+        # Every updated part counts as missed, unless this island's accepted change covered it.
         self._missed.update(*updated)
         if self.sent is not None and outcome == "accepted":
             self._missed -= {*self.sent.numbers}
         self._last_outcome, self._carried = outcome or self._last_outcome, self.unsent
         self._work = work._replace(base=patched(work.base, target, spans))
         self._share = sum(map(self._job.share, updated))
+        # Align the local step number with the job's.
         step = record.step - allowed_lag(self._job, record.step)
         factor = min(self.steps.pooled or 1, 1)
         # In a pooled job, the carried steps are added to the job's step number.
@@ -429,6 +456,7 @@ class SyncScheduler:
         if count >= total:
             return [self._job.parts]
         stop = start + count
+        # The second range holds the parts after wrapping around the end of the model.
         return [x for x in (range(start, min(stop, total)), range(stop - total)) if x]
 
     def _set_step(self, step: int) -> None:

@@ -1,5 +1,7 @@
 """Runs an island's communication in background threads of process 0.
 
+An island is one of several independent runs that train one model through a shared store.
+
 Each thread repeats one *activity* of the ``Member``: writing heartbeats, uploading weight updates,
 following the rounds, or storing model snapshots. The training thread calls
 :meth:`MemberRunner.next_action` between its steps.
@@ -34,6 +36,10 @@ LEAVING_SECONDS = 5.0
 class MemberRunner:
     """Starts and ends the threads, and lets the training wait for them.
 
+    The constructor starts only the heartbeat thread, and :meth:`begin` starts the others. Training
+    ends with :meth:`finish` at the job's end, or with :meth:`stop` before it. :meth:`close` then
+    ends the threads.
+
     Args:
       island: The island's settings.
       start: The description of this launch.
@@ -50,20 +56,25 @@ class MemberRunner:
         self, island: Island, start: Start, joined: Joined, weights: Vector, folder: Path, log: Log
     ) -> None:
         self._island, self._log, self._clock = island, log, Clock()
+        # _lines buffers the records that have not been written to the file yet.
         self._rounds_file, self._lines = folder / "rounds.jsonl", list[str]()
         job, claim, has_first = joined
         first = GlobalModel(0, first_values(island, weights), job.spec["digest"])
         self.position = claim.position
-        self._news = threading.Event()  # for the training
+        self._news = threading.Event()  # wakes the training thread
+        # One event per thread; _wake sets them all.
         self._events = [self._news]
         context = Context(
             job, island, self._clock, claim.heartbeat.life, start.num_steps, log, self._wake
         )
+        # A pooled job adds up the steps of the islands that share its corpus, weighted by tokens.
         steps, pooled = start.steps, job.spec.get("pooled")
         if pooled and pooled["corpus"] == start.about_me.get("corpus"):
             steps = steps._replace(pooled=steps.tokens / pooled["tokens"])
         self.member = Member(context, claim, first if has_first else None, steps, self._note)
         self.scheduler, self._progress = self.member.scheduler, ProgressLog(self.member)
+        # _waiting is the length of the current wait in seconds, which is logged past _next_report.
+        # _in_trouble is for how long a problem, such as a failing store, has persisted in it.
         self.waited = self._waiting = self._in_trouble = 0.0
         self._next_report = REPORT_AFTER
         self._threads: list[threading.Thread] = []
@@ -91,6 +102,7 @@ class MemberRunner:
         def repeat() -> None:
             while not self._is_over and self.member.error is None:
                 event.clear()
+                # An activity returns the seconds to pause before its next call.
                 event.wait(min(self.member.attempt(activity), self._island.beat))
 
         self._threads.append(threading.Thread(target=repeat, name="jdml island", daemon=True))
@@ -102,6 +114,7 @@ class MemberRunner:
             self._start(activity)
 
     def _note(self, new: CommittedModel, source: Source) -> None:
+        """Logs a new global model to ``rounds.jsonl`` and to the progress log."""
         row = {
             "round": new.record.round,
             "step": new.record.step,

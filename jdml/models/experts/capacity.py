@@ -52,11 +52,12 @@ def places(experts: jax.Array, num_experts: int, capacity: int) -> jax.Array:
       capacity: number of slots of an expert for a sequence.
     """
     batch, seq, choices = experts.shape
-    in_turn = experts.swapaxes(1, 2).reshape(batch, choices * seq)
-    chosen = (in_turn[..., None] == jnp.arange(num_experts)).astype(jnp.int32)
-    earlier = jnp.sum(chosen * (jnp.cumsum(chosen, axis=1) - 1), axis=-1)
-    earlier = earlier.reshape(batch, choices, seq).swapaxes(1, 2)
-    return jnp.where(earlier < capacity, earlier, -1)
+    by_priority = experts.swapaxes(1, 2).reshape(batch, choices * seq)
+    chosen = (by_priority[..., None] == jnp.arange(num_experts)).astype(jnp.int32)
+    # A choice's slot is the number of earlier choices of the same expert.
+    slot = jnp.sum(chosen * (jnp.cumsum(chosen, axis=1) - 1), axis=-1)
+    slot = slot.reshape(batch, choices, seq).swapaxes(1, 2)
+    return jnp.where(slot < capacity, slot, -1)
 
 
 def kept_in_documents(
@@ -73,24 +74,29 @@ def kept_in_documents(
       capacity_factor: as for ``capacity_of``.
     """
     _, seq, choices = experts.shape
-    at = jnp.arange(seq, dtype=jnp.int32)
+    position = jnp.arange(seq, dtype=jnp.int32)
+    # For each token, find the range [begin, end) of its document.
     border = segment_ids[:, 1:] != segment_ids[:, :-1]
-    begin = jax.lax.cummax(jnp.where(jnp.pad(border, ((0, 0), (1, 0))), at, 0), axis=1)
-    end = jnp.where(jnp.pad(border, ((0, 0), (0, 1))), at + 1, seq)
+    begin = jax.lax.cummax(jnp.where(jnp.pad(border, ((0, 0), (1, 0))), position, 0), axis=1)
+    end = jnp.where(jnp.pad(border, ((0, 0), (0, 1))), position + 1, seq)
     end = jax.lax.cummin(end, axis=1, reverse=True)
 
     # All counts are [batch, seq, k, E]: tokens whose j-th choice is expert e.
     chosen = (experts[..., None] == jnp.arange(num_experts)).astype(jnp.int32)
     so_far = jnp.cumsum(chosen, axis=1)
-    before = jnp.take_along_axis(so_far - chosen, begin[..., None, None], axis=1)
-    in_document = jnp.take_along_axis(so_far, end[..., None, None] - 1, axis=1) - before
+    before_document = jnp.take_along_axis(so_far - chosen, begin[..., None, None], axis=1)
+    in_document = jnp.take_along_axis(so_far, end[..., None, None] - 1, axis=1) - before_document
+    # A j-th choice queues behind the document's choices of the same expert with a smaller j, and
+    # behind the j-th choices of earlier tokens.
     of_higher_choices = jnp.cumsum(in_document, axis=2) - in_document
-    place = jnp.sum(chosen * (of_higher_choices + so_far - before - 1), axis=-1)
+    place = jnp.sum(chosen * (of_higher_choices + so_far - before_document - 1), axis=-1)
 
     # Look the capacities up, because computing them in float32 would round some differently.
-    of_length = [capacity_of(capacity_factor, choices, n, num_experts) for n in range(seq + 1)]
+    capacity_by_length = [
+        capacity_of(capacity_factor, choices, n, num_experts) for n in range(seq + 1)
+    ]
     capacity = jnp.where(
-        segment_ids != 0, jnp.asarray(np.array(of_length, np.int32))[end - begin], 0
+        segment_ids != 0, jnp.asarray(np.array(capacity_by_length, np.int32))[end - begin], 0
     )
     return place < capacity[..., None]
 
@@ -127,6 +133,7 @@ def evaluate_with_capacity(
         (batch, seq, embed), (experts, weights, place) = x.shape, choices
         num_places = layout.num_experts * batch * capacity
         example = jnp.arange(batch, dtype=jnp.int32)[:, None, None]
+        # Index into the flattened [E, batch, C] slots. Dropped choices point past the end.
         target = (experts * batch + example) * capacity + place
         target = jnp.where(place < 0, num_places, target).reshape(batch * seq, -1)
         mapping = places_of(target, num_places)
@@ -136,15 +143,15 @@ def evaluate_with_capacity(
             buffers = jax.lax.all_to_all(buffers, layout.axes, 0, 1, tiled=True)
             buffers = checkpoint_name(buffers, "experts.exchanged")
 
-        def into(kernel: jax.Array) -> jax.Array:
+        def project(kernel: jax.Array) -> jax.Array:
             return checkpoint_name(jnp.einsum("erd,edf->erf", buffers, kernel), "experts.product")
 
-        up, gate = into(local.up), None if local.gate is None else into(local.gate)
-        done = jnp.einsum("erf,efd->erd", local.activation(gate, up), local.down)
+        up, gate = project(local.up), None if local.gate is None else project(local.gate)
+        results = jnp.einsum("erf,efd->erd", local.activation(gate, up), local.down)
         if layout.axes:
-            done = jax.lax.all_to_all(done, layout.axes, 1, 0, tiled=True)
-        done = checkpoint_name(done, "experts.exchanged")
-        outputs = collect(done.reshape(num_places, embed), mapping)
+            results = jax.lax.all_to_all(results, layout.axes, 1, 0, tiled=True)
+        results = checkpoint_name(results, "experts.exchanged")
+        outputs = collect(results.reshape(num_places, embed), mapping)
         return weighted(outputs, weights.reshape(target.shape))
 
     return layout.run(on_device, kernels, x, routing.experts, routing.weights, place)

@@ -4,7 +4,8 @@ Both kinds are pytrees with the same methods, which work under ``jit``. ``w`` is
 several outputs, ``[d, outputs]``; ``v`` is ``[n]`` or ``[n, outputs]``.
 
 Sparse matrices are packed by rows and by columns (``packed.py``). Products with X and Xᵀ then only
-need gathers and sums, and the transpose costs nothing.
+need gathers and sums, and the transpose costs nothing. Packing collects rows with similar numbers
+of non-zeros into zero-padded arrays (``groups``).
 """
 
 import dataclasses
@@ -118,7 +119,7 @@ class Sparse:
     """
 
     def __init__(self, by_row: Packed, by_column: Packed | None, shape: tuple[int, int]) -> None:
-        """``by_column`` is None if ``by_row`` has no groups yet."""
+        """With ``by_column=None``, ``by_row`` holds only plain rows, and is packed on demand."""
         self._by_row = by_row
         self._by_column = by_column
         self._is_packed = by_column is not None
@@ -176,16 +177,17 @@ class Sparse:
         """As for Dense; converts ``GRAM_ROWS`` rows at a time to dense ones."""
         n, d = self.shape
         size = min(GRAM_ROWS, n)
-        numbers = jnp.arange(-(-n // size) * size).reshape(-1, size)
+        # Round n up to full blocks. Indices past the end read the last row, with weight 0.
+        row_indices = jnp.arange(-(-n // size) * size).reshape(-1, size)
 
         def more(total, samples):
-            part = self.take(jnp.minimum(samples, n - 1))
+            block = self.take(jnp.minimum(samples, n - 1))
             x = jnp.zeros((size, d), self.dtype)
-            x = x.at[jnp.arange(size)[:, None], part.columns].add(part.values)
+            x = x.at[jnp.arange(size)[:, None], block.columns].add(block.values)
             row_weights = jnp.where(samples < n, gather(weights, jnp.minimum(samples, n - 1)), 0)
             return total + _matmul(x.T, x * row_weights[:, None]), None
 
-        return jax.lax.scan(more, jnp.zeros((d, d), self.dtype), numbers)[0]
+        return jax.lax.scan(more, jnp.zeros((d, d), self.dtype), row_indices)[0]
 
     def take(self, samples: jax.Array) -> "Taken":
         return Taken(*jax.vmap(self._by_row.row)(samples), self.shape[1])
@@ -280,16 +282,16 @@ def as_rows(x: Any, name: str = "X") -> Rows:
         x = np.asarray(x)
     _check_shape(x.shape, name)
     dtype = float_dtype(x.dtype, name)
-    found = jnp.asarray(x, dtype)
-    check_finite(found, name)
-    return Dense(found)
+    array = jnp.asarray(x, dtype)
+    check_finite(array, name)
+    return Dense(array)
 
 
 def check_finite(x: Any, name: str = "X") -> None:
     """Raises ``ValueError`` if rows of an array or a CSR matrix have NaN or infinity."""
     if scipy.sparse.issparse(x):
-        number_of = np.repeat(np.arange(x.shape[0]), np.diff(x.indptr))
-        bad = np.unique(number_of[~np.isfinite(x.data)])
+        row_of_entry = np.repeat(np.arange(x.shape[0]), np.diff(x.indptr))
+        bad = np.unique(row_of_entry[~np.isfinite(x.data)])
     else:
         finite = jnp.isfinite(x) if isinstance(x, jax.Array) else np.isfinite(x)
         bad = np.flatnonzero(~np.asarray(finite.all(axis=1)))

@@ -24,6 +24,8 @@ _OWN_FIELDS = {
 class RopeScaling:
     """Reduces the rotary angles, for longer sequences than in the original training.
 
+    A head's dims are rotated in *pairs*, each with its own frequency. A *turn* is a rotation by 2π.
+
     Args:
       factor: the factor by which angles are divided.
       kind: ``"linear"`` divides all angles. ``"llama3"`` divides the angles of pairs with fewer
@@ -121,6 +123,7 @@ class RopeScaling:
         if self.kind == "yarn":
             divided = self._yarn_ramp(pairs, base)
             return divided * frequency / self.factor + (1 - divided) * frequency
+        # The remaining kind is "llama3".
         turns = self.original_seq_len * frequency / (2 * math.pi)
         low, high = self.low_freq_factor, self.high_freq_factor
         kept = jnp.clip((turns - low) / (high - low), 0.0, 1.0)
@@ -128,6 +131,7 @@ class RopeScaling:
 
     def _yarn_ramp(self, pairs: int, base: float) -> jax.Array:
         """Returns YaRN's weight for each pair, from 0 (unscaled) to 1 (divided by ``factor``)."""
+        # The fractional indices of the pairs that make beta_fast and beta_slow turns.
         first, last = (
             pairs * math.log(self.original_seq_len / (2 * math.pi * turns), base)
             for turns in (self.beta_fast, self.beta_slow)

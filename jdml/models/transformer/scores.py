@@ -46,7 +46,7 @@ def attend(
     if window is not None:
         allowed = seen(jnp.arange(seq), seq, window)
     if segment_ids is not None:
-        allowed = _of_segments(segment_ids, allowed)
+        allowed = _add_segment_mask(segment_ids, allowed)
     weights = weights_of("bhtd,bhsd->bhts", query, key, allowed, softcap)
     return jnp.einsum("bhts,bhsd->bhtd", weights, value)
 
@@ -77,7 +77,7 @@ def attend_by_jax(
         seq = query.shape[2]
         options["mask"] = seen(jnp.arange(seq), seq, window)[None, None]
     if segment_ids is not None:
-        options["mask"] = _of_segments(segment_ids, options.get("mask"))
+        options["mask"] = _add_segment_mask(segment_ids, options.get("mask"))
     mixed = jax.nn.dot_product_attention(*arrays, **options)
     return mixed.transpose(0, 2, 1, 3)
 
@@ -88,7 +88,7 @@ def seen(places: jax.Array, length: int, window: jax.Array | int | None) -> jax.
     return distance >= 0 if window is None else (distance >= 0) & (distance < window)
 
 
-def _of_segments(segment_ids: jax.Array, allowed: jax.Array | None) -> jax.Array:
+def _add_segment_mask(segment_ids: jax.Array, allowed: jax.Array | None) -> jax.Array:
     """Combines a mask with that of the segments; returns bool [batch, 1, seq, seq]."""
     same = (segment_ids[:, :, None] == segment_ids[:, None, :])[:, None]
     return same if allowed is None else same & allowed
@@ -132,7 +132,8 @@ def attend_below_diagonal(
     """
     batch, heads, seq, head_dim = query.shape
     kv_heads = key.shape[1]
-    starts = range(0, seq, max(MIN_STRIP, -(-seq // MAX_STRIPS)))
+    even_length = -(-seq // MAX_STRIPS)  # rounded up
+    starts = range(0, seq, max(MIN_STRIP, even_length))
     # The gradient of a split is a concatenation; that of slices would be a sum of padded arrays.
     parts = jnp.split(query * head_dim**-0.5, list(starts[1:]), axis=2)
     strips = []
@@ -152,9 +153,10 @@ def attend_below_diagonal(
 def _attend(
     rows: jax.Array, key: jax.Array, value: jax.Array, allowed: jax.Array, softcap: float | None
 ) -> jax.Array:
+    """Computes the attention of one strip; ``rows`` are its queries, already scaled."""
     scores = jnp.einsum("bhtd,bhsd->bhts", rows, key, preferred_element_type=jnp.float32)
     scores = capped(scores, softcap) + jnp.where(allowed, 0.0, jnp.finfo(jnp.float32).min)
-    # With the named arrays stored, the backward pass only computes the weights again.
+    # If remat saves the arrays named KEPT, the backward pass only recomputes the weights.
     largest = checkpoint_name(jax.lax.stop_gradient(scores).max(-1, keepdims=True), KEPT)
     weights = jnp.exp(scores - largest)
     total = checkpoint_name(weights.sum(-1, keepdims=True), KEPT)

@@ -3,7 +3,8 @@
 Each of the n samples has a dual variable ``α_i`` and a weight ``s_i``. With the l2 strength λ, they
 determine ``u = (1/λn) Σ_i s_i α_i x_i``, from which the model's weights w follow. P is the primal
 objective and D the dual objective. *Shrinking* temporarily skips samples whose dual variable stays
-at a bound; the others are *active*.
+at a bound; the others are *active*. A sample's *slope* is the absolute derivative of D along its
+dual variable, up to scaling; the largest slope measures convergence.
 
 Matmuls with a sparse X are faster after its rows have been packed, but packing takes as long as
 several passes of coordinate ascent. On a CPU these methods therefore loop over the rows as they are
@@ -105,17 +106,25 @@ class CoordinateAscent(DualMethod):
         return AscentState(alpha, u, active, active.threshold, zero, zero, norms, jax.random.key(0))
 
     def step(self, problem, state):
+        """Takes up to n coordinate steps.
+
+        With shrinking, a full pass reactivates all samples and records their largest slope. The
+        following steps visit only the active samples. The next full pass comes after ``PASSES``
+        steps, or as soon as their largest slope has fallen to ``FALL`` times the recorded one.
+        """
         number = state.num_passes
-        is_due = (number > 0) & (number % PASSES == 0)
-        u = lax.cond(is_due, lambda: dual_to_primal(problem, state.alpha), lambda: state.u)
+        recomputes_u = (number > 0) & (number % PASSES == 0)
+        u = lax.cond(recomputes_u, lambda: dual_to_primal(problem, state.alpha), lambda: state.u)
         is_full_pass = number == state.next_whole
         active = state.active
         if self.shrink:
             all_samples = everyone(problem.num_samples, problem.dtype)._replace(
                 threshold=state.largest
             )
-            left = active._replace(enough=FALL * state.largest)
-            active = jax.tree.map(lambda a, b: jnp.where(is_full_pass, a, b), all_samples, left)
+            still_active = active._replace(enough=FALL * state.largest)
+            active = jax.tree.map(
+                lambda a, b: jnp.where(is_full_pass, a, b), all_samples, still_active
+            )
         alpha, u, active = ascend(
             problem.loss,
             self.draw,
@@ -127,15 +136,16 @@ class CoordinateAscent(DualMethod):
             jnp.uint32(problem.num_samples),
             seed_of(state.key, number),
         )
+        # ascend returns the largest slope of its last pass as active.threshold.
         largest = jnp.where(is_full_pass, active.threshold, state.largest)
         settled = ~is_full_pass & (active.threshold <= FALL * largest)
-        after = jnp.where(is_full_pass, number + PASSES, state.next_whole)
+        scheduled_full_pass = jnp.where(is_full_pass, number + PASSES, state.next_whole)
         return state._replace(
             alpha=alpha,
             u=u,
             active=active,
             largest=largest,
-            next_whole=jnp.where(settled, number + 1, after),
+            next_whole=jnp.where(settled, number + 1, scheduled_full_pass),
             num_passes=number + 1,
         )
 
@@ -219,16 +229,19 @@ def local_sdca(
     check_number("local_sdca", "num_steps", num_steps)
     n = alpha.shape[0]
     active = everyone(n, u.dtype)
-    stretched = samples._replace(scale=sigma * samples.scale, q=sigma * samples.q)
+    scaled = samples._replace(scale=sigma * samples.scale, q=sigma * samples.q)
 
     def some(number, carry):
         steps = jnp.minimum(n, num_steps - number * n).astype(jnp.uint32)
-        of_pass, most = seed_of_pass(seed, number.astype(jnp.uint32)), min(n, num_steps)
+        pass_seed, max_steps = seed_of_pass(seed, number.astype(jnp.uint32)), min(n, num_steps)
         duals, primal = carry
-        return ascend(loss, draw, False, stretched, duals, primal, active, steps, of_pass, most)[:2]
+        return ascend(
+            loss, draw, False, scaled, duals, primal, active, steps, pass_seed, max_steps
+        )[:2]
 
-    new, ahead = lax.fori_loop(jnp.int32(0), -(-num_steps // n), some, (alpha, u))
-    return new - alpha, (ahead - u) / sigma
+    # Run ceil(num_steps / n) passes, of which the last may be partial.
+    new_alpha, new_u = lax.fori_loop(jnp.int32(0), -(-num_steps // n), some, (alpha, u))
+    return new_alpha - alpha, (new_u - u) / sigma
 
 
 class CyclicAscent(CoordinateAscent):

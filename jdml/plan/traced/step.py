@@ -33,7 +33,7 @@ class StepCosts:
       choice: The inferred sharding, which marks each dim as ``"batch"``, ``"model"`` or neither.
       merged: The matmuls and tensor-parallel collectives, with identical ones merged.
       positions: The sequence dims that ``seq`` shards, or None.
-      layout: The mesh.
+      layout: The mesh's axis sizes. ``layout.samples`` is the number of shards of the batch.
       accumulate: The number of micro-batches of gradient accumulation.
       is_trained: For each weight, whether it gets a gradient.
       activations: The model of the activation memory.
@@ -74,6 +74,7 @@ class StepCosts:
             for op in self.merged.matmuls
         )
         passes = self._cost_in_forward_passes(fraction) * self.num_micro_batches
+        # Adam reads the weights, the gradients and two moments, and writes all but the gradients.
         return 2 * passes * matmul_bytes + 7 * self._weight_bytes
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
@@ -88,7 +89,9 @@ class StepCosts:
             repeats = x.repeats * self._stage_work_fraction(x.array)
             activations += repeats * count_sent(layout.model, self._count_bytes([x.array]))
             num_sums += repeats
+        # The algorithm takes a number of elements; the weights are assumed to have 4 bytes each.
         updates = algorithm.sent_bytes(layout.data, [int(stored) // 4])
+        # The fields are: label, axis, bytes sent, whether it overlaps with matmuls, and count.
         transfers = (
             Transfer("weights", "fsdp", runs * weights, True, 3 * runs * len(self.graph.weights)),
             Transfer("activations", "model", runs * activations, False, runs * num_sums),
@@ -127,6 +130,7 @@ class StepCosts:
 
     def _cost_in_forward_passes(self, fraction: float) -> float:
         """Returns the total work per micro-batch, in units of one forward pass."""
+        # The backward pass costs two forward passes.
         return self.forward_passes + 2 + self._remat_flops_fraction(fraction)
 
     def _remat_flops_fraction(self, fraction: float) -> float:
@@ -219,7 +223,9 @@ class StepCosts:
 
     @functools.cached_property
     def _trained_bytes(self) -> float:
-        return sum(x for (x, _), flag in zip(self._shards, self.is_trained, strict=True) if flag)
+        return sum(
+            x for (x, _), trained in zip(self._shards, self.is_trained, strict=True) if trained
+        )
 
     @functools.cached_property
     def _weight_bytes(self) -> float:

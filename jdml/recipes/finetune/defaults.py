@@ -84,13 +84,18 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         devices = self.devices
         begun = self.begun
         is_simulated = devices[0].platform == "cpu" and jax.process_count() == 1
-        is_open = is_simulated and is_unset(given.simulate) and len(devices) == given.simulate
+        may_choose_count = (
+            is_simulated and is_unset(given.simulate) and len(devices) == given.simulate
+        )
         exchange = given.method, given.codec, given.block, given.topology
         mesh = dataclasses.replace(given.mesh, memory=None)
-        is_divided = mesh != FinetuneOptions().mesh or self.extensions
-        is_plain = exchange in [("sync", codec, None, None) for codec in ("auto", "none")]
-        if not is_open or not is_plain or is_divided:
+        is_distributed = mesh != FinetuneOptions().mesh or self.extensions
+        has_default_exchange = exchange in [
+            ("sync", codec, None, None) for codec in ("auto", "none")
+        ]
+        if not may_choose_count or not has_default_exchange or is_distributed:
             return devices
+        # A resumed run uses one device if it did before, and a new run if it has the user's data.
         if saved_options(self.folder, type(given)).get("simulate") == 1 if begun else given.data:
             self.resolver.choose("simulate", 1, "a CPU is fastest as one device")
             self.resolver.choose("codec", "none")
@@ -105,16 +110,18 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         # A resumed run tokenizes with its original length, or with --seq-len if it recorded none.
         if begun and (is_unset(self.given.seq_len) or not begun.max_length):
             self.max_length = begun.max_length
+        # The chat template is that of --template, else of the islands' job, else of --adapter, else
+        # of the model.
         template = None
         uses_adapter_template = begun is None or begun.behavior.adapter_chat_template
         if options.adapter and options.template is None and uses_adapter_template:
             template = template_of(options.adapter)
-        of_job = next((x.chat_template for x in self.extensions if x.chat_template), None)
+        job_template = next((x.chat_template for x in self.extensions if x.chat_template), None)
         # An island normally adopts the chat template of the job it joins. A run that started
         # without that template may have concatenated prompts and answers, so it must not switch.
-        may_take = begun is None or TEMPLATE in (kept_tokenizer(self.folder) or {})
-        if of_job and may_take and options.template is None:
-            template = of_job
+        may_adopt = begun is None or TEMPLATE in (kept_tokenizer(self.folder) or {})
+        if job_template and may_adopt and options.template is None:
+            template = job_template
         elif template:
             self.log(f"Using the chat template of {options.adapter}; --template gives another.")
         text = tokenize_dataset(
@@ -172,26 +179,31 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
             defaults.choose_batch(resolver, self.model_config, self.devices, rows, reason)
 
     def choose_steps(self, layout: DeviceLayout, one_pass: float) -> float:
+        """Chooses ``steps``, and returns the minimum number of steps for this dataset."""
         if not self.given.data:
             return 1
         given = self.given
         text = self.data
-        is_watched = text.held_out and given.best is not False and given.eval_every != 0
-        is_watched = is_watched and self.allows_selection
-        fewest = _fewest_steps(one_pass, WATCHED_RUN if is_watched else SHORT_RUN)
+        selects_best = text.held_out and given.best is not False and given.eval_every != 0
+        selects_best = selects_best and self.allows_selection
+        min_steps = _fewest_steps(one_pass, WATCHED_RUN if selects_best else SHORT_RUN)
         # A few long documents make all sequences long, so even the smallest batch may hold far more
         # documents than intended. The run is then limited to the epochs it would have without them.
-        usual = int(np.quantile(np.concatenate([x.lengths for x in text.trained]), 0.9))
-        wanted_pass = text.num_documents / _documents_per_step(text)
-        is_inflated = text.longest > 4 * usual and one_pass < min(wanted_pass / 2, fewest)
+        p90_length = int(np.quantile(np.concatenate([x.lengths for x in text.trained]), 0.9))
+        target_epoch_steps = text.num_documents / _documents_per_step(text)
+        is_inflated = text.longest > 4 * p90_length and one_pass < min(
+            target_epoch_steps / 2, min_steps
+        )
         if is_inflated and given.batch is None and not self.hides_data:
-            passes = max(_fewest_steps(wanted_pass, SHORT_RUN) / wanted_pass, MOST_PASSES)
-            fewest = min(fewest, passes * one_pass)
-            shorter = f"--seq-len {round_up(2 * usual, 32)} --long drop"
+            epochs = max(
+                _fewest_steps(target_epoch_steps, SHORT_RUN) / target_epoch_steps, MOST_PASSES
+            )
+            min_steps = min(min_steps, epochs * one_pass)
+            shorter = f"--seq-len {round_up(2 * p90_length, 32)} --long drop"
             reason = f"a few long documents make the steps large; {shorter} gives more steps"
-            self.resolver.choose("steps", round_up(fewest, given.interval), reason)
-        defaults.choose_steps(self.resolver, one_pass, fewest, text)
-        return fewest
+            self.resolver.choose("steps", round_up(min_steps, given.interval), reason)
+        defaults.choose_steps(self.resolver, one_pass, min_steps, text)
+        return min_steps
 
     def choose_schedule(self, layout: DeviceLayout, num_steps: int) -> None:
         resolver = self.resolver

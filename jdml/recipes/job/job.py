@@ -120,9 +120,11 @@ class Job(Generic[OptionsT]):
 
     def optimizer(self) -> optax.GradientTransformation:
         """Returns the Optax chain of exchange and optimizer, with loss scaling for float16."""
-        workers, number = self.layout.workers, self.layout.num_workers
+        workers, num_workers = self.layout.workers, self.layout.num_workers
         log_norm = self.metadata.behavior.logs_gradient_norm
-        chain = build_optimizer(self.options, self.num_steps, workers, number, log_norm=log_norm)
+        chain = build_optimizer(
+            self.options, self.num_steps, workers, num_workers, log_norm=log_norm
+        )
         return with_loss_scale(chain, workers) if self._scales_loss else chain
 
     @property
@@ -146,7 +148,7 @@ class Job(Generic[OptionsT]):
     def saving(self) -> RunKeywords:
         """Returns the ``fit`` keywords for checkpointing and for the config check on resume."""
         options = self.options
-        own = {
+        run_config = {
             "model": dataclasses.asdict(self.model_config),
             "steps": self.num_steps,
             METADATA_KEY: self.metadata,
@@ -156,7 +158,7 @@ class Job(Generic[OptionsT]):
             keep=options.keep,
             resume=options.resume,
             residual=options.residual,
-            config={**self.identity, **own},
+            config={**self.identity, **run_config},
             defaults_of=defaults_of(type(options)) | {"model": self.model_config},
             may_change=(*_SAME_RESULT, *self.may_change),
             if_not_finite="back" if options.if_not_finite == "back" else "stop",

@@ -1,4 +1,7 @@
-"""Inspects the type hints of option dataclasses, for validation, parsing and ``--help``."""
+"""Inspects the type hints of option dataclasses, for validation, parsing and ``--help``.
+
+``hint`` is a field's type hint. A *group* is a field that is itself a dataclass of options.
+"""
 
 import dataclasses
 import types
@@ -24,23 +27,23 @@ def hints_of(kind: Any) -> dict[str, Any]:
 
 def options_of(kind: Any, prefix: Key = ()) -> dict[Key, Any]:
     """The type of every option and every group, also inside groups."""
-    found = {}
+    hints = {}
     for name, hint in hints_of(kind).items():
-        found[*prefix, name] = hint
+        hints[*prefix, name] = hint
         if group := group_of(hint):
-            found |= options_of(group, (*prefix, name))
-    return found
+            hints |= options_of(group, (*prefix, name))
+    return hints
 
 
 def defaults_of(kind: Any) -> dict[str, Any]:
     """The default of each option that has one. The dataclass is not created, nor checked."""
-    found = {}
+    defaults = {}
     for field in dataclasses.fields(kind):
         if field.default_factory is not dataclasses.MISSING:
-            found[field.name] = field.default_factory()
+            defaults[field.name] = field.default_factory()
         elif field.default is not dataclasses.MISSING:
-            found[field.name] = field.default
-    return found
+            defaults[field.name] = field.default
+    return defaults
 
 
 def alternatives(hint: Any) -> list[Any]:
@@ -106,6 +109,7 @@ def needs_tyro(hint: Any) -> bool:
     if group := group_of(hint):
         is_plain = len(kinds) == 1 and not hasattr(group, "__tyro_markers__")
         return not is_plain or any(map(needs_tyro, hints_of(group).values()))
+    # The parser handles the basic types, literals, and lists or tuples of them, but not of groups.
     return any(
         any(group_of(one) or needs_tyro(one) for one in get_args(kind))
         if get_origin(kind) in (tuple, list)

@@ -15,8 +15,9 @@ ALIASES = {
 }
 """Each name stands for the first of these options that a command has."""
 
-# Options of TRL, PEFT and Axolotl: the nearest options of jdml, and how the meaning differs.
-_ELSEWHERE = {
+# Maps options of TRL, PEFT and Axolotl to (the nearest options of jdml, how the meaning differs).
+# Alternative names are separated by spaces.
+_FOREIGN_OPTIONS = {
     "model_name_or_path base_model base_model_name_or_path": ("published model", ""),
     "dataset_name dataset datasets train_file": ("data", ""),
     "dataset_config dataset_config_name": ("subset", ""),
@@ -83,10 +84,11 @@ def resolved(key: Key, known: Collection[Key], dashes: str = "") -> Key:
         if one in known:
             return one
     given, names = spelled(*key), [spelled(*one) for one in known]
-    line = f"{dashes * (given[:1] != '-')}{given} is not an option"
-    for theirs, (ours, difference) in _ELSEWHERE.items():
+    prefix = dashes if given[:1] != "-" else ""
+    line = f"{prefix}{given} is not an option"
+    for theirs, (ours, difference) in _FOREIGN_OPTIONS.items():
         nearest = [dashes + name for name in ours.split() if name in names]
-        # Without adapters, --rank is that of a codec.
+        # Only commands with LoRA adapters have --targets. In the others, --rank is a codec's rank.
         if key[-1] in theirs.split() and nearest and (ours != "rank" or "targets" in names):
             advice = ", ".join(filter(None, (nearest[0], difference)))
             raise ValueError(f"{line}; the nearest is {advice}.")

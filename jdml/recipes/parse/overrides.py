@@ -2,6 +2,9 @@
 
 Both sources supply text as YAML nodes, whose meaning the type of the option decides. YAML's own
 rules would make ``1e-3`` a string, ``no`` a boolean and ``010`` the number 8.
+
+``kind`` is a type, and ``hint`` a field's type hint. A *group* is a nested dataclass of options,
+and a ``Key`` is an option's path, such as ``("schedule", "peak")``.
 """
 
 import contextlib
@@ -40,10 +43,10 @@ Overrides = dict[Key, Entry]
 
 def merged(earlier: Overrides, later: Overrides) -> Overrides:
     """Merges overrides; ``later`` wins. Setting a group to None drops its earlier entries."""
-    found = {key: x for key, x in earlier.items() if not any(is_inside(key, k) for k in later)}
+    result = {key: x for key, x in earlier.items() if not any(is_inside(key, k) for k in later)}
     for key, entry in later.items():
-        found[key] = entry._replace(replaces=found[key].value) if key in found else entry
-    return found
+        result[key] = entry._replace(replaces=result[key].value) if key in result else entry
+    return result
 
 
 def created(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Any:
@@ -61,6 +64,8 @@ def created(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Any:
     try:
         return (kind if default is None else type(default))(**values)
     except ValueError as error:
+        # If the message starts with an option, prefix the FILE:LINE that set it, if any. Otherwise
+        # prefix the group.
         name, line = str(error).partition(" ")[0].rstrip(":"), str(error)
         if prefix and not name.startswith("--"):
             line = f"{spelled(*prefix)}: {line}"
@@ -75,6 +80,8 @@ def value_of(node: Any, hint: Any) -> Any:
     # Try str and Path last, because they accept any text.
     kinds = sorted(alternatives(hint), key=lambda kind: kind in (str, Path))
     optional = type(None) in kinds
+    # `word` is the text of an unquoted scalar. Only such text can mean None: the spellings in NULL
+    # do so at once, but "none" only if no other type accepts it.
     word = node.value if isinstance(node, yaml.ScalarNode) and not node.style else None
     if word in NULL and optional:
         return None
@@ -86,8 +93,8 @@ def value_of(node: Any, hint: Any) -> Any:
         if not isinstance(node, yaml.ScalarNode):
             continue
         if kind in (str, Path):
-            switch = (word or "").lower() in TRUTH or (word == "none" and kind is str)
-            if optional and switch and word not in fields.names_among(hint):
+            is_ambiguous = (word or "").lower() in TRUTH or (word == "none" and kind is str)
+            if optional and is_ambiguous and word not in fields.names_among(hint):
                 raise ValueError(
                     f"{word} could be a name or a switch; write null for no value, or '{word}' "
                     "in quotes for this text."
@@ -102,6 +109,7 @@ def value_of(node: Any, hint: Any) -> Any:
 
 
 def _sequence(node: Any, kind: Any) -> Any:
+    """Converts a node to the list or tuple type ``kind``; a scalar counts as one item."""
     items = node.value if isinstance(node, yaml.SequenceNode) else [node]
     hints = get_args(kind)
     if fields.num_words(kind) is None:

@@ -34,7 +34,15 @@ class _Row(NamedTuple):
 
 
 def help_text(kind: Any, default: Any, given: Overrides, prog: str, word: str) -> str:
-    """The help of a command. Given values appear as defaults."""
+    """Returns the help of a command.
+
+    Args:
+      kind: The dataclass of the command's options.
+      default: An instance that supplies the defaults, or None for the fields' defaults.
+      given: The user's values, which are shown as defaults.
+      prog: The command's name in the usage line.
+      word: Empty for the main options (all, if ``kind`` names none), ``"all"``, or a search term.
+    """
     width = min(max(shutil.get_terminal_size((100, 24)).columns, 60), 110)
     rows = list(_rows(kind, default, given))
     positional = "".join(f" {row.option}" for row in rows if row.option[0].isupper())
@@ -45,17 +53,19 @@ def help_text(kind: Any, default: Any, given: Overrides, prog: str, word: str) -
         lines += [] if rows else ["", f"No option mentions {word}."]
     else:
         lines += ["", textwrap.fill(summary(kind), width)]
-        more = [
+        builtin_rows = [
             _Row("", "--config FILE", "YAML file with options; the command line overrides it."),
             _Row("", "--help WORD", "The options that mention a word."),
         ]
         if not word and (main := getattr(kind, "main_options", ())):
             by_key = {row.key: row._replace(section="") for row in rows}
-            more[-1] = more[-1]._replace(about=f"The options that mention a word: {_TOPICS}, …")
-            more.append(_Row("", "--help all", f"All {len(rows)} options."))
-            rows = [*(by_key[option_names.key_of(name)] for name in main), *more]
+            builtin_rows[-1] = builtin_rows[-1]._replace(
+                about=f"The options that mention a word: {_TOPICS}, …"
+            )
+            builtin_rows.append(_Row("", "--help all", f"All {len(rows)} options."))
+            rows = [*(by_key[option_names.key_of(name)] for name in main), *builtin_rows]
         else:
-            rows = [*more, *rows]
+            rows = [*builtin_rows, *rows]
     for section in dict.fromkeys(row.section for row in rows):
         lines += ["", *textwrap.wrap(section, width)]
         for row in (row for row in rows if row.section == section):
@@ -67,6 +77,7 @@ def help_text(kind: Any, default: Any, given: Overrides, prog: str, word: str) -
 
 
 def _rows(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Iterator[_Row]:
+    """Yields a help entry per option, recursing into nested dataclasses; ``prefix`` is the path."""
     defaults = fields.defaults_of(kind) if default is None else vars(default)
     owners: list[Any] = list(filter(dataclasses.is_dataclass, kind.__mro__))
     for name, hint in fields.hints_of(kind).items():
@@ -76,11 +87,11 @@ def _rows(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Iterat
             yield from _rows(group, value, given, key)
             continue
         # A subclass that only gives an option another default leaves it in its section.
-        home = next((owner for owner in owners if name in _descriptions(owner)), kind)
-        section = "" if home is kind else summary(home)
+        documented_in = next((owner for owner in owners if name in _descriptions(owner)), kind)
+        section = "" if documented_in is kind else summary(documented_in)
         if prefix:
             section = f"--{spelled(*prefix)}.*  {summary(kind)}"
-        option, about = fields.typed(key, hint), [_descriptions(home).get(name, "")]
+        option, about = fields.typed(key, hint), [_descriptions(documented_in).get(name, "")]
         if fields.is_switch(hint):
             option = f"--{spelled(*prefix, '[no-]' + name)}"
         elif len(choices := _value(hint)) > 32:
@@ -97,6 +108,7 @@ def _rows(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Iterat
 
 
 def _value(hint: Any) -> str:
+    """Returns the placeholder for a value of this type, such as ``N``, ``a|b`` or ``PATH …``."""
     words: list[str] = []
     for kind in alternatives(hint):
         if get_origin(kind) is Literal:
@@ -111,6 +123,7 @@ def _value(hint: Any) -> str:
 
 
 def _default(value: Any) -> str:
+    """Formats a default as ``[value]``; returns an empty string if it is unset."""
     if isinstance(value, bool):
         return f"[{'on' if value else 'off'}]"
     values = value if isinstance(value, tuple | list) else (value,)
@@ -120,27 +133,30 @@ def _default(value: Any) -> str:
 
 def summary(kind: Any) -> str:
     """The first paragraph of a dataclass's own docstring."""
-    own = kind.__doc__ or ""
-    return "" if own.startswith(f"{kind.__name__}(") else _sentences(own.split("\n\n")[0])
+    doc = kind.__doc__ or ""
+    # A dataclass without a docstring gets its signature as __doc__.
+    return "" if doc.startswith(f"{kind.__name__}(") else _sentences(doc.split("\n\n")[0])
 
 
 def _sentences(text: str) -> str:
+    """Joins a docstring into one line, and strips double backticks and the quotes inside them."""
     return re.sub(r'``"?|"``', "", " ".join(text.split()))
 
 
 @functools.cache
 def _descriptions(owner: Any) -> dict[str, str]:
     """The string below each option of a class, or its entry in the class's ``Args:``."""
-    found: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     entries = inspect.cleandoc(owner.__doc__ or "").partition("Args:\n")[2].split("\n\n")[0]
+    # Matches "  name, other: text" and its further indented continuation lines.
     for names, about in re.findall(r"^  (\w[\w, ]*): (.*(?:\n    .*)*)", entries, re.MULTILINE):
-        found |= dict.fromkeys(names.split(", "), _sentences(about))
+        descriptions |= dict.fromkeys(names.split(", "), _sentences(about))
     try:
         source: Any = ast.parse(textwrap.dedent(inspect.getsource(owner))).body[0]
     except (OSError, TypeError):  # no source, as in a notebook
-        return found
+        return descriptions
     for pair in itertools.pairwise(source.body):
         match pair:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=text)):
-                found[name] = _sentences(str(text))
-    return found
+                descriptions[name] = _sentences(str(text))
+    return descriptions

@@ -36,7 +36,7 @@ from jdml.recipes.resolve.run_metadata import (
     text_rules_of,
 )
 
-_OF_CODECS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
+_CODEC_OPTIONS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
 _HIGHEST_RATE = 0.5 / 64  # Models narrower than 64 do not learn faster at a higher rate.
 _SMALL_BATCH = 2048  # tokens
 _COMPARED_BATCH = 8  # sequences
@@ -45,11 +45,18 @@ _MOST_HELD_OUT = 2**24  # tokens; far more than evaluations read
 
 
 class PretrainDefaults(CommandDefaults[PretrainOptions]):
-    """The default rules of ``jdml train``. The built-in demo dataset uses fixed values."""
+    """The default rules of ``jdml train``. The built-in demo dataset uses fixed values.
+
+    ``given`` holds the user's options, ``resolver.options`` adds the choices made so far, and
+    ``begun`` is the metadata of the run being resumed, or None. ``options.data is None`` selects
+    the demo dataset. Batch sizes (``rows``) count sequences, and ``one_pass`` is the number of
+    steps per epoch.
+    """
 
     def __init__(
         self, given: PretrainOptions, devices: Sequence[Any], log: Callable[[str], object]
     ) -> None:
+        # If the model's options are all defaults, use the preset or published model, if any.
         base = given.model == TransformerConfig() and base_model(given.preset, given.published)
         given = dataclasses.replace(given, model=base) if base else given
         if not given.model.causal:
@@ -57,6 +64,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
                 "--model.no-causal lets the model see the next token, which it is trained to "
                 "predict, so it would learn to copy; leave it out."
             )
+        # The name of the run whose results are directly in --out, or None.
         self._owner = _owner(given.out)
         super().__init__(given, devices, log)
 
@@ -64,6 +72,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         return bool(self.given.data)
 
     def locate(self) -> tuple[str, Path, Path]:
+        """Returns the run's name, its checkpoint folder, and the folder of its model and report."""
         name = _name_of_run(self.given, self.devices)
         out = self.given.out
         return name, out / name, out if self._owner in (None, name) else out / name
@@ -114,8 +123,8 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
             defaults.choose_holdout(resolver, self.data, needs_one=True, hides_data=self.hides_data)
         elif options.data is not None and self.begun is None:
             held_out = HOLDOUT * self._num_tokens
-            needs_one = options.best or options.early_stopping or options.compare
-            if round(held_out) <= options.seq_len and not needs_one:
+            needs_validation = options.best or options.early_stopping or options.compare
+            if round(held_out) <= options.seq_len and not needs_validation:
                 resolver.choose("holdout", 0.0, "a twentieth of the data is less than one sequence")
             elif held_out > _MOST_HELD_OUT:
                 fraction = float(f"{_MOST_HELD_OUT / self._num_tokens:.2g}")
@@ -183,6 +192,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         defaults.choose_schedule(self.resolver, num_steps, layout, eval_every=50, save_every=50)
 
     def complete(self, job: Job[PretrainOptions]) -> list[Job[PretrainOptions]]:
+        """Returns the job with notes for the user, followed by any baseline for ``--compare``."""
         options = dataclasses.replace(job.options, model=job.model_config)
         notes = list(job.notes)
         given = self.given.model.vocab_size
@@ -232,7 +242,7 @@ def _with_options(
     job: Job[PretrainOptions], options: PretrainOptions, **changes: Any
 ) -> Job[PretrainOptions]:
     identity = options.identity(job.name)
-    unused = _OF_CODECS if job.name == "exact" else ()
+    unused = _CODEC_OPTIONS if job.name == "exact" else ()
     return dataclasses.replace(
         job, options=options, identity=identity, may_change=unused, **changes
     )

@@ -64,6 +64,8 @@ def classify_conditions(
             mask = mask._replace(band=intersect_bands(mask.band, band))
             if is_exact:
                 continue
+        # Classify the condition by the non-batch dims of the scores along which it varies. Each dim
+        # has an integer label, such as layout.keys.
         labels = condition.view.varying_labels.difference(flatten_labels(layout.batch))
         if layout.keys not in labels:
             mask = mask._replace(
@@ -82,8 +84,10 @@ def classify_conditions(
 def _match_segment_ids(condition: MaskCondition, layout: AttentionLayout) -> MaskView | None:
     """Matches ``ids[:, :, None] == ids[:, None, :]``, and returns the query-side ids or None."""
     view = condition.view
+    # The condition must require that == is True, or that != is False.
     if view.name not in ("eq", "ne") or condition.values != {view.name == "eq"}:
         return None
+    # The operand that varies along the keys sorts last.
     ids, key_ids = sorted(view.operands, key=lambda x: layout.keys in x.varying_labels)
     expected_key_dims = tuple(
         (layout.keys,) if dim == (layout.queries,) else dim for dim in ids.dims

@@ -75,6 +75,8 @@ class ChunkLoop:
         self._slices_per_chunk = slices_per_chunk
         self._data = data
         producers = {x: equation for equation in chunked.region.equations for x in equation.outvars}
+        # The maxima and minima across slices, by output index. Their gradients depend on the number
+        # of tied elements, so the evaluator returns their operands after the outputs.
         self._min_max_equations = {
             position: producers[x]
             for position, x in enumerate(self._outputs)
@@ -87,6 +89,7 @@ class ChunkLoop:
 
     def __call__(self, *arrays: Any) -> Arrays:
         evaluator = self._evaluator
+        # Every slice reads `shared` in full; the arrays of `stacked` have a leading slice dim.
         shared, stacked = evaluator.split(arrays)
         shared_variables = [
             x for x, form in zip(evaluator.inputs, evaluator.input_forms, strict=True) if not form
@@ -138,11 +141,10 @@ class ChunkLoop:
     def _count_ties(self, results: Arrays) -> dict[int, jax.Array]:
         """Counts the elements that attain each slice's maximum or minimum, by output index."""
         ties = {}
+        # A chunk of several slices has an extra leading dim.
+        offset = 1 if self._slices_per_chunk > 1 else 0
         for position, x in zip(self._min_max_equations, results[len(self._outputs) :], strict=True):
-            dims = [
-                dim + (self._slices_per_chunk > 1)
-                for dim in self._min_max_equations[position].params["axes"]
-            ]
+            dims = [dim + offset for dim in self._min_max_equations[position].params["axes"]]
             is_tied = x == jnp.expand_dims(results[position], dims)
             ties[position] = is_tied.astype(jnp.float32).sum(dims)
         return ties

@@ -161,6 +161,7 @@ def explain_specs(
       ValueError: ``compiled`` shards a parameter differently from ``specs``.
     """
     mesh = as_any_mesh("explain_specs", mesh)
+    # Infer specs even if some are given, so that the table can point out differences.
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
     choice, params = choose_weight_sharding(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]
@@ -195,6 +196,7 @@ def explain_specs(
         return Explanation(rows, mesh, min_bytes, None, None, notes)
     _check_program(compiled, params, given, mesh)
     collectives = [x for x, _ in traffic.find_loss_collectives(compiled, placement, mesh)]
+    # Every collective that is not over "model" alone is reported under "fsdp".
     sent = {"fsdp": traffic.total_bytes(x for x in collectives if x.axes != ("model",))}
     sent["model"] = traffic.total_bytes(collectives) - sent["fsdp"]
     return Explanation(rows, mesh, min_bytes, sent, peak_bytes(compiled), notes)
@@ -226,7 +228,8 @@ def _check_program(compiled: Any, params: PyTree, specs: list[P], mesh: AnyMesh)
     Each parameter is matched to a program input by path suffix and shape. Parameters without a
     match are skipped.
     """
-    # Try short paths first, so that a parameter is found before its optimizer moments.
+    # Each input is (path, shape, sharding). Try short paths first, so that a parameter is found
+    # before its optimizer moments.
     inputs = sorted(input_leaves(compiled), key=lambda leaf: leaf[0].count("/"))
     for (path, weight), spec in zip(leaves_with_paths(params), specs, strict=True):
         # Compare shapes too: the PRNG key or a batch leaf may have the same name as a parameter.
@@ -290,4 +293,6 @@ def _name_dim_group(group: DimId, graph: DataflowGraph, choice: WeightSharding) 
         if op.kind == "lookup" and with_group == [op.operands.get(0)]:
             return "vocabulary"
         kinds += [op.kind] if with_group else []
-    return "channels" if "convolution" in kinds else "hidden units" if kinds[1:] else "features"
+    return (
+        "channels" if "convolution" in kinds else "hidden units" if len(kinds) > 1 else "features"
+    )

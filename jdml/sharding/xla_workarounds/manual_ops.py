@@ -51,6 +51,7 @@ def contraction_on_shards(
         if groups := partitioning.get(GROUPS):
             name = "batch_group_count" if params["batch_group_count"] > 1 else "feature_group_count"
             params[name] //= count_shards(groups, mesh)
+        # A convolution along a sharded spatial dim also reads the neighbors' edges (halos).
         for i, spatial_dim in enumerate(contraction.spatial_dims):
             if axes := partitioning.get(i):
                 halos, padding = spatial_dim.compute_halos(count_shards(axes, mesh))
@@ -79,9 +80,10 @@ def grouped_dot_on_shards(
         return equation.primitive.bind(left, right, sizes[0], **equation.params)
 
     def call(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-        shard_rows = -(
-            -indices.get_lengths(left.shape, right.shape, sizes.shape[-1])[ROW] // num_shards
-        )
+        num_rows = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])[ROW]
+        shard_rows = -(-num_rows // num_shards)  # rounded up
+        # Clip each group's end to each shard's range of rows. The differences between these ends
+        # are the local group sizes, [num_shards, *sizes.shape].
         starts = shard_rows * jax.lax.broadcasted_iota(jnp.int32, (num_shards, *sizes.shape), 0)
         ends = jnp.clip(jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[None] - starts, 0, shard_rows)
         sharded_dot = _shard_contraction(
@@ -122,6 +124,7 @@ def _shard_contraction(
         # The sum is outside the shard_map, so that XLA can turn it into a reduce-scatter.
         if summed and not keep_partial_sums:
             result = jax.lax.reduce_sum(result, (0,))
+        # Slice off the padding.
         return result[..., *map(slice, contraction.arrays[-1].shape)]
 
     return call

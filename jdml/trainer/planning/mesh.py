@@ -59,8 +59,12 @@ def resolve_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
     # Every process needs devices, so only a single-process job can leave some unused.
     if -1 not in sizes.values() and used <= len(devices) and jax.process_count() == 1:
         devices = devices[:used]
-    unused = (1, -1) if used == -len(devices) else (1,)  # -1 is 1 if no devices remain
-    return build_mesh({a: n for a, n in sizes.items() if a in AXES or n not in unused}, devices)
+    # Optional axes of size 1 are dropped. A size of -1 makes the product `used` negative, and
+    # resolves to 1 if the other axes already take all devices.
+    trivial_sizes = (1, -1) if used == -len(devices) else (1,)
+    return build_mesh(
+        {a: n for a, n in sizes.items() if a in AXES or n not in trivial_sizes}, devices
+    )
 
 
 def _check_axes(sizes: Mapping[str, Any]) -> None:
@@ -146,6 +150,7 @@ def plan_mesh(
         allows_stages=allows_stages,
     )
     layouts = baseline.layouts()
+    # If no layout without a pipeline is allowed, fall back to pipelines, provided they are exact.
     if not layouts and not (
         (layouts := baseline.pipeline_layouts()) and baseline.has_exact_pipelines
     ):
@@ -180,7 +185,8 @@ def _iter_cost_models(
 ) -> Iterator[TracedMeshCosts]:
     """Yields cost models that allow progressively more ways to fit in memory.
 
-    They add micro-batches, then the margin up to ``budget.limit``, then more and more chunks.
+    They add micro-batches, then the margin up to ``budget.limit``, then more and more chunks
+    in which huge intermediate arrays are computed.
     """
     for num_chunks in itertools.chain([1], costs.chunk_counts()):
         for memory in dict.fromkeys((budget.usable, budget.limit)):

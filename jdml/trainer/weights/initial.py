@@ -52,6 +52,7 @@ class InitialWeights:
     """
 
     def __init__(self, model: Any, log: Callable[[str], None], caller: str = "Trainer") -> None:
+        # Computes the leaves that are not in `given`, in order; None if nothing was traced.
         self._jaxpr: ClosedJaxpr | None = None
         self._log, self._caller = log, caller
         self._create = model if _is_model_factory(model, caller) else None
@@ -136,6 +137,7 @@ class InitialWeights:
             )
             for path, x in sync_across_hosts(self._caller, given, mesh).items()
         }
+        # Create the remaining leaves by running only the part of the jaxpr that they need.
         if traced := {paths[i]: spec_by_path[paths[i]] for i in indices if i not in self.given}:
             wanted = [path in traced for i, path in enumerate(paths) if i not in self.given]
             assert self._jaxpr is not None

@@ -45,7 +45,7 @@ class TensorTranslation:
 
     def check_used(self, names: Sequence[str]) -> None:
         """Raises ``ValueError`` if a pattern selects none of these names."""
-        hint = " Patterns see the names after rename=." * (self.rename is not None)
+        hint = " Patterns see the names after rename=." if self.rename is not None else ""
         for option in ("skip", "transpose", "reshape"):
             check_used(self.caller, option, getattr(self, option), names, hint)
 
@@ -93,7 +93,7 @@ def order_from_pytorch(ndim: int) -> tuple[int, ...]:
 
 def is_square(shape: Sequence[int]) -> bool:
     """Checks for a square matrix, whose shape does not reveal whether it is transposed."""
-    return len(shape) == 2 and shape[0] == shape[1] > 1
+    return len(shape) == 2 and shape[0] == shape[1] and shape[1] > 1
 
 
 def find_stored_layout(
@@ -114,12 +114,14 @@ def find_stored_layout(
         return Stored(name, shape, order)
     if not may_split:
         return None
+    # factors[dim] collects the consecutive sizes of `wanted` into which the stored dim splits.
     remaining, factors = list(wanted), [list[int]() for _ in shape]
     for dim in order:
         while remaining and (math.prod(factors[dim]) < shape[dim] or remaining[0] == 1):
             factors[dim].append(remaining.pop(0))
     if remaining or tuple(map(math.prod, factors)) != shape:
         return None
+    # Expand the permutation, replacing each stored dim by the positions of its factors.
     split_order = [
         sum(map(len, factors[:dim])) + n for dim in order for n in range(len(factors[dim]))
     ]

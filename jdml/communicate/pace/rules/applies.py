@@ -4,6 +4,11 @@ Each is an :class:`Apply`, the second half of a ``Rule(pace, apply)``. The basic
 mean of the updates: directly, as an elastic pull, or with an optimizer. Delay compensation
 (DC-ASGD) and delayed Nesterov momentum are for stale updates, and consensus ADMM computes the model
 from the workers' last reports.
+
+The pace decides when updates are applied. The ``Apply`` is then called with the flattened
+parameters (``leaves``), its ``state``, the workers' updates (``batch``) and the server's
+bookkeeping (``book``). It returns the next version of the parameters and its new state. ``moved(w,
+u, scale)`` computes ``w + scale * u``, and ``total`` sums updates leaf by leaf.
 """
 
 import dataclasses
@@ -219,6 +224,7 @@ def _check_dc_asgd(name: str, learning_rate: float, strength: float) -> None:
 
 
 def _wide(leaf: np.ndarray) -> np.dtype:
+    """Returns the leaf's dtype, widened to float32 if it has fewer than 32 bits."""
     return leaf.dtype if leaf.dtype.itemsize >= 4 else np.dtype(np.float32)
 
 
@@ -259,13 +265,13 @@ class DelayedNesterov(Apply):
             gradients = [-u for u in arrival.leaves]
             count += 1
             buffer = tuple(d + g for d, g in zip(buffer, gradients, strict=True))
-            share = c
+            momentum_weight = c
             if count == n:
                 m = tuple(beta * v + d / n for v, d in zip(m, buffer, strict=True))
                 buffer = tuple(np.zeros_like(d) for d in buffer)
-                share, count = 1 - c * n + c, 0
+                momentum_weight, count = 1 - c * n + c, 0
             leaves = tuple(
-                moved(w, np.asarray(share * beta * v + g / n), -self.learning_rate)
+                moved(w, np.asarray(momentum_weight * beta * v + g / n), -self.learning_rate)
                 for w, v, g in zip(leaves, m, gradients, strict=True)
             )
         return leaves, DelayedNesterovState(count, m, buffer)
@@ -319,8 +325,8 @@ def local_steps_by_speed(seconds_per_step: Sequence[float], most: int) -> list[i
         )
     fastest = min(seconds_per_step)
     # Compensates for rounding errors if the quotient is a whole number.
-    whole = 1 + 1e-12
-    return [max(1, int(most * (fastest / seconds) * whole)) for seconds in seconds_per_step]
+    slack = 1 + 1e-12
+    return [max(1, int(most * (fastest / seconds) * slack)) for seconds in seconds_per_step]
 
 
 @dataclasses.dataclass(frozen=True)
