@@ -111,8 +111,10 @@ def gossip(
     def init(params: PyTree) -> GossipState:
         del params
         zero = jnp.zeros((), jnp.int32)
-        taken = round_taken(graph_for("gossip", graph, axis, doubly=True), zero)
-        return GossipState(zero, zero, zero, taken | ({} if every == 1 else first_branch("gossip")))
+        metrics = round_taken(graph_for("gossip", graph, axis, doubly=True), zero)
+        return GossipState(
+            zero, zero, zero, metrics | ({} if every == 1 else first_branch("gossip"))
+        )
 
     def update(
         updates: PyTree, state: GossipState, params: PyTree, wire: Wire, **_: Any
@@ -121,6 +123,7 @@ def gossip(
         adapted = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, PyTree]:
+            """Returns the updates that lead to the mixed parameters, and those parameters."""
             if order == "adapt_then_combine":
                 mixed = mix_shards(adapted, axis, mixing_graph, state.rounds, codec, wire)
             else:
@@ -131,10 +134,11 @@ def gossip(
 
         steps: jax.Array = optax.safe_increment(state.steps)
         due = is_due(every, steps, state.last)
-        (moves, mixed), metrics = if_due("gossip", every, due, exchange, (updates, adapted))
-        note_new_params(wire, moves, mixed)
-        last, rounds = jnp.where(due, steps, state.last), state.rounds + due.astype(jnp.int32)
-        return moves, GossipState(
+        (new_updates, mixed), metrics = if_due("gossip", every, due, exchange, (updates, adapted))
+        note_new_params(wire, new_updates, mixed)
+        last = jnp.where(due, steps, state.last)
+        rounds = state.rounds + due.astype(jnp.int32)
+        return new_updates, GossipState(
             steps, last, rounds, round_taken(mixing_graph, state.rounds) | metrics
         )
 
@@ -195,18 +199,18 @@ def graph_for(name: str, graph: GraphOf, axis: Axis, *, doubly: bool) -> Graph:
       ValueError: the graph has another size, or ``doubly`` is set and it is not doubly stochastic.
     """
     num_workers = int(jax.lax.axis_size(axis))
-    made = graph if isinstance(graph, Graph) else graph(num_workers)
-    if not isinstance(made, Graph) or made.num_workers != num_workers:
+    built = graph if isinstance(graph, Graph) else graph(num_workers)
+    if not isinstance(built, Graph) or built.num_workers != num_workers:
         raise ValueError(
-            f"{name}: {made} does not fit axis {axis!r} of {num_workers} workers. Make it for "
+            f"{name}: {built} does not fit axis {axis!r} of {num_workers} workers. Make it for "
             f"{num_workers}, or pass the factory itself, such as graph=ring."
         )
-    if doubly and not made.doubly_stochastic:
+    if doubly and not built.doubly_stochastic:
         raise ValueError(
-            f"{name}: {made} is only column-stochastic, so mixing does not converge to the mean. "
+            f"{name}: {built} is only column-stochastic, so mixing does not converge to the mean. "
             "Use push_sum, or a graph with doubly stochastic weights."
         )
-    return made
+    return built
 
 
 def check_keeps_elements(name: str, codec: Codec | None) -> None:

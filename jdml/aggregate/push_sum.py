@@ -22,7 +22,7 @@ class PushSumState(NamedTuple):
 
     Attributes:
       rounds: int32, number of rounds so far.
-      weight: f32 ``[]``, the push-sum weight, per worker; the sum over all workers is K.
+      weight: f32 ``[]``, the push-sum weight, per worker; the mean over all workers is 1.
       metrics: The round of the graph in the last step, if the graph changes.
     """
 
@@ -65,22 +65,23 @@ def push_sum(
     def init(params: PyTree) -> PushSumState:
         del params
         zero = jnp.zeros((), jnp.int32)
-        taken = round_taken(graph_for("push_sum", graph, axis, doubly=False), zero)
-        return PushSumState(zero, jnp.ones((), jnp.float32), taken)
+        metrics = round_taken(graph_for("push_sum", graph, axis, doubly=False), zero)
+        return PushSumState(zero, jnp.ones((), jnp.float32), metrics)
 
     def update(
         updates: PyTree, state: PushSumState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, PushSumState]:
         mixing_graph = graph_for("push_sum", graph, axis, doubly=False)
+        # The parameters store z = x / w, so the formula's x + u is w z + u.
         numerator = jax.tree.map(
             lambda z, u: state.weight * z.astype(jnp.float32) + u, params, updates
         )
         mixed = mix_shards(numerator, axis, mixing_graph, state.rounds, codec, wire)
         weight = mix(mark_varying(state.weight, axis), axis, mixing_graph, state.rounds)
-        ratio = jax.tree.map(lambda x: x / weight, mixed)
-        moves = updates_to(ratio, params, updates)
-        note_new_params(wire, moves, ratio)
-        return moves, PushSumState(
+        new_params = jax.tree.map(lambda x: x / weight, mixed)
+        new_updates = updates_to(new_params, params, updates)
+        note_new_params(wire, new_updates, new_params)
+        return new_updates, PushSumState(
             state.rounds + 1, weight, round_taken(mixing_graph, state.rounds)
         )
 

@@ -61,12 +61,12 @@ class Options(options.Options):
 
 def main(options: Options) -> None:
     run = None if options.run is None else read_run(options.run)
-    taken = assumptions(vars(options), run)
-    values = {name: x.value for name, x in taken.items()}
+    assumed = assumptions(vars(options), run)
+    values = {name: x.value for name, x in assumed.items()}
     setting = Setting(
         values["workers"],
         round(values["parameters"]),
-        link_of(taken),
+        link_of(assumed),
         values["step_seconds"],
         values["steps"],
         options.jitter,
@@ -75,19 +75,19 @@ def main(options: Options) -> None:
         values["task"],
         values["gradient_bytes"],
     )
-    found = rank(setting, options.max_loss / 100)
+    ranked = rank(setting, options.max_loss / 100)
     console = Console(highlight=False, markup=False)
     if not console.is_terminal:  # a file or a pipe has no width
         console.width = 120
-    chosen = best(found)
-    for name, (value, source) in taken.items():
+    chosen = best(ranked)
+    for name, (value, source) in assumed.items():
         shown = f"{value:.3g}" if isinstance(value, float) else value
         console.print(f"{f'--{spelled(name)} {shown}':<24} {source}", soft_wrap=True)
-    console.print(_table(found))
+    console.print(_table(ranked))
     for line in _notes(setting, chosen, run):
         console.print(line, soft_wrap=True)
-    if chosen is not found[0]:
-        faster = found[0].method.name
+    if chosen is not ranked[0]:
+        faster = ranked[0].method.name
         console.print(f"{faster} is hardly faster, and changes training more.", soft_wrap=True)
     console.print(f"\nTake {chosen.method.name}: {chosen.method.code}\n", soft_wrap=True)
     console.print(program_for(chosen.method, setting.workers), end="", soft_wrap=True)
@@ -121,24 +121,25 @@ def _notes(setting: Setting, chosen: Estimate, run: MeasuredRun | None) -> list[
 
 
 def _table(found: list[Estimate]) -> Table:
-    exact = next(one for one in found if one.method.name == "exact")
+    exact = next(estimate for estimate in found if estimate.method.name == "exact")
     table = Table(
         title="Predicted seconds of an average step; measured loss above exact training's",
         box=box.SIMPLE_HEAD,
     )
-    right = ("computation", "exchange", "of exact", "loss")
-    for name in ("method", *right, "measured in", "does not qualify"):
-        table.add_column(name, justify="right" if name in right else "left")
-    for one, following in zip(found, [*found[1:], None], strict=True):
+    right_aligned = ("computation", "exchange", "of exact", "loss")
+    for name in ("method", *right_aligned, "measured in", "does not qualify"):
+        table.add_column(name, justify="right" if name in right_aligned else "left")
+    for estimate, following in zip(found, [*found[1:], None], strict=True):
         table.add_row(
-            one.method.name,
-            f"{one.compute_seconds:.3g} s",
-            f"{one.exchange_seconds:.3g} s",
-            f"{one.seconds / exact.seconds:.2f} ×",
-            f"{one.method.loss_gap:+.1%}",
-            one.method.source,
-            one.refusal or "",
-            end_section=following is not None and not one.refusal and bool(following.refusal),
+            estimate.method.name,
+            f"{estimate.compute_seconds:.3g} s",
+            f"{estimate.exchange_seconds:.3g} s",
+            f"{estimate.seconds / exact.seconds:.2f} ×",
+            f"{estimate.method.loss_gap:+.1%}",
+            estimate.method.source,
+            estimate.refusal or "",
+            # Separate the methods that qualify from the rejected ones.
+            end_section=following is not None and not estimate.refusal and bool(following.refusal),
         )
     return table
 

@@ -59,8 +59,8 @@ def compress_fsdp(
         check_fsdp_codec("compress_fsdp", given)
     has_batch = rules.activations.knows_any(("batch",))
     shards_batch = not has_batch or axis in entry_to_axes(rules.activations.axis("batch"))
-    stored = [entry_to_axes(own) for name, own in rules.table if name != "batch"]
-    shards_weights = rules.patterns or rules.inferred or any(axis in own for own in stored)
+    weight_axes = [entry_to_axes(own) for name, own in rules.table if name != "batch"]
+    shards_weights = rules.patterns or rules.inferred or any(axis in own for own in weight_axes)
     if not (shards_batch and shards_weights):
         raise ValueError(
             f"compress_fsdp: {rules} do not shard {'parameters' if shards_batch else 'the batch'} "

@@ -79,26 +79,26 @@ class Island:
                     f"An island's {name} is {getattr(self, name)!r}; expected {expected}."
                 )
 
-        def count(value: object, least: int) -> bool:
+        def is_int_at_least(value: object, least: int) -> bool:
             return isinstance(value, int) and value >= least
 
         is_name = isinstance(self.name, str) and re.fullmatch(r"[\w-]{1,64}", self.name, re.ASCII)
         check("store", bool(os.fspath(self.store)), "a folder, s3://… or gs://…")
         check("name", bool(is_name), "1 to 64 letters, digits, - or _, such as home")
         is_automatic = self.every == "auto"
-        check("every", is_automatic or count(self.every, 1), "auto, or at least 1 step")
-        check("min", count(self.min, 1), "a number of islands, at least 1")
+        check("every", is_automatic or is_int_at_least(self.every, 1), "auto, or at least 1 step")
+        check("min", is_int_at_least(self.min, 1), "a number of islands, at least 1")
         check("rule", isinstance(self.rule, Rule), "jdml.islands.auto(), dense(…) or sparse(…)")
         if self.delay is not None:
             check("every", not is_automatic, "a number of steps, because it has a delay")
-            in_round = count(self.delay, 0) and self.delay <= int(self.every)
+            in_round = is_int_at_least(self.delay, 0) and self.delay <= int(self.every)
             check("delay", in_round, f"0 to {self.every} steps, the length of a round")
         check("weight", self.weight is None or 0 < self.weight < math.inf, "a number above 0")
         check("grace", 0 < self.grace < math.inf, "seconds above 0")
         check("patience", self.patience > 0, "seconds above 0")
-        check("max_age", count(self.max_age, 0), "a number of rounds, at least 0")
-        rounds = self.anchor_every is None or count(self.anchor_every, 1)
-        check("anchor_every", rounds, "a number of rounds, at least 1")
+        check("max_age", is_int_at_least(self.max_age, 0), "a number of rounds, at least 0")
+        is_valid = self.anchor_every is None or is_int_at_least(self.anchor_every, 1)
+        check("anchor_every", is_valid, "a number of rounds, at least 1")
         if not isinstance(self.key, str | os.PathLike | None):  # the value may be a secret
             raise ValueError("An island's key must be the path of a file from write_key.")
 
@@ -109,7 +109,7 @@ class Island:
 
     def seed(self, seed: int = 0) -> int:
         """A seed for the order of this island's data, which differs from those of other names."""
-        return zlib.crc32(f"{self.name} {seed}".encode()) >> 1
+        return zlib.crc32(f"{self.name} {seed}".encode()) >> 1  # 31 bits, to fit an int32
 
 
 class Clock:

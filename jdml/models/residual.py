@@ -111,16 +111,16 @@ class ResNetConfig:
     @property
     def num_params(self) -> int:
         """Number of parameters, counted from the shapes; a norm has two per channel."""
-        count = 49 * self.channels * self.width + 2 * self.width
+        count = 49 * self.channels * self.width + 2 * self.width  # the 7 × 7 stem
         inputs = self.width
         for stage, depth in enumerate(self.depths):
             width = self.width * 2**stage
             outputs = width * _EXPANSION[self.block]
             for block in range(depth):
-                for size, a, b in _SHAPES[self.block](inputs, width):
-                    count += size**2 * a * b + 2 * b
+                for size, in_channels, out_channels in _SHAPES[self.block](inputs, width):
+                    count += size**2 * in_channels * out_channels + 2 * out_channels
                 if inputs != outputs or (stage > 0 and block == 0):
-                    count += inputs * outputs + 2 * outputs
+                    count += inputs * outputs + 2 * outputs  # the shortcut's projection
                 inputs = outputs
         return count + (inputs + 1) * self.num_classes
 
@@ -165,7 +165,11 @@ Statistics = tuple[Moments, ...]
 
 
 class _BatchStatistics:
-    """Statistics for the batch norms of one call, in order: given ones, or those of the batch."""
+    """The source of batch-norm statistics in one forward pass; layers get it as ``call``.
+
+    Each batch norm calls ``moments`` once, and gets the next entry of ``given``, or else the
+    moments of its input. ``used`` collects the results in that order.
+    """
 
     def __init__(self, given: Statistics | None):
         self.used: list[Moments] = []
@@ -173,11 +177,11 @@ class _BatchStatistics:
 
     def moments(self, x: jax.Array) -> Moments:
         if self._given is not None:
-            found = next(self._given)
+            moments = next(self._given)
         else:
-            found = Moments(jnp.mean(x, axis=(0, 1, 2)), jnp.mean(x * x, axis=(0, 1, 2)))
-        self.used.append(found)
-        return found
+            moments = Moments(jnp.mean(x, axis=(0, 1, 2)), jnp.mean(x * x, axis=(0, 1, 2)))
+        self.used.append(moments)
+        return moments
 
 
 class Norm(nnx.Module):
@@ -282,8 +286,8 @@ class ResidualBlock(nnx.Module):
         y = x
         for i, layer in enumerate(self.layers):
             y = layer(y, call, relu=i < len(self.layers) - 1)
-        kept = x if self.shortcut is None else self.shortcut(x, call, relu=False)
-        return jax.nn.relu(kept + y)
+        shortcut = x if self.shortcut is None else self.shortcut(x, call, relu=False)
+        return jax.nn.relu(shortcut + y)
 
 
 class ResNet(nnx.Module):
@@ -357,10 +361,10 @@ class ResNet(nnx.Module):
     def _check(self, statistics: Statistics) -> None:
         norms = [m.scale.shape for _, m in nnx.iter_modules(self) if isinstance(m, Norm)]
         norms = norms if self.config.norm == "batch" else []
-        found = [m.mean.shape for m in statistics]
-        if sorted(found) != sorted(norms):
+        shapes = [m.mean.shape for m in statistics]
+        if sorted(shapes) != sorted(norms):
             raise ValueError(
                 f"statistics: expected those of the {len(norms)} batch norms of this network, got "
-                f"{len(found)}{'' if len(found) != len(norms) else ' with other channels'}; pass "
+                f"{len(shapes)}{'' if len(shapes) != len(norms) else ' with other channels'}; pass "
                 "the result of observe"
             )

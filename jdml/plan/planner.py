@@ -109,7 +109,9 @@ def _explain_no_fit(case: PlannedRun, best: Prediction) -> str:
 def suggest_remedies(case: PlannedRun, current: Prediction, needed: float | None = None) -> str:
     """Returns text that lists ways to save memory, starting with those that make the run fit.
 
-    ``needed`` is the bytes on a chip, if the compiler has measured them.
+    ``needed`` is the bytes on a chip, if the compiler has measured them. Savings are scaled up
+    if it exceeds the prediction ``current``. Command-line options are suggested only for a model
+    that jdml's commands can train (``case.has_commands``).
     """
     memory, layout = current.memory, current.layout
     sufficient: list[str] = []

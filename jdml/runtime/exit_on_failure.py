@@ -55,7 +55,7 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
     Args:
       farewell: called just before a failed process exits; its exceptions are ignored.
     """
-    before = sys.excepthook
+    previous_hook = sys.excepthook
 
     def hook(
         kind: type[BaseException], error: BaseException, traceback: TracebackType | None
@@ -63,7 +63,7 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
         if isinstance(error, JobError) and not os.environ.get("JDML_TRACEBACK"):
             print(error, *getattr(error, "__notes__", ()), file=sys.stderr)
         else:
-            before(kind, error, traceback)
+            previous_hook(kind, error, traceback)
         if isinstance(error, JobError):
             note_failure(error.exit_status)
         elif _has_diverged(error):
@@ -99,6 +99,7 @@ def set_exit_status(status: int) -> None:
     # and lose what open files have buffered. C's handlers run after Python has ended in order.
     if sys.platform != "win32":
         libc = ctypes.CDLL(None)
+        # Register `_exit(status)` as a C exit handler.
         libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(status), None)
 
 

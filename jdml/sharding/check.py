@@ -134,7 +134,7 @@ def _compare(
         if spec is None:
             continue
         num_checked += 1
-        fit_spec(path, shape, spec, mesh)
+        fit_spec(path, shape, spec, mesh)  # raises if the spec itself is invalid for this shape
         target = NamedSharding(mesh, spec)
         if not isinstance(obtained, Sharding):
             mismatches.append(

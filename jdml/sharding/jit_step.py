@@ -135,6 +135,7 @@ class JittedStep(JitSettings):
 
     def __post_init__(self) -> None:
         self._parameters = parameter_positions(self.function)
+        # Both caches are keyed by `CallArguments.cache_key`; `_weights` is for `_find_weights`.
         self._programs: dict[Any, JitProgram] = {}
         self._weights: dict[Any, list[int]] = {}
         self._hosts = MultiHostArguments(self.mesh, self.batch, self.host_batch, self.sample_dims)
@@ -158,7 +159,12 @@ class JittedStep(JitSettings):
         return self._apply(call, lambda program, *placed: program.jitted.lower(*placed))[1]
 
     def _apply(self, call: CallArguments, method: Callable[..., Any]) -> tuple[JitProgram, Any]:
-        """Places the arguments, and returns ``(program, method(program, state, data))``."""
+        """Places the arguments, and returns ``(program, method(program, state, data))``.
+
+        ``method`` runs or lowers the program. Before that, the arrays are converted to the mesh's
+        axis types, the processes' local data is combined into global arrays if necessary, and the
+        program for these arguments is looked up or built.
+        """
         arrays = call.variables, call.args
         has_explicit = any(map(explicit.has_explicit_axes, jax.tree.leaves(arrays)))
         refs = [x for x in jax.tree.leaves(call.args) if isinstance(x, jax.Ref)]

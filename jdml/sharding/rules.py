@@ -86,6 +86,8 @@ class Rules:
       **axes: the same as pairs, in the form of keywords, looked up after the pairs.
     """
 
+    # The constructor sets `table`. The next three fields come from `for_activations`, `for_paths`
+    # and `infer_fsdp`.
     table: tuple[tuple[str, Axis], ...]
     activation_table: tuple[tuple[str, Axis], ...]
     patterns: tuple[tuple[str, Names | None], ...]
@@ -199,9 +201,10 @@ class Rules:
         return self._with(fsdp_codec=codec)
 
     def match(self, path: str) -> PathMatch | None:
-        """Returns the names from the first pattern that matches the path."""
+        """Returns the names from the first pattern that matches the path, or None."""
         for pattern, names in self.patterns:
             if re.search(pattern, path):
+                # A pattern that matches the empty string is taken to match every path.
                 return PathMatch(names or (), bool(re.search(pattern, "")))
         return None
 
@@ -239,7 +242,7 @@ class Rules:
         """
         names = tuple(names)
         entries: list[Any] = []
-        used: dict[str, int] = {}
+        used: dict[str, int] = {}  # mesh axis → the dim that it shards
         for dim, name in enumerate(names):
             if name is P.UNCONSTRAINED:
                 entries.append(name)
@@ -264,7 +267,7 @@ class Rules:
 
     @cached_property
     def _lookup(self) -> dict[str, Axis]:
-        return dict(reversed(self.table))
+        return dict(reversed(self.table))  # reversed, so that a name's first entry wins
 
     @cached_property
     def _hash(self) -> int:

@@ -63,6 +63,7 @@ def align_names(
     """
     missing = len(shape) - len(names)
     if ... in names:
+        # `...` is itself counted in `names`, so it stands for `missing + 1` dims.
         at = names.index(...)
         if missing < -1 or ... in names[at + 1 :]:
             raise ValueError(
@@ -77,6 +78,9 @@ def align_names(
     unnamed = (None,) * missing
     if not missing or not any(names) or origin == "linen":
         return names
+    # There are too few names. They apply to the last dims if the module's other arrays all have the
+    # same leading dims (stacked layers). If those differ, NNX names apply to the first dims. Every
+    # other case is ambiguous.
     others = list(module)
     others.remove(shape)
     stacked = [other[:missing] == shape[:missing] for other in others]
@@ -105,6 +109,7 @@ def align_names(
     )
 
 
+# Takes the place of a spec for a leaf that mirrors no parameter.
 _NO_MATCH = object()
 
 
@@ -167,7 +172,13 @@ def get_submodule_specs(tree: PyTree, mesh: AnyMesh, rules: Rules) -> PyTree:
 def _specs(
     tree: PyTree, mesh: AnyMesh, rules: Rules, notes: list[Note], prefix: str = ""
 ) -> PyTree:
-    """Returns the specs of a tree, sharding optimizer state like the parameters next to it."""
+    """Returns the specs of a tree, sharding optimizer state like the parameters next to it.
+
+    The tree's direct children are sorted into parameters, which are handled recursively; optimizer
+    states, which copy the parameters' specs; and the other fields of a train state, which copy
+    them where they match and else follow the rules. Without both parameters and optimizer state,
+    the rules apply to the whole tree. Notes on replicated or padded dims are appended to ``notes``.
+    """
     children, treedef = jax.tree_util.tree_flatten_with_path(
         tree, is_leaf=lambda node: node is not tree
     )

@@ -90,6 +90,7 @@ def minimise(
         return own.loss_at(margins) + dot(linear, x) + dot(quadratic * x, x) / 2
 
     def gradient_at(x: jax.Array, margins: jax.Array) -> jax.Array:
+        # The chain rule: `slopes` is d loss / d margins, and `pull` multiplies it by Xᵀ.
         pulled, _ = ravel_pytree(own.pull(own.slopes(margins)))
         return pulled + linear + quadratic * x
 
@@ -101,29 +102,30 @@ def minimise(
         )
         factor = jax.scipy.linalg.cho_factor(matrix + jnp.diag(quadratic))
         direction = -jax.scipy.linalg.cho_solve(factor, here.gradient)
-        moved = own.margins(unravel(direction))
+        # Margins are linear in x, so the line search needs no further pass over X.
+        margin_direction = own.margins(unravel(direction))
 
         def along(t: jax.Array) -> jax.Array:
-            return value_at(here.x + t * direction, here.margins + t * moved)
+            return value_at(here.x + t * direction, here.margins + t * margin_direction)
 
         t = armijo(along, value_at(here.x, here.margins), dot(direction, here.gradient))
-        x, margins = here.x + t * direction, here.margins + t * moved
+        x, margins = here.x + t * direction, here.margins + t * margin_direction
         gradient = gradient_at(x, margins)
         serves = jnp.linalg.norm(gradient) <= KEPT_IF * jnp.linalg.norm(here.gradient)
         return _At(x, margins, gradient, Curvature(matrix, serves), here.num_steps + 1)
 
     margins = own.margins(unravel(start))
     first = _At(start, margins, gradient_at(start, margins), curvature, jnp.zeros((), jnp.int32))
-    enough = accuracy * jnp.linalg.norm(first.gradient)
+    tolerance = accuracy * jnp.linalg.norm(first.gradient)
     eps = jnp.finfo(start.dtype).eps
-    floor = 4 * eps * (jnp.linalg.norm(linear) + jnp.linalg.norm(quadratic * start))
+    rounding_floor = 4 * eps * (jnp.linalg.norm(linear) + jnp.linalg.norm(quadratic * start))
 
     def unfinished(here: _At) -> jax.Array:
         size = jnp.linalg.norm(here.gradient)
-        return (size > jnp.maximum(enough, floor)) & (here.num_steps < MOST_STEPS)
+        return (size > jnp.maximum(tolerance, rounding_floor)) & (here.num_steps < MOST_STEPS)
 
-    found = jax.lax.while_loop(unfinished, step, first)
-    return found.x, found.curvature
+    final = jax.lax.while_loop(unfinished, step, first)
+    return final.x, final.curvature
 
 
 @dataclasses.dataclass(frozen=True)
@@ -160,11 +162,16 @@ class MeanDirection(DescentMethod):
         directions = rows.each(
             on_worker, tuple(map(rows.parts, parts)), (here, gradient, quadratic, problem.penalty)
         )
+        # The mean over the workers: only samples are partitioned, so `max(rows.grid)` is K.
         direction = unravel(jnp.sum(directions, axis=0) / max(rows.grid))
         return backtrack(problem, state, direction)
 
     def _direction(self, own, margins, here, gradient, quadratic, unravel):
-        """Returns a worker's direction for its local problem ``own`` at the point ``here``."""
+        """Returns a worker's direction for its local problem ``own`` at the point ``here``.
+
+        ``gradient`` is the global gradient, and ``quadratic`` the diagonal of the penalty's
+        Hessian. Like ``here`` and the result, they are flattened to ``[p]``.
+        """
         raise NotImplementedError
 
 
@@ -185,13 +192,13 @@ class DANE(MeanDirection):
     name = "dane"
 
     def _direction(self, own, margins, here, gradient, quadratic, unravel):
-        slope, _ = ravel_pytree(own.pull(own.slopes(margins)))
+        local_gradient, _ = ravel_pytree(own.pull(own.slopes(margins)))
         # h_k = f_k + R. The linear term replaces its gradient at the start by η times the global
         # gradient.
-        whole = quadratic + self.mu
-        linear = self.eta * gradient - slope - whole * here
-        first = no_curvature(here)
-        return minimise(own, here, unravel, linear, whole, self.accuracy, first)[0] - here
+        damped = quadratic + self.mu
+        linear = self.eta * gradient - local_gradient - damped * here
+        curvature = no_curvature(here)
+        return minimise(own, here, unravel, linear, damped, self.accuracy, curvature)[0] - here
 
 
 def giant() -> GIANT:

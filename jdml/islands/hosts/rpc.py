@@ -75,6 +75,11 @@ class LocalGroup:
 class RpcGroup(LocalGroup):
     """All processes of the run. Each calls :func:`connect`, :meth:`start` and :meth:`close`.
 
+    Process 0 writes its n-th call to a process under the key ``<folder>/<rank>/<n>-call``. That
+    process's server thread reads the calls in order, and runs each in a new thread, which writes
+    ``<n>-answer``. A call whose function is None stops the server. Every message is a 32-byte
+    signature followed by a pickle.
+
     Args:
       store: This process's connection; in process 0 it also counts the other processes' traffic.
       client: The coordinator's key-value store.
@@ -85,18 +90,23 @@ class RpcGroup(LocalGroup):
     def __init__(self, store: Store, client: Any, secret: bytes, rank: int, size: int) -> None:
         self.size, self.rank, self._store, self._client = size, rank, store, client
         self._secret, self._folder = secret[:32], f"jdml/rpc/{secret[32:].hex()}"
-        self._objects: dict[int, object] = {}  # by their handles, in the other processes
-        self._handles: dict[int, int] = {}  # by the objects' identities, in process 0
+        self._objects: dict[int, object] = {}  # handle → local object, for unpickling
+        self._handles: dict[int, int] = {}  # id(object) → handle, for pickling
         self._next_handle, self._lock = itertools.count(), threading.Lock()
         self._next_call = [itertools.count() for _ in range(size)]
+        # For each rank, the handles that process 0 has freed; the next call delivers them.
         self._freed = [collections.deque[int]() for _ in range(size)]
-        self._reported, self._is_closed = (0, 0, 0), False
+        # The store's (requests, bytes up, bytes down) at the last answer. Each answer reports the
+        # increase to process 0.
+        self._reported = (0, 0, 0)
+        self._is_closed = False
         self._server = threading.Thread(target=self._serve, name="jdml island", daemon=True)
 
     def start(self, *common: object) -> None:
         """Starts serving calls. ``common`` are long-lived objects that exist in every process."""
         for local in common:
-            self._objects[handle := next(self._next_handle)] = local
+            handle = next(self._next_handle)
+            self._objects[handle] = local
             self._handles[id(local)] = handle
         if self.rank:
             self._server.start()
@@ -202,9 +212,9 @@ class RpcGroup(LocalGroup):
             kind = next((x for x in (RpcError, *_ERRORS) if isinstance(error, x)), None)
             error = (kind or RpcError)(f"{error if kind else repr(error)} (in process {self.rank})")
         with self._lock:
-            now = self._store.requests, self._store.bytes_up, self._store.bytes_down
-            counts = [new - old for new, old in zip(now, self._reported, strict=True)]
-            self._reported = now
+            totals = self._store.requests, self._store.bytes_up, self._store.bytes_down
+            counts = [new - old for new, old in zip(totals, self._reported, strict=True)]
+            self._reported = totals
         if not self._is_closed:
             self._send(f"{key}-answer", self._pickle((error, result, counts)))
 

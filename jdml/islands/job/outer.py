@@ -3,6 +3,7 @@
 The outer optimizer treats the weighted mean of the islands' weight updates (*changes*) as a
 gradient. It works on one *part* at a time: a range of the flattened weights that is stored as one
 object. Every island repeats this computation and must get the same bits, which the digest checks.
+A part consists of *pieces*, smaller ranges that are encoded and decoded separately.
 """
 
 import contextlib
@@ -80,6 +81,7 @@ def keeping_subnormals() -> Iterator[None]:
     of a weight that no longer changes becomes subnormal after some hundred rounds.
     """
     with contextlib.ExitStack() as stack:
+        # Half of the smallest normal float is 0 only if flush-to-zero is on.
         if sys.platform == "linux" and sys.float_info.min / 2 == 0:
             libm, before = ctypes.CDLL("libm.so.6"), (ctypes.c_uint64 * 16)()  # holds any fenv_t
             libm.fegetenv(before)
@@ -124,10 +126,12 @@ class OuterStep:
         is_moved = bool(record.changes_of(part))  # without a change not even the momentum acts
         for piece, mean in zip(self.layout.parts[part], means, strict=True):
             start = piece.elements.start - span.start
+            # The piece's weights, and its velocity if the outer optimizer has one.
             rows = [row[start : start + piece.size] for row in before]
             if is_moved:
                 rows = outer_step(rows, mean, record.rate, record.momentum)
             # The checksums are summed here, while the piece is in the processor's cache.
             for i, row in enumerate(rows):
-                self.new[i][piece.elements], checksums[i] = row, zlib.crc32(row.data, checksums[i])
+                checksums[i] = zlib.crc32(row.data, checksums[i])
+                self.new[i][piece.elements] = row
         return "".join(f"{checksum:08x}" for checksum in checksums)

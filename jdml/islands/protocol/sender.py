@@ -3,6 +3,10 @@
 An update (*change*) is ``before - after`` plus the residual of earlier compression. It is uploaded
 in *parts* of one object each. A small object, the *offer*, then tells the other islands that the
 change is complete.
+
+A round then decides on the change, and its outcome selects the residual for the next one: the new
+residual if ``"accepted"``; the old one if ``"missed"``, because that work is sent again; and zeros
+if ``"refused"``.
 """
 
 import collections
@@ -56,7 +60,8 @@ class Offer(NamedTuple):
 class _Upload:
     """Encodes and uploads the parts of one process.
 
-    It survives a failed request, so that no part is uploaded twice.
+    It survives a failed request, so that no part is uploaded twice: ``squares`` maps each finished
+    part to its squared norm. ``parts``, if given, retains a local copy of the encoded bytes.
     """
 
     job: Job
@@ -69,7 +74,8 @@ class _Upload:
     def send(self, part: int) -> float:
         """Returns the part's squared norm; a part that is not finite is not uploaded."""
         if part not in self.squares:
-            job, change, (data, square) = self.job, self.update.change, self._encode(part)
+            job, change = self.job, self.update.change
+            data, square = self._encode(part)
             if math.isfinite(square):
                 key = change_key(change.round, change.name, change.life, part)
                 stored = job.layout.drop_zero_rows(part, job.rule.format, data)
@@ -80,11 +86,13 @@ class _Upload:
         return self.squares[part]
 
     def _encode(self, part: int) -> tuple[bytes, float]:
+        """Returns a part's bytes and squared norm, and writes its error to ``new_residual``."""
         layout, update, span = self.job.layout, self.update, self.job.layout.span(part)
         pieces, square = [], 0.0
         with np.errstate(all="ignore"):  # non-finite values show in the norm
             errors = np.float32(self.job.rule.decay) * self.residual[span]
             for piece in layout.parts[part]:
+                # This is a view, so the in-place operations below update `errors`.
                 error = errors[piece.elements.start - span.start : piece.elements.stop - span.start]
                 error += update.before[piece.elements] - update.after[piece.elements]
                 pieces.append(piece.encode(layout.rule.format, error))
@@ -109,11 +117,11 @@ class Sender:
     def __init__(self, context: Context, stale: list[str]) -> None:
         self._job, self._clock, self._wake = context.job, context.clock, context.wake
         self._stale = stale
-        self._handed_in: list[Update] = []
-        self._upload: _Upload | None = None
+        self._handed_in: list[Update] = []  # the queue; an update stays until it is announced
+        self._upload: _Upload | None = None  # the upload in progress, kept for a retry
         # The error-feedback residual for each possible outcome of the last change.
         self._residuals: dict[Outcome, Vector] = {}
-        self._latencies = collections.deque[float](maxlen=8)
+        self._latencies = collections.deque[float](maxlen=8)  # seconds to write recent offers
         self.offer: Offer | None = None
 
     @property
@@ -151,16 +159,22 @@ class Sender:
         return 0.0 if self._handed_in else math.inf
 
     def _send(self, update: Update) -> None:
+        """Starts or resumes uploading the parts, then writes any model state, then the offer."""
         job, change, began = self._job, update.change, self._clock.now()
         partition, create = job.partition, job.partition.group.create
         if self._upload is None:
+            # An empty Patchwork reads as zeros.
             residual = self._residuals.get(update.last_outcome, Patchwork(job.layout.size))
             self._residuals = {update.last_outcome: residual}  # frees a file for the new one
-            new = partition.vector(span := job.layout.span(change.numbers))
+            span = job.layout.span(change.numbers)
+            new_residual = partition.vector(span)
             parts = None if job.store.is_local else create(Spool, job)
             weights = Update(change, update.before, update.after)  # all that other processes need
-            self._upload = create(_Upload, job, weights, residual, new, parts)
-            self._residuals = {"missed": residual, "accepted": patched(residual, new, [span])}
+            self._upload = create(_Upload, job, weights, residual, new_residual, parts)
+            self._residuals = {
+                "missed": residual,
+                "accepted": patched(residual, new_residual, [span]),
+            }
         upload, share = self._upload, job.share(change.parts)
         squares = partition.map(lambda part: partition.call(part, upload.send), change.numbers)
         norm = math.sqrt(sum(squares))
@@ -168,12 +182,14 @@ class Sender:
             np.savez(file := io.BytesIO(), **update.model_state)
             job.store.put(f"states/{change.name}", file.getvalue())
         norms = [float(f"{x**0.5:.4g}") if math.isfinite(norm) else 0.0 for x in squares]
-        usual, uploaded = self.offer.change.upload_seconds if self.offer else 0.0, self._clock.now()
+        previous_estimate = self.offer.change.upload_seconds if self.offer else 0.0
+        uploaded = self._clock.now()
         change = dataclasses.replace(
             change,
             norm=norm if math.isfinite(norm) else None,
             parts=tuple(x._replace(norm=n) for x, n in zip(change.parts, norms, strict=True)),
-            upload_seconds=per_sweep(usual, uploaded - began, share),
+            # A moving average, scaled to an upload of the whole model.
+            upload_seconds=per_sweep(previous_estimate, uploaded - began, share),
             latency=statistics.median_low(self._latencies or [0.0]),
         )
         key = offer_key(*change.key)

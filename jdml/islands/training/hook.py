@@ -2,7 +2,10 @@
 
 After each step, process 0 asks the ``SyncScheduler`` for an action, and all processes carry it out:
 continue training, wait for a round, copy the weights to the host to send an update, or move the
-weights to a new global model (``"shift"``, ``"carry"`` or ``"reset"``).
+weights to a new global model (``"shift"``, ``"carry"`` or ``"reset"``). A shift keeps the
+island's unsent progress in the weights, a carry keeps a fraction of it, and a reset drops it.
+
+On the host the weights are one flat *vector*, of which a *span* is a slice.
 """
 
 import functools
@@ -37,7 +40,14 @@ Evaluate = Callable[..., dict[str, float]]
 
 
 class IslandHook:
-    """The run's ``StepHook``. Process 0 has the ``runner`` and decides; all processes act."""
+    """The run's ``StepHook``. Process 0 has the ``runner`` and decides; all processes act.
+
+    Every process calls :meth:`join`, then the hook itself between steps, and finally :meth:`close`.
+
+    Attributes:
+      error: A failure that stopped training, which the caller raises after the run is saved.
+      divided: The batches, if islands split a shared dataset; set by the caller after joining.
+    """
 
     runner: MemberRunner
 
@@ -48,8 +58,10 @@ class IslandHook:
         self._group, self._step, self._per_call = LocalGroup(), step, step.steps_per_call
         self._num_steps, self._log, self._is_private = num_steps, log, step.privacy is not None
         self._is_rank0 = jax.process_index() == 0
-        self._metrics: list[Any] = []
-        self._has_begun, self._copied, self._uploaded = False, 0.0, 0
+        self._metrics: list[Any] = []  # of the steps since the last send or reset
+        self._has_begun = False
+        self._copied = 0.0  # total seconds spent sending and adopting weights
+        self._uploaded = 0  # uploaded bytes that were already reported to the loop
         self.error: Exception | None = None
         self.divided: DividedBatches | None = None
 
@@ -83,6 +95,11 @@ class IslandHook:
         metrics: Mapping[str, Any] | None,
         stopping: Callable[[], int],
     ) -> HookResult:
+        """Carries out the scheduler's actions until training can continue or must stop.
+
+        ``number`` is the loop's step number. The result has the scheduler's, which may jump.
+        ``metrics`` is None before the first step and after a rollback to a checkpoint.
+        """
         if not self._has_begun:
             self._begin()
         if metrics is not None:
@@ -91,10 +108,10 @@ class IslandHook:
             self.runner.scheduler.forget()
         elif self._is_rank0:
             self.runner.scheduler.trained()
-        step, finished, row = number, False, {}
+        step, finished, log_entries = number, False, {}
         while True:
             try:
-                action, step, finished, row = run_on_rank0(self._next_action)
+                action, step, finished, log_entries = run_on_rank0(self._next_action)
             except (OSError, ValueError) as error:
                 if metrics is None:
                     raise
@@ -107,7 +124,8 @@ class IslandHook:
                 jax.block_until_ready(state)
                 began = time.perf_counter()
                 state = self._send(state) if action == "send" else self._adopt(state, action)
-                self._copied += (seconds := time.perf_counter() - began)
+                seconds = time.perf_counter() - began
+                self._copied += seconds
                 if self._is_rank0:
                     self.runner.scheduler.copied(seconds)
         stop = bool(stopping()) or self.error is not None
@@ -116,9 +134,9 @@ class IslandHook:
         if stop and not finished and self._is_rank0:
             self.runner.stop()
         state = state if step == number else with_step_shifted(state, step - number)
-        sent = row.get("island_bytes_up", self._uploaded) - self._uploaded
-        self._uploaded += 0 if metrics is None else sent
-        return HookResult(state, step, row, sent, stop)
+        bytes_sent = log_entries.get("island_bytes_up", self._uploaded) - self._uploaded
+        self._uploaded += 0 if metrics is None else bytes_sent
+        return HookResult(state, step, log_entries, bytes_sent, stop)
 
     def _begin(self) -> None:
         self._has_begun = True
@@ -134,6 +152,7 @@ class IslandHook:
                 )
 
     def _next_action(self) -> tuple[str, int, bool, dict[str, float]]:
+        """Returns ``(action, step number, is finished, log entries)``; only for process 0."""
         action = self.runner.next_action()
         scheduler, store = self.runner.scheduler, self.runner.member.job.store
         row = {
@@ -210,6 +229,7 @@ class IslandHook:
         return on_global_model
 
     def _adopt(self, state: TrainState, action: Any) -> TrainState:
+        """Moves the weights, and any position in shared data, to the new global model."""
         is_new = self._is_rank0 and self.runner.scheduler.adopted is None
         weights = self._read_span(state.params) if action == "carry" else None
         shift = self._group.broadcast(lambda: self.runner.scheduler.adopt(action, weights))

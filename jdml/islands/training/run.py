@@ -161,6 +161,9 @@ def run_with(
     data, in units of this island's steps. The JSON goes into ``run.json``; its ``fewest`` is the
     minimum number of sequential steps. ``has_trained`` means that ``params`` are not the job's
     initial weights, but come from the run in ``folder``.
+
+    The function checks the settings, describes this launch in a ``Start``, joins the job, and
+    then runs the ordinary training loop with an ``IslandHook``.
     """
     made, config, evaluate = Step(*made), saving.config, evaluation.function
     _check_lengths(num_steps, island, made.step.steps_per_call)
@@ -180,23 +183,28 @@ def run_with(
     batches = runs.make_resumable(batches)
     weights = DeviceWeights(made, params, model_state, island.rule)
     privacy = made.step.privacy
+    # Identify the data: by its `order` if islands can split it, else by a digest of its first
+    # batch, and not at all under privacy. `tokens` is the weight of a step in a merge.
     order = None if privacy else order_of(batches)
     if order is not None:
-        stream, tokens = "", monitoring.tokens_per_step or batches.tokens_per_batch
+        batch_digest, tokens = "", monitoring.tokens_per_step or batches.tokens_per_batch
     elif privacy is None:
-        stream, samples = _first_batch(batches)
+        batch_digest, samples = _first_batch(batches)
         tokens = monitoring.tokens_per_step or getattr(batches, "tokens_per_batch", samples)
     else:
-        stream, tokens = "", private.tokens_per_step if private else monitoring.tokens_per_step
+        batch_digest, tokens = (
+            "",
+            private.tokens_per_step if private else monitoring.tokens_per_step,
+        )
         tokens = tokens or math.ceil(privacy.expected_batch_size)
-    place = storage.as_path(folder)
-    scratch = Scratch(None if storage.scheme_of(place) else place)
+    folder_path = storage.as_path(folder)
+    scratch = Scratch(None if storage.scheme_of(folder_path) else folder_path)
     hook = IslandHook(weights, batches, made.step, num_steps, log)
     mesh = weights.mesh
     axes = " × ".join(f"{axis}={size}" for axis, size in mesh.shape.items())
-    about_me: dict[str, Any] = {"devices": f"{first_device(mesh).device_kind} as {axes}"}
-    about_me |= {"privacy": private.declared} if private else {}
-    about_me |= {"corpus": order.corpus, "order": order.name} if order else {}
+    launch_info: dict[str, Any] = {"devices": f"{first_device(mesh).device_kind} as {axes}"}
+    launch_info |= {"privacy": private.declared} if private else {}
+    launch_info |= {"corpus": order.corpus, "order": order.name} if order else {}
     cores = usable_cores() if platform(mesh) == "cpu" else None
     start = Start(
         spec={
@@ -211,8 +219,8 @@ def run_with(
         scratch=scratch,
         num_steps=num_steps,
         steps=StepSettings(tokens, made.step.steps_per_call, island.weight or 1.0, cores=cores),
-        about_me=about_me,
-        stream=stream,
+        about_me=launch_info,
+        stream=batch_digest,
         has_trained=has_trained,
     )
     if order is not None and pooled is not None:
@@ -223,9 +231,9 @@ def run_with(
     )
     # The hook's processes agree on their next action after every step, also a local one.
     with contextlib.closing(hook), made.step.placer.allow_waiting():
-        identity = hook.join(island, start, weights.trained(params), place)
+        job_id = hook.join(island, start, weights.trained(params), folder_path)
         # A checkpoint names its job and island, so that no other one resumes from it.
-        belongs = {"island": {"job": identity, "name": island.name}}
+        owner = {"island": {"job": job_id, "name": island.name}}
         if order is not None:
             data_rank = run_on_rank0(lambda: hook.runner.claim_data_rank(order.name))
             batches = hook.divided = DividedBatches(batches, data_rank, island.weight is not None)
@@ -235,7 +243,7 @@ def run_with(
             batches,
             folder,
             num_steps,
-            saving=dataclasses.replace(saving, config=_plain(config) | belongs),
+            saving=dataclasses.replace(saving, config=_plain(config) | owner),
             evaluation=dataclasses.replace(
                 evaluation, function=evaluate and hook.on_global_model(evaluate)
             ),
@@ -277,6 +285,7 @@ def _check_key(island: Island) -> None:
 
 
 def _plain(config: Any) -> dict[str, Any]:
+    """Converts a configuration of any type to a new dict."""
     if dataclasses.is_dataclass(config) and not isinstance(config, type):
         return dataclasses.asdict(config)
     if config is None or isinstance(config, Mapping):

@@ -15,6 +15,7 @@ from jdml.runtime.warn import warn_once_per_job
 
 ALL_BUT_HEAD = "^(?!head)"
 
+# Maps the PEFT library's `target_modules` names to regexes for jdml's paths.
 _PEFT_NAMES = {
     **{f"{name[0]}_proj": f"attention/{name}$" for name in ("query", "key", "value", "out")},
     **{f"{name}_proj": f"/{name}$" for name in ("gate", "up", "down")},
@@ -58,13 +59,13 @@ def _matches(path: str, patterns: list[str]) -> bool:
 def _skipped(model: nnx.Module, patterns: list[str]) -> list[str]:
     """The weights of two or more dims in modules that match, but can have no adapter."""
     # Stacked norms have two dims too. Nobody expects an embedding's adapter without asking for it.
-    usual = {"bias", "scale", "embedding"} if patterns == [ALL_BUT_HEAD] else {"bias", "scale"}
+    ignored = {"bias", "scale", "embedding"} if patterns == [ALL_BUT_HEAD] else {"bias", "scale"}
     return [
         f"{path}/{name} ({type(module).__name__})".lstrip("/")
         for path, module in modules_of(model)
         if _matches(path, patterns) and not can_adapt(module)
         for name, x in vars(module).items()
-        if isinstance(x, nnx.Param) and getattr(x, "ndim", 0) > 1 and name not in usual
+        if isinstance(x, nnx.Param) and getattr(x, "ndim", 0) > 1 and name not in ignored
     ]
 
 
@@ -72,15 +73,16 @@ def _names_in_family(model: nnx.Module) -> dict[str, str]:
     """Maps a pretrained model's layer names, such as ``qkv_proj``, to regexes for jdml's paths."""
     if not isinstance(model, Transformer) or model.origin is None:
         return {}
-    found: dict[str, list[str]] = {}
+    paths_by_name: dict[str, list[str]] = {}
     for path, stored in FAMILIES[model.origin.family].tensors(model.config).items():
         if path[-1] == "kernel":
-            found.setdefault(stored.name.split(".")[-2], []).append("/".join(path[:-1]))
-    return {name: f"^({'|'.join(paths)})$" for name, paths in found.items()}
+            paths_by_name.setdefault(stored.name.split(".")[-2], []).append("/".join(path[:-1]))
+    return {name: f"^({'|'.join(paths)})$" for name, paths in paths_by_name.items()}
 
 
 def _patterns(paths: Collection[str], targets: str, known: dict[str, str]) -> list[str]:
     """The regular expressions that ``targets`` stands for; each must match one of the paths."""
+    # Plain names separated by commas or spaces are a list; anything else is a single regex.
     is_list = re.fullmatch(r"[\w./-]+([, ]+[\w./-]+)*", targets)
     patterns = []
     for name in re.split("[, ]+", targets) if is_list else [targets]:

@@ -6,6 +6,9 @@ same folder therefore knows which of them it may replace or remove.
 A new chat template, and the token that ends its turns, must go into all files that name them:
 ``transformers`` reads ``chat_template.jinja`` and ``generation_config.json``. The converters of
 llama.cpp and Ollama read ``tokenizer_config.json``, and llama.cpp's keeps only one end token.
+
+Among the file name constants, ``MODEL`` is ``tokenizer.json``, ``ABOUT`` is
+``tokenizer_config.json``, and ``SPECIAL`` is ``special_tokens_map.json``.
 """
 
 import hashlib
@@ -56,37 +59,48 @@ def with_changes(
     texts = {x["id"]: x["content"] for x in _fields(files, MODEL).get("added_tokens", ())}
     old_eos = config.get("eos_token")
     old_eos = old_eos.get("content") if isinstance(old_eos, dict) else old_eos
-    end = _new_end(source, files, texts, old_eos)
+    end_id = _new_end(source, files, texts, old_eos)
     if ABOUT in given:  # a whole tokenizer is written as it is
-        return files, end
-    if end is not None:
-        config["eos_token"] = texts[end]
+        return files, end_id
+    if end_id is not None:
+        config["eos_token"] = texts[end_id]
         if SPECIAL in source and SPECIAL not in given:
-            files[SPECIAL] = as_json(_fields(source, SPECIAL) | {"eos_token": texts[end]})
+            files[SPECIAL] = as_json(_fields(source, SPECIAL) | {"eos_token": texts[end_id]})
         # The template must keep writing the token that the model was trained with.
         if old_eos and "eos_token" in template:
             template = (
                 f"{{% set eos_token = {json.dumps(old_eos, ensure_ascii=False)} %}}\n{template}"
             )
             files[TEMPLATE] = template.encode()
-    if config and (end is not None or config.get("chat_template") != template):
+    if config and (end_id is not None or config.get("chat_template") != template):
         files[ABOUT] = as_json(config | {"chat_template": template})
-    return files, end
+    return files, end_id
 
 
 def _new_end(
     source: Mapping[str, bytes], files: Mapping[str, bytes], texts: dict[int, str], old: str | None
 ) -> int | None:
-    """Returns the id of the end-of-turn token if it differs from the token ``old``, else None."""
-    before, stop = (ids_of(_fields(x, GENERATION).get("eos_token_id")) for x in (source, files))
-    others = [n for n in stop if n in texts and texts[n] != old]
-    if added := [n for n in others if n not in before]:
+    """Returns the id of the end-of-turn token if it differs from the token ``old``, else None.
+
+    The last newly added stop token takes precedence over one that a changed template mentions.
+
+    Args:
+      source: the files before the changes.
+      files: the files after the changes.
+      texts: id → text of the tokenizer's added tokens.
+      old: the text of the previous ``eos_token``.
+    """
+    old_stop_ids, stop_ids = (
+        ids_of(_fields(x, GENERATION).get("eos_token_id")) for x in (source, files)
+    )
+    candidates = [n for n in stop_ids if n in texts and texts[n] != old]
+    if added := [n for n in candidates if n not in old_stop_ids]:
         return added[-1]
     # A new template may end its turns with another of the model's own stop tokens.
     template = _template(files)
     if template == _template(source) or "eos_token" in template or (old and old in template):
         return None
-    return next((n for n in others if texts[n] in template), None)
+    return next((n for n in candidates if texts[n] in template), None)
 
 
 def _template(files: Mapping[str, bytes]) -> str:
@@ -117,12 +131,12 @@ def read_companions(source: epath.Path) -> dict[str, bytes]:
     except ValueError as error:
         warn(f"save_pretrained: no tokenizer is written. {error}")
         return {}
-    about = {"tokenizer_class": "PreTrainedTokenizerFast", **parts["tokens"]}
+    config = {"tokenizer_class": "PreTrainedTokenizerFast", **parts["tokens"]}
     if parts["template"] is not None:
-        about["chat_template"] = parts["template"]
+        config["chat_template"] = parts["template"]
     return {
         MODEL: json.dumps(parts["model"], ensure_ascii=False).encode(),
-        ABOUT: (json.dumps(about, indent=2) + "\n").encode(),
+        ABOUT: (json.dumps(config, indent=2) + "\n").encode(),
     }
 
 

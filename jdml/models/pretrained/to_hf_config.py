@@ -31,7 +31,7 @@ def write_config(config: TransformerConfig, family: str | None = None) -> tuple[
       ValueError: no family supports the decoder; names the fields that the closest one does not
         support.
     """
-    misfits = {}
+    misfits = {}  # family → the decoder's settings that it cannot express
     for name in dict.fromkeys([*([family] if family else []), *FAMILIES]):
         raw = _fields(config, name)
         try:
@@ -56,15 +56,19 @@ def update_config(published: dict[str, Any], config: TransformerConfig) -> dict[
     family, loaded = read_config(published, "config.json", ignore=None)
     before, after = _fields(loaded, family), _fields(config, family)
     changes = {name: x for name, x in after.items() if x != before.get(name)}
-    text = published.get("text_config", published)
+    text_config = published.get("text_config", published)
     # Rotary positions have several forms that override each other, and some of their defaults
     # depend on other fields. If they change, they are written anew.
-    without_rope = {name: x for name, x in text.items() if not name.startswith("rope_")}
+    without_rope = {name: x for name, x in text_config.items() if not name.startswith("rope_")}
+    # Try the minimal edit first, unless RoPE changed. The fallback also adds all generated fields
+    # that the file lacks. The first attempt that reads back as `config` wins.
     attempts = [after | without_rope | changes]
     if not any(name.startswith("rope_") for name in changes):
-        attempts.insert(0, text | changes)
+        attempts.insert(0, text_config | changes)
     for fields in attempts:
-        raw = copy.deepcopy(fields if text is published else published | {"text_config": fields})
+        raw = copy.deepcopy(
+            fields if text_config is published else published | {"text_config": fields}
+        )
         if "tie_word_embeddings" in changes:  # a multimodal model has this field twice
             raw["tie_word_embeddings"] = config.tie_embeddings
         # ``auto_map`` names the publisher's Python files, which are not exported.
@@ -89,6 +93,7 @@ def _differences(wanted: TransformerConfig, other: TransformerConfig) -> list[st
 
 
 def _settings(config: TransformerConfig) -> dict[str, Any]:
+    """Returns the settings that a ``config.json`` stores, normalized for comparison."""
     fields = dataclasses.asdict(normal(config))
     for group in ("parts", "multipliers"):
         fields |= {f"{group}.{name}": value for name, value in fields.pop(group).items()}
@@ -100,6 +105,7 @@ def _settings(config: TransformerConfig) -> dict[str, Any]:
 
 
 def _fields(c: TransformerConfig, family: str) -> dict[str, Any]:
+    """Returns all fields of a new ``config.json`` in the format of ``family``."""
     return {
         "architectures": [FAMILIES[family].architecture],
         "model_type": family,

@@ -267,7 +267,7 @@ class Transformer(nnx.Module):
 
     def head_kernel(self) -> jax.Array:
         """[embed, vocab] in the compute dtype: the head's kernel or the embedding transposed."""
-        return self._for_products(self._head_weights())
+        return self._cast_and_gather(self._head_weights())
 
     def with_head(self, function: Callable[..., Any], *inputs: Any) -> Any:
         """Calls ``function(head_kernel(), *inputs)``, gathering the head through any FSDP codec.
@@ -280,14 +280,14 @@ class Transformer(nnx.Module):
         # A codec quantizes blocks along the last dim, so put embed last. In blocks along the
         # vocabulary, the gradients of frequent tokens would round those of rare tokens to zero.
         def of_table(table: jax.Array, *inputs: Any) -> Any:
-            return function(self._for_products(table.T), *inputs)
+            return function(self._cast_and_gather(table.T), *inputs)
 
         return call_gathered(of_table, self._head_weights().T, *inputs, names=P("vocab", "embed"))
 
     def _head_weights(self) -> jax.Array:
         return self.embed.weights().T if self.head is None else self.head.weights()
 
-    def _for_products(self, kernel: jax.Array) -> jax.Array:
+    def _cast_and_gather(self, kernel: jax.Array) -> jax.Array:
         """Casts the head's kernel to the compute dtype and gathers its FSDP shards."""
         kernel = kernel.astype(self.config.compute_dtype)
         if platform() == "gpu":  # otherwise XLA gathers the kernel in float32, before the cast
@@ -341,12 +341,15 @@ class Transformer(nnx.Module):
             x = x * jnp.asarray(math.sqrt(c.embed_dim), x.dtype)
         if c.multipliers.embedding != 1:
             x = x * c.multipliers.embedding
+        # Learned positions count from the start of each packed document (`segment_ids`), of the
+        # sequence, or of each left-padded text (`first`).
         if self.positions is not None:
             if segment_ids is not None:
                 places = places_of(c, tokens.shape[1], start, segment_ids)
                 vectors = self.positions.at(places[:, 0], c.compute_dtype)
             elif first is None:
                 vectors = self.positions(start, tokens.shape[1], c.compute_dtype)
+                # Context parallelism may store tokens in zigzag order; match that order.
                 vectors = zigzag(vectors, zigzag_size(c, start), dim=0)
             else:
                 vectors = self.positions(start - first[:, None], tokens.shape[1], c.compute_dtype)
@@ -363,7 +366,7 @@ class Transformer(nnx.Module):
 
     def unpadded_shapes(self) -> dict[str, tuple[int, ...]]:
         """The shape that each parameter has in a new model, by its path."""
-        return _shapes_of(self.config)
+        return _parameter_shapes(self.config)
 
     def _capacity(self, cache: Cache) -> int:
         states = cache.layers.values() if isinstance(cache.layers, dict) else [cache.layers]
@@ -386,24 +389,32 @@ class Transformer(nnx.Module):
         segment_ids: jax.Array | None = None,
         is_empty: bool = False,
     ) -> tuple[jax.Array, Any, Balance | None]:
+        """Runs the embedding, the layers and the final norm, for training or for decoding.
+
+        ``is_empty`` promises that ``cache`` holds no positions yet, as in ``prefill``.
+
+        Returns:
+          The hidden states, the updated cache (None without one), and the experts' load-balancing
+          statistics (None without experts).
+        """
         c = self.config
         start: jax.Array | int = 0 if cache is None else cache.length
         seq = tokens.shape[1]
         if segment_ids is not None:
             # Replicate the segments once for all layers.
             segment_ids = constrain(segment_ids, "batch", None)
-        keys: jax.Array | None = None
+        layer_keys: jax.Array | None = None
         embed_key: jax.Array | None = None
         if key is not None and (c.dropout > 0 or dropping(self)):
             key, embed_key = jax.random.split(key)
-            keys = jax.random.split(key, c.num_layers)
+            layer_keys = jax.random.split(key, c.num_layers)
         first = None if cache is None else cache.first
         x = self.enter(tokens, embed_key, start, first, segment_ids)
-        embeddings, embed = None, self.layer_embed
-        if embed is not None:
+        layer_embeddings, layer_embed = None, self.layer_embed
+        if layer_embed is not None:
             if embed_key is not None:
-                embed = with_keys(embed, jax.random.fold_in(embed_key, 1))
-            embeddings = embed(tokens, x)
+                layer_embed = with_keys(layer_embed, jax.random.fold_in(embed_key, 1))
+            layer_embeddings = layer_embed(tokens, x)
         states: States = {}
         lengths = None
         if cache is not None:
@@ -411,8 +422,10 @@ class Transformer(nnx.Module):
             # LongRoPE depends on the length of the text. Assume that the text fills the cache,
             # because cached keys cannot be rotated again.
             lengths = self._capacity(cache) - (0 if first is None else first)
-        places = places_in_texts(c, seq, start, segment_ids, lengths)
-        inputs = Inputs(places, start, first, segment_ids, keys, embeddings, is_empty)
+        positions = places_in_texts(c, seq, start, segment_ids, lengths)
+        inputs = Inputs(
+            positions, start, first, segment_ids, layer_keys, layer_embeddings, is_empty
+        )
         x, states, balance = run_layers(self.layers, c, x, inputs, states)
         if cache is not None:
             cache = Cache(states.get("", states), cache.length + seq, first)
@@ -436,20 +449,20 @@ def matrices(model: Transformer) -> list[tuple[Any, nnx.Module, str, int]]:
       Tuples of the module's path, the module, the parameter's attribute name, and the negative
       index of the parameter's last input dim.
     """
-    found: list[tuple[Any, nnx.Module, str, int]] = []
+    entries: list[tuple[Any, nnx.Module, str, int]] = []
     for path, layer in nnx.iter_graph(model):
         if isinstance(layer, Dense):
-            found.append((path, layer, "kernel", -1 - layer.num_outputs))
+            entries.append((path, layer, "kernel", -1 - layer.num_outputs))
         elif isinstance(layer, Embed):
-            found.append((path, layer, "embedding", -1))
+            entries.append((path, layer, "embedding", -1))
         elif isinstance(layer, Experts):
             names = ("up", "down") if layer.gate is None else ("gate", "up", "down")
-            found += [(path, layer, name, -2) for name in names]
-    return found
+            entries += [(path, layer, name, -2) for name in names]
+    return entries
 
 
 @functools.lru_cache(maxsize=16)
-def _shapes_of(config: TransformerConfig) -> dict[str, tuple[int, ...]]:
+def _parameter_shapes(config: TransformerConfig) -> dict[str, tuple[int, ...]]:
     with nnx.use_eager_sharding(False):
         model = nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0)))
     return {path: shape for path, _, shape in named_parameters(model)}

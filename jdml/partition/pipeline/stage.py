@@ -98,10 +98,10 @@ class StageLayers:
         The layers run in *rounds*, each of which has one inner loop per kind. For example, the
         layers ``A A A B A A`` take two rounds with the trip counts (3, 1) and (2, 0).
         """
-        table = self.kinds.rounds()
+        table = self.kinds.rounds()  # trip counts, [chunks, stages, rounds, kinds]
         num_rounds, num_kinds = table.shape[2:]
         # Use static trip counts where possible. On a GPU, a loop with a dynamic trip count makes
-        # the host wait in every iteration.
+        # the host wait in every iteration. Each kind gets an int, or else a traced array [rounds].
         trip_counts: list[Any] = [
             int(counts.max()) if counts.min() == counts.max() else self.local.rounds[chunk, :, kind]
             for kind, counts in enumerate(table.transpose(3, 0, 1, 2))
@@ -113,7 +113,8 @@ class StageLayers:
             return jnp.sum(jnp.where(jnp.arange(num_rounds) < round_index, trip_counts[kind], 0))
 
         def run_kind(round_index: Any, kind: int, state: Any) -> Any:
-            # The loops of earlier kinds have already run in the current round.
+            # For each kind, count the chunk's layers before this loop. Earlier kinds (k < kind)
+            # also precede it in the current round, so they count one round more.
             before = [count_layers_before(k, round_index + (k < kind)) for k in range(num_kinds)]
 
             def run_layer(step: Any, state: Any) -> Any:

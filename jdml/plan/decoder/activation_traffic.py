@@ -19,6 +19,9 @@ values are f32 and take G = 4 B / w bytes. The traffic over each mesh axis is:
   (``jdml.models.experts.dropless``), or for the capacity limit if there is one.
 
 Gradients of parameters that are replicated over ``seq`` or ``expert`` are summed over that axis.
+
+In the code, w is ``step.width``. Each result is a ``Transfer(label, axis, bytes sent per step,
+whether it overlaps with matmuls, executions per step, pattern)``.
 """
 
 import math
@@ -60,6 +63,7 @@ def predict_pipeline_traffic(step: ChipStep) -> list[Transfer]:
         "neighbour",
         busy=ticks.messages / ticks.permutations,
     )
+    # The tables are all of the chip's parameters outside the stacked layers.
     label, table_elements = "tables' gradients", step.held - step.stacked
     if ends_codec is None:
         sent = all_reduce_bytes(layout.stage, 4 * table_elements)
@@ -95,22 +99,24 @@ def predict_sequence_traffic(step: ChipStep) -> list[Transfer]:
     kv_heads = math.lcm(config.num_kv_heads, layout.model) // layout.model
     key_width = mean_head_dim(config, times_kv_heads=True) * kv_heads / config.num_kv_heads
     remat_passes = 1 if config.recomputes == "full" else 0
-    form = FORMS[adapted.attention](
+    algorithm = FORMS[adapted.attention](
         "seq", num_shards, adapted.causal, adapted.seq_order, adapted.attention_block
     )
-    chunks = form.cut(step.seq // num_shards).pieces if isinstance(form, InPieces) else 1
+    chunks = algorithm.cut(step.seq // num_shards).pieces if isinstance(algorithm, InPieces) else 1
     if adapted.attention == "ulysses":
         copies = math.lcm(kv_heads, num_shards) // kv_heads
         kv_bytes = 2 * positions * key_width * copies * itemsize
         query_bytes = positions * heads * mean_head_dim(config) * itemsize
         forward = 2 * query_bytes + kv_bytes
+        # The forward passes, then the backward pass: 2 Q + 2 B' and an f32 per query and head.
         sent = (1 + remat_passes) * forward + forward + kv_bytes + 4 * positions * heads
-        sent += query_bytes * (config.recomputes == "dots")
+        sent += query_bytes * (1 if config.recomputes == "dots" else 0)
         sent *= (num_shards - 1) / num_shards
         overlaps, label = False, "positions for heads"
         times = (1 + remat_passes) * (2 + chunks) + 3 + 2 * chunks
     else:
         kv_bytes = 2 * positions * key_width * itemsize
+        # B in the forward, backward and any remat pass, plus the gradients G = 4 B / w.
         sent = (num_shards - 1) * kv_bytes * (2 + remat_passes + 4 / itemsize)
         overlaps, label = True, "keys and values"
         times = (3 + remat_passes) * (num_shards - 1 if adapted.attention == "ring" else chunks)

@@ -44,6 +44,7 @@ class UnequalStages:
     """
 
     def __init__(self, pipe: Pipeline, params: PyTree, frozen: FrozenSelector | None) -> None:
+        # False marks a leaf without a layer assignment; None would vanish in flattening.
         assignments = jax.tree.map(lambda _: False, params)
         assignments[pipe.stack] = pipe.kinds.of_leaves(params[pipe.stack])
         leaves, self._treedef = jax.tree.flatten(params)
@@ -68,13 +69,21 @@ class UnequalStages:
         return self._map(params, True, lambda leaf, x: _moved(leaf.restore, x, leaf.stored))
 
     def _map(self, params: PyTree, frozen: bool, f: Callable[["_Leaf", Any], Any]) -> PyTree:
+        """Applies ``f`` to the frozen leaves if ``frozen``, and else to the trained ones."""
         leaves = zip(self._leaves, jax.tree.leaves(params), self._is_frozen, strict=True)
         new = [f(leaf, x) if is_frozen == frozen else x for leaf, x, is_frozen in leaves]
         return jax.tree.unflatten(self._treedef, new)
 
 
 class _Leaf:
-    """The shardings of a parameter; ``assignment`` is None outside the stack of layers."""
+    """The shardings of a parameter on its way from storage to its stage.
+
+    Attributes:
+      assignment: The assignment of its layers to stages; None outside the stack of layers.
+      stored: The sharding in the model, where stacked layers are ``[layers, ...]``.
+      spread: The same sharding for the arranged shape ``[chunks, stages, layers per chunk, ...]``.
+      on_stages: The final sharding, in which each stage holds only its own layers.
+    """
 
     def __init__(
         self, stored: NamedSharding, assignment: LayerAssignment | None, axis: str
@@ -181,7 +190,7 @@ def program_of(
     ``model`` to their stages, until ``model_of`` returns them.
     """
     graphdef, state = nnx.split(model)
-    parts = sizes.seq if model.config.seq_order == "zigzag" else 1
+    zigzag_shards = sizes.seq if model.config.seq_order == "zigzag" else 1
     params, pipe, stages = nnx.to_pure_dict(state), None, None
     if sizes.stage > 1:
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
@@ -191,7 +200,7 @@ def program_of(
             params = stages.for_steps(params)
 
     def objective(params: PyTree, batch: Batch, key: jax.Array | None) -> tuple[jax.Array, Any]:
-        batch = in_zigzag_order(batch, parts)
+        batch = in_zigzag_order(batch, zigzag_shards)
         if pipe is not None:
             return pipe(stages.for_pipeline(params) if stages else pipe.arrange(params), batch, key)
         return training_loss(

@@ -49,6 +49,7 @@ class ConstantEvaluator:
             leaves = list(_collect_leaves(constant, {}))
             values = [x.value for x in leaves]
             lowered = jax.jit(summarize_chunk).lower(0, *values)
+            # Only programs whose inputs are all scalars are cached across traces.
             if any(map(np.ndim, values)):
                 return _run_chunks(lowered, values, num_chunks)
             cache_key = (summary_fn, args, lowered.as_text(), *(x.tobytes() for x in values))
@@ -124,7 +125,8 @@ def _evaluate_compact(constant: SymbolicArray, known: dict[SymbolicArray, jax.Ar
     """
     if constant in known:
         return known[constant]
-    equation, operands = constant.equation, [_evaluate_compact(x, known) for x in constant.operands]
+    equation = constant.equation
+    operands = [_evaluate_compact(x, known) for x in constant.operands]
     assert equation is not None  # Leaves are already in ``known``.
     name, shape = get_primitive_name(equation), get_shape(equation.outvars[constant.index])
     params: Any = {key: None if "sharding" in key else x for key, x in equation.params.items()}

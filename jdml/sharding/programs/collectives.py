@@ -1,7 +1,9 @@
 """Lists every collective of a compiled program, with its mesh axes, bytes and repetitions.
 
 The numbers are read from the compiled text and not estimated from the Python code, because the
-partitioner adds, merges and splits collectives, and a backend may widen a dtype.
+partitioner adds, merges and splits collectives, and a backend may widen a dtype. The search
+follows the calls between HLO computations. A *frame* is one computation with its chain of callers,
+which gives the loops and branches around a collective.
 """
 
 import math
@@ -240,6 +242,7 @@ def _walk(
         for name, role in hlo.get_callees(instr):
             inner = frame.enter(instr, name)
             for item in _walk(inner, started):
+                # Several fusions may hold copies of one asynchronous collective; yield only one.
                 key = get_async_chain_id(item[1])
                 if role != "fusion" or key is None or _is_first_copy(inner, key, started):
                     yield item
@@ -298,6 +301,7 @@ def _make_collective(
         groups = () if positions is None else positions.from_device_ids(hlo_groups)
     else:
         kind, operands = instr.opcode.removesuffix("-start"), _get_operand_arrays(frame, instr)
+        # Empty all quoted strings, so that their text is not mistaken for an attribute.
         attributes = re.sub(r'"(?:[^"\\]|\\.)*"', '""', instr.attributes)
         if kind == "ragged-all-to-all" or "slice_sizes=" in attributes:
             operands = operands[:1]  # the other operands are the output buffer, offsets and sizes
@@ -328,8 +332,12 @@ def _make_collective(
     )
 
 
+# A branch of a cond under a scope `branch.NAME`. Groups: NAME, the branch's index.
 _BRANCH = re.compile(r"\bbranch\.([\w.\-]+)/cond/branch_(\d+)_fun")
+# A NAME from `counted_branches`. Groups: the plain name, the runs of each branch, the iterations.
 _COUNTED = re.compile(r"(.+)\.runs-([\d\-]+)-of-(\d+)")
+# A loop under `counted_loop`. Groups: the largest trip count, the total number of iterations, and
+# that total if every execution had the largest trip count.
 _LOOP = re.compile(r'\bloop\.most-(\d+)\.runs-(\d+)-of-(\d+)/while"')
 
 
@@ -357,7 +365,8 @@ def _find_control_flow(frame: hlo.CallFrame) -> tuple[tuple[int | None, ...], bo
     """Returns ``(loops, conditional, share)`` as in ``Collective``; ``share`` covers only loops."""
     if frame.call is None or frame.parent is None:
         return (), False, 1.0
-    call, (loops, conditional, share) = frame.call, _find_control_flow(frame.parent)
+    call = frame.call
+    loops, conditional, share = _find_control_flow(frame.parent)
     if call.opcode != "while":
         return loops, conditional or call.opcode == "conditional", share
     annotation = _LOOP.search(call.attributes)
@@ -372,7 +381,7 @@ def _find_control_flow(frame: hlo.CallFrame) -> tuple[tuple[int | None, ...], bo
 
 
 def _get_branch_name(frame: hlo.CallFrame) -> str | None:
-    """Returns jAX's name for the instructions of the frame, if the frame is a named branch."""
+    """Returns JAX's name for the instructions of the frame, if the frame is a named branch."""
     call = frame.call
     if call is None or call.opcode != "conditional":
         return None

@@ -87,9 +87,8 @@ def _split_call(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
     # Inlining would lose the custom rule, which a later vmap over the workers needs.
     if get_primitive_name(equation) == "custom_vmap_call":
         raise CannotSplitError
-    if (
-        get_primitive_name(equation) == "custom_linear_solve"
-    ):  # Of its four bodies, only `solve` runs.
+    if get_primitive_name(equation) == "custom_linear_solve":
+        # Of its four bodies, only `solve` runs.
         lengths, slots = params["const_lengths"], body.arguments
         solve_constants = slots[lengths.matvec + lengths.vecmat :][: lengths.solve]
         body = BodySlots(
@@ -130,7 +129,10 @@ def _split_cond(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
 
 def _split_while(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
     """Splits a while loop whose condition is a scalar that is the same for all chunks."""
-    params, (operands, results) = equation.params, _get_slots(equation)
+    params = equation.params
+    operands, results = _get_slots(equation)
+    # The operands are the condition's constants [:start], the body's constants [start:end], and the
+    # carries [end:].
     start, end = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
     carries, predicate = operands[end:], len(operands)
     for carry, result in zip(carries, results, strict=True):
@@ -155,15 +157,14 @@ def _split_while(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm
             xs[end:],
         )
 
+    # Drop the predicate's slot, and give the results the forms of the carries.
     return make_split(equation, forms[:predicate] + forms[end:predicate], run)
 
 
 def _split_scan(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
     """Splits the body of a scan, or its iterations if it scans over the split dim."""
-    (operands, results), (num_constants, num_carries) = (
-        _get_slots(equation),
-        get_scan_counts(equation),
-    )
+    operands, results = _get_slots(equation)
+    num_constants, num_carries = get_scan_counts(equation)
     carries = operands[num_constants : num_constants + num_carries]
     stacked = operands[num_constants + num_carries :] + results[num_carries:]
 
@@ -208,21 +209,29 @@ def _split_scan_iterations(
     Each chunk runs a subset of the iterations. This is valid only if the body does nothing with its
     carries except add to them, so that each chunk yields a partial sum.
     """
-    body, (start, num_carries) = open_jaxpr(equation.params["jaxpr"]), get_scan_counts(equation)
+    body = open_jaxpr(equation.params["jaxpr"])
+    num_constants, num_carries = get_scan_counts(equation)
     reads = collections.Counter[Var | None](filter_variables(body.outvars))
     reads.update(filter_variables(x for inner in body.eqns for x in inner.invars))
     additions = [x for x in body.eqns if get_primitive_name(x) in ("add", "add_any")]
     carry: Var | None
-    for carry, next_carry in zip(body.invars[start:], body.outvars[:num_carries], strict=False):
+    for carry, next_carry in zip(
+        body.invars[num_constants:], body.outvars[:num_carries], strict=False
+    ):
         # Follow the carry through a chain of additions, each of which must be its only use.
         while reads[carry] == 1 and carry is not next_carry:
             carry = next(
                 (x.outvars[0] for x in additions if carry in filter_variables(x.invars)), None
             )
+        # A use other than an addition has set `carry` to None, which has no reads.
         if reads[carry] != 1:
             raise CannotSplitError
     sums: list[ChunkForm] = [PartialReduction.SUM] * num_carries
-    operands = [*[None] * start, *sums, *[split_dim] * (len(body.invars) - start - num_carries)]
+    operands = [
+        *[None] * num_constants,
+        *sums,
+        *[split_dim] * (len(body.invars) - num_constants - num_carries),
+    ]
     results = [*sums, *[split_dim] * (len(body.outvars) - num_carries)]
     return make_split(equation, operands + results, length=equation.params["length"] // num_chunks)
 

@@ -90,6 +90,7 @@ def match_entries(
     available, unmatched = list(saved), [entry for entry in entries if entry.fields]
 
     def try_match(entry: ChainEntry, path: str) -> dict[str, LeafSource]:
+        """Returns sources under the saved ``path`` for all the entry's leaves, or else ``{}``."""
         matches = {entry.path + x: find_source(entry.path + x, path + x) for x in entry.fields}
         # Inner and outer optimizers (as in DiLoCo) may have equal fields, but different units.
         fits = all(matches.values()) and _is_outer(path) == _is_outer(entry.path)
@@ -105,7 +106,8 @@ def match_entries(
                 if try_match(entry, path)
             ]
             moved = [path for path in matches if strip_indices(path) == strip_indices(entry.path)]
-            if candidates := moved if moved or only_moved else matches:
+            candidates = moved if (moved or only_moved) else matches
+            if candidates:
                 unmatched.remove(entry)
                 sources |= try_match(entry, candidates[0])
                 taken = {candidates[0] + field for field in entry.fields}
@@ -120,6 +122,7 @@ def _iter_entries(
         # Moments mirror the parameter tree, which may contain NamedTuples too.
         return x is not node and _is_named_tuple(x) and type(x) not in param_types
 
+    # Inside MultiSteps, a schedule advances only once per accumulated update.
     counts_steps &= not isinstance(node, optax.MultiStepsState)
     fields = set()
     for key, child in leaves_with_paths(node, is_inner_state):

@@ -2,7 +2,7 @@
 
 By the time a NaN is noticed, it has often destroyed the weights. ``StepHistory`` therefore retains
 recent batches and an earlier copy of the state, from which this module replays the steps.
-:mod:`.nan_search` then analyzes each suspect step.
+:mod:`.nan_search` then analyzes each suspect step; its report is truthy if it found the failure.
 """
 
 import dataclasses
@@ -69,11 +69,20 @@ def _search_history(
 ) -> NanReport:
     """Searches the recent steps, replaying them if an intact state from before them exists.
 
-    Otherwise the suspect batches, or ``batch`` if given, are tried with the available weights.
+    The search starts from the history's copy of the state. If that is missing or predates the
+    recorded batches, the current state replaces it, provided that it is finite. Then:
+
+    1. Without a starting state, the last suspect batch is tried with the current weights.
+    2. If the recorded batches lead from the starting state to the failure, they are replayed.
+    3. Otherwise each suspect batch is tried with the starting state.
+
+    ``batch``, if given, is searched in place of the suspect batches. In cases 2 and 3 the
+    Trainer's state is offloaded from the devices.
     """
     step, number = step_fns.step, state.held.step_number
     suspects, oldest = _find_suspect_steps(history.steps), history.steps[0].number
-    start, is_intact = history.copy, not find_non_finite_paths(_get_current_state(state, step_fns))
+    start = history.copy
+    is_intact = not find_non_finite_paths(_get_current_state(state, step_fns))
     if is_intact and (start is None or start.number < oldest):
         # After a failed fit, the current state is the newest checkpoint.
         start = StateCopy(_get_current_state(state, step_fns), number)
@@ -84,6 +93,7 @@ def _search_history(
         )
         return _with_context(f"with the weights of step {number}", report, _WITH_DEBUG_NANS)
     state.held.offload()  # The devices may lack the memory for two states.
+    # The first suspect normally precedes the failure, so a replay may also start at the second.
     if oldest <= start.number <= suspects[:2][-1].number:
         steps = [x for x in history.steps if start.number <= x.number <= suspects[-1].number]
         return _replay(step, start, steps, suspects[0].number, batch)
@@ -92,7 +102,7 @@ def _search_history(
         if report := search(weights, past.batch if batch is None else batch):
             break
     where = f"with the weights of step {start.number}"
-    where += f" and the batch of step {past.number + 1}" * (batch is None)
+    where += f" and the batch of step {past.number + 1}" if batch is None else ""
     return _with_context(
         where, report, "" if report or start.number > past.number else _WITH_DEBUG_NANS
     )
@@ -104,6 +114,7 @@ def _find_suspect_steps(steps: Sequence[PastStep]) -> list[PastStep]:
     failed = [i for i, flags in enumerate(zip(*per_process, strict=True)) if any(flags)]
     if not failed:
         return [steps[-1]]
+    # The last streak starts at the latest failed step whose predecessor did not fail.
     first = max(set(failed) - {i + 1 for i in failed})
     return list(steps)[max(first - 1, 0) : failed[-1] + 1]
 
@@ -131,8 +142,10 @@ def _replay(
             )
     # A hook or an island may have changed the state between the steps.
     has_failed = any(all_gather(steps[-1].has_failed_locally()))
-    return _with_context(f"{where}, taken again", report, _WITH_DEBUG_NANS * has_failed)
+    return _with_context(f"{where}, taken again", report, _WITH_DEBUG_NANS if has_failed else "")
 
 
 def _with_context(where: str, report: NanReport, advice: str = "") -> NanReport:
-    return dataclasses.replace(report, text=f"{where}, {report}" + f"\n  {advice}" * bool(advice))
+    return dataclasses.replace(
+        report, text=f"{where}, {report}" + (f"\n  {advice}" if advice else "")
+    )

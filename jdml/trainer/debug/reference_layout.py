@@ -129,11 +129,13 @@ def find_reference_layout(
             get_op_kind(x) is OpKind.SHARD_MAP for x in walk_equations(planned.task.jaxpr)
         )
         if jax.process_count() == 1 and not has_regions:
+            # Take the first device, and keep every axis with size 1.
             mesh = Mesh(mesh.devices[(slice(1),) * mesh.devices.ndim], mesh.axis_names)
         return ReferenceLayout("one device", planned.task, mesh)
     case = _make_loss_case(task, devices)
     possible = (x for x in case.layouts() if not case.refusal(x))
-    if not (fitting := [x for x in possible if _fits(task, devices, x, free, num_copies)]):
+    fitting = [x for x in possible if _fits(task, devices, x, free, num_copies)]
+    if not fitting:
         return None
     # Prefer a different layout than the step's, so that a compiler bug does not affect both.
     layout = min(fitting, key=lambda x: (x == mesh_to_layout(mesh), x.model, x.data))

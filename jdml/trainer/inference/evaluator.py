@@ -48,6 +48,9 @@ class InferencePrograms:
     """The programs of ``Trainer.evaluate`` and ``Trainer.predict``, each compiled once.
 
     Inference is not pipelined. A ``stage`` axis shards the batch and every layer, as FSDP does.
+
+    ``read`` converts one of the user's batches to arrays. In all methods, ``weights`` is the pair
+    ``(params, model_state)``, and ``sample_dims`` gives the batch dim of each leaf of a batch.
     """
 
     def __init__(
@@ -58,6 +61,7 @@ class InferencePrograms:
     ) -> None:
         task, plan, mesh = planner.task, planner.current.plan, planner.current.mesh
         self._task, self._plan, self._loss, self.read = task, plan, task.model_loss, read
+        # The number of predictors built per code object, to warn of a lambda defined in a loop.
         self._compilations = collections.Counter[Any]()
         self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
@@ -149,12 +153,15 @@ class InferencePrograms:
         if not self._is_list_of_inputs(batches, function):
             batches = self._as_batches("predict", batches)
         batches = map(self.read, finite_batches.iterate_with_limit("predict", batches))
-        head, sample_dims = [], self._sample_dims
-        if not isinstance(sample_dims, int) and (head := list(itertools.islice(batches, 1))):
-            sample_dims = self._infer_sample_dims(head[0])
+        # Per-leaf batch dims describe the example batch, but these batches may lack some leaves,
+        # such as labels. Peek at the first batch to match them; it is chained back in below.
+        peeked, sample_dims = [], self._sample_dims
+        if not isinstance(sample_dims, int) and (peeked := list(itertools.islice(batches, 1))):
+            sample_dims = self._infer_sample_dims(peeked[0])
+        # Flatten the dims, because the cache of predictors needs hashable arguments.
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._predictor(function, structure, tuple(dims))
-        outputs = run_predictions(program, (weights, streams), itertools.chain(head, batches))
+        outputs = run_predictions(program, (weights, streams), itertools.chain(peeked, batches))
         self._prediction_streams = initial, program.streams
         return outputs
 

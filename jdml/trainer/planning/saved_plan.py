@@ -32,6 +32,7 @@ _SAVED_DECISIONS = ("accumulate", "remat", "pieces")
 _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "devices", "specs", "privacy")
 """Options that do not affect memory, or that are covered by the state's shapes and the mesh."""
 
+# Memory addresses in reprs, which differ between runs and must not be hashed.
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 

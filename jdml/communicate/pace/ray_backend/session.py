@@ -35,7 +35,8 @@ def import_ray() -> ModuleType:
     Raises:
       ImportError: Ray is not installed; the message says how to install it.
     """
-    os.environ.setdefault(*next(iter(ENVIRONMENT.items())))  # Ray reads it during the import
+    # Ray reads the first variable, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER, during the import.
+    os.environ.setdefault(*next(iter(ENVIRONMENT.items())))
     try:
         import ray
     except ModuleNotFoundError as error:
@@ -114,7 +115,7 @@ def local_session(
         environment["RAY_GCS_SERVER_PORT"] = str(port)
     # Ray replaces the handler of SIGTERM; the old one is restored at the end.
     in_main = threading.current_thread() is threading.main_thread()
-    before = signal.getsignal(signal.SIGTERM) if in_main else None
+    old_handler = signal.getsignal(signal.SIGTERM) if in_main else None
     try:
         with _set_in_environment(environment), forks_expected():
             ray.init(
@@ -129,9 +130,9 @@ def local_session(
         yield ray
     finally:
         ray.shutdown()
-        sweep()
-        if before is not None:
-            signal.signal(signal.SIGTERM, before)
+        sweep()  # removes the shared memory of ended processes
+        if old_handler is not None:
+            signal.signal(signal.SIGTERM, old_handler)
 
 
 @contextlib.contextmanager

@@ -73,7 +73,7 @@ class Task(Protocol):
     ) -> tuple[PyTree, Any, Any]:
         """Computes step ``index`` of a worker; returns ``(update, new state, loss)``.
 
-        The update is to be added to ``params``.
+        The update is to be added to ``params``. ``towards`` is an optional penalty in the loss.
         """
 
 
@@ -113,6 +113,8 @@ class Worker(abc.ABC):
         self.number, self.task = number, task
         self.num_steps = 0
         self.loss: Any = None
+        # The result of `task.init`, such as optimizer state, which the first local step creates. It
+        # may be None, so `_begun` records whether it exists.
         self._state: Any = None
         self._begun = False
         self.residual: Any = None
@@ -132,6 +134,7 @@ class Worker(abc.ABC):
         state = {name: getattr(self, name) for name in self.remembered}
         for name in self.remembered_models:
             state[name] = _flat(getattr(self, name))
+        # "task_state" is passed through `task.step`; "task" is stored inside a `StatefulTask`.
         state["task_state"] = _flat(self._state) if self._begun else None
         if isinstance(self.task, StatefulTask):
             state["task"] = _flat(self.task.state(self.number))
@@ -206,7 +209,7 @@ class Worker(abc.ABC):
 
 
 def tree_add(x: PyTree, y: PyTree, scale: float = 1.0) -> PyTree:
-    """``x + scale * y``, leaf by leaf, in the dtypes of ``x``."""
+    """``x + scale * y``, leaf by leaf, keeping the dtypes of the NumPy leaves of ``x``."""
     if scale == 1:
         return jax.tree.map(lambda a, b: _as(a + b, a), x, y)
     return jax.tree.map(lambda a, b: _as(a + scale * b, a), x, y)
@@ -229,6 +232,7 @@ def _unflat(name: str, leaves: list[Any] | None, like: PyTree) -> PyTree:
 
 
 def _as(value: Any, like: Any) -> Any:
+    """Casts ``value`` to the dtype of ``like``, but only if ``like`` is a NumPy array."""
     return np.asarray(value, like.dtype) if isinstance(like, np.ndarray) else value
 
 

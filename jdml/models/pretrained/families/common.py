@@ -2,6 +2,8 @@
 
 Each ``read_*`` function consumes Hugging Face fields and returns keyword arguments for
 ``TransformerConfig``. Each ``write_*`` function converts a ``TransformerConfig`` back to fields.
+``f.take`` reads a field and marks it as used, ``f.only`` checks that it has a supported value, and
+``f.refuse`` raises an error about it.
 """
 
 import dataclasses
@@ -17,7 +19,7 @@ from jdml.models.transformer.rotary import RopeScaling
 def read_decoder(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
     """Reads the fields common to all families except GPT-2; for ``own``, see ``read_rope``."""
     heads, embed = f.take("num_attention_heads"), f.take("hidden_size")
-    found = {
+    kwargs = {
         "vocab_size": f.take("vocab_size"),
         "num_layers": f.take("num_hidden_layers"),
         "embed_dim": embed,
@@ -29,7 +31,7 @@ def read_decoder(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
         "norm_epsilon": f.take("rms_norm_eps", 1e-6),
         "tie_embeddings": f.take("tie_word_embeddings", False),
     }
-    return found | read_rope(f, found["max_seq_len"], own)
+    return kwargs | read_rope(f, kwargs["max_seq_len"], own)
 
 
 def read_silu(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
@@ -57,10 +59,10 @@ def read_windows(
     f: Fields, size: int | None, num_layers: int, default: Callable[[int], bool]
 ) -> dict[str, Any]:
     """Reads which layers have a sliding window, from ``layer_types`` or ``default(layer)``."""
-    has = layers_of_type(f, SLIDING, num_layers) or tuple(map(default, range(num_layers)))
-    if not size or not any(has):
+    has_window = layers_of_type(f, SLIDING, num_layers) or tuple(map(default, range(num_layers)))
+    if not size or not any(has_window):
         return {"window": None}
-    return {"window": size, "window_layers": has}
+    return {"window": size, "window_layers": has_window}
 
 
 def read_attention_bias(f: Fields) -> dict[str, Any]:
@@ -137,7 +139,7 @@ def rope_field(f: Fields, name: str, default: Any) -> Any:
 def _table(f: Fields) -> dict[str, Any]:
     """Returns the RoPE settings of full-attention layers, merging the old and new formats."""
     newer = f.take("rope_parameters", None) or {}
-    newer = newer.get(FULL) or {} if FULL in newer or SLIDING in newer else newer
+    newer = (newer.get(FULL) or {}) if FULL in newer or SLIDING in newer else newer
     return {**newer, **(f.take("rope_scaling", None) or {})}
 
 
@@ -150,41 +152,43 @@ def _scaling(f: Fields, given: dict[str, Any], max_seq_len: int) -> RopeScaling 
     if kind not in _KINDS:
         f.refuse("rope_scaling.rope_type", kind, " or ".join(map(repr, _KINDS)))
 
-    def needed(name: str) -> Any:
+    def pop_required(name: str) -> Any:
         if given.get(name) is None:
             f.refuse(f"rope_scaling.{name}", None, f"a value for {kind!r}")
         return given.pop(name)
 
-    found: dict[str, Any] = {}
+    kwargs: dict[str, Any] = {}
     if kind in ("llama3", "yarn", "longrope"):
         inner = given.pop(_ORIGINAL, None)
         # Phi-3 has this field at the top level, which ``transformers`` prefers.
-        found["original_seq_len"] = length = f.take(_ORIGINAL, None) or inner or max_seq_len
+        kwargs["original_seq_len"] = length = f.take(_ORIGINAL, None) or inner or max_seq_len
     if kind in ("linear", "llama3"):
-        found["factor"] = needed("factor")
+        kwargs["factor"] = pop_required("factor")
     if kind == "llama3":
-        found |= {name: needed(name) for name in ("low_freq_factor", "high_freq_factor")}
+        kwargs |= {name: pop_required(name) for name in ("low_freq_factor", "high_freq_factor")}
     elif kind == "proportional":
-        found = {"factor": given.pop("factor", 1.0), "share": given.pop(_SHARE, 1.0)}
+        kwargs = {"factor": given.pop("factor", 1.0), "share": given.pop(_SHARE, 1.0)}
     elif kind in ("yarn", "longrope"):
-        found["factor"] = given.pop("factor", None) or max_seq_len / length
-        found["amplitude"] = given.pop("attention_factor", None)
+        kwargs["factor"] = given.pop("factor", None) or max_seq_len / length
+        kwargs["amplitude"] = given.pop("attention_factor", None)
     if kind == "longrope":
-        found |= {f"{name}s": tuple(needed(name)) for name in ("short_factor", "long_factor")}
+        kwargs |= {
+            f"{name}s": tuple(pop_required(name)) for name in ("short_factor", "long_factor")
+        }
     elif kind == "yarn":
-        found |= {name: x for name in ("beta_fast", "beta_slow") if (x := given.pop(name, None))}
-        found["truncate"] = bool(given.pop("truncate", True))
-        above, below = given.pop("mscale", None), given.pop("mscale_all_dim", None)
+        kwargs |= {name: x for name in ("beta_fast", "beta_slow") if (x := given.pop(name, None))}
+        kwargs["truncate"] = bool(given.pop("truncate", True))
+        mscale, mscale_all_dim = given.pop("mscale", None), given.pop("mscale_all_dim", None)
         # YaRN's attention factor is ``1 + 0.1 · mscale · log(factor)``. If both fields are set, the
         # amplitude is the ratio of two such factors.
-        if above and below and found["amplitude"] is None:
-            stretch = 0.1 * math.log(max(found["factor"], 1))
-            found["amplitude"] = (1 + above * stretch) / (1 + below * stretch)
+        if mscale and mscale_all_dim and kwargs["amplitude"] is None:
+            stretch = 0.1 * math.log(max(kwargs["factor"], 1))
+            kwargs["amplitude"] = (1 + mscale * stretch) / (1 + mscale_all_dim * stretch)
     # Each field that was used has been removed. The others must have values without an effect.
     for name, value in given.items():
         if value and not (name == _SHARE and value == 1):
             f.refuse(f"rope_scaling.{name}", value, f"none for {kind!r}")
-    return None if kind == "default" else RopeScaling(kind=kind, **found)
+    return None if kind == "default" else RopeScaling(kind=kind, **kwargs)
 
 
 def write_scaling(scaling: RopeScaling | None) -> dict[str, Any] | None:

@@ -57,6 +57,7 @@ def _norm(own: str, name: str, size: int) -> Tensors:
 
 
 def _conv1d(path: Path, name: str, inputs: Dim, outputs: Dim) -> Tensors:
+    """Returns the tensors of a linear layer, which GPT-2 calls ``Conv1D``."""
     return {
         (*path, "kernel"): Stored(f"{name}.weight", (inputs, outputs)),
         (*path, "bias"): Stored(f"{name}.bias", (outputs,)),
@@ -64,19 +65,23 @@ def _conv1d(path: Path, name: str, inputs: Dim, outputs: Dim) -> Tensors:
 
 
 def _block(stack: Stack) -> Tensors:
+    """Maps the paths of a layer's parameters to the checkpoint tensors that store them."""
     c, layer = stack.config, "transformer.h.{layer}."
     embed, heads = c.embed_dim, (c.num_heads, c.head_dim)
-    found = _norm("attention_norm", f"{layer}ln_1", embed) | _norm(
+    tensors = _norm("attention_norm", f"{layer}ln_1", embed) | _norm(
         "mlp_norm", f"{layer}ln_2", embed
     )
+    # `c_attn` fuses the three projections; `part=(dim, n)` selects one along the dim of size 3.
     for n, projection in enumerate(("query", "key", "value")):
         name = f"{layer}attn.c_attn"
-        found["attention", projection, "kernel"] = Stored(
+        tensors["attention", projection, "kernel"] = Stored(
             f"{name}.weight", (embed, (3, *heads)), part=(1, n)
         )
-        found["attention", projection, "bias"] = Stored(f"{name}.bias", ((3, *heads),), part=(0, n))
+        tensors["attention", projection, "bias"] = Stored(
+            f"{name}.bias", ((3, *heads),), part=(0, n)
+        )
     return {
-        **found,
+        **tensors,
         **_conv1d(("attention", "out"), f"{layer}attn.c_proj", heads, embed),
         **_conv1d(("mlp", "up"), f"{layer}mlp.c_fc", embed, c.mlp_dim),
         **_conv1d(("mlp", "down"), f"{layer}mlp.c_proj", c.mlp_dim, embed),
@@ -84,6 +89,7 @@ def _block(stack: Stack) -> Tensors:
 
 
 def _ends(c: TransformerConfig) -> Tensors:
+    """Maps the parameters outside the layers to their checkpoint tensors."""
     return {
         ("embed", "embedding"): Stored("transformer.wte.weight", (c.vocab_size, c.embed_dim)),
         ("positions", "table"): Stored("transformer.wpe.weight", (c.max_seq_len, c.embed_dim)),

@@ -66,22 +66,29 @@ def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[
 
 
 def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_workers: bool) -> None:
-    """Evaluates the equations into ``values``, with a barrier between consecutive rounds."""
+    """Evaluates the equations into ``values``, with a barrier between consecutive rounds.
+
+    Each barrier ties together two groups of arrays. The *due* arrays are the results of the
+    collectives that must finish in the previous round. The *gates* are one operand of each
+    equation that computes a large gradient in the next round. Only those equations read the gates
+    through the barrier, so only they wait for the collectives.
+    """
     chain = [x for x in equations if UPDATE_SCOPE in get_name_stack(x)]
     operands = collect_inputs(chain)
-    before = find_needed_equations(equations, operands)
-    placed = {*before, *chain}
+    before_chain = find_needed_equations(equations, operands)
+    placed = {*before_chain, *chain}
     if has_workers:
-        backward = BackwardRounds(before, operands, GRADIENTS_PER_ROUND)
+        backward = BackwardRounds(before_chain, operands, GRADIENTS_PER_ROUND)
         rounds = ExchangeRounds(chain, backward.ready, last=len(backward.gates) - 1)
         chain = rounds.equations
         due_by_round = {
             index: collect_outputs(collectives) for index, collectives in rounds.exchanges.items()
         }
     else:
-        backward = BackwardRounds(before, operands, per_round=1)
-        due_by_round = _schedule_compiler_reductions(backward, before)
-    pending = PendingEquations([*before, *chain, *(x for x in equations if x not in placed)])
+        backward = BackwardRounds(before_chain, operands, per_round=1)
+        due_by_round = _schedule_compiler_reductions(backward, before_chain)
+    pending = PendingEquations([*before_chain, *chain, *(x for x in equations if x not in placed)])
+    # Maps a gradient's equation to {its gate: the gate's value after the barrier}.
     delayed: dict[JaxprEqn, dict[Var, Any]] = {}
 
     def behind_barrier(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
@@ -99,10 +106,10 @@ def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_worke
     for previous, gates in enumerate(backward.gates[1:]):
         if due := due_by_round.get(previous):
             run_equations(pending.take([*due, *gates.values()]), values, behind_barrier)
-            held = read_values(values, due), read_values(values, gates.values())
-            passed, cotangents = jax.lax.optimization_barrier(held)
+            barrier_inputs = read_values(values, due), read_values(values, gates.values())
+            due_values, cotangents = jax.lax.optimization_barrier(barrier_inputs)
             # XLA drops an operand of a barrier unless the program uses the corresponding output.
-            values.update(zip(due, passed, strict=True))
+            values.update(zip(due, due_values, strict=True))
             for (equation, gate), cotangent in zip(gates.items(), cotangents, strict=True):
                 delayed[equation] = {gate: cotangent}
     run_equations(pending.remaining(), values, behind_barrier)

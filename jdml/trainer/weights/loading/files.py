@@ -97,6 +97,7 @@ class SafetensorsSource(SliceableSource):
                 self.tensors[name] = TensorInfo(entry.shape, dtype)
             metadata |= safetensors.read_metadata(file)
         self.metadata, self.folder, self.files = metadata, files[0].parent, files
+        # A metadata entry whose value names a tensor declares an alias, as for tied weights.
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_privacy_void = guarantee.FORMAT in metadata
         self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))
@@ -168,4 +169,5 @@ def _reject_pytorch_pickles(
 
 def _is_zip_or_pickle(file: epath.Path) -> bool:
     with storage.open_file(file, read_ahead=4) as opened:
+        # The magic bytes of torch.save's zip format, and of its older pickle format.
         return opened.read(4).startswith((b"PK\x03\x04", b"\x80\x02\x8a"))
