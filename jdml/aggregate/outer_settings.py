@@ -45,10 +45,10 @@ def outer_settings(workers: float, every: int, rounds: int, delay: int = 0) -> t
     if every < MOMENTUM_FROM:
         # The mean of K steps of Adam is 1 / sqrt(K) as long as a step with all K batches.
         return workers ** (1 / max(every, 2)), 0.0
-    settled = min(1.0, rounds / warmup_rounds(every))
-    late = min(1.0, delay / max(every, 10))
-    rate = 1 - 0.4 * (1 - 1 / workers) * late * settled
-    return rate, 1 - 1 / (1 + math.log2(workers) * settled)
+    warmup_fraction = min(1.0, rounds / warmup_rounds(every))
+    relative_delay = min(1.0, delay / max(every, 10))
+    rate = 1 - 0.4 * (1 - 1 / workers) * relative_delay * warmup_fraction
+    return rate, 1 - 1 / (1 + math.log2(workers) * warmup_fraction)
 
 
 def warmup_rounds(every: int) -> int:

@@ -107,16 +107,16 @@ def main(command: Command) -> None:
 def _status(command: Status, job: Job) -> None:
     if command.picture and command.picture.suffix not in (".png", ".svg", ".pdf"):
         raise ValueError(f"--picture {command.picture}: expected a .png, .svg or .pdf file.")
-    found = status(job)
-    guarantee = guarantee_of_job(job, found.round)
+    job_status = status(job)
+    guarantee = guarantee_of_job(job, job_status.round)
     if command.json:
-        private = guarantee and {
+        privacy_fields = guarantee and {
             "privacy": guarantee["islands"],
             "not_private": guarantee["others"],
         }
-        print(json.dumps(dataclasses.asdict(found) | (private or {})))
+        print(json.dumps(dataclasses.asdict(job_status) | (privacy_fields or {})))
     else:
-        print(found)
+        print(job_status)
         if guarantee:
             print(*promise(guarantee), sep="\n")
             print("A private island's tokens are nominal, so it has no tokens/s.")

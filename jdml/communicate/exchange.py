@@ -1,7 +1,8 @@
 """Averages pytrees over the workers from inside an Optax transformation.
 
 :func:`exchange_mean` runs an all-reduce on each device's local shards, and updates the state of the
-codec, such as the residual of error feedback.
+codec, such as the residual of error feedback. A ``Wire`` is the context that the training step
+passes to the chain. Its *cargo* is the step's metrics, which are sent uncompressed with the tree.
 
 :func:`exchange_used` also skips gradients that the rest of the Optax chain ignores, such as those
 of frozen parameters. The compiler removes an unused exact mean, but not a compressed one, because
@@ -34,9 +35,10 @@ all-reduce takes two round trips, while the cost of concatenating is spread over
 
 
 def init_exchange(codec: Compression, params: PyTree) -> PyTree:
-    """The initial state of :func:`exchange_mean`; ``()`` without error feedback.
+    """The initial state of :func:`exchange_mean`; ``()`` for a stateless codec.
 
     With error feedback it is a residual of zeros, f32, shaped and sharded like ``params``.
+    A reducer, such as PowerSGD, defines its own state.
     """
     if isinstance(codec, Reducer):
         return codec.init(params)
@@ -91,7 +93,7 @@ def exchange_mean(
         mean, _, exact = reduce(x, None, key, exact)
         return mean, exact
 
-    extras = wire.key, wire.cargo.offered_to(axis) if wire.cargo else None
+    extras = wire.key, (wire.cargo.offered_to(axis) if wire.cargo else None)
     if isinstance(codec, Reducer):
         mean, state, exact = reduce(tree, state, *extras)
     elif keeps_errors(codec):
@@ -148,7 +150,7 @@ def exchange_used(
         return exchange_mean(tree, state, axis, codec, topology, wire)
     ignored, probes = wire.ignored, wire.probes or {}
 
-    def used(tree: PyTree) -> PyTree:
+    def drop_ignored(tree: PyTree) -> PyTree:
         return jax.tree.map_with_path(lambda p, x: None if path_str(p) in ignored else x, tree)
 
     def mean_of(path: Any, x: jax.Array, mean: jax.Array | None) -> jax.Array:
@@ -157,7 +159,7 @@ def exchange_used(
         probe = probes.get(path_str(path))
         return mean if probe is None else mean + probe.astype(mean.dtype)
 
-    means, residuals = used(tree), used(state)
+    means, residuals = drop_ignored(tree), drop_ignored(state)
     if jax.tree.leaves(means):
         means, residuals = exchange_mean(means, residuals, axis, codec, topology, wire)
     state = jax.tree.map(lambda old, new: old if new is None else new, state, residuals)

@@ -40,7 +40,7 @@ def detect(
     Raises:
       ValueError: MPI has started several processes, and the address of the first one is unknown.
     """
-    given = coordinator
+    given_coordinator = coordinator
     coordinator = coordinator or os.environ.get("JAX_COORDINATOR_ADDRESS")
     if local_device_ids is None and (ids := os.environ.get("JAX_LOCAL_DEVICE_IDS")):
         local_device_ids = [int(number) for number in ids.split(",")]
@@ -48,7 +48,7 @@ def detect(
     # Kaggle's single TPU host has this value; JAX would wait for a host that is named so.
     is_local = os.environ.get("TPU_PROCESS_ADDRESSES") == "local"
     try:
-        found = known if is_local else detect_cluster(known, None, timeout)
+        settings = known if is_local else detect_cluster(known, None, timeout)
     except Exception as error:
         in_a_pod = "KUBERNETES_SERVICE_HOST" in os.environ
         if not in_a_pod or "JOB_COMPLETION_INDEX" in os.environ:
@@ -59,11 +59,12 @@ def detect(
             "initialize().",
             stacklevel=3,
         )
-        found = known
-    if found[1] is None and found[2] is None:
-        found = _by_mpi(found, timeout)
-    alone = found[1] is None and found[2] is None and given is None
-    return (None, None, None, None) if alone else found
+        settings = known
+    # Try MPI if both num_processes and process_id are still unknown.
+    if settings[1] is None and settings[2] is None:
+        settings = _by_mpi(settings, timeout)
+    alone = settings[1] is None and settings[2] is None and given_coordinator is None
+    return (None, None, None, None) if alone else settings
 
 
 def _by_mpi(known: Found, timeout: int) -> Found:
@@ -71,7 +72,7 @@ def _by_mpi(known: Found, timeout: int) -> Found:
     for size, rank in _MPI:
         if int(os.environ.get(size, "1")) < 2 or rank not in os.environ:
             continue
-        if known[0] is not None:
+        if known[0] is not None:  # The coordinator's address is known.
             return known[0], int(os.environ[size]), int(os.environ[rank]), known[3]
         if importlib.util.find_spec("mpi4py") is None:
             raise ValueError(
@@ -104,24 +105,26 @@ def divide_gpus(client: Any, process_id: int, timeout: float, cpus_alone: bool) 
         return
     # Containers may share a host name and not their GPUs, or the reverse.
     gpus = [] if cpus_alone else nvidia_gpus()
-    seen = repr(gpus) if gpus else repr([socket.gethostname(), *map(os.environ.get, _VISIBLE)])
-    group = f"jdml/gpus/{hashlib.sha256(seen.encode()).hexdigest()}/"
+    gpu_identity = (
+        repr(gpus) if gpus else repr([socket.gethostname(), *map(os.environ.get, _VISIBLE)])
+    )
+    group = f"jdml/gpus/{hashlib.sha256(gpu_identity.encode()).hexdigest()}/"
     client.key_value_set(f"{group}{process_id}", str(process_id))
     client.wait_at_barrier("jdml/gpus", int(timeout * 1000))
-    sharing = sorted(int(number) for _, number in client.key_value_dir_get(group))
-    if len(sharing) == 1:
+    peers = sorted(int(number) for _, number in client.key_value_dir_get(group))
+    if len(peers) == 1:
         return
-    each, left = divmod(len(gpus) or len(sharing), len(sharing))
-    if left:
+    gpus_per_process, remainder = divmod(len(gpus) or len(peers), len(peers))
+    if remainder:
         raise ValueError(
-            f"initialize: {len(sharing)} processes on {socket.gethostname()} see the same "
+            f"initialize: {len(peers)} processes on {socket.gethostname()} see the same "
             f"{len(gpus)} GPUs, which cannot be divided equally; start a number of processes that "
             f"divides {len(gpus)}, name each one's GPUs in JAX_LOCAL_DEVICE_IDS, or set "
             "JAX_PLATFORMS=cpu"
         )
-    first = sharing.index(process_id) * each
+    first = peers.index(process_id) * gpus_per_process
     for name in _GPU_SETTINGS:
-        jax.config.update(name, ",".join(map(str, range(first, first + each))))
+        jax.config.update(name, ",".join(map(str, range(first, first + gpus_per_process))))
 
 
 def nvidia_gpus() -> list[bytes]:
@@ -134,12 +137,12 @@ def nvidia_gpus() -> list[bytes]:
     uuid = ctypes.create_string_buffer(16)
     if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):  # 0 means success
         return []
-    found = []
+    uuids = []
     for number in range(count.value):
         driver.cuDeviceGet(ctypes.byref(device), number)
         driver.cuDeviceGetUuid_v2(uuid, device)  # v2 distinguishes the MIG instances of a GPU
-        found.append(uuid.raw)
-    return found
+        uuids.append(uuid.raw)
+    return uuids
 
 
 def usable_cores() -> int:

@@ -27,9 +27,11 @@ class _Zstd(io.RawIOBase):
     def __init__(self, file: IO[bytes]) -> None:
         zstandard = import_optional("zstandard", "a file compressed by zstd")
         self._error = zstandard.ZstdError
+        # A file is a sequence of frames, and each frame needs a new decompressor.
         self._new_frame = zstandard.ZstdDecompressor(max_window_size=2**31).decompressobj
         self._frame = self._new_frame()
-        self._ready, self._position = io.BytesIO(), 0
+        self._ready = io.BytesIO()  # Decompressed bytes that wait to be read.
+        self._position = 0  # The offset in the decompressed content.
         self._file = file
 
     def readable(self) -> bool:
@@ -38,6 +40,7 @@ class _Zstd(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         while not (size := self._ready.readinto(buffer)):
             # Read little at a time, because each byte can expand to 32 KB.
+            # Input left over from a finished frame is the start of the next frame.
             data = (self._frame.eof and self._frame.unused_data) or self._file.read(2048)
             if not data and self._frame.eof:
                 break
@@ -57,7 +60,7 @@ class _Zstd(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Seeks forward by decompressing and discarding data."""
-        target = offset + self._position * (whence == os.SEEK_CUR)
+        target = offset + (self._position if whence == os.SEEK_CUR else 0)
         if whence == os.SEEK_END or target < self._position:
             raise io.UnsupportedOperation("a file compressed by zstd can only be read forward")
         while self._position < target and self.read(min(target - self._position, 1 << 20)):

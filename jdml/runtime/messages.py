@@ -117,7 +117,8 @@ def differences(table: Mapping[str, str], what: str) -> list[str]:
         return []
     # Only one table of each kind is sent, so the traffic is small even for a thousand hosts.
     me = this_host().process_id
-    tables = all_gather(dict(table) if digests.index(digests[me]) == me else None, what)
+    is_first_with_digest = digests.index(digests[me]) == me
+    tables = all_gather(dict(table) if is_first_with_digest else None, what)
     return fingerprint.differences({i: tables[digests.index(x)] for i, x in enumerate(digests)})
 
 
@@ -208,6 +209,7 @@ def report_failure(error: BaseException, what: str) -> bool:
         return True
     deadline = time.monotonic() + FAILED_WAITS
     with contextlib.suppress(TimeoutError, jax.errors.JaxRuntimeError):
+        # Answer each all-gather of the others with the error, until all are at the same point.
         while len({entry.where for entry in _exchange(what, None, error, deadline)}) > 1:
             # Two processes that fail at different points would otherwise keep exchanging messages
             # forever, without ever timing out.
@@ -271,6 +273,8 @@ def _send(key: str, value: Any) -> None:
 
 
 def _wait_for(key: str, deadline: float = math.inf) -> Any:
+    """Returns the key's JSON value; raises ``TimeoutError`` after the monotonic ``deadline``."""
+    # Wait briefly first, so that only a long wait is announced to the other processes.
     if (message := receive(coordinator(), key, order.PAUSE)) is None:
         order.note_waiting()
         message = receive(coordinator(), key, min(deadline - time.monotonic(), LONGEST_WAIT))

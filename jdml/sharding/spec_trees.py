@@ -108,6 +108,8 @@ def _specs_by_path(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] 
     if len(params) < len(specs):
         return _match_specs_per_model(leaves, specs)
     leaf_specs = specs_like(leaves, params, specs)
+    # A list entry (its path ends in a number) takes the spec of the first parameter of its shape,
+    # unless its path already ends in the path of a parameter with that shape.
     by_shape = {get_leaf_shape(params[path]): specs[path] for path in reversed(specs)}
     for path, leaf in leaves.items():
         if path.rpartition("/")[2].isdigit() and get_leaf_shape(leaf) in by_shape:
@@ -119,6 +121,7 @@ def _specs_by_path(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, P] 
 
 def _find_parameters(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, Any]:
     """Finds the parameters among a state's leaves, and returns them keyed by their spec paths."""
+    # Maps each path prefix to the leaves below it, keyed by the rest of their paths.
     subtrees: dict[str, dict[str, Any]] = collections.defaultdict(dict)
     for path, leaf in leaves.items():
         for prefix, suffix in _list_path_splits(path):
@@ -137,6 +140,7 @@ def _find_parameters(leaves: dict[str, Any], specs: dict[str, P]) -> dict[str, A
         return len(fitting), -prefix.count("/"), -len(subtree)
 
     params: dict[str, Any] = {}
+    # Better subtrees come later, and overwrite the entries of worse ones.
     for prefix in sorted(subtrees, key=score):
         params |= {path: leaf for path, leaf in subtrees[prefix].items() if path in specs}
     return params

@@ -26,6 +26,7 @@ Batch = dict[str, Any]
 class Order(NamedTuple):
     """The identity of an endless order of samples, which islands use to split shared data.
 
+    Islands are independent machines or clusters that train one model together.
     A position in the order counts samples, so it does not depend on the batch size.
 
     Attributes:
@@ -103,11 +104,14 @@ class Batches(Iterator[Batch]):
         self.sharding = sharding
         self._placement = BatchPlacement(sharding, (batch, seq_len))
         rows = self._placement.rows
-        self._num_windows, num_samples = num_windows, max(num_windows, batch)
+        self._num_windows = num_windows
+        # With ``repeat``, sample indices past the last window wrap around in ``_batch``.
+        num_samples = max(num_windows, batch)
         self._sampler = Sampler(num_samples, batch, seed, shuffle=shuffle, rows=rows)
         is_remote = isinstance(corpus.tokens, RemoteTokens)
         self._fingerprint = corpus.short_fingerprint() if is_remote else corpus.fingerprint()
-        # Positions near the end of an epoch and the beginning of the next may alternate.
+        # Maps an epoch to its permutation. Two are cached, because positions near the end of one
+        # epoch and the beginning of the next may alternate.
         self._shuffled = functools.lru_cache(2)(functools.partial(permutation, num_samples, seed))
 
     @property
@@ -171,15 +175,19 @@ class Batches(Iterator[Batch]):
             not advance. By default the next batch is read, and the last batch of an epoch also
             consumes the dropped remainder.
         """
-        sampler, size = self._sampler, self._sampler.num_samples
+        sampler, epoch_size = self._sampler, self._sampler.num_samples
         if positions is None:
             epoch, number = divmod(self.step, self.batches_per_epoch)
-            end = size if number + 1 == self.batches_per_epoch else (number + 1) * sampler.batch
-            return next(self), [epoch * size + n for n in range(number * sampler.batch, end)]
-        used = list(itertools.islice(positions, sampler.batch))
-        own = [divmod(used[row], size) for row in self._placement.rows]
-        samples = [self._shuffled(epoch)[n] if sampler.shuffle else n for epoch, n in own]
-        return self._batch(np.array(samples, np.int64), used[0] // sampler.batch), used
+            end = (
+                epoch_size if number + 1 == self.batches_per_epoch else (number + 1) * sampler.batch
+            )
+            return next(self), [epoch * epoch_size + n for n in range(number * sampler.batch, end)]
+        consumed = list(itertools.islice(positions, sampler.batch))
+        local_positions = [divmod(consumed[row], epoch_size) for row in self._placement.rows]
+        samples = [
+            self._shuffled(epoch)[n] if sampler.shuffle else n for epoch, n in local_positions
+        ]
+        return self._batch(np.array(samples, np.int64), consumed[0] // sampler.batch), consumed
 
     def one_epoch(self, max_batches: int | None = None, *, padded: bool = False) -> Iterator[Batch]:
         """Yields the first epoch, or its first ``max_batches``, without advancing the iterator.
@@ -190,18 +198,19 @@ class Batches(Iterator[Batch]):
             batches then have ``weights``, float32 ``[batch, seq_len]``, which are 0 in empty rows
             and must be passed to the loss.
         """
-        sampler, size = self._sampler, self._sampler.batch
+        sampler, batch_size = self._sampler, self._sampler.batch
         order = np.arange(sampler.num_samples)
         if sampler.shuffle:
             order = permutation(sampler.num_samples, sampler.seed, 0)
-        num = -(-order.size // size) if padded else self.batches_per_epoch
-        for step in range(num if max_batches is None else min(num, max_batches)):
-            places = step * size + self._placement.rows
-            samples = order[np.minimum(places, order.size - 1)]
+        # With padding, round up to include the incomplete last batch.
+        num_batches = -(-order.size // batch_size) if padded else self.batches_per_epoch
+        for step in range(num_batches if max_batches is None else min(num_batches, max_batches)):
+            positions = step * batch_size + self._placement.rows
+            samples = order[np.minimum(positions, order.size - 1)]
             batch = self._batch(samples, step)
             if padded:
-                counts = (places < order.size) & (samples < self._num_windows)
-                weights = np.outer(counts, np.ones(self.seq_len, np.float32))
+                is_real = (positions < order.size) & (samples < self._num_windows)
+                weights = np.outer(is_real, np.ones(self.seq_len, np.float32))
                 batch["weights"] = self._placement.place(weights)
             yield batch
 

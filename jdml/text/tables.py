@@ -18,6 +18,7 @@ MAX_DEPTH = 64
 """The maximum nesting depth of lists and objects in a row."""
 
 Rows = Iterator[tuple[str, Any]]
+"""Pairs of a location, such as ``"line 3"``, and the row at that location."""
 
 _NO_SPACE = re.compile(r"\S")
 _ROWS_AT_ONCE = 256
@@ -96,7 +97,9 @@ class _JsonValues:
 
     def __init__(self, path: str, blocks: Iterator[str]) -> None:
         self._path, self._blocks = path, blocks
-        self._text, self._at, self._line = "", 0, 1
+        self._text = ""  # The buffered part of the file.
+        self._at = 0  # The index of the first unparsed character in the buffer.
+        self._line = 1  # The line of that character in the file.
         self._decode = json.JSONDecoder().raw_decode
 
     def rows(self) -> Rows:
@@ -128,26 +131,32 @@ class _JsonValues:
         return found[0]
 
     def _value(self) -> Any:
+        """Parses the next JSON value, reading more of the file until the value is complete."""
         while True:
             try:
                 value, end = self._decode(self._text, self._at)
             except RecursionError:
                 raise _too_deep(f"{self._path}, line {self._line}") from None
             except json.JSONDecodeError as error:
-                left = len(self._text) - error.pos
-                is_cut_off = left < 16 or error.msg.startswith("Unterminated string")
+                # An error near the end of the buffer may only mean that a token is incomplete.
+                chars_left = len(self._text) - error.pos
+                is_cut_off = chars_left < 16 or error.msg.startswith("Unterminated string")
                 if not (is_cut_off and self._read_more()):
-                    raise self._invalid(error.msg, len(self._text) - left) from None
+                    raise self._invalid(error.msg, len(self._text) - chars_left) from None
             else:
                 self._advance(end)
                 return value
 
     def _read_more(self) -> bool:
-        """Doubles the text, so that a long row is parsed only a few times."""
+        """Drops the parsed text and extends the buffer; returns False at the end of the file.
+
+        The unparsed text is doubled, so that a long row is parsed only a few times.
+        """
         parts = [self._text[self._at :]]
         if len(parts[0]) > decoding.MAX_LINE:
             raise too_long(f"{self._path}, line {self._line}")
-        wanted, size = min(len(parts[0]), decoding.MAX_LINE - len(parts[0])), 0
+        wanted = min(len(parts[0]), decoding.MAX_LINE - len(parts[0]))
+        size = 0
         while size <= wanted and (block := next(self._blocks, None)) is not None:
             parts.append(block)
             size += len(block)

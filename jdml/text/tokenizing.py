@@ -44,7 +44,7 @@ _UNPROMPTED = (
     "(set enable_thinking in the column chat_template_kwargs, or give --template)"
 )
 _THINKS = re.compile(r"[<[]\W?(think|channel)", re.IGNORECASE)  # the tags around reasoning
-_LONG = 1 << 16
+_LONG = 1 << 16  # Texts with more characters are split into fragments.
 _THREADS = 3
 _JOBS_BEFORE_PROCESSES = 16  # starting them takes as long as several jobs
 
@@ -106,6 +106,7 @@ class _Part(NamedTuple):
 
 
 Job = list[tuple[Any, str]]
+"""A list of ``(content of a document or fragment, its location for messages)``."""
 Result = tuple[list[TokenizedText], Summary]
 
 
@@ -120,6 +121,8 @@ def tokenize(
     """Yields the result of each job from ``first_job`` on; the split into jobs is deterministic.
 
     A conversation of more than ``enough`` tokens may be cut off anywhere after them.
+
+    ``processes`` is the size of the process pool: 0 disables it, and None chooses by the cores.
     """
     is_batched = isinstance(tokenizer, BatchEncoder)
     jobs = itertools.islice(_jobs(documents, tokenizer if is_batched else None), first_job, None)
@@ -128,24 +131,26 @@ def tokenize(
         return
     if processes is None:
         processes = cores if (cores := usable_cores()) >= _THREADS else 0
-    waiting: collections.deque[concurrent.futures.Future[Result]] = collections.deque()
+    pending: collections.deque[concurrent.futures.Future[Result]] = collections.deque()
     with contextlib.ExitStack() as stack:
         threads = stack.enter_context(concurrent.futures.ThreadPoolExecutor(_THREADS))
-        pool, num_slow = None, 0
+        pool, num_chat_jobs = None, 0
         for job in jobs:
-            is_slow = isinstance(job[0][0], list)
-            num_slow += is_slow
-            if pool is None and processes and num_slow > _JOBS_BEFORE_PROCESSES:
+            # A job is classified by its first document. A conversation is a list of messages.
+            is_chat = isinstance(job[0][0], list)
+            num_chat_jobs += int(is_chat)
+            if pool is None and processes and num_chat_jobs > _JOBS_BEFORE_PROCESSES:
                 pool = _process_pool(tokenizer, processes)
                 stack.callback(pool.shutdown, kill_workers=True)
-            if pool is not None and is_slow:
-                waiting.append(pool.submit(_run_in_process, job, enough))
+            if pool is not None and is_chat:
+                pending.append(pool.submit(_run_in_process, job, enough))
             else:
-                waiting.append(threads.submit(_run, tokenizer, job, enough))
-            while len(waiting) >= (2 * processes if pool is not None and is_slow else _THREADS):
-                yield _result(waiting.popleft())
-        while waiting:
-            yield _result(waiting.popleft())
+                pending.append(threads.submit(_run, tokenizer, job, enough))
+            max_pending = 2 * processes if pool is not None and is_chat else _THREADS
+            while len(pending) >= max_pending:
+                yield _result(pending.popleft())
+        while pending:
+            yield _result(pending.popleft())
 
 
 def _jobs(documents: Iterable[Document], tokenizer: Any) -> Iterator[Job]:
@@ -182,7 +187,12 @@ def _parts(content: Any, tokenizer: Any) -> Iterable[tuple[Any, int]]:
 
 
 def _run(tokenizer: Any, job: Job, enough: int | None) -> Result:
-    """Tokenizes one job: plain texts in one batch, and conversations and pairs in another."""
+    """Tokenizes one job: plain texts in one batch, and conversations and pairs in another.
+
+    The first loop collects the two batches, and the second restores the order of the job. A
+    conversation or (prompt, completion) pair becomes one or more *marked* samples: texts with the
+    spans of their answers. ``num_samples`` holds their number for each such document.
+    """
     summary = Summary()
     texts, marked = [], []
     num_samples: collections.deque[int] = collections.deque()
@@ -197,8 +207,8 @@ def _run(tokenizer: Any, job: Job, enough: int | None) -> Result:
             marked += samples
             num_samples.append(len(samples))
     try:
-        of_texts = iter(tokenizer.encode_texts(texts))
-        of_marked = iter(tokenizer.encode_marked(marked, enough=enough))
+        encoded_texts = iter(tokenizer.encode_texts(texts))
+        encoded_samples = iter(tokenizer.encode_marked(marked, enough=enough))
     except (TypeError, UnicodeError):
         _check_unicode(job)
         raise
@@ -206,16 +216,17 @@ def _run(tokenizer: Any, job: Job, enough: int | None) -> Result:
     for content, where in job:
         is_last = not isinstance(content, _Part) or content.fragment.is_last
         if isinstance(content, (str, _Part)):
-            tokens = next(of_texts).astype(np.uint32) | COUNTS
+            tokens = next(encoded_texts).astype(np.uint32) | COUNTS
             if is_last:
                 summary.note("texts", expected=True)
         elif isinstance(content, Tokenized):
-            tokens = _with_counts(*content)
+            tokens = _with_loss_mask(*content)
             summary.note("rows of token ids", expected=True)
         else:
-            own = list(itertools.islice(of_marked, num_samples.popleft()))
+            document_samples = list(itertools.islice(encoded_samples, num_samples.popleft()))
             encoded += [
-                TokenizedText(_with_counts(*x), where, True, n > 0) for n, x in enumerate(own[::-1])
+                TokenizedText(_with_loss_mask(*x), where, True, n > 0)
+                for n, x in enumerate(document_samples[::-1])
             ]
             continue
         encoded.append(TokenizedText(tokens, where, is_last))
@@ -231,29 +242,31 @@ def _marked(tokenizer: Any, content: Any, where: str, summary: Summary) -> list[
         return [tokenizer.mark_pair(*content)]
     summary.note(CONVERSATIONS, expected=True)
     variables = content.variables if isinstance(content, Messages) else {}
-    unwritten: list[str] = []
-    found = []
-    for sample in tokenizer.mark_samples(content, variables, unwritten.append):
-        found.append(sample)
-        if len(found) > 1 and sum(len(x.text) for x in found) > MAX_LINE:
+    omitted: list[str] = []
+    samples = []
+    for sample in tokenizer.mark_samples(content, variables, omitted.append):
+        samples.append(sample)
+        if len(samples) > 1 and sum(len(x.text) for x in samples) > MAX_LINE:
             raise ValueError(
                 "the samples of a row, one for each answer that the template rewrites, may have "
                 f"{MAX_LINE:,} characters together, and these have more; split the conversation"
             )
-    for what in dict.fromkeys(unwritten):
+    for what in dict.fromkeys(omitted):
         summary.note(f"conversations in which the chat template leaves out {what}", where)
-    if not all(getattr(x, "follows_prompts", True) for x in found):  # not known for a TextEncoder
+    if not all(getattr(x, "follows_prompts", True) for x in samples):  # not known for a TextEncoder
         summary.note(_UNPROMPTED, where)
-    if getattr(tokenizer, "chat_version", 1) > 1 and (found[1:] or _THINKS.search(found[0].text)):
-        summary.note_new_rule(3)
-    for _ in found[1:]:
+    if getattr(tokenizer, "chat_version", 1) > 1 and (
+        samples[1:] or _THINKS.search(samples[0].text)
+    ):
+        summary.note_new_rule(3)  # These tokens were different before packed.VERSION 3.
+    for _ in samples[1:]:
         summary.note(
             "further samples, for earlier answers that the template rewrites", expected=True
         )
-    for new in tokenizer.stop_of_answers[len(tokenizer.stop) :]:
-        end = tokenizer.decode([new], special=True)
+    for stop_id in tokenizer.stop_of_answers[len(tokenizer.stop) :]:
+        end = tokenizer.decode([stop_id], special=True)
         summary.note(f"conversations with a new end of turn, {end}, which Tokenizer.files exports")
-    return found
+    return samples
 
 
 class _UnbatchedEncoder:
@@ -282,7 +295,7 @@ class _UnbatchedEncoder:
         return encoded
 
 
-def _with_counts(ids: Any, counts: Any) -> MaskedTokens:
+def _with_loss_mask(ids: Any, counts: Any) -> MaskedTokens:
     return np.asarray(ids, np.uint32) | np.asarray(counts, np.uint32) * COUNTS
 
 
@@ -316,12 +329,12 @@ def _process_pool(tokenizer: Any, processes: int) -> Any:
     )
 
 
-_of_process: list[Any] = []  # the tokenizer, in the processes of the pool
+_process_tokenizer: list[Any] = []  # the tokenizer, in the processes of the pool
 
 
 def _start_process(tokenizer: Any) -> None:
-    _of_process.append(tokenizer)
+    _process_tokenizer.append(tokenizer)
 
 
 def _run_in_process(job: Job, enough: int | None) -> Result:
-    return _run(_of_process[0], job, enough)
+    return _run(_process_tokenizer[0], job, enough)

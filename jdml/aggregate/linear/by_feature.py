@@ -58,10 +58,10 @@ def updated_at_once(rows: Any, state: Point, share: float, local_step: Any, shar
     ``local_step(block, w, *shared)`` returns ``(Δ_k, X_k Δ_k)``, the changes of one worker's
     weights and of the margins.
     """
-    own = rows.parts(state.params.w)
-    moved, changes = rows.each(local_step, (own,), shared)
-    params = state.params._replace(w=(own + share * moved).ravel())
-    return Point(params, state.margins + share * jnp.sum(changes, axis=0))
+    weights = rows.parts(state.params.w)
+    weight_changes, margin_changes = rows.each(local_step, (weights,), shared)
+    params = state.params._replace(w=(weights + share * weight_changes).ravel())
+    return Point(params, state.margins + share * jnp.sum(margin_changes, axis=0))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,22 +72,24 @@ class FeatureCoCoA(FeatureMethod):
     name = "feature_cocoa"
 
     def step(self, problem, state):
-        num = max(problem.rows.grid)
-        gamma = 1 / num if self.gamma is None else self.gamma
-        sigma = gamma * num if self.sigma is None else self.sigma
+        num_workers = max(problem.rows.grid)
+        gamma = 1 / num_workers if self.gamma is None else self.gamma
+        sigma = gamma * num_workers if self.sigma is None else self.sigma
 
+        # Cyclic coordinate descent on the subproblem of ``feature_cocoa``. ``slopes`` is ∇ℓ(a), and
+        # ``curved`` is the diagonal of σ' C.
         def local_step(block, w, slopes, curved, penalty):
             columns, dim = block.T, w.shape[0]
-            heights = block.square().rmatvec(curved)
-            heights = jnp.where(heights > 0, heights, 1.0)
+            hessian_diag = block.square().rmatvec(curved)
+            hessian_diag = jnp.where(hessian_diag > 0, hessian_diag, 1.0)
 
-            def move(at, carry):
-                w, ahead = carry
-                j = at % dim
+            def move(iteration, carry):
+                w, margin_change = carry
+                j = iteration % dim
                 # The derivative of the subproblem at X_k Δ; ``curved`` includes the factor σ'.
-                slope = columns.dot_of(j, lambda v, c, r: v + c * r, slopes, curved, ahead)
-                after = penalty.prox(w[j] - slope / heights[j], 1 / heights[j])
-                return w.at[j].set(after), columns.add(ahead, j, after - w[j])
+                slope = columns.dot_of(j, lambda v, c, r: v + c * r, slopes, curved, margin_change)
+                new_weight = penalty.prox(w[j] - slope / hessian_diag[j], 1 / hessian_diag[j])
+                return w.at[j].set(new_weight), columns.add(margin_change, j, new_weight - w[j])
 
             new, change = jax.lax.fori_loop(0, self.passes * dim, move, (w, jnp.zeros_like(slopes)))
             return new - w, change
@@ -178,24 +180,24 @@ class GaussSeidel(BlockDescent):
 
     def step(self, problem, state):
         rows = problem.rows
-        num = max(rows.grid)
+        num_workers = max(rows.grid)
         params, margins = shifted(problem, state)
         local_step, shared = self._local_step(problem)
 
-        def in_turn(block, number, w, turn, margins, *shared):
+        def in_turn(block, worker, w, active, margins, *shared):
             zeros = jnp.zeros_like(w), jnp.zeros_like(margins)
             return jax.lax.cond(
-                number == turn, lambda: local_step(block, w, margins, *shared), lambda: zeros
+                worker == active, lambda: local_step(block, w, margins, *shared), lambda: zeros
             )
 
-        def visit(turn, carry):
-            own, margins = carry
-            parts = (jnp.arange(num), own)
-            moved, changes = rows.each(in_turn, parts, (turn, margins, *shared))
-            return own + moved, margins + jnp.sum(changes, axis=0)
+        def visit(active, carry):
+            weights, margins = carry
+            parts = (jnp.arange(num_workers), weights)
+            weight_changes, margin_changes = rows.each(in_turn, parts, (active, margins, *shared))
+            return weights + weight_changes, margins + jnp.sum(margin_changes, axis=0)
 
-        own, margins = jax.lax.fori_loop(0, num, visit, (rows.parts(params.w), margins))
-        return Point(params._replace(w=own.ravel()), margins)
+        weights, margins = jax.lax.fori_loop(0, num_workers, visit, (rows.parts(params.w), margins))
+        return Point(params._replace(w=weights.ravel()), margins)
 
 
 def _norm_bound(block, curved):

@@ -31,7 +31,7 @@ class SharingState(NamedTuple):
       margins: ``[n]``, ``Σ_k X_k w_k``.
       share: ``[n]``, z̄: the consensus margins divided by K.
       dual: ``[n]``, the scaled dual variable, the same on every worker.
-      rho: The current penalty.
+      rho: The current ADMM penalty parameter ρ.
       own: ``[K, n]``, each worker's own margins ``X_k w_k``.
       vectors: ``[K, d_k, d_k]``, the eigenvectors of ``X_kᵀ X_k``.
       values: ``[K, d_k]``, the eigenvalues of ``X_kᵀ X_k``.
@@ -74,7 +74,7 @@ class Sharing(FeatureMethod):
 
     def init(self, problem, params):
         rows = problem.rows
-        num = max(rows.grid)
+        num_workers = max(rows.grid)
         ones = jnp.ones(rows.shape[0], rows.dtype)
 
         def on_worker(block, w, ones):
@@ -83,46 +83,53 @@ class Sharing(FeatureMethod):
 
         own, vectors, values = rows.each(on_worker, (rows.parts(params.w),), (ones,))
         margins = jnp.sum(own, axis=0)
-        spread = jnp.sum(values) / rows.shape[1]
-        rho = jnp.asarray(self.rho or _first_penalty(problem, margins, spread), rows.dtype)
+        mean_eigenvalue = jnp.sum(values) / rows.shape[1]
+        rho = jnp.asarray(self.rho or _first_penalty(problem, margins, mean_eigenvalue), rows.dtype)
         zeros = jnp.zeros_like(margins)
-        return SharingState(params, margins, margins / num, zeros, rho, own, vectors, values)
+        return SharingState(
+            params, margins, margins / num_workers, zeros, rho, own, vectors, values
+        )
 
     def step(self, problem, state):
-        rows, num = problem.rows, max(problem.rows.grid)
+        rows, num_workers = problem.rows, max(problem.rows.grid)
 
         def on_worker(block, own, vectors, values, shift, rho, l2):
             # argmin l2/2 |w|² + rho/2 |X w - (own + shift)|²
-            right = rho * block.rmatvec(own + shift)
-            bend = l2 + rho * values
-            inverse = jnp.where(bend > 0, 1 / jnp.where(bend > 0, bend, 1), 0)
-            along = inverse * jnp.matmul(vectors.T, right, precision="highest")
-            w = jnp.matmul(vectors, along, precision="highest")
+            rhs = rho * block.rmatvec(own + shift)
+            curvature = l2 + rho * values
+            inverse = jnp.where(curvature > 0, 1 / jnp.where(curvature > 0, curvature, 1), 0)
+            w_in_eigenbasis = inverse * jnp.matmul(vectors.T, rhs, precision="highest")
+            w = jnp.matmul(vectors, w_in_eigenbasis, precision="highest")
             return w, block.matvec(w)
 
-        shift = state.share - state.margins / num - state.dual
+        # Step 1 in the docstring of ``sharing``: each worker solves for its weights.
+        shift = state.share - state.margins / num_workers - state.dual
         w, own = rows.each(
             on_worker,
             (state.own, state.vectors, state.values),
             (shift, state.rho, problem.penalty.strong_convexity),
         )
         margins = jnp.sum(own, axis=0)
-        mean = margins / num
+        mean = margins / num_workers
+        # Steps 2 and 3: update the consensus z̄ (``share``) and the dual variable u.
         weight = problem.sample_weight / problem.num_samples
         agreed = loss_prox(
-            problem.loss, margins + num * state.dual, weight * num / state.rho, problem.y
+            problem.loss,
+            margins + num_workers * state.dual,
+            weight * num_workers / state.rho,
+            problem.y,
         )
-        share = agreed / num
+        share = agreed / num_workers
         dual = state.dual + mean - share
         rho = state.rho
         if self.adaptive:
-            norm, root = jnp.linalg.norm, math.sqrt(num)
+            norm, sqrt_k = jnp.linalg.norm, math.sqrt(num_workers)
             # The target z_k of each worker's margins; the state only has the mean of all z_k.
-            wanted = own + (share - mean)
-            before = state.own + (state.share - state.margins / num)
-            size = jnp.maximum(norm(own), norm(wanted))
+            targets = own + (share - mean)
+            old_targets = state.own + (state.share - state.margins / num_workers)
+            size = jnp.maximum(norm(own), norm(targets))
             factor = penalty_factor(
-                root * norm(mean - share), norm(wanted - before), size, root * norm(dual)
+                sqrt_k * norm(mean - share), norm(targets - old_targets), size, sqrt_k * norm(dual)
             )
             rho, dual = rho * factor, dual / factor
         params = state.params._replace(w=w.ravel())
@@ -137,10 +144,14 @@ def _first_penalty(problem: Any, margins: jax.Array, spread: jax.Array) -> jax.A
     ``spread`` is the mean eigenvalue of the workers' ``X_kᵀ X_k``, which converts the penalty's
     curvature in the weights to one in the margins.
     """
-    bend = jnp.mean(problem.sample_weight * problem.loss.curvature(margins, problem.y))
-    of_loss = max(problem.rows.grid) * jnp.where(bend > 0, bend, 1.0) / problem.num_samples
-    of_penalty = problem.penalty.strong_convexity / jnp.where(spread > 0, spread, 1.0)
-    return jnp.sqrt(of_loss * jnp.clip(of_penalty, LEAST * of_loss, of_loss))
+    curvature = jnp.mean(problem.sample_weight * problem.loss.curvature(margins, problem.y))
+    loss_curvature = (
+        max(problem.rows.grid) * jnp.where(curvature > 0, curvature, 1.0) / problem.num_samples
+    )
+    penalty_curvature = problem.penalty.strong_convexity / jnp.where(spread > 0, spread, 1.0)
+    return jnp.sqrt(
+        loss_curvature * jnp.clip(penalty_curvature, LEAST * loss_curvature, loss_curvature)
+    )
 
 
 def loss_prox(loss: Any, at: jax.Array, q: jax.Array, y: jax.Array) -> jax.Array:
@@ -153,9 +164,9 @@ def loss_prox(loss: Any, at: jax.Array, q: jax.Array, y: jax.Array) -> jax.Array
     def slope(a: jax.Array) -> jax.Array:
         return a - at + q * loss.derivative(a, y)
 
-    other = at - q * loss.derivative(at, y)
+    bracket_end = at - q * loss.derivative(at, y)
 
-    def narrowed(a, low, high):
+    def narrow_bracket(a, low, high):
         value = slope(a)
         return jnp.abs(value), jnp.where(value <= 0, a, low), jnp.where(value >= 0, a, high)
 
@@ -163,12 +174,12 @@ def loss_prox(loss: Any, at: jax.Array, q: jax.Array, y: jax.Array) -> jax.Array
         a, low, high = carry
         newton = a - slope(a) / (1 + q * loss.curvature(a, y))
         newton = jnp.clip(newton, low, high)
-        off, low, high = narrowed(newton, low, high)
+        newton_error, low, high = narrow_bracket(newton, low, high)
         middle = (low + high) / 2
-        off_middle, low, high = narrowed(middle, low, high)
-        return jnp.where(off <= off_middle, newton, middle), low, high
+        middle_error, low, high = narrow_bracket(middle, low, high)
+        return jnp.where(newton_error <= middle_error, newton, middle), low, high
 
-    first = at, jnp.minimum(at, other), jnp.maximum(at, other)
+    first = at, jnp.minimum(at, bracket_end), jnp.maximum(at, bracket_end)
     return jax.lax.fori_loop(0, NEWTON_STEPS, closer, first)[0]
 
 

@@ -64,6 +64,7 @@ class BitLayout:
 
 def bit_layout(length: int) -> BitLayout:
     """The smallest layout for at least ``length`` elements, with groups of at most 4096."""
+    # All three divisions round up.
     num_words = -(-length // 32)
     groups = -(-num_words // _GREATEST_WIDTH)
     return BitLayout(groups, -(-num_words // groups))
@@ -83,10 +84,11 @@ def set_bits(places: jax.Array, num_words: int) -> jax.Array:
 def first(words: jax.Array, n: jax.Array) -> jax.Array:
     """Keeps only the first ``n`` (int32 ``[num_rows]``) set bits of each row."""
     counts = _counts(words)
-    before = jnp.cumsum(counts, axis=1, dtype=jnp.int32) - counts
-    kept = jnp.clip(n[:, None] - before, 0, counts)
-    below = (jnp.uint32(1) << _bit_number(words, kept).astype(jnp.uint32)) - 1
-    return jnp.where(kept == counts, words, words & below)
+    bits_before = jnp.cumsum(counts, axis=1, dtype=jnp.int32) - counts
+    num_kept = jnp.clip(n[:, None] - bits_before, 0, counts)
+    # The mask covers the bits below the first set bit that a word must drop.
+    low_mask = (jnp.uint32(1) << _bit_number(words, num_kept).astype(jnp.uint32)) - 1
+    return jnp.where(num_kept == counts, words, words & low_mask)
 
 
 def places(words: jax.Array, num_slots: int) -> jax.Array:

@@ -3,6 +3,10 @@
 Each collective optionally compresses its messages with a codec. In the formulas, K is the number of
 workers and ``C(x)`` is ``x`` after encoding and decoding. Internally, a *row* is the flattened data
 that one worker sends to another.
+
+Each collective defines ``exchange(rows, encoder, key) -> (received rows, compression error)``.
+``exchange_rows`` converts the leaves to rows and back, and handles error feedback. A *payload* is
+the encoded form of rows.
 """
 
 from typing import NamedTuple
@@ -244,6 +248,7 @@ def _row_by_row(
     me, rows = jax.lax.axis_index(axis), jax.lax.optimization_barrier(rows)
 
     def encode(k: jax.Array) -> Payload:
+        # k counts only the other workers' rows, so skip over the local row.
         row = jax.lax.dynamic_slice_in_dim(rows, k + (k >= me), 1)
         return jax.tree.map(lambda x: x[0], codec.encode_rows(row))
 
@@ -319,8 +324,10 @@ def num_pieces(num_bytes: int, num_workers: int) -> int:
     pieces = min(8 * (num_workers - 2), num_bytes // PIECE_BYTES)
     if pieces < 1:
         return 0
-    hops = (num_workers - 1).bit_length()
-    return pieces if pieces + num_workers - 2 < hops * pieces else 0
+    # Compare durations in units of one chunk's transfer. The tree sends all chunks on each of its
+    # ceil(log2 K) levels; the chain needs pieces + K - 2 transfers.
+    tree_depth = (num_workers - 1).bit_length()
+    return pieces if pieces + num_workers - 2 < tree_depth * pieces else 0
 
 
 def _from_root(buffer: jax.Array, axis: Axis, root: int) -> jax.Array:
@@ -331,10 +338,11 @@ def _from_root(buffer: jax.Array, axis: Axis, root: int) -> jax.Array:
     pieces = num_pieces(buffer.size * buffer.dtype.itemsize, num_workers)
     if pieces:
         return _chain(buffer, axis, root, rank, num_workers, pieces)
+    # Binomial tree: the ranks below ``reached`` have the data, and each sends it to one more rank.
     reached = 1
     while reached < num_workers:
         pairs = [(r, r + reached) for r in range(min(reached, num_workers - reached))]
-        received = permute(buffer, axis, _from(root, pairs, num_workers))
+        received = permute(buffer, axis, _ranks_to_workers(root, pairs, num_workers))
         buffer = jnp.where((rank >= reached) & (rank < 2 * reached), received, buffer)
         reached *= 2
     return buffer
@@ -344,24 +352,28 @@ def _chain(
     buffer: jax.Array, axis: Axis, root: int, rank: jax.Array, num_workers: int, num_pieces: int
 ) -> jax.Array:
     """Pipelined broadcast: each worker forwards one chunk while it receives the next one."""
-    pieces = in_chunks(buffer.reshape(-1), num_pieces, Uncompressed())
-    pairs = _from(root, [(r, r + 1) for r in range(num_workers - 1)], num_workers)
+    chunks = in_chunks(buffer.reshape(-1), num_pieces, Uncompressed())
+    pairs = _ranks_to_workers(root, [(r, r + 1) for r in range(num_workers - 1)], num_workers)
 
-    def turn(t: jax.Array, pieces: jax.Array) -> jax.Array:
-        out = jax.lax.dynamic_index_in_dim(pieces, jnp.clip(t - rank, 0, num_pieces - 1))
-        received = permute(out, axis, pairs)
-        number = t - rank + 1
-        place = jnp.clip(number, 0, num_pieces - 1)
-        is_new = (rank > 0) & (number == place)
-        known = jax.lax.dynamic_index_in_dim(pieces, place)
+    # In iteration t, a worker sends chunk t - rank and receives chunk t - rank + 1. A received
+    # chunk is discarded if its index is out of range, and always at the root.
+    def relay(t: jax.Array, chunks: jax.Array) -> jax.Array:
+        outgoing = jax.lax.dynamic_index_in_dim(chunks, jnp.clip(t - rank, 0, num_pieces - 1))
+        received = permute(outgoing, axis, pairs)
+        incoming_index = t - rank + 1
+        slot = jnp.clip(incoming_index, 0, num_pieces - 1)
+        is_new = (rank > 0) & (incoming_index == slot)
+        current = jax.lax.dynamic_index_in_dim(chunks, slot)
         return jax.lax.dynamic_update_slice_in_dim(
-            pieces, jnp.where(is_new, received, known), place, 0
+            chunks, jnp.where(is_new, received, current), slot, 0
         )
 
-    pieces = jax.lax.fori_loop(0, num_pieces + num_workers - 2, turn, pieces)
-    return pieces.reshape(-1)[: buffer.size].reshape(buffer.shape)
+    chunks = jax.lax.fori_loop(0, num_pieces + num_workers - 2, relay, chunks)
+    return chunks.reshape(-1)[: buffer.size].reshape(buffer.shape)
 
 
-def _from(root: int, pairs: list[tuple[int, int]], num_workers: int) -> list[tuple[int, int]]:
+def _ranks_to_workers(
+    root: int, pairs: list[tuple[int, int]], num_workers: int
+) -> list[tuple[int, int]]:
     """Converts pairs of ranks, counted from ``root``, to pairs of worker indices."""
     return [((a + root) % num_workers, (b + root) % num_workers) for a, b in pairs]

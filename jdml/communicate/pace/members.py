@@ -1,5 +1,6 @@
 """The parameter server's records of its workers: incarnations, clocks and received pushes.
 
+Workers *pull* a numbered *version* of the parameters, and *push* updates that are based on it.
 A *member* is a registered worker that has not been evicted. Its *incarnation* number increases with
 every restart, so that the server can reject calls from a process that was replaced.
 
@@ -162,10 +163,12 @@ class Members:
         return member is not None and member.live
 
     def _drop(self, member: WorkerRecord) -> None:
+        """Removes a member from the counts, but keeps its record."""
         self.num_live -= 1
         self._at_clock[member.clock] -= 1
 
     def _move(self, before: int, after: int) -> None:
+        """Updates the counts and ``min_clock`` after one member's clock has advanced."""
         self._at_clock[before] -= 1
         self._at_clock[after] += 1
         if before == self.min_clock:

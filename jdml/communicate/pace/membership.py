@@ -21,14 +21,19 @@ class Membership(abc.ABC):
     """Base class of :class:`Server` that manages its members, the registered workers.
 
     All methods are thread-safe. Only :meth:`barrier` blocks.
+
+    ``book`` holds the server's records of workers and its *version*, the number of parameter
+    changes so far. ``rule`` decides when and how pushed updates are applied. A change of membership
+    can unblock updates and barriers, so each is followed by ``_settle``.
     """
 
     def __init__(self, rule: Rule, book: Book, lease: float, now: Callable[[], float]) -> None:
         self.num_workers, self.now = book.num_workers, now
         self._rule, self._book, self._lease = rule, book, lease
         self._barriers: dict[str, set[int]] = {}  # the workers that wait at each barrier
+        # Distinct workers that ever registered. No barrier opens before there are ``num_workers``.
         self._num_registered = 0
-        self._closed = ""
+        self._closed = ""  # The reason for closing; empty while the server is open.
         # Frequent calls use the lock directly, which is faster than the condition.
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
@@ -55,9 +60,9 @@ class Membership(abc.ABC):
         self._rule.apply.check_worker(worker, self.num_workers)
         with self._changed:
             self._check_open()
-            new = worker not in self._book.counted
+            is_new = worker not in self._book.counted
             member = self._book.members.register(worker, incarnation, self.now())
-            self._num_registered += new
+            self._num_registered += int(is_new)
             self._book.counted[worker] = self._book.version
             self._settle()
             return Registration(member.clock, self._book.version)
@@ -171,14 +176,14 @@ class Membership(abc.ABC):
             arrived.add(worker)
             self._settle()
 
-            def over() -> bool:
+            def has_opened() -> bool:
                 # A barrier is removed when it opens; the next use of its name gets a new set.
                 done = self._barriers.get(name) is not arrived
                 if not done:
-                    self._find(worker, None)
+                    self._find(worker, None)  # Raises after an eviction or after close().
                 return done
 
-            if not self._wait_until(worker, over, timeout):
+            if not self._wait_until(worker, has_opened, timeout):
                 missing = [other for other, _ in self._book.members.live() if other not in arrived]
                 arrived.discard(worker)
                 raise StaleTimeout(

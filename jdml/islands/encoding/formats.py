@@ -46,7 +46,12 @@ class Floating:
 
 @dataclasses.dataclass(frozen=True)
 class Integers:
-    """Symmetric quantization to 8, 4 or 2 bits, followed by the row's largest magnitude as f32."""
+    """Symmetric quantization to 8, 4 or 2 bits, followed by the row's largest magnitude as f32.
+
+    Values are rounded to integers in ``[-top, top]``, with ``top = 2**(bits - 1) - 1``, and stored
+    with ``top`` added. A row is split into ``8 / bits`` equal runs, and byte j packs element j of
+    every run, with the first run in the lowest bits.
+    """
 
     bits: int
 
@@ -56,18 +61,18 @@ class Integers:
     def encode(self, rows: Floats) -> Bytes:
         top, length = 2 ** (self.bits - 1) - 1, rows.shape[1]
         # Viewed as integers, magnitudes keep their order (NaN is largest) and compare faster.
-        sizes = rows.view(np.int32) & 0x7FFFFFFF
-        largest = np.maximum.reduceat(sizes.ravel(), np.arange(0, rows.size, length))
+        magnitudes = rows.view(np.int32) & 0x7FFFFFFF
+        largest = np.maximum.reduceat(magnitudes.ravel(), np.arange(0, rows.size, length))
         largest = largest.view(np.float32)[:, None]
         factor = np.where(largest < 1e-30, 0, top / np.maximum(largest, 1e-30))
-        scaled = np.multiply(rows, factor, out=sizes.view(np.float32))
+        scaled = np.multiply(rows, factor, out=magnitudes.view(np.float32))
         scaled += _ROUNDER
         codes = scaled.view(np.uint32).astype(np.uint8)
         codes += np.uint8(top)
         width = length * self.bits // 8
         packed = np.ascontiguousarray(codes[:, :width])
         for i in range(1, 8 // self.bits):
-            packed |= codes[:, i * width : (i + 1) * width].copy() * np.uint8(1 << i * self.bits)
+            packed |= codes[:, i * width : (i + 1) * width].copy() * np.uint8(1 << (i * self.bits))
         return np.concatenate([packed, largest.astype("<f4").view(np.uint8)], axis=1)
 
     def decode(self, data: Bytes, length: int) -> Floats:
@@ -89,15 +94,19 @@ class Integers:
 class Largest:
     """Top-k sparsification of each row with 2-bit values, as ``SparseTiles`` defines it.
 
-    A row has one byte for each selected element (6 low bits of its index, sign, level), the high
-    bits of the indices in unary, and two f32 levels.
+    The selected elements fill k *slots*, in the order of their indices. An encoded row holds:
+
+    1. One byte per slot: the index's low 6 bits, the sign (bit 6), and the level (bit 7).
+    2. The indices' high bits in unary: slot i sets bit ``(index >> 6) + i`` of a bit string.
+    3. Two f32 *levels*: the mean magnitudes of the smaller and of the larger selected elements.
     """
 
     density: float
 
     def _sizes(self, length: int) -> tuple[int, int]:
+        """Returns k, and the number of bytes of the unary bit string."""
         k = math.ceil(round(self.density * length, 6)) or 1
-        return k, math.ceil((k + (length - 1 >> 6)) / 8)
+        return k, math.ceil((k + ((length - 1) >> 6)) / 8)
 
     def row_bytes(self, length: int) -> int:
         return sum(self._sizes(length)) + 8
@@ -110,10 +119,10 @@ class Largest:
         index = np.sort(np.where(np.take_along_axis(rows, index, 1) == 0, length, index), axis=1)
         used = index < length
         values = np.take_along_axis(rows, np.minimum(index, length - 1), 1)
-        size = np.where(used, np.abs(values), 0)
-        large = size > _mean(size, used)
-        levels = np.concatenate([_mean(size, used & ~large), _mean(size, large)], axis=1)
-        low = (index & 63 | (values < 0) << 6 | large << 7).astype(np.uint8)
+        magnitude = np.where(used, np.abs(values), 0)
+        large = magnitude > _mean(magnitude, used)
+        levels = np.concatenate([_mean(magnitude, used & ~large), _mean(magnitude, large)], axis=1)
+        low = ((index & 63) | ((values < 0) << 6) | (large << 7)).astype(np.uint8)
         unary = np.zeros((num_rows, 8 * unary_bytes), np.uint8)
         unary[np.nonzero(used)[0], ((index >> 6) + np.arange(k))[used]] = 1
         pieces = [low, np.packbits(unary, axis=1), levels.astype("<f4").view(np.uint8)]
@@ -121,12 +130,13 @@ class Largest:
 
     def decode(self, data: Bytes, length: int) -> Floats:
         k, _ = self._sizes(length)
-        row, place = np.nonzero(np.unpackbits(data[:, k:-8], axis=1))
+        row, bit = np.nonzero(np.unpackbits(data[:, k:-8], axis=1))
+        # The i-th set bit within a row belongs to slot i.
         slot = np.arange(row.size) - np.searchsorted(row, np.arange(len(data)))[row]
         low = data[row, slot]
-        size = data[:, -8:].copy().view("<f4")[row, low >> 7]
+        magnitude = data[:, -8:].copy().view("<f4")[row, low >> 7]
         rows = np.zeros((len(data), length), np.float32)
-        rows[row, (place - slot) << 6 | low & 63] = np.where(low & 64, -size, size)
+        rows[row, ((bit - slot) << 6) | (low & 63)] = np.where(low & 64, -magnitude, magnitude)
         return rows
 
 

@@ -2,6 +2,10 @@
 
 A heartbeat is a small object in the shared store that an island rewrites regularly. The other
 islands use it to detect failures and to decide which islands a round should wait for.
+
+An *island* is one of the machines or clusters that train a model together. In a heartbeat, ``beat``
+is the interval in seconds, ``count`` numbers the writes, and ``life`` increases when a new process
+claims the island's name.
 """
 
 import dataclasses
@@ -34,6 +38,7 @@ class HeartbeatWriter:
         self, context: Context, first: Heartbeat, update: Callable[[Heartbeat], Heartbeat]
     ) -> None:
         self._job, self._clock, self._update = context.job, context.clock, update
+        # The times of the last write, and of the last check that this process still owns the name.
         self._written_at = self._checked_at = -math.inf
         self.written = first
 
@@ -49,7 +54,8 @@ class HeartbeatWriter:
         if was_silent or new.gone or now - self._checked_at > SILENT_BEATS * old.beat:
             check_claim(self._job, old.name, old.life)
             self._checked_at = now
-        self.written = dataclasses.replace(old, count=new.count)  # the reply may be lost
+        # Use up the count first, because a write that raises may still have reached the store.
+        self.written = dataclasses.replace(old, count=new.count)
         store.put(member_key(old.name), to_json(new))
         self.written, self._written_at = new, now
         return 0.0
@@ -78,7 +84,7 @@ class Peers:
     def __init__(self, context: Context) -> None:
         self._job, self._island, self._clock = context.job, context.island, context.clock
         self._known: dict[str, _Known] = {}  # is replaced, never modified
-        self._listed = -math.inf
+        self._listed = -math.inf  # The time at which all islands were last listed.
 
     def refresh(self, since: float, names: Sequence[str] | None = None) -> None:
         """Reads the heartbeats of these islands, or of all, that were not read since that time."""
@@ -104,7 +110,8 @@ class Peers:
         known, now = dict(self._known), self._clock.now()
         for name in names:
             # An island that has sent a change and has no heartbeat falls silent like any other.
-            new, old = heartbeats.get(name, Heartbeat(name, 0, state="training")), known.get(name)
+            new = heartbeats.get(name, Heartbeat(name, 0, state="training"))
+            old = known.get(name)
             if old is None:  # a wrong wall clock misleads only until the next heartbeat
                 age = max(0.0, self._clock.wall() - new.time) if new.life else 0.0
                 known[name] = _Known(new, now - age, now)

@@ -1,6 +1,6 @@
 r"""Encrypts and authenticates the objects of any kind of store with a job's key.
 
-::
+A *store* is the folder or bucket shared by a job's *islands* (machines or clusters). It holds::
 
     encryption.json   created once, readable: the format, a random id of the job, a check of the key
     any other object  "jdml.encrypted.1\n", a random nonce of 12 bytes, AES-256-GCM of the contents
@@ -108,7 +108,8 @@ def with_key(store: Store, file: KeyFile | None, *, create: bool = False) -> Sto
       ValueError: the key does not suit the store.
       OSError: the store cannot be used.
     """
-    key, header = None if file is None else read_key(file), store.get(HEADER)
+    key = None if file is None else read_key(file)
+    header = store.get(HEADER)
     if key is None:
         if header is not None:
             raise ValueError(
@@ -124,7 +125,8 @@ def with_key(store: Store, file: KeyFile | None, *, create: bool = False) -> Sto
         )
     encrypted = copy.copy(store)
     if header is None:
-        encrypted.cipher = Cipher(key, job := secrets.token_hex(16), store.name)
+        job = secrets.token_hex(16)
+        encrypted.cipher = Cipher(key, job, store.name)
         if not create:
             return encrypted  # no object is valid for this id
         store.prepare()

@@ -122,6 +122,8 @@ def _forward(kernel: Pass, arrays: Arrays, masks: Masks) -> Any:
     query, key, _ = arrays
     output, log_sum = call_kernel(kernel, query.ndim - 2, arrays, masks, None)
     if may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
+        # A blind query has a hugely negative log-sum-exp. Replacing it by +HUGE makes the backward
+        # pass's weights, exp(score - log_sum), zero, and also marks the query as blind.
         is_blind = log_sum < -HUGE
         output = jnp.where(is_blind[..., None], 0, output)
         log_sum = jnp.where(is_blind, HUGE, log_sum)

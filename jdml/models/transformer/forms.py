@@ -76,12 +76,14 @@ def attend_as(
       window: window of this layer: an int, or an int32 scalar if layers differ.
       segment_ids: int32 [batch, seq]; tokens only attend to tokens with the same id.
     """
-    form: Any = config.attention
+    algorithm: Any = config.attention
     arrays, seq = (query, key, value), query.shape[2]
     causal, softcap, block = config.causal, config.attention_softcap, config.attention_block
-    if form == "auto":
-        form = choose(config, first_device(), seq, attention_axis_size())
-    if form == "cudnn":
+    # First settle the algorithm (cuDNN may fall back to blocks), then pad or repeat the inputs as
+    # it requires, and finally run it.
+    if algorithm == "auto":
+        algorithm = choose(config, first_device(), seq, attention_axis_size())
+    if algorithm == "cudnn":
         _check_cudnn(config)
         if config.window is not None and config.window >= seq:
             window = None  # it masks nothing
@@ -89,33 +91,35 @@ def attend_as(
             kernel = partial(divided_attention, *arrays, causal=causal)
             return _with_static_window(kernel, config, window)
         # The kernel needs an even length, and for segments a mask that includes the window.
-        form = "blocks"
-    if form in ("splash", "blocks"):
+        algorithm = "blocks"
+    if algorithm in ("splash", "blocks"):
         arrays, segment_ids = _padded(arrays, segment_ids, causal)
     # "strips" groups queries by key head. Repeat the key heads if that would break head sharding.
-    if form == "full" or (
-        form == "strips" and config.num_kv_heads % count_activation_shards("heads")
+    if algorithm == "full" or (
+        algorithm == "strips" and config.num_kv_heads % count_activation_shards("heads")
     ):
-        times = config.num_heads // config.num_kv_heads
-        arrays = (query, _repeat(key, times), _repeat(value, times))
+        group_size = config.num_heads // config.num_kv_heads
+        arrays = (query, _repeat(key, group_size), _repeat(value, group_size))
 
     options: dict[str, Any] = {"causal": causal, "segment_ids": segment_ids, "softcap": softcap}
-    if form == "splash":
+    if algorithm == "splash":
         kernel = partial(splash_attention, *arrays, block=block, **options)
         return _with_static_window(kernel, config, window)[:, :, :seq]
-    if form == "blocks":
+    if algorithm == "blocks":
         block = SMALLEST_BLOCK if platform() == "cpu" else block
         return divided_attention(*arrays, block=block, window=window, **options)[:, :, :seq]
-    if form == "strips":
+    if algorithm == "strips":
         return attend_below_diagonal(
             *arrays, window=window, softcap=softcap, segment_ids=segment_ids
         )
-    if form == "xla":
-        return attend_by_jax(*arrays, form, causal=causal, window=window, segment_ids=segment_ids)
-    if form == "full":
+    if algorithm == "xla":
+        return attend_by_jax(
+            *arrays, algorithm, causal=causal, window=window, segment_ids=segment_ids
+        )
+    if algorithm == "full":
         return attend(*arrays, window=window, **options)
     return divided_attention(
-        *arrays, form, order=config.seq_order, block=block, window=window, **options
+        *arrays, algorithm, order=config.seq_order, block=block, window=window, **options
     )
 
 

@@ -40,8 +40,8 @@ def take(problem: Problem, samples: jax.Array) -> Batch:
 
 
 def margins(batch: Batch, params: Params) -> jax.Array:
-    found = batch.rows.matvec(params.w)
-    return found if params.b is None else found + params.b
+    products = batch.rows.matvec(params.w)
+    return products if params.b is None else products + params.b
 
 
 def mean_pull(batch: Batch, v: jax.Array, like: Params) -> Params:
@@ -74,13 +74,16 @@ def largest_curvatures(problem: Problem) -> tuple[jax.Array, jax.Array]:
     L is the smaller of two estimates: the mean of the samples' bounds, and 1.2 times the result of
     six steps of the power method.
     """
+    # An intercept acts as a feature that is always 1, which adds 1 to each squared norm.
     extra = 1.0 if problem.intercept else 0.0
-    each = problem.loss.smoothness * problem.sample_weight * (problem.rows.squared_norms() + extra)
+    bounds = (
+        problem.loss.smoothness * problem.sample_weight * (problem.rows.squared_norms() + extra)
+    )
     scale = problem.loss.smoothness * problem.sample_weight / problem.num_samples
 
     start = jax.tree.map(jnp.ones_like, problem.init())
-    power = largest_eigenvalue(lambda v: problem.pull(times(scale, problem.margins(v))), start)
-    return jnp.minimum(jnp.mean(each), 1.2 * power), jnp.max(each)
+    eigenvalue = largest_eigenvalue(lambda v: problem.pull(times(scale, problem.margins(v))), start)
+    return jnp.minimum(jnp.mean(bounds), 1.2 * eigenvalue), jnp.max(bounds)
 
 
 def batch_curvature(problem: Problem, size: int) -> jax.Array:
@@ -92,8 +95,8 @@ def batch_curvature(problem: Problem, size: int) -> jax.Array:
     """
     mean, largest = largest_curvatures(problem)
     n = max(problem.num_samples, 2)
-    found = n * (size - 1) / (size * (n - 1)) * mean + (n - size) / (size * (n - 1)) * largest
-    return jnp.where(found > 0, found, 1.0).astype(problem.dtype)
+    bound = n * (size - 1) / (size * (n - 1)) * mean + (n - size) / (size * (n - 1)) * largest
+    return jnp.where(bound > 0, bound, 1.0).astype(problem.dtype)
 
 
 def step_or(problem: Problem, step_size: float | None, share: float, size: int) -> jax.Array:

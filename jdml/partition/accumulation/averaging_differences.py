@@ -104,7 +104,8 @@ def find_differences(
     # Trace with two batch sizes, enlarging a batch of one or two examples, which reveals too
     # little. A loss written for a fixed batch size may raise anything; the comparison of sizes is
     # then skipped.
-    times, traces = 1 if min(sizes, default=0) > 2 else 4, []
+    times = 1 if min(sizes, default=0) > 2 else 4
+    traces = []
     with contextlib.suppress(Exception):
         traces = [trace_repeated(times), trace_repeated(2 * times)]
     if not (traces and sizes):
@@ -116,7 +117,15 @@ def find_differences(
 def _check_results(
     traced: TracedGraph, dependences: dict[GraphArray, BatchSizeDependence], setup: AveragingSetup
 ) -> Iterator[AveragingDifference]:
-    """Yields at most one difference for each leaf of the loss, the metrics and the model state."""
+    """Yields at most one difference for each leaf of the loss, the metrics and the model state.
+
+    The first reason that applies is reported:
+
+    1. The leaf mixes examples, as a statistic of the batch does.
+    2. It depends on the size or order of the batch, according to ``dependences``.
+    3. It has a value for each example.
+    4. It is model state that every micro-batch updates in turn.
+    """
     graph = traced.graph
     loss, (metrics, state) = traced.rebuild(graph.results)
     # A loss may report a count, such as its number of tokens, which weights the average.
@@ -130,6 +139,7 @@ def _check_results(
         is_state, producer = path.startswith("state"), producers[x]
         is_carried_state = is_state and setup.is_sequential
         causes = dependences.get(x, BatchSizeDependence()).causes
+        # A mean over the examples is wrong only if the sub-batches are weighted by a count.
         if is_state or not has_count:
             causes.pop(DependenceCause.PLAIN_MEAN, None)
         # A running total to which every sub-batch adds its examples ends up correct.

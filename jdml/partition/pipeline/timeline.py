@@ -1,7 +1,8 @@
 """Simulates a pipeline schedule without running a model, and shows it as text or as a plot.
 
 The operations are forward passes (F), backward passes (B), and delayed parameter gradients (W).
-Each stage holds ``chunks`` *segments* of consecutive layers.
+Each stage holds ``chunks`` *segments* of consecutive layers; chunk c of stage s is segment
+``c * num_stages + s`` of the model. A *tick* is a time slot for one operation on each stage.
 """
 
 import itertools
@@ -93,17 +94,17 @@ class Timeline:
 
         Operations carry the number of their micro-batch if that fits into ``_TEXT_WIDTH``.
         """
-        shortest = min(p.end - p.start for row in self.stages for p in row)
-        longest = max(len(_label(p.op)) for row in self.stages for p in row)
-        scale = longest / shortest
-        labeled = self.span * scale <= _TEXT_WIDTH
+        min_duration = min(p.end - p.start for row in self.stages for p in row)
+        label_width = max(len(_label(p.op)) for row in self.stages for p in row)
+        chars_per_time = label_width / min_duration
+        labeled = self.span * chars_per_time <= _TEXT_WIDTH
         if not labeled:
-            scale = min(1 / shortest, _TEXT_WIDTH / self.span)
+            chars_per_time = min(1 / min_duration, _TEXT_WIDTH / self.span)
         lines = []
         for row in self.stages:
             line = Text()
             for p in row:
-                start, end = round(p.start * scale), round(p.end * scale)
+                start, end = round(p.start * chars_per_time), round(p.end * chars_per_time)
                 line.append("·" * (start - len(line)))
                 text = _label(p.op).ljust(end - start) if labeled else p.op.kind * (end - start)
                 line.append(text, style=_STYLES[p.op.kind])

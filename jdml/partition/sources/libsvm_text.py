@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import scipy.io
 
+# Byte classes. The three separators must come first. _POWER_SIGN is the sign of an exponent.
 _SPACE, _NEWLINE, _COLON, _SIGN, _DOT, _EXPONENT, _POWER_SIGN, _OTHER, _DIGIT = range(9)
 
 _CLASSES = bytearray([_OTHER] * 256)
@@ -51,7 +52,9 @@ def _make_transition_table() -> npt.NDArray[np.bool_]:
 
 _FORBIDDEN = ~_make_transition_table()
 _ONE_PER_LINE = bytes.maketrans(b" \t\r:", b"\n\n\n\n")
+# Matches a line's label (group 1) and the "qid:123" after it.
 _QUERY = re.compile(rb"^([ \t]*[^\s:]+[ \t]+)qid:\d+(?=\s)", re.MULTILINE)
+# Matches a plus sign that is followed by neither a digit nor a decimal point.
 _LONE_PLUS = re.compile(rb"\+(?![\d.])")
 _HEADER = b"%%%%MatrixMarket matrix array real general\n%d 1\n"
 
@@ -107,6 +110,8 @@ def parse(text: bytes) -> ParsedRows:
 
 def _parse_vectorized(text: bytes) -> ParsedRows | None:
     """Parses the whole text at once; returns ``None`` if any part of it is irregular."""
+    # 1. Check the syntax of the numbers. ``kinds`` holds the class of each non-digit byte, and
+    # has_digits[i] is True if there are digits between kinds[i] and kinds[i + 1].
     classes = np.frombuffer(text.translate(bytes(_CLASSES)), np.uint8)
     offsets = np.flatnonzero(classes != _DIGIT).astype(np.int32 if len(text) < 2**31 else np.int64)
     kinds = classes[offsets]
@@ -115,12 +120,15 @@ def _parse_vectorized(text: bytes) -> ParsedRows | None:
     has_digits = np.diff(offsets, prepend=offsets.dtype.type(-1)) > 1
     signs = (kinds[1:] == _SIGN) & (kinds[:-1] == _EXPONENT) & ~has_digits
     kinds[1:][signs] = _POWER_SIGN
+    # 16 and 8 are the strides of the flattened [8, 2, 8] table.
     if _FORBIDDEN[kinds[:-1] * np.uint8(16) + has_digits * np.uint8(8) + kinds[1:]].any():
         return None
     dots = np.flatnonzero(kinds[1:-1] == _DOT)  # the text ends with a newline
     if not np.all(has_digits[dots] | has_digits[dots + 1]):  # a decimal point without digits
         return None
 
+    # 2. Check the structure of the lines. Any text between two separators is a number, and a number
+    # that ends at a colon is an index.
     separators = np.flatnonzero(kinds <= _COLON)
     ends = kinds[separators[1:]]
     offsets = np.concatenate((np.array([-1], offsets.dtype), offsets))[separators]
@@ -142,6 +150,7 @@ def _parse_vectorized(text: bytes) -> ParsedRows | None:
     if not len(is_index):
         empty = np.zeros(0)
         return ParsedRows(empty, empty.astype(np.int64), empty, empty.astype(np.int64), num_lines)
+    # 3. Convert all numbers, and check their values.
     matrix_market = _HEADER % len(is_index) + text.translate(_ONE_PER_LINE)
     try:
         numbers = scipy.io.mmread(io.BytesIO(matrix_market)).reshape(-1)
@@ -150,7 +159,7 @@ def _parse_vectorized(text: bytes) -> ParsedRows | None:
     if not np.all(np.isfinite(numbers)):
         return None
     entries = numbers[is_entry].reshape(-1, 2)
-    if entries.size and np.max(entries[:, 0]) >= 2**53:
+    if entries.size and np.max(entries[:, 0]) >= 2**53:  # f64 may have rounded such an index.
         return None
     indices = entries[:, 0].astype(np.int64)
     row_sizes = numbers_per_line // 2

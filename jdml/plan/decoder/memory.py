@@ -11,6 +11,9 @@ or a chunk of both (``jdml.models.head``).
 
 With LoRA adapters the weights are frozen, in their own dtype, and only the adapters have gradients
 and moments. Generation needs the weights, the cache, and one layer's arrays for the prompt.
+
+``layout.data``, ``.model``, ``.seq``, ``.expert`` and ``.stage`` are the sizes of mesh axes.
+*Delta* layers use the delta rule (linear attention) in place of softmax attention.
 """
 
 import math
@@ -52,13 +55,19 @@ FROZEN_BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0625, "nf4": 0.5625}
 def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float32") -> Memory:
     """Predicts the peak memory of a step on one chip.
 
+    The peak is the largest of three moments: the loss, the backward pass of one layer, and (without
+    adapters) the optimizer update.
+
     Args:
       step: The step.
       rank: Rank of adapters on all kernels of the layers; 0 trains the weights themselves.
       frozen_dtype: The storage format of the frozen weights, if there are adapters.
     """
     config, topology, layout, algorithm = step.config, step.topology, step.layout, step.algorithm
-    num_params, layer_params, layers, itemsize = step.held, step.stacked, step.layers, step.width
+    num_params = step.held  # All parameters on this chip.
+    layer_params = step.stacked  # The chip's parameters that belong to the layers.
+    layers = step.layers
+    itemsize = step.width  # Bytes per element of the compute dtype.
     tokens = step.micro_tokens
     stream_bytes = itemsize * tokens * config.embed_dim
     # With offloading, the activations of a layer leave the chip while the next one runs.
@@ -72,32 +81,37 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
         ticks = get_pipeline_ticks(layout)
         saved = saved * ticks.slots["kept"] // ticks.chunks
         message_buffers = stream_bytes * (ticks.slots["input"] + ticks.slots["gradient"])
-    head, head_shards = step.head, step.parts(step.table_axes)
+    head_size, head_shards = step.head, step.parts(step.table_axes)
     scattered = step.returns_scattered(step.table_axes)
 
     # The loss needs the head in the compute dtype, and its gradient. After a reduce-scatter each
     # chip has an f32 shard of the gradient. After an all-reduce it has the full gradient in the
     # compute dtype. A chunked head needs only one chunk of each at a time.
-    head_chunks, logits = step.num_pieces, 4 * step.loss_chunks[1]
+    head_chunks = step.num_pieces
+    logit_bytes = 4 * step.loss_chunks[1]
     is_fully_reduced = head_chunks is None and bool(step.replicating_axes)  # over all axes
     if head_chunks:
         input_gradient = 4 * tokens * config.embed_dim  # the gradient of the head's input
         transient = _subtract_scratch(
-            3 * stream_bytes + input_gradient + logits, max(input_gradient, logits), topology
+            3 * stream_bytes + input_gradient + logit_bytes,
+            max(input_gradient, logit_bytes),
+            topology,
         )
-        loss_peak = (itemsize + 4) * head // head_chunks + 4 * head // head_shards + transient
+        loss_peak = (
+            (itemsize + 4) * head_size // head_chunks + 4 * head_size // head_shards + transient
+        )
     else:
-        copies = 1 + (1 / head_shards if scattered else itemsize / 4) + is_fully_reduced
-        transient = _subtract_scratch(3 * stream_bytes + logits, logits, topology)
-        loss_peak = (itemsize + 4 * copies) * head + transient
+        copies = 1 + (1 / head_shards if scattered else itemsize / 4) + int(is_fully_reduced)
+        transient = _subtract_scratch(3 * stream_bytes + logit_bytes, logit_bytes, topology)
+        loss_peak = (itemsize + 4 * copies) * head_size + transient
 
     # The backward pass of a layer, with the gradients of the layers and of the head.
     weights = itemsize * step.gathered // layers
-    scores = _count_live_scores(step)
+    num_scores = _count_live_scores(step)
     widest = max(max(x.config.mlp_dim, x.config.parts.dense_mlp_dim or 0) for x in config.stacks)
     hidden = itemsize * tokens * widest // layout.model
     working = STREAM_COPIES * stream_bytes + max(
-        topology.chip.score_bytes * scores,
+        topology.chip.score_bytes * num_scores,
         HIDDEN_COPIES * hidden,
         tokens * delta_bytes(config) // layout.model,
     )
@@ -107,24 +121,28 @@ def predict_memory(step: ChipStep, *, rank: int = 0, frozen_dtype: str = "float3
     # In compiled programs, the arrays of a ring or of a pipeline's branch were not in scratch
     # memory.
     if layout.stage == 1 and adapt_config(config, layout).attention != "ring":
-        working = _subtract_scratch(working, max(4 * scores, hidden), topology)
+        working = _subtract_scratch(working, max(4 * num_scores, hidden), topology)
     if rank:
-        trained = 4 * _adapter_elements(config, layout, rank)
+        adapter_bytes = 4 * _adapter_elements(config, layout, rank)
         # Low-precision weights are converted one layer at a time. Except on GPUs, the head may be
         # f32 in its backward matmul. The logits and their gradient are live together.
         converted = cast_weights if frozen_dtype == "float32" else 0
         head_itemsize = itemsize if topology.is_gpu else itemsize + 4
-        largest = max(weights + working, head_itemsize * head + 3 * stream_bytes + 2 * logits)
+        largest = max(
+            weights + working, head_itemsize * head_size + 3 * stream_bytes + 2 * logit_bytes
+        )
         return Memory(
-            parameters=frozen_bytes(config, layout, frozen_dtype) + trained,
-            gradients=trained,
-            optimiser=trained * (2 + algorithm.kept_copies),
+            parameters=frozen_bytes(config, layout, frozen_dtype) + adapter_bytes,
+            gradients=adapter_bytes,
+            optimiser=adapter_bytes * (2 + algorithm.kept_copies),
             activations=saved,
             temporaries=int(converted + message_buffers + largest),
         )
-    head_gradient = 4 * head // head_shards if scattered or head_chunks else itemsize * head
+    head_gradient = (
+        4 * head_size // head_shards if scattered or head_chunks else itemsize * head_size
+    )
     if is_fully_reduced:
-        head_gradient = 4 * head
+        head_gradient = 4 * head_size
     layer_peak = 4 * layer_params + head_gradient + weights + working + _count_exchange_bytes(step)
     # During the update, between a fifth and all of the local gradients are still live together with
     # their all-reduced means.
@@ -177,6 +195,8 @@ def predict_generation(
 def _adapter_elements(config: TransformerConfig, layout: Layout, rank: int) -> int:
     """Returns an upper bound on a chip's LoRA parameters, for attention and a gated MLP."""
     heads = 2 * config.head_dim * (config.num_heads + config.num_kv_heads)
+    # An adapter has rank * (inputs + outputs) parameters. Each of the 7 kernels (4 of attention, 3
+    # of the MLP) has embed_dim on one side.
     summed_dims = 7 * config.embed_dim + heads + 3 * config.mlp_dim
     return rank * summed_dims * layout.layers_of(config)
 

@@ -156,7 +156,8 @@ def search_memory(
     """
     fallbacks = iter(models)
     first = next(fallbacks)
-    estimate = first.estimate(default := first.default())
+    default = first.default()
+    estimate = first.estimate(default)
     if estimate.size <= options.trusted_fraction * budget.usable:
         return MemoryResult(default, estimate.size, False, "trusted")
     if measure is None or estimate.fixed > budget.limit:  # in the latter case no policy can help
@@ -218,7 +219,12 @@ class _MemorySearch(Generic[Policy]):
     options: MemorySearchOptions
 
     def attempts(self) -> Iterator[MemoryResult[Policy]]:
-        """Yields measurements of successively smaller policies, until one fits or none is left."""
+        """Yields measurements of successively smaller policies, until one fits or none is left.
+
+        The outer loop runs over the model's lists of policies. Within a list, each failure discards
+        all policies that are not smaller, and the next guess is made among the rest. A policy that
+        only fits by using the margin counts as a failure here.
+        """
         options, policies = self.options, self.model.policies(self.budget.usable)
         while policies:
             result = self.attempt(policies[0] if options.try_in_order else self.guess(policies))
@@ -309,5 +315,6 @@ class _MemorySearch(Generic[Policy]):
         return min(policies, key=self._rank)
 
     def _rank(self, policy: Policy) -> tuple[bool, float]:
+        """Returns a sort key by memory: full rematerialization first, then by estimated size."""
         estimate = self.model.estimate(policy)
         return estimate.recomputes != "all", estimate.size

@@ -106,7 +106,14 @@ def search_mesh(models: Iterable[MeshCostModel], preference: MeshPreference) -> 
 
 
 class _BoundedLayout:
-    """A layout with the tightest bound that is known for it."""
+    """A layout with the tightest bound that is known for it.
+
+    Attributes:
+      first_bound: The initial, cheapest lower bound.
+      bound: The latest lower bound.
+      may_fit: False once a bound exceeds the memory, or the cost model rules the layout out.
+      is_exact: Whether ``bound`` is the full prediction.
+    """
 
     def __init__(self, predictions: Iterator[Prediction | None]) -> None:
         first = next(predictions)
@@ -150,9 +157,11 @@ class _MeshSearch:
         return fastest.seconds > self._preference.tolerance * _MIN_BUBBLE_FACTOR * busy_seconds
 
     def _choose(self) -> tuple[Prediction | None, MeshGoal]:
+        """Returns the best prediction (None if nothing fits), and the goal that decided."""
         goal = self._preference.goal
         if goal == "time":
             fastest = self._best_by(lambda x: x.seconds)
+            # Choose the simplest of the layouts that are within the tolerance of the fastest.
             max_seconds = self._preference.tolerance * fastest.seconds if fastest else 0
             return self._best_by(lambda x: (x.seconds > max_seconds, _simplicity_key(x))), goal
         simplest = self._best_by(_simplicity_key)
@@ -163,6 +172,7 @@ class _MeshSearch:
         return simplest, "data parallelism"
 
     def _best_by(self, key: Callable[[Prediction], Any]) -> Prediction | None:
+        """Returns the fitting, non-wasteful prediction with the smallest key, or None."""
         remaining = list(self._layouts)
         while (best := _refine_to_minimum(remaining, key)) and self._is_wasteful(best):
             remaining.remove(best)

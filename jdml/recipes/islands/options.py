@@ -69,29 +69,31 @@ class IslandOptions:
     """Reject islands without --privacy.epsilon; the island that creates the job decides this."""
 
     def __post_init__(self) -> None:
-        def refuse(names: list[str], why: str) -> None:
+        def reject_if_set(names: list[str], why: str) -> None:
             for field in dataclasses.fields(self):
-                usual = field.default, EARLIER_ISLAND_DEFAULTS.get(field.name, field.default)
-                if field.name in names and getattr(self, field.name) not in usual:
+                defaults = field.default, EARLIER_ISLAND_DEFAULTS.get(field.name, field.default)
+                if field.name in names and getattr(self, field.name) not in defaults:
                     raise ValueError(f"--islands.{field.name.replace('_', '-')} {why}")
 
         if self.store is None:
-            refuse(list(vars(self)), "needs --islands.store, a folder or bucket that all share.")
+            reject_if_set(
+                list(vars(self)), "needs --islands.store, a folder or bucket that all share."
+            )
             return
         if self.name is None:
             raise ValueError(
                 "--islands.store needs --islands.name, a different one on each machine, such as "
                 "home."
             )
-        others = {
+        unused_by_rule = {
             "auto": ["density", "outer_momentum"],
             "local": ["density", "outer_momentum"],
             "diloco": ["density"],
             "sparse": ["codec", "outer_momentum"],
         }
         why = f"is not used by --islands.rule {self.rule_name}; leave it out, or give another rule."
-        refuse(others[self.rule_name], why)
-        self.island()
+        reject_if_set(unused_by_rule[self.rule_name], why)
+        self.island()  # Constructing the settings validates them.
 
     @property
     def rule_name(self) -> str:
@@ -122,8 +124,10 @@ class IslandOptions:
         """Yields warnings on settings that have little effect or do not suit ``num_steps``."""
         if self.store is not None:
             island = self.island()
-            rule, every = island.rule, LEAST_EVERY if island.every == "auto" else island.every
-            rounds, is_sparse = math.ceil(num_steps / every), rule.kind == "sparse"
+            rule = island.rule
+            every = LEAST_EVERY if island.every == "auto" else island.every
+            rounds = math.ceil(num_steps / every)
+            is_sparse = rule.kind == "sparse"
             yield from outer_advice(
                 rule.rate or 1.0,
                 rule.momentum or 0.0,

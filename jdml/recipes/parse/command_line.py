@@ -14,45 +14,47 @@ from jdml.recipes.parse.fields import Key, alternatives, group_of, spelled
 from jdml.recipes.parse.overrides import TRUTH, Entry, Overrides, value_of
 from jdml.recipes.parse.yaml_nodes import TAG
 
+# Matches -x, --name and --name=value, but not the numbers -inf, -infinity and -nan.
 _OPTION = re.compile(r"(?!-(inf|infinity|nan)$)--?[a-z][\w.-]*(=.*)?", re.IGNORECASE | re.DOTALL)
 
 
 def take(words: list[str], *names: str) -> list[str]:
     """Removes each use of an option that has one value; returns the values, empty if missing."""
-    found, number = [], 0
-    while number < len(words) and words[number] != "--":
-        name, joined, value = words[number].partition("=")
+    values, index = [], 0
+    while index < len(words) and words[index] != "--":
+        name, equals, value = words[index].partition("=")
         if name not in names:
-            number += 1
+            index += 1
             continue
-        del words[number]
-        if not joined and words[number:] and not words[number].startswith("--"):
-            value = words.pop(number)
-        found.append(value)
-    return found
+        del words[index]
+        if not equals and words[index:] and not words[index].startswith("--"):
+            value = words.pop(index)
+        values.append(value)
+    return values
 
 
 def read(line: list[str], known: dict[Key, Any]) -> Overrides:
     """Parses the arguments. If an option is repeated under the same name, the last value wins."""
     positional = [key for key, hint in known.items() if fields.is_positional(hint)]
-    found: Overrides = {}
-    loose: list[str] = []
+    overrides: Overrides = {}
+    leftover: list[str] = []
     for option, words in _split(line, known):
-        name, joined, value = option.partition("=")
-        words = [value] * bool(joined) + words
+        name, equals, value = option.partition("=")
+        words = ([value] if equals else []) + words
         if name:
-            # The word after a switch is its value, unless it could be a positional argument.
-            has_truth = bool(joined or (words and words[0].lower() in TRUTH and not positional))
+            # A switch has a value if it is given with "=", or if a word such as "true" follows and
+            # the command has no positional arguments.
+            has_truth = bool(equals or (words and words[0].lower() in TRUTH and not positional))
             key, entry, words = _option(name, words, has_truth, known)
-            option_names.check_same(entry, found.get(key))
-            found[key] = entry
-        loose += words
+            option_names.check_same(entry, overrides.get(key))
+            overrides[key] = entry
+        leftover += words
     for key in positional:
-        if loose and key not in found:
-            found[key], loose = _entry(fields.typed(key, known[key]), loose, known[key])
-    if loose:
-        raise ValueError(f"{loose[0]!r} belongs to no option; put text with spaces in quotes.")
-    return found
+        if leftover and key not in overrides:
+            overrides[key], leftover = _entry(fields.typed(key, known[key]), leftover, known[key])
+    if leftover:
+        raise ValueError(f"{leftover[0]!r} belongs to no option; put text with spaces in quotes.")
+    return overrides
 
 
 def _split(words: list[str], known: dict[Key, Any]) -> list[tuple[str, list[str]]]:
@@ -66,7 +68,7 @@ def _split(words: list[str], known: dict[Key, Any]) -> list[tuple[str, list[str]
             parts.append((word, []))
         elif colon and group_of(known.get(option_names.key_of(group))):
             # An optional group as tyro selects it: model.rope-scaling:rope-scaling, or :None.
-            parts += [(f"--{group}" + "=None" * (choice == "None"), []), ("", [])]
+            parts += [(f"--{group}" + ("=None" if choice == "None" else ""), []), ("", [])]
         else:
             parts[-1][1].append(word)
     return parts
@@ -80,6 +82,7 @@ def _option(
     ``has_truth`` indicates that a boolean flag is followed by an explicit value.
     """
     key = option_names.key_of(name)
+    # --no-x turns off the switch x, unless an option is itself called no_x.
     switch = (*key[:-1], key[-1].removeprefix("no_"))
     if key not in known and fields.is_switch(known.get(switch)):
         return switch, Entry(False, f"--{spelled(*switch)}"), words
@@ -97,6 +100,7 @@ def _option(
 
 
 def _entry(name: str, words: list[str], hint: Any) -> tuple[Entry, list[str]]:
+    """Parses a value of type ``hint``, and returns its entry and the unconsumed words."""
     count = fields.num_words(hint)
     if count and not words:
         raise ValueError(f"{name} needs a value; write {name}=-x for one that begins with a dash.")

@@ -39,18 +39,20 @@ def read_data(
     Raises:
       ValueError: the data cannot be read, or an option does not apply to it.
     """
+    # Token files (``has_ids``) and text without a tokenizer (``is_bytes``) are read as one stream.
+    # Other text is tokenized as documents. A vocabulary size of 0 means that the data decides.
     source = options.tokenizer or options.published
     has_ids = options.data is not None and holds_tokens(options.data)
     is_bytes = source is None and not has_ids
     tokenizer: Any = ByteTokenizer() if is_bytes else None
     files: dict[str, Any] = ByteTokenizer.files() if is_bytes else {}
-    size = options.model.vocab_size if options.preset or options.published else 0
+    default_vocab_size = options.model.vocab_size if options.preset or options.published else 0
     if source is not None:
         require_text("jdml train with a tokenizer")
         tokenizer = load_tokenizer(source)
         files = read_companions(epath.Path(local_path(source)))
-        size = max(size, tokenizer.vocab_size)
-    vocab_size = options.vocab_size or (0 if is_bytes else size)
+        default_vocab_size = max(default_vocab_size, tokenizer.vocab_size)
+    vocab_size = options.vocab_size or (0 if is_bytes else default_vocab_size)
     if source is None or has_ids:
         stream = _read_stream(options, tokenizer, vocab_size)
         return stream, stream.whole.vocab_size, files
@@ -71,8 +73,8 @@ def read_data(
         prepared=options.prepared,
         long="cut" if one_row_each else "split",
     )
-    shape = dataclasses.replace(options.model, vocab_size=vocab_size)
-    data = tokenize_dataset(text, shape, log, rules=rules, scratch=scratch)
+    model_config = dataclasses.replace(options.model, vocab_size=vocab_size)
+    data = tokenize_dataset(text, model_config, log, rules=rules, scratch=scratch)
     return data, vocab_size, files
 
 
@@ -93,6 +95,7 @@ def _read_stream(options: PretrainOptions, tokenizer: Any, vocab_size: int) -> T
 
     corpus = read(options.data)
     held_out = []
+    # From here on, ``read`` uses the training data's vocabulary size.
     vocab_size = corpus.vocab_size
     if options.validation is not None:
         if holds_tokens(options.validation) != bool(options.data and holds_tokens(options.data)):

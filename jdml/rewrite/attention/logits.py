@@ -13,6 +13,11 @@ query has at least one visible key. For a *fully masked* query, the output depen
 
 The last two cases have no simple formula, so ``unfused_fallback`` replays the model's operations
 for such queries. It also does so when the logits could outweigh a fill value such as -10,000.
+
+Besides arithmetic, casts and the softmax, an op can be ``"keep"`` (``where(m, scores, fill)``),
+``"hide"`` (``where(m, fill, scores)``), ``"peak"`` (subtracts the maximum of the row and the op's
+operands) or ``"shift"`` (subtracts another number from each row). A *view* is a symbolic operand
+whose dims are labeled like those of the scores.
 """
 
 import itertools
@@ -67,7 +72,8 @@ class LogitsAnalysis:
         for i in reversed(range(self._softmax_index)):
             num_conditions = len(self.conditions)
             self._analyze_op(ops[i])
-            self._mask_indices += [i] * (len(self.conditions) > num_conditions)
+            is_mask = len(self.conditions) > num_conditions
+            self._mask_indices += [i] if is_mask else []
         self._post_softmax_conditions = {
             x for op in ops[self._softmax_index + 1 :] for x in self._analyze_post_softmax_op(op)
         }
@@ -191,7 +197,8 @@ class LogitsAnalysis:
 
 def _split_where_condition(op: ScoreOp, condition: MaskView) -> list[MaskCondition]:
     """Returns the conditions under which a ``where`` selects the score over the fill value."""
-    return split_condition(condition, frozenset({op.name == "keep"}))
+    value_that_keeps_score = op.name == "keep"
+    return split_condition(condition, frozenset({value_that_keeps_score}))
 
 
 def _is_cast_from_float(view: MaskView) -> bool:

@@ -61,7 +61,8 @@ class GlobalBatchSplit:
     """
 
     def __init__(self, call: PipelineLossCall, count: int) -> None:
-        self._call, self._micro_batches, self._global_trace = call, count, call.trace()
+        self._call, self._micro_batches = call, count
+        self._global_trace = call.trace()
         num_weights = len(jax.tree.leaves((call.params, call.model_state)))
         split_bodies = functools.partial(split_with_derivatives, may_defer=True)
         flow = BatchFlow(
@@ -192,6 +193,7 @@ class GlobalBatchSplit:
             lambda *xs: self._compute_cotangents(dict(zip(inputs, xs, strict=True))),
             axis_env=[(name, 1) for name in self._call.axis_names],
         )(*(x.aval for x in inputs))
+        # Label each input that is a body output, and check that no label reaches a cotangent.
         body_outputs = {x for x, _ in self._body.outputs}
         return not any(
             propagate_labels(cotangent_jaxpr, [frozenset({x} & body_outputs) for x in inputs])
@@ -215,6 +217,8 @@ class GlobalBatchSplit:
         split_outputs = filter_split_arrays(self._differentiated_outputs)
         batched = [*self._batched_inputs, *split_outputs]
 
+        # The model state is (shared inputs, cotangents of the unsplit outputs). The batch is one
+        # list: the batched inputs, followed by the cotangents of the split outputs.
         def pack_arguments(values: Environment, cotangents: Environment) -> tuple[PyTree, PyTree]:
             arrays = [
                 *(values[x] for x, _ in self._batched_inputs),
@@ -230,6 +234,7 @@ class GlobalBatchSplit:
 
         def loss(params: PyTree, shared: PyTree, batch: PyTree, key: Any, index: Any) -> Any:
             micro_batch = BatchChunk(index.reshape(()), self._micro_batches)
+            shared_inputs, unsplit_cotangents = shared
             num_inputs = len(self._batched_inputs)
             pairs = zip(batch, batched, strict=True)
             batch = [
@@ -238,9 +243,10 @@ class GlobalBatchSplit:
             ]
             shared_values = zip(
                 (*self._params, *self._shared_inputs),
-                jax.tree.leaves((params, shared[0])),
+                jax.tree.leaves((params, shared_inputs)),
                 strict=True,
             )
+            # The body looks up its inputs by (variable, form).
             inputs: Environment = {
                 (x, None): y for x, y in (*self._program.constants.items(), *shared_values)
             }
@@ -249,7 +255,7 @@ class GlobalBatchSplit:
             return self._compute_surrogate_loss(
                 micro_batch,
                 inputs,
-                dict(zip(outputs, (*shared[1], *batch[num_inputs:]), strict=True)),
+                dict(zip(outputs, (*unsplit_cotangents, *batch[num_inputs:]), strict=True)),
             )
 
         if values is None or cotangents is None:
@@ -383,7 +389,7 @@ def _decode_from_mean(mean: jax.Array, aval: Any, form: ChunkForm, count: int) -
         x = jax.random.wrap_key_data(x, impl=jax.random.key_impl(jnp.zeros((), aval.dtype)))
     if isinstance(form, SplitDim):
         return form.join(x)
-    if x.ndim == aval.ndim:
+    if x.ndim == aval.ndim:  # The output was averaged directly, without a micro-batch dim.
         return x
     return (
         x.sum(0, x.dtype)

@@ -4,6 +4,9 @@ XLA's partitioner has no direct exchange for some pairs of layouts. It then gath
 lets each device keep a part ("involuntary full rematerialization"). This needs memory for the whole
 array and sends all of its bytes. The functions here find such arrays in the compiled program, with
 the responsible line of the model.
+
+In the HLO, the pattern is an all-gather followed by a dynamic-slice whose offset depends on the
+device's partition id.
 """
 
 import re
@@ -108,6 +111,7 @@ def _find_sliced_operands(
 
 def _depends_on_device(instr: hlo.Instruction, instructions: dict[str, hlo.Instruction]) -> bool:
     """Checks whether an operand is the partition id, or an offset computed from it."""
+    # Offsets are tiny, so the search does not continue through larger arrays.
     sources = _iter_ancestors(instr.operands, instructions, lambda source: source.num_bytes <= 64)
     return any(source.opcode == "partition-id" for source in sources)
 
@@ -146,7 +150,9 @@ class _SourceMap:
     """The tables at the beginning of a program text that map instructions to source lines."""
 
     def __init__(self, text: str) -> None:
+        # Maps a file id to its path, from lines like: 1 "model.py"
         self._files = dict(re.findall(r'^(\d+) "(.*)"$', _extract_table(text, "FileNames"), re.M))
+        # Maps a location id to (path, line), from lines like: 2 {file_name_id=1 ... line=12 ...}
         self._locations = {
             number: (self._files.get(file, "?"), line)
             for number, file, line in re.findall(
@@ -155,6 +161,8 @@ class _SourceMap:
                 re.M,
             )
         }
+        # Maps a frame id to ((path, line), the caller's frame id or 0). The printed parent_frame_id
+        # is the caller's id plus 1.
         self._frames = {
             int(number): (self._locations.get(location, ("?", "0")), int(parent or 1) - 1)
             for number, location, parent in re.findall(

@@ -75,6 +75,10 @@ def advance_position(position: Any, num_steps: int) -> Any:
 def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> None:
     """Moves an iterator from :func:`make_resumable` to the position saved in a checkpoint.
 
+    A ``ResumableLoader`` interprets ``if_resharded`` itself. For other iterators it applies if
+    per-process states were saved by a different number of processes: ``"continue"`` restores the
+    state of process 0, ``"restart"`` leaves the iterator as it is, and ``"refuse"`` raises.
+
     Raises:
       ValueError: the position belongs to different data, or to different data shards.
     """

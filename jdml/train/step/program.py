@@ -5,6 +5,10 @@ the Optax chain in a ``shard_map`` over the workers, where the chain's transform
 Leaves that differ between workers have a leading worker dim, and trees of *flags* mark them with
 True. If the loss returns a *count* of examples or tokens, the workers are weighted by it.
 
+Two settings change the step. With ``partial_axes``, the workers compute one *shared loss* on the
+global batch, and each holds a partial (unreduced) sum of its gradient. With ``local_steps``,
+workers communicate only inside the chain, so metrics keep their worker dim.
+
 The public interface is in ``make.py``. ``InBackwardProgram`` and ``PrivateProgram`` are subclasses.
 """
 
@@ -56,6 +60,7 @@ class StepProgram:
 
     def __init__(self, config: StepConfig) -> None:
         self.config = config
+        # Maps a batch to its number of micro-batches; ``ask_for_micro_batches`` replaces it.
         self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
         self._warns_of_uneven_batch = config.warns_of_uneven_batch
@@ -168,12 +173,19 @@ class StepProgram:
     def step(
         self, state: TrainState, batch: PyTree, *extra_args: Any
     ) -> tuple[TrainState, Metrics]:
-        """Runs one training step, and returns the new state and the metrics."""
+        """Runs one training step, and returns the new state and the metrics.
+
+        1. Compute each worker's gradients, loss, metrics and model state.
+        2. With local steps and ``skip_not_finite``, zero the gradients of non-finite workers.
+        3. Average the metrics, and weight the gradients by the workers' shares of the count.
+        4. Run the Optax chain, and reduce the metrics that are still partial sums.
+        5. Assemble the new state, undoing the update if the step is skipped (``_finish_step``).
+        """
         config, layout = self.config, self.layout
-        if (count := self._choose_num_micro_batches(batch)) != config.accumulate:
-            other = type(self)(dataclasses.replace(config, accumulate=count))
-            other._loss = WorkerLoss(other.config.loss_config, layout)
-            return other.step(state, batch, *extra_args)
+        if (num_micro_batches := self._choose_num_micro_batches(batch)) != config.accumulate:
+            adapted_program = type(self)(dataclasses.replace(config, accumulate=num_micro_batches))
+            adapted_program._loss = WorkerLoss(adapted_program.config.loss_config, layout)
+            return adapted_program.step(state, batch, *extra_args)
         flags = layout.flags
         worker_keys, update_key = make_step_keys(state, config.loss_config.num_workers)
         frozen = extra_args[0] if extra_args else ()
@@ -197,6 +209,7 @@ class StepProgram:
             model_state = self.loss.with_first_worker_keys(
                 model_state, state.model_state, first_key
             )
+        # Changes that the loss made to its parameters arrive among the metrics.
         written_params, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
             written_params = jax.tree.map(_finite_or, written_params, state.params)
@@ -243,6 +256,7 @@ class StepProgram:
         partial_flags = dict.fromkeys(partials, True)
         mean_flags = dict.fromkeys(partials, False)
         with jax.named_scope(UPDATE_SCOPE):
+            # The three tuples are the arguments, their flags, and the flags of the results.
             params, opt_state, means = config.region.run(
                 functools.partial(update_and_average_metrics, update, config.workers),
                 (gradients, written_params, old.opt_state, loss, update_key, shares, partials),
@@ -256,10 +270,11 @@ class StepProgram:
                     partial_flags,
                 ),
                 (flags.params, flags.opt_state, mean_flags),
-                updated=(1, 2),
+                updated=(1, 2),  # Parameters and optimizer state reuse their buffers.
             )
         # The compiler removes the sums that these means replace, unless the chain reads the loss.
-        loss, metrics = means.pop("loss", loss), metrics | means
+        loss = means.pop("loss", loss)
+        metrics = metrics | means
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
 
@@ -283,7 +298,8 @@ class StepProgram:
             privacy=None,
         )
         gradient_fn = WorkerLoss(config, self.layout).make_gradient_fn(config.loss_fn)
-        (keys, _), shared = make_step_keys(state, config.num_workers), SharedInputs(None, frozen)
+        keys, _ = make_step_keys(state, config.num_workers)
+        shared = SharedInputs(None, frozen)
         arguments = self._make_worker_arguments(config, state, batch, keys, shared)
         gradients, losses, metrics, model_state = run_on_workers(
             config, gradient_fn, arguments, self.layout.weight_flags
@@ -342,10 +358,8 @@ class StepProgram:
         shared: SharedInputs,
     ) -> tuple[PyTree, ...]:
         """Splits the batch as ``config`` specifies; returns the arguments of ``run_on_workers``."""
-        batches, self._warns_of_uneven_batch = (
-            split_batch(config, batch, self._warns_of_uneven_batch),
-            False,
-        )
+        batches = split_batch(config, batch, self._warns_of_uneven_batch)
+        self._warns_of_uneven_batch = False  # Only the first trace warns.
         with use_worker_rules(config):
             return state.params, self._prepare_model_state(state), batches, keys, shared
 

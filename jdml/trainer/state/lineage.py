@@ -32,6 +32,7 @@ class CheckpointLineage:
       damaged: For each checkpoint folder, the damaged steps that a restore skipped.
       best_step: The step of a run's best model, if the state was created from that model.
       origin: The checkpoint selected by ``restore(folder, step=)``, until ``fit`` saves the state.
+        Such a state is called *rewound*.
     """
 
     config: Any = None
@@ -39,7 +40,9 @@ class CheckpointLineage:
     damaged: dict[Path, set[int]] = dataclasses.field(default_factory=dict)
     best_step: int | None = None
     origin: RewindOrigin | None = None
+    # The ids of all checkpoints passed to ``add``; ``descends_from`` reads them.
     _ancestors: set[int] = dataclasses.field(default_factory=set)
+    # The subset that ``restrict_to_run`` has not dropped; ``continues`` reads it.
     _current_run_ancestors: set[int] = dataclasses.field(default_factory=set)
 
     def add(self, record: Json) -> None:

@@ -88,6 +88,7 @@ class WorkerLoss:
         self.layout = layout
         self.needs_explicit = False
         self.split_report: CutReport | None = None
+        # True while the one-time check of the objective is still due.
         self._checks_objective = not config.loss_per_part
         specs = unwrap_lookahead(layout.param_specs)
         self._specs = LossWeights(specs, layout.frozen_specs, layout.model_state_specs)
@@ -122,24 +123,27 @@ class WorkerLoss:
         With ``config.partial_axes``, the function runs once on the global batch. Each gradient then
         has a leading dim with one partial gradient per worker, and the metrics include partial sums
         of the loss and the metrics (``with_partial_metrics``).
+
+        With a ``weighting_axis``, a loss that reports a count (of tokens, for example) is
+        multiplied by ``count / mean count`` over that mesh axis.
         """
-        gradients, mesh = self._make_accumulating_fn(loss_fn, weighting_axis), self.config.mesh
+        gradient_fn, mesh = self._make_accumulating_fn(loss_fn, weighting_axis), self.config.mesh
         axes = self._deferred.axes
 
         def with_deferred_sums(
             params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, shared: SharedInputs
         ) -> GradientResult:
-            def function(others: PyTree, batch: PyTree) -> GradientResult:
-                return gradients(*others[:2], batch, *others[2:])
+            def function(non_batch_args: PyTree, batch: PyTree) -> GradientResult:
+                return gradient_fn(*non_batch_args[:2], batch, *non_batch_args[2:])
 
-            others = params, state, key, shared
+            non_batch_args = params, state, key, shared
             if not self._deferred.are_workers:
-                return call_with_deferred_reductions(function, others, batch, axes, mesh)
+                return call_with_deferred_reductions(function, non_batch_args, batch, axes, mesh)
             if not axes:  # a single worker
-                full, *results = function(others, batch)
+                full, *results = function(non_batch_args, batch)
                 return jax.tree.map(lambda x: x[None], full), *results
             select = select_small_metrics if self.config.piggybacks_metrics else lambda _: {}
-            result = call_for_partial_gradients(function, others, batch, axes, mesh, select)
+            result = call_for_partial_gradients(function, non_batch_args, batch, axes, mesh, select)
             self.exact_gradients = tuple(
                 x for x, flag in leaves_with_paths(result.is_exact) if flag
             )
@@ -151,7 +155,7 @@ class WorkerLoss:
                 state,
             )
 
-        return with_deferred_sums if axes or self._deferred.are_workers else gradients
+        return with_deferred_sums if axes or self._deferred.are_workers else gradient_fn
 
     def _make_accumulating_fn(
         self, loss_fn: Callable[..., Any], weighting_axis: WorkerAxis | None
@@ -166,6 +170,7 @@ class WorkerLoss:
             return self._make_averaging_fn(loss, count)
         if not isinstance(loss_fn, StagedLoss):
             return functools.partial(self._accumulate_exactly, loss)
+        # A pipeline (StagedLoss) accumulates exactly by repeating its schedule, if it can.
         if (accumulating_pipeline := loss_fn.in_rounds(count)) is None:
             return self._make_averaging_fn(loss, count)
         full_batch_fn = self._make_averaging_fn(
@@ -178,8 +183,12 @@ class WorkerLoss:
     def _make_averaging_fn(self, loss: DifferentiatedLoss, count: int) -> WorkerGradientFn:
         """Returns a gradient function that averages the losses of ``count`` micro-batches."""
         constrained = functools.partial(self._check_and_constrain, loss, count)
-        single = functools.partial(self.call_loss, constrained, use_workarounds=True)
-        return single if count == 1 else functools.partial(average_micro_batches, single, count)
+        micro_batch_fn = functools.partial(self.call_loss, constrained, use_workarounds=True)
+        return (
+            micro_batch_fn
+            if count == 1
+            else functools.partial(average_micro_batches, micro_batch_fn, count)
+        )
 
     def call_loss(
         self,
@@ -242,7 +251,10 @@ class WorkerLoss:
         *arguments: PyTree,
         constrains: bool = True,
     ) -> GradientResult:
-        """Calls ``loss``, checking its objective and constraining its activations in one trace."""
+        """Calls ``loss``, checking its objective and constraining its activations in one trace.
+
+        ``arguments`` are ``(weights, batch, key, loss scale)``.
+        """
         config = self.config
         if isinstance(config.loss_fn, StagedLoss) and not config.loss_fn.whole_batch:
             micro_batches *= config.loss_fn.micro_batches
@@ -272,7 +284,11 @@ class WorkerLoss:
         key: jax.Array,
         shared: SharedInputs,
     ) -> GradientResult:
-        """Differentiates the loss on the full batch, and splits the jaxpr into micro-batches."""
+        """Differentiates the loss on the full batch, and splits the jaxpr into micro-batches.
+
+        If no exact split exists, the micro-batches' losses are averaged instead. With
+        ``config.must_be_exact``, that case raises ``InexactMicroBatchesError``.
+        """
         config, count = self.config, self.config.accumulate
         batch = join_micro_batches(config, micro_batches)
 
