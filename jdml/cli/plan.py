@@ -106,21 +106,23 @@ def model_of(options: Options) -> TransformerConfig:
       ValueError: there is no such preset, folder or file, or the fields contradict each other.
     """
     given = {name: getattr(options, name) for name in ("remat", "dtype", "attention")}
-    changes = {name: value for name, value in given.items() if value is not None}
+    overrides = {name: value for name, value in given.items() if value is not None}
     if options.attention is not None:
-        changes["flatten_tokens"] = options.attention not in DIVIDED
-        changes["seq_order"] = "zigzag" if options.attention in ("ring", "gather") else "contiguous"
+        overrides["flatten_tokens"] = options.attention not in DIVIDED
+        overrides["seq_order"] = (
+            "zigzag" if options.attention in ("ring", "gather") else "contiguous"
+        )
     path = Path(options.model)
     file = path if path.suffix == ".json" else path / CONFIG
-    usual = {"remat": "full", "dtype": "bfloat16"} | changes
+    with_defaults = {"remat": "full", "dtype": "bfloat16"} | overrides
     family, _, size = options.model.partition("-")
     if file.is_file():  # first, because its name may begin like a preset's
         fields = read_json(file)
         if "model_type" not in fields:
-            return _of_fields(fields | changes, file)
-        config = dataclasses.replace(read_config(fields, str(file))[1], **usual)
+            return _config_from_fields(fields | overrides, file)
+        config = dataclasses.replace(read_config(fields, str(file))[1], **with_defaults)
     elif family in ("llama3", "gpt2", "mixtral", "qwen3_5") and size:
-        config = getattr(presets, family)(size, **usual)
+        config = getattr(presets, family)(size, **with_defaults)
     else:
         raise ValueError(
             f"--model {options.model}: expected llama3-8b, llama3-70b, mixtral-8x7b, "
@@ -132,7 +134,7 @@ def model_of(options: Options) -> TransformerConfig:
     return config
 
 
-def _of_fields(fields: dict[str, Any], file: Path) -> TransformerConfig:
+def _config_from_fields(fields: dict[str, Any], file: Path) -> TransformerConfig:
     known = {one.name for one in dataclasses.fields(TransformerConfig)}
     if unknown := sorted(fields.keys() - known):
         raise ValueError(

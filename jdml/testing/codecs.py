@@ -63,6 +63,7 @@ class _Trial:
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
+        # 512, rounded up to whole blocks of the codec.
         self.length = length = -(-512 // codec.granularity) * codec.granularity
         self.rows = np.random.default_rng(0).standard_normal((3, length)).astype(np.float32)
 
@@ -157,6 +158,7 @@ class _Trial:
             self.expect(_equal(decoded[0], decoded[1]), "equal rows must decode equally")
 
     def rows_are_independent(self) -> None:
+        # Scale the middle row, and compare the payloads of the other two.
         changed = self.rows * np.array([[1], [1000], [1]], np.float32)
         before, after = (
             [leaf[::2] for leaf in jax.tree.leaves(self.run(rows)[0])]

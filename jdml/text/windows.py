@@ -3,6 +3,10 @@
 The input comes from ``tokenize``, one *job* (batch of documents) at a time; a long text arrives in
 several *fragments*. A document of more than ``seq_len + 1`` tokens is rejected, split into
 window-sized *pieces*, truncated or dropped.
+
+A job's ``Result`` is ``(documents, summary)``. The highest bit of a token, ``COUNTS``, is set if
+the token contributes to the loss. ``token >= COUNTS`` tests that bit, and ``token & ~COUNTS`` is
+the token's id.
 """
 
 import dataclasses
@@ -111,7 +115,10 @@ class Windows:
         return Chunk(tokens, lengths, np.array(is_continued, np.bool_))
 
     def _pieces(self, document: TokenizedText) -> Iterator[MaskedTokens]:
-        """Yields a document's pieces; consecutive pieces overlap by one token."""
+        """Yields a document's pieces; consecutive pieces overlap by one token.
+
+        Unless this is the last fragment, the remainder is saved in ``rest`` for the next call.
+        """
         size = self.seq_len + 1
         tokens = np.concatenate([self.rest, document.tokens]) if self.num_seen else document.tokens
         total = self.num_seen + document.tokens.size
@@ -134,7 +141,7 @@ class Windows:
         for document in documents:
             total += document.tokens.size
             yield total, document
-            total *= not document.is_last
+            total = 0 if document.is_last else total
 
     def _refuse_long(self, results: Iterable[Result]) -> NoReturn:
         size, enough = self.seq_len + 1, self.enough or 0
@@ -142,13 +149,16 @@ class Windows:
         where, at_least = "", ""
         for total, document in self._totals(x for documents, _ in results for x in documents):
             num_tokens += document.tokens.size
+            # Count each long document once, at the fragment that first exceeds the window.
             num_long += total - document.tokens.size <= size < total
             if total > longest:
                 longest, where = total, document.where
             if total > enough or (num_long and num_tokens > _MAX_READ_ON):
                 at_least = "at least "
                 break
-        others = f"; it is the longest of {at_least}{num_long:,} such documents" * (num_long > 1)
+        others = (
+            f"; it is the longest of {at_least}{num_long:,} such documents" if num_long > 1 else ""
+        )
         remedy = "long documents be split, cut or dropped (--long split, cut or drop)."
         if self.max_seq_len is not None and longest - 1 > self.max_seq_len:
             remedy = f"The model has {self.max_seq_len:,} positions, so let {remedy}"

@@ -247,8 +247,12 @@ class DataflowGraph:
         self.num_shard_maps = 0
         self.scope = GraphScope()
         self.sizes: list[int] = []
+        # The union-find forest of `join`, indexed by DimId.
         self._parents: list[DimId] = []
+        # The pairs from `join_reshaped`. Whether they merge depends on the number of shards, so
+        # `_find_dim_groups` applies them to a copy of the forest.
         self._reshapes: list[tuple[ImpliedCollective, ImpliedCollective]] = []
+        # The cache of `get_dim_groups`, keyed by the number of shards.
         self._dim_groups: dict[int, DimGroups] = {}
 
     def new_array(self, aval: Any) -> GraphArray:
@@ -263,7 +267,7 @@ class DataflowGraph:
     def join(self, dims: Iterable[DimId], others: Iterable[DimId]) -> None:
         """Merges the groups of each pair of equally sized dims, except broadcast dims of size 1."""
         for a, b in zip(dims, others, strict=False):
-            if self.sizes[a] == self.sizes[b] > 1:
+            if self.sizes[a] == self.sizes[b] and self.sizes[b] > 1:
                 self._parents[find_root(self._parents, a)] = find_root(self._parents, b)
 
     def find_root(self, dim: DimId) -> DimId:

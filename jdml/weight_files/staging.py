@@ -83,10 +83,11 @@ def destination(path: Any, caller: str, description: str, field: str) -> epath.P
 
 
 def write_folders(*folders: Contents, before_moving: Callable[[], object] = lambda: None) -> None:
-    """Writes all new files, and then moves them into place; an error leaves the earlier files.
+    """Writes all new files, and then moves them into place.
 
-    Call it on every process. Only the first one writes and calls ``before_moving``; all return when
-    the files are in place, however long that takes.
+    An error before the moves leaves the earlier files intact. Call it on every process. Only the
+    first one writes and calls ``before_moving``; all return when the files are in place, however
+    long that takes.
     """
     is_first = jax.process_index() == 0
     with contextlib.ExitStack() as stack:

@@ -29,33 +29,36 @@ def pack(payload: Payload) -> jax.Array:
     which are padded with less than a line of zeros. On TPU, XLA's all-to-all of a 17 MB payload is
     a program of 9 MB for a few long rows, and of 0.1 MB with lines (v5e, libtpu 0.0.51).
     """
-    line = _line(payload)
-    in_lines, in_rows = [], []
+    line_size = _line(payload)
+    line_planes, flat_planes = [], []
     for x in jax.tree.leaves(payload):
-        rest = math.prod(x.shape[1:])
-        if line and rest % line == 0:
-            in_lines += _planes(x.reshape(x.shape[0], rest // line, line))
+        row_size = math.prod(x.shape[1:])
+        if line_size and row_size % line_size == 0:
+            line_planes += _planes(x.reshape(x.shape[0], row_size // line_size, line_size))
         else:
-            in_rows += _planes(x.reshape(x.shape[0], rest))
-    if not line:
-        return _joined(in_rows)
-    if in_rows:
-        missing = -sum(x.shape[1] for x in in_rows) % line
-        in_rows.append(jnp.zeros((in_rows[0].shape[0], missing), jnp.uint8))
-        in_lines.append(_joined(in_rows).reshape(in_rows[0].shape[0], -1, line))
-    return _joined(in_lines)
+            flat_planes += _planes(x.reshape(x.shape[0], row_size))
+    if not line_size:
+        return _joined(flat_planes)
+    if flat_planes:
+        padding = -sum(x.shape[1] for x in flat_planes) % line_size
+        flat_planes.append(jnp.zeros((flat_planes[0].shape[0], padding), jnp.uint8))
+        line_planes.append(_joined(flat_planes).reshape(flat_planes[0].shape[0], -1, line_size))
+    return _joined(line_planes)
 
 
 def unpack(buffer: jax.Array, like: Payload) -> Payload:
     """The inverse of :func:`pack`; ``like`` gives shapes and dtypes (its row count is ignored)."""
     leaves, treedef = jax.tree.flatten(like)
-    line, num_rows, start = _line(like), buffer.shape[0], 0
+    line_size = _line(like)
+    num_rows = buffer.shape[0]
+    start = 0
     out: list[jax.Array | None] = [None] * len(leaves)
     sizes = [math.prod(x.shape[1:]) for x in leaves]
-    if line:
+    # The arrays that fill whole lines come first. The others are read from the flattened rest.
+    if line_size:
         for i, x in enumerate(leaves):
-            if sizes[i] % line == 0:
-                out[i], start = _read(buffer, start, sizes[i] // line, x)
+            if sizes[i] % line_size == 0:
+                out[i], start = _read(buffer, start, sizes[i] // line_size, x)
         buffer, start = buffer[:, start:].reshape(num_rows, -1), 0
     for i, x in enumerate(leaves):
         if out[i] is None:
@@ -77,6 +80,7 @@ def _line(payload: Payload) -> int | None:
 
 
 def _planes(x: jax.Array) -> list[jax.Array]:
+    """Returns one ``uint8`` array shaped like ``x`` per byte of its dtype, lowest byte first."""
     bits = _bits(x)
     return [(bits >> (8 * i) if i else bits).astype(jnp.uint8) for i in range(x.dtype.itemsize)]
 
@@ -86,7 +90,10 @@ def _joined(arrays: list[jax.Array]) -> jax.Array:
 
 
 def _read(buffer: jax.Array, start: int, size: int, like: jax.Array) -> tuple[jax.Array, int]:
-    """Reads the array whose planes of ``size`` bytes begin at ``start``, and returns its end."""
+    """Reassembles an array from its planes; returns it and the index after its last plane.
+
+    ``start`` and the plane length ``size`` count along dim 1 of ``buffer``, in bytes or lines.
+    """
     word = _word(like.dtype)
     # The first plane is not shifted, because XLA for TPU makes a copy even for a shift by 0.
     bits = buffer[:, start : start + size].astype(word)

@@ -1,4 +1,9 @@
-"""A round of averaging over a graph, ``x_i <- sum_j W_ij x_j``, with ``ppermute``."""
+"""A round of averaging over a graph, ``x_i <- sum_j W_ij x_j``, with ``ppermute``.
+
+``x_i`` is the value of worker i, and W is the graph's mixing matrix. A graph cycles through
+``graph.period`` matrices, one per round. The edges of a round are split into permutations, each of
+which is one ``ppermute``. Leaves are sent concatenated into flat vectors, the *buckets*.
+"""
 
 import dataclasses
 from typing import Any
@@ -68,12 +73,14 @@ def mix(
     """
     received, sent = neighbour_sum(x, axis, graph, step, codec, key)
     diagonals = jnp.asarray([np.diag(m) for m in graph.matrices], jnp.float32)
-    number = 0 if graph.period == 1 or step is None else step % graph.period
-    own = diagonals[number, jax.lax.axis_index(axis)]  # W_ii, the worker's weight for itself
+    round_index = 0 if graph.period == 1 or step is None else step % graph.period
+    self_weight = diagonals[
+        round_index, jax.lax.axis_index(axis)
+    ]  # W_ii, the worker's weight for itself
 
     def combine(x: jax.Array, received: jax.Array, sent: jax.Array) -> jax.Array:
         mine = x.astype(jnp.float32)
-        mine = own * mine if codec is None else mine - (1 - own) * sent
+        mine = self_weight * mine if codec is None else mine - (1 - self_weight) * sent
         return (mine + received).astype(x.dtype)
 
     return jax.tree.map(combine, x, received, sent)
@@ -102,11 +109,11 @@ def neighbour_sum(
         return jax.tree.map(jnp.zeros_like, sent), sent
     me = jax.lax.axis_index(axis)
 
-    def exchange(number: int, vector: jax.Array, _: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def exchange(bucket_index: int, vector: jax.Array, _: jax.Array) -> tuple[jax.Array, jax.Array]:
         payload: Any = vector
         if codec is not None:
-            draws = key_of(key, number, me) if codec.needs_key else None
-            payload = codec.encode_rows(vector[None], draws)
+            codec_key = key_of(key, bucket_index, me) if codec.needs_key else None
+            payload = codec.encode_rows(vector[None], codec_key)
         # Without the barrier XLA would fuse the encoding into each use and compute it several
         # times.
         payload = jax.lax.optimization_barrier(payload)
@@ -117,7 +124,7 @@ def neighbour_sum(
                 return buffer
             return codec.decode_rows(unpack(buffer, payload), vector.size)[0]
 
-        def carried_by(permutations: tuple[Permutation, ...]) -> jax.Array:
+        def sum_received(permutations: tuple[Permutation, ...]) -> jax.Array:
             total = mark_varying(jnp.zeros_like(vector), axis)
             for permutation in permutations:
                 received = permute(buffer, axis, permutation.pairs)
@@ -131,12 +138,12 @@ def neighbour_sum(
 
         rounds = graph.permutations
         if graph.period == 1:
-            received = carried_by(rounds[0])
+            received = sum_received(rounds[0])
         elif isinstance(step, (int, np.integer)):
-            received = carried_by(rounds[step % graph.period])
+            received = sum_received(rounds[step % graph.period])
         else:
             assert step is not None
-            branches = [lambda r=r: carried_by(r) for r in rounds]
+            branches = [lambda r=r: sum_received(r) for r in rounds]
             with jax.named_scope(f"branch.{ROUND}"):
                 received = jax.lax.switch(step % graph.period, branches)
         sent = payload if codec is None else codec.decode_rows(payload, vector.size)[0]

@@ -53,7 +53,8 @@ class Window:
     size: int
 
     def __getitem__(self, where: slice, /) -> Floats:
-        if (both := overlap(where, self.span)) == where:
+        both = overlap(where, self.span)
+        if both == where:
             return self.local[_relative(self.span, where)]
         values = np.zeros(where.stop - where.start, np.float32)
         if both:
@@ -71,6 +72,8 @@ class Patchwork:
 
     If a round updates only a range of the global model, the new model shares the remaining elements
     with the previous one.
+
+    Each patch is ``(span, vector)``, and supplies ``vector[span]`` at the same indices.
     """
 
     size: int
@@ -79,6 +82,7 @@ class Patchwork:
     def __getitem__(self, where: slice, /) -> Floats:
         where = slice(*where.indices(self.size)[:2])
         patches = _patches(self, where)
+        # If one patch covers the whole range, no copy is needed.
         if patches and patches[0][0] == where:
             return patches[0][1][where]
         values = np.zeros(where.stop - where.start, np.float32)
@@ -196,18 +200,19 @@ class _FileVector:
         offset, length = self._range(where)
         if not length:
             return np.empty(0, np.float32)
-        before = offset % mmap.ALLOCATIONGRANULARITY
+        # A mapping must start at an aligned offset, so it includes some preceding bytes.
+        lead_bytes = offset % mmap.ALLOCATIONGRANULARITY
         flags = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
         with _explained(self._file.folder, self.size):
             pages = _Mapped(
                 self._file.descriptor,
-                before + 4 * length,
+                lead_bytes + 4 * length,
                 flags,
                 mmap.PROT_READ,
-                offset=offset - before,
+                offset=offset - lead_bytes,
             )
         pages.vector = self
-        return np.frombuffer(pages, np.float32, length, before)
+        return np.frombuffer(pages, np.float32, length, lead_bytes)
 
     def __setitem__(self, where: slice, values: Floats, /) -> None:
         offset, length = self._range(where)

@@ -2,6 +2,8 @@
 
 The messages are derived from the record of each round, which lists the accepted weight updates
 (*changes*). They also warn of duplicate data, slow links and lost work.
+
+An *island* trains its own copy of the model. A *round* merges the islands' updates.
 """
 
 import collections
@@ -25,10 +27,11 @@ class ProgressLog:
     def __init__(self, member: Member) -> None:
         self._member, self._log = member, member.context.log
         self._num_steps = member.context.num_steps
-        self._tokens = collections.Counter[str]()  # since the last line
-        self._names: set[str] = set()
-        self._same_data: set[str] = set()
-        self._tenth = 0
+        self._tokens = collections.Counter[str]()  # per island, since the last progress message
+        self._names: set[str] = set()  # contributors covered by earlier progress messages
+        self._same_data: set[str] = set()  # peers already reported for duplicate data
+        self._tenth = 0  # the tenth of the job in which progress was last logged
+        # Whether the one-time messages about lengthened rounds and late rounds were logged.
         self._is_stretched = self._has_warned = False
 
     def on_model(self, record: Record, source: str) -> None:
@@ -48,9 +51,9 @@ class ProgressLog:
                     f"round {record.round} scaled the change of {change.name} by "
                     f"{change.clip:.2g}: it is much larger than the others"
                 )
-        self._on_contributors(record)
-        self._on_length(record)
-        stream = self._member.heartbeat.written.stream
+        self._report_contributors(record)
+        self._report_round_length(record)
+        stream = self._member.heartbeat.written.stream  # a digest of the first batch
         for peer in self._member.rounds.peers.living():
             if peer.stream and peer.stream == stream and peer.name not in self._same_data:
                 self._same_data.add(peer.name)
@@ -59,7 +62,7 @@ class ProgressLog:
                     "each its own data, or order the data with island.seed()"
                 )
 
-    def _on_contributors(self, record: Record) -> None:
+    def _report_contributors(self, record: Record) -> None:
         total, tokens = self._num_steps, self._tokens
         tenth = LINES * record.step // total
         if not tokens.total() or (tenth == self._tenth and tokens.keys() <= self._names):
@@ -71,7 +74,8 @@ class ProgressLog:
         self._tenth, self._names = tenth, self._names | tokens.keys()
         tokens.clear()
 
-    def _on_length(self, record: Record) -> None:
+    def _report_round_length(self, record: Record) -> None:
+        """Reports, once each, that rounds were lengthened, or that they are too few and late."""
         job = self._member.job
         is_stretched = not job.is_automatic and record.every > job.least_every
         if is_stretched and not self._is_stretched:

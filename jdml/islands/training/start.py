@@ -1,5 +1,8 @@
 """Joins a training run to a job of islands, or creates the job if the store is empty.
 
+An *island* is a group of processes that trains its own copy of the model. The islands of a *job*
+merge their updates through a *store*, a shared folder or bucket. ``run.json`` defines the job.
+
 Process 0 joins (:func:`join`). If all processes can reach the store, :func:`share_work` then shards
 the encoding, transfers and merging across them, in *parts*: ranges of the flattened weights with
 one store object each.
@@ -84,15 +87,16 @@ def join(island: Island, start: Start, weights: Vector, log: Log) -> Joined:
       ValueError: the store has another job, or the name is in use.
       OSError: the store cannot be used.
     """
+    # `spec` has a fresh random id, so the job has that id only if this call creates it.
     clock, total, spec = Clock(), start.num_steps, _specification(island, start, weights)
-    place, me = _connection(island), joining.this_process(start.about_me, clock)
+    connection, me = _connection(island), joining.this_process(start.about_me, clock)
 
     def attempt() -> tuple[Job, Claim]:
-        store = with_key(place, island.key, create=True)
+        store = with_key(connection, island.key, create=True)
         job = joining.open_job(store, spec, start.files, start.scratch, start.has_trained)
         extends = joining.check_length(job, island.name, total, clock, log)
-        last = job.newest_record()
-        if last.step >= total:
+        newest_record = job.newest_record()
+        if newest_record.step >= total:
             joining.check_is_needed(job, island.name, start.about_me.get("corpus"))
         lost = joining.lost_steps(job, job.member(island.name))
         claim, where = joining.claim_name(job, island, me, clock, log), job.store.name
@@ -104,35 +108,36 @@ def join(island: Island, start: Start, weights: Vector, log: Log) -> Joined:
             store.put(f"lengths/{total}", b"")
         elif job.spec["id"] == spec["id"]:
             log(f"creates a new job of {total} steps in {where}; no other island has joined")
-        elif last.step >= total:
+        elif newest_record.step >= total:
             log(f"nothing to train: the job in {where} is finished; loading its final model")
         else:
-            progress = f"at step {last.step} of {total}"
+            progress = f"at step {newest_record.step} of {total}"
             log(f"joins the job that {job.spec['creator']} created in {where}, {progress}")
         if lost:
             log(
                 f"has lost the steps {lost[0]} to {lost[-1]}, which its previous launch had not "
                 "sent"
             )
-        lives = job.lives()
-        if 0 < len(plain := [x["name"] for x in lives if not x.get("privacy")]) < len(lives):
+        launches = job.lives()
+        no_dp = [x["name"] for x in launches if not x.get("privacy")]
+        if 0 < len(no_dp) < len(launches):
             log(
-                f"the job has private islands, but {plain[-1]} trains without a privacy budget, so "
+                f"the job has private islands, but {no_dp[-1]} trains without a privacy budget, so "
                 "no export will call the model private"
             )
         return job, claim
 
     job, claim = joining.retry(attempt, island, clock, log)
-    first, digest = job.committed(0), spec["digest"]
+    initial, digest = job.committed(0), spec["digest"]
     if job.spec["id"] != spec["id"]:  # the digest follows the job's format and parts
-        digest = digest_of_model(first_values(island, weights), job.layout, first.format)
-    if digest != first.digest and not start.has_trained:
+        digest = digest_of_model(first_values(island, weights), job.layout, initial.format)
+    if digest != initial.digest and not start.has_trained:
         log(
-            f"its initial weights differ by rounding from {first.author}'s; using that island's "
+            f"its initial weights differ by rounding from {initial.author}'s; using that island's "
             "weights instead"
         )
     claim = claim._replace(heartbeat=dataclasses.replace(claim.heartbeat, stream=start.stream))
-    return Joined(job, claim, digest == first.digest)
+    return Joined(job, claim, digest == initial.digest)
 
 
 def check_may_join(
@@ -204,7 +209,8 @@ def _specification(island: Island, start: Start, weights: Vector) -> dict[str, A
     sketch = joining.sketch(start.layout, weights, len(start.spec["leaves"]))
     if not np.isfinite(sketch).all():
         raise ValueError("Some of the initial weights are not finite; no island can train them.")
-    part_bytes = usual_part_bytes(start.layout, link := _link_of_new_job(island, start.layout))
+    link = _link_of_new_job(island, start.layout)
+    part_bytes = usual_part_bytes(start.layout, link)
     layout = FlatLayout(start.layout.shapes, island.rule, part_bytes=part_bytes)
     rounds = None if island.every == "auto" else math.ceil(start.num_steps / island.every)
     return {
@@ -218,7 +224,7 @@ def _specification(island: Island, start: Start, weights: Vector) -> dict[str, A
         "num_rounds": rounds,  # as planned; only for the programs of users
         "part_bytes": part_bytes,
         "even_parts": True,
-        # The upload of a stored model yields the link to a change only between two objects.
+        # An update can interrupt the upload of a stored model only between two objects.
         "object_size": min(part_bytes // 2 if link else math.inf, stored_model.OBJECT_SIZE),
         "digest": digest_of_model(first_values(island, weights), layout, 2),
         "digest_format": 2,

@@ -112,21 +112,21 @@ def load(model: lora.Model, path: Any) -> lora.Model:
     if not file.exists():
         raise ValueError(f"load_adapters: there is no {file}; expected what save_adapters wrote")
     entries, adapters = safetensors.read_header(file), _read_adapters(file)
-    layers = {where: layer for where, layer in modules_of(model) if can_adapt(layer)}
-    others = {name: x for name, x in _variables(model).items() if name in entries}
-    shapes = {name: x.shape for name, x in others.items()}
-    for where in adapters.keys() & layers.keys():
-        of_factors = lora.factor_shapes(layers[where], adapters[where]["rank"])
-        shapes.update(zip(_factor_names(where), of_factors, strict=True))
-    _check_shapes(file, {name: x.shape for name, x in entries.items()}, shapes)
+    layers = {layer_path: layer for layer_path, layer in modules_of(model) if can_adapt(layer)}
+    other_variables = {name: x for name, x in _variables(model).items() if name in entries}
+    expected_shapes = {name: x.shape for name, x in other_variables.items()}
+    for layer_path in adapters.keys() & layers.keys():
+        factor_shapes = lora.factor_shapes(layers[layer_path], adapters[layer_path]["rank"])
+        expected_shapes.update(zip(_factor_names(layer_path), factor_shapes, strict=True))
+    _check_shapes(file, {name: x.shape for name, x in entries.items()}, expected_shapes)
 
     def read(name: str) -> np.ndarray:
         return Place(file, entries[name]).read()
 
-    for where, about in adapters.items():
-        a, b = map(read, _factor_names(where))
-        lora.attach_factors(layers[where], a, b, about["alpha"] / about["rank"])
-    for name, x in others.items():
+    for layer_path, settings in adapters.items():
+        a, b = map(read, _factor_names(layer_path))
+        lora.attach_factors(layers[layer_path], a, b, settings["alpha"] / settings["rank"])
+    for name, x in other_variables.items():
         x.set_value(lora.placed(read(name).astype(x.dtype), lora.mesh_sharding(x)))
     return model
 

@@ -11,6 +11,9 @@ in the length of the sequence.
 A GPU's host would have to wait for the device to decide whether to skip a round (one step of the
 ring). In contiguous order a device therefore computes the masked rounds too, and discards them.
 This takes no longer, because the last device has no round to skip.
+
+A *chunk* is a run of consecutive positions: a device has two in zigzag order, and otherwise one.
+``held`` has the keys and values of a round, ``[2, batch, kv_heads, local seq, head_dim]``.
 """
 
 from collections.abc import Iterator
@@ -129,14 +132,16 @@ class FusedRing(Ring):
         self, number: Any, sums: Gradients, saved: Any, held: jax.Array, limits: Limits
     ) -> Gradients:
         """Adds the gradients of round ``number`` to ``sums``; see ``Ring``."""
-        query, *of_queries = saved
+        query, *per_query = saved
         for calls in self._calls(number, held.shape[-2], limits):
 
             def add(index: jax.Array, sums: Gradients, calls: _Calls = calls) -> Gradients:
                 pair = calls.pairs.pair(index)
-                results = (block_at(x, pair.queries, calls.size, _SEQ) for x in of_queries)
-                found = calls.kernel.backward(*calls.inputs(pair, query, held), *results)
-                new = Gradients(*(jnp.where(calls.used, x, 0).astype(jnp.float32) for x in found))
+                results = (block_at(x, pair.queries, calls.size, _SEQ) for x in per_query)
+                tile_grads = calls.kernel.backward(*calls.inputs(pair, query, held), *results)
+                new = Gradients(
+                    *(jnp.where(calls.used, x, 0).astype(jnp.float32) for x in tile_grads)
+                )
                 return Gradients(
                     add_at(sums.query, grouped(new.query, held.shape[2]), pair.queries),
                     add_at(sums.key, new.key, pair.keys, _SEQ),
@@ -153,25 +158,29 @@ class FusedRing(Ring):
 
     def _calls(self, number: Any, length: int, limits: Limits) -> Iterator[_Calls]:
         """Yields the kernel calls for the keys of round ``number``; round 0 has the local keys."""
-        is_own = isinstance(number, int) and number == 0
-        size = length if is_own or not self.causal else length // self.num_chunks
+        has_local_keys = isinstance(number, int) and number == 0
+        size = length if has_local_keys or not self.causal else length // self.num_chunks
         if needs_mask(limits):
             size = masked_block(length // self.num_chunks)
         mask = Mask(*self.labels_of_round(number, length, limits), False, limits.window)
-        whole = _Calls(Kernel(False), all_pairs(length, length, size), size, mask)
+        non_causal = _Calls(Kernel(False), all_pairs(length, length, size), size, mask)
         if not self.causal:
-            yield whole
-        elif is_own:
+            yield non_causal
+        elif has_local_keys:
+            # Only tiles on the diagonal need the causal kernel.
             diagonal = BlockPairs(length // size, lambda i: BlockPair(i * size, i * size))
             yield _Calls(Kernel(True, self.window), diagonal, size, mask)
             if size < length:
+                # The tiles below the diagonal form a smaller triangle, shifted down by one tile.
                 count, pair = causal_pairs(length - size, size)
                 below = BlockPairs(count, lambda i: BlockPair(pair(i).queries + size, pair(i).keys))
-                yield whole._replace(pairs=below)
+                yield non_causal._replace(pairs=below)
         elif self.order == "zigzag":
-            yield whole._replace(pairs=self.pairs_of_round(number, length, size))
+            yield non_causal._replace(pairs=self.pairs_of_round(number, length, size))
         else:
-            yield whole._replace(used=number <= jax.lax.axis_index(self.axis))
+            # The keys come from `number` devices back. If that wraps around the ring, they follow
+            # all local queries, and the results are discarded.
+            yield non_causal._replace(used=number <= jax.lax.axis_index(self.axis))
 
 
 def needs_mask(limits: Limits) -> bool:

@@ -28,6 +28,7 @@ from jdml.models.pretrained.answers import (
 )
 from jdml.models.pretrained.chat_template import Message, Rendered, Span, TemplateError
 
+# The delimiters of a thinking block, such as <think>, [THINK] and <|channel>.
 _OPENS_THOUGHT = re.compile(r"<\|channel>|[<\[][\w:]*think\w*[>\]]", re.IGNORECASE)
 _CLOSES_THOUGHT = re.compile(r"<channel\|>|[<\[]/[\w:]*think\w*[>\]]", re.IGNORECASE)
 
@@ -51,7 +52,17 @@ class Sample(NamedTuple):
 def prompted_samples(render: Render, messages: Sequence[Message], text: str) -> Iterator[Sample]:
     """Splits a conversation into examples in which answers follow their inference-time prompts.
 
-    ``text`` is the rendering of the whole conversation.
+    An answer is *misplaced* if its prompt is not a prefix of ``text``. From last to first, each
+    misplaced answer is trained in the first of these texts that works:
+
+    1. the rendering of the conversation up to that answer, if it starts with the prompt;
+    2. the prompt concatenated with the answer;
+    3. ``text``, like all other answers. That example then has ``follows_prompts=False``.
+
+    Args:
+      render: A function ``(messages, add_generation_prompt) -> text``.
+      messages: The conversation.
+      text: The rendering of the whole conversation.
     """
     # Prompts are not cached, because their total size is quadratic in the conversation's length.
     misplaced = _misplaced(render, messages, text)
@@ -101,14 +112,14 @@ def with_loss_on(messages: Sequence[Message], numbers: Collection[int]) -> list[
 
 def _misplaced(render: Render, messages: Sequence[Message], text: str) -> list[int]:
     """Returns the indices of the answers with a loss whose prompts are not prefixes of ``text``."""
-    found = []
+    indices = []
     for n, message in enumerate(messages):
         try:
             if n and has_loss(message) and not text.startswith(render(messages[:n], True)):
-                found.append(n)
+                indices.append(n)
         except TemplateError:  # some templates need a question, so there is no prompt
             continue
-    return found
+    return indices
 
 
 def _after_prompt(
@@ -121,11 +132,11 @@ def _after_prompt(
     joined = prompt + text[start:]
     # An answer must neither be in a thinking block that it never closes, nor close a block that
     # the prompt has closed. Messages may mention the tags, so the count need not be 0.
-    usual = _open_thoughts(text), _open_thoughts(render(messages[:-1], False))
-    return joined if _open_thoughts(joined) in usual else None
+    allowed_counts = _count_open_thoughts(text), _count_open_thoughts(render(messages[:-1], False))
+    return joined if _count_open_thoughts(joined) in allowed_counts else None
 
 
-def _open_thoughts(text: str) -> int:
+def _count_open_thoughts(text: str) -> int:
     """Counts the thinking blocks that are opened but not closed."""
     return len(_OPENS_THOUGHT.findall(text)) - len(_CLOSES_THOUGHT.findall(text))
 
@@ -134,6 +145,7 @@ OnUnwritten = Callable[[str], object] | None
 ChatTokenizer = Any
 """A ``Tokenizer``, whose module imports this one."""
 
+# The Jinja tag {% generation %}, with which a template marks the answers itself.
 _TAG = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _PLAIN_ROLES = {"developer": "system", "ipython": "tool"}
 _PLAIN_FIELDS = {"role", "content", "weight"}
@@ -154,7 +166,13 @@ class MarkedText(NamedTuple):
 
 
 class Chat:
-    """The chat template of a tokenizer, with values for its variables, such as ``tools``."""
+    """The chat template of a tokenizer, with values for its variables, such as ``tools``.
+
+    ``mark_samples`` adapts the messages to the template, splits the conversation where the template
+    would drop reasoning, splits it again where an answer would not follow its prompt, and finds the
+    answers in each text. ``mark`` never splits. Both call ``on_unwritten``, if given, with a
+    description of each part of the conversation that the template omitted.
+    """
 
     def __init__(self, tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> None:
         template = tokenizer.tool_template if variables.get("tools") else None
@@ -172,7 +190,7 @@ class Chat:
     def mark(self, messages: Sequence[Message], on_unwritten: OnUnwritten) -> MarkedText:
         """Renders a conversation as one text, and finds its answers; see ``Tokenizer.mark``."""
         messages, whole = self._prepared(messages)
-        sample, *others = itertools.islice(self._prompted(messages, whole), 2)
+        sample, *others = itertools.islice(self._split_by_prompts(messages, whole), 2)
         if others or len(sample.messages) < len(messages):
             sample = Sample(messages, whole.text, follows_prompts=False)
         return self._marked(sample, whole, on_unwritten)
@@ -181,8 +199,8 @@ class Chat:
         self, messages: Sequence[Message], on_unwritten: OnUnwritten
     ) -> Iterator[MarkedText]:
         """Yields the training examples of a conversation; see ``Tokenizer.mark_samples``."""
-        for part, whole in self._with_reasoning(messages):
-            for sample in self._prompted(part, whole):
+        for part, whole in self._split_by_reasoning(messages):
+            for sample in self._split_by_prompts(part, whole):
                 yield self._marked(sample, whole, on_unwritten)
 
     def _render(
@@ -208,14 +226,15 @@ class Chat:
             )
         messages = [self._adapted(message) for message in messages]
         calls = [call for message in messages for call in message.get("tool_calls") or ()]
-        given = [call.get("function", {}).get("arguments") for call in calls]
-        objects = [x for x in given if isinstance(x, Mapping)]
+        arguments = [call.get("function", {}).get("arguments") for call in calls]
+        dict_arguments = [x for x in arguments if isinstance(x, Mapping)]
         try:
             whole = self._render(messages)
-            if not any(x and str(x) in whole.text for x in objects):  # in Python's notation
+            # A dict's Python repr in the text shows that the template did not serialize it.
+            if not any(x and str(x) in whole.text for x in dict_arguments):
                 return messages, whole
         except TemplateError:
-            if not objects:
+            if not dict_arguments:
                 raise
         # The template takes the arguments of tool calls only as JSON text.
         messages = [_with_json_arguments(message) for message in messages]
@@ -233,22 +252,24 @@ class Chat:
                     return {**message, "content": content.rstrip().removesuffix(end)}
         return message
 
-    def _with_reasoning(
+    def _split_by_reasoning(
         self, messages: Sequence[Message]
     ) -> Iterator[tuple[list[Message], Rendered]]:
         """Yields the conversation, then prefixes for answers whose reasoning the template omits."""
         messages, whole = self._prepared(messages)
-        lost = lost_reasoning(self.text, messages)
-        while lost and writes_last_reasoning(self.text, messages[: lost[-1] + 1]):
-            later = with_loss_on(messages, set(range(len(messages))).difference(lost))
-            if any(map(has_loss, later)):
-                yield later, whole
-            messages = with_loss_on(messages[: lost[-1] + 1], lost)
+        lost_indices = lost_reasoning(self.text, messages)
+        while lost_indices and writes_last_reasoning(self.text, messages[: lost_indices[-1] + 1]):
+            without_lost = with_loss_on(
+                messages, set(range(len(messages))).difference(lost_indices)
+            )
+            if any(map(has_loss, without_lost)):
+                yield without_lost, whole
+            messages = with_loss_on(messages[: lost_indices[-1] + 1], lost_indices)
             whole = self._render(messages)
-            lost = lost_reasoning(self.text, messages)
+            lost_indices = lost_reasoning(self.text, messages)
         yield messages, whole
 
-    def _prompted(self, messages: Sequence[Message], whole: Rendered) -> Iterable[Sample]:
+    def _split_by_prompts(self, messages: Sequence[Message], whole: Rendered) -> Iterable[Sample]:
         # Rendering every prompt takes most of the time, and most conversations do not need it.
         is_plain = not self._variables and all(x.keys() <= _PLAIN_FIELDS for x in messages)
         behavior = ChatBehavior(self._tokenizer.chat_version)
@@ -270,6 +291,7 @@ class Chat:
                 on_unwritten(name)
         needs_end = self._tokenizer.end_of_turn is None and has_loss(messages[-1])
         if needs_end:
+            # Extend the last answer past the text, to cover the end token that is still to come.
             spans[-1] = spans[-1][0], len(whole.text) + 1
         return MarkedText(whole.text, spans, False, needs_end, sample.follows_prompts)
 

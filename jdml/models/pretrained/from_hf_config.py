@@ -27,6 +27,7 @@ def read_config(
         message names the file and the field.
     """
     family = raw.get("model_type")
+    # Maps the type of a multimodal model to the family of its text decoder.
     text_families = {entry.part_of: name for name, entry in FAMILIES.items() if entry.part_of}
     if family in text_families and "text_config" in raw:
         text = raw["text_config"]
@@ -59,7 +60,7 @@ def read_config(
 def normal(config: TransformerConfig) -> TransformerConfig:
     """The normal form of a configuration.
 
-    Fields that only affect how the model is computed have their defaults, and equivalent values are
+    Unused window, RoPE and routing fields are reset to fixed values, and equivalent values are
     replaced by a single one. Two models with the same normal form and parameters have the same
     logits.
     """

@@ -64,6 +64,7 @@ class FrankWolfe(Method):
         return self._at(problem, point(problem, inside), jnp.zeros((), jnp.int32))
 
     def _at(self, problem, at: Point, count: jax.Array) -> FrankWolfeState:
+        """Returns the state at a point, with the corner s that minimizes ``<gradient, s>``."""
         value, gradient = smooth_part(problem, at, with_penalty=False)
         corner = at.params._replace(w=problem.penalty.lmo(gradient.w))
         gap = dot(gradient, add(at.params, -1.0, corner))

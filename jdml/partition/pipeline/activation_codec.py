@@ -51,7 +51,7 @@ def mark_activations(x: PyTree) -> list[bool]:
 
     Only these leaves count as activations and are compressed.
     """
-    ranks = [a.ndim * jnp.issubdtype(a.dtype, jnp.floating) for a in jax.tree.leaves(x)]
+    ranks = [a.ndim if jnp.issubdtype(a.dtype, jnp.floating) else 0 for a in jax.tree.leaves(x)]
     return [rank == max(*ranks, 2) for rank in ranks]
 
 
@@ -81,7 +81,7 @@ def fit_codec_to_width(codec: Codec, width: int) -> Codec:
     num_blocks = codec.granularity // codec.block
     while num_blocks * codec.block < width:
         num_blocks *= 2
-    return dataclasses.replace(codec, block=-(-width // num_blocks))
+    return dataclasses.replace(codec, block=-(-width // num_blocks))  # rounds up
 
 
 def token_bytes(codec: Codec, width: int) -> int:

@@ -88,23 +88,24 @@ class Topology:
         """
         if not self.is_tpu:
             return dict.fromkeys(sizes, self.chip.link_bandwidth)
-        free = sorted((size for size in self.shape if size > 1), reverse=True)
+        free_dims = sorted((size for size in self.shape if size > 1), reverse=True)
         bandwidths: dict[str, float] = {}
-        on_chip = self.chip.num_devices
+        devices_per_chip = self.chip.num_devices
         for axis, size in reversed(list(sizes.items())):
-            if size % on_chip == 0:
-                size //= on_chip
-                on_chip = 1
-            full_dims = _find_dims_with_product(free, size)
+            if size % devices_per_chip == 0:
+                size //= devices_per_chip
+                devices_per_chip = 1
+            full_dims = _find_dims_with_product(free_dims, size)
             num_links = sum(2 if self._has_wraparound(dim) else 1 for dim in full_dims)
             for dim in full_dims:
-                free.remove(dim)
-            for index, dim in enumerate(() if full_dims else tuple(free)):
+                free_dims.remove(dim)
+            # Only if no whole dims match, take a common factor from each free dim in turn.
+            for index, dim in enumerate(() if full_dims else tuple(free_dims)):
                 factor = math.gcd(size, dim)
-                size, free[index] = size // factor, dim // factor
+                size, free_dims[index] = size // factor, dim // factor
                 is_ring = factor == dim and self._has_wraparound(dim)
                 num_links += 0 if factor == 1 else 2 if is_ring else 1
-            free = sorted((dim for dim in free if dim > 1), reverse=True)
+            free_dims = sorted((dim for dim in free_dims if dim > 1), reverse=True)
             bandwidths[axis] = max(num_links, 1) * self.chip.link_bandwidth
         return bandwidths
 
@@ -181,6 +182,7 @@ def parse_topology(text: str, *, memory_share: float | None = None) -> Topology:
       ValueError: the chip is not in the table, or is not available in this shape; or the share of
         the memory is invalid.
     """
+    # The groups are the optional number of slices, the chip, and the shape.
     match = re.fullmatch(r"(?:(\d+)\*)?(\w+):(\d+(?:x\d+)*)", text.strip().lower())
     if match is None:
         raise ValueError(
@@ -197,6 +199,8 @@ def parse_topology(text: str, *, memory_share: float | None = None) -> Topology:
                 "1, and only for GPUs"
             )
         chip = replace(chip, memory=round(chip.memory / JAX_MEMORY_FRACTION * memory_share))
+    # `chip.dims` is the rank of the torus, or 0 for GPUs. `chip.group` is the number of chips in
+    # the largest TPU slice, or in a GPU node.
     slices, shape = int(match[1] or 1), tuple(map(int, match[3].split("x")))
     topology = Topology(chip, shape, slices)
     if min(*shape, slices) < 1:

@@ -2,6 +2,9 @@
 
 A layout is valid if its axis sizes multiply to the number of chips, and evenly divide the batch and
 the model dims that they shard. Each ``_find_*_conflict`` function returns a message or None.
+
+``layout.seq``, ``layout.model`` and so on are axis sizes, whereas the argument ``seq`` is the
+sequence length. ``layout.chunks`` is the number of segments of layers per pipeline stage.
 """
 
 import math
@@ -91,11 +94,12 @@ def _find_sequence_conflict(layout: Layout, config: TransformerConfig, seq: int)
     if layout.seq > 1 and any(config.has_delta):
         return f"seq={layout.seq}: gated delta-rule layers need whole sequences"
     config = adapt_config(config, layout)
-    if config.attention not in DIVIDED:
+    if config.attention not in DIVIDED:  # the algorithms for sharded sequences
         return None
     try:
         check_divides(seq, layout.seq, config.seq_order)
-        length, chunks_per_shard = seq // layout.seq, 2 if config.seq_order == "zigzag" else 1
+        length = seq // layout.seq
+        chunks_per_shard = 2 if config.seq_order == "zigzag" else 1
         block_size(length // (chunks_per_shard if layout.seq > 1 else 1), config.attention_block)
     except ValueError as error:
         return f"seq={layout.seq}: {error}"
@@ -131,7 +135,7 @@ def layouts(
     Raises:
       ValueError: no layout is possible; the message explains the nearest one.
     """
-    reasons: dict[str, None] = {}
+    reasons: dict[str, None] = {}  # an ordered set
     valid = []
     for layout in _enumerate_layouts(config, topology.num_chips, batch, schedule):
         reason = find_rejection_reason(layout, config, topology, batch, seq)
@@ -176,7 +180,8 @@ def _enumerate_layouts(
             continue
         if config.num_layers % (mesh.stage * mesh.chunks):
             continue
-        local_batch = batch // mesh.samples
+        local_batch = batch // mesh.samples  # `samples` is the number of batch shards
         counts = [m for m in range(mesh.stage, local_batch + 1) if local_batch % m == 0]
+        # If no count is valid, still yield a layout, so that its rejection gives a reason.
         for count in counts or [mesh.stage]:
             yield Layout(**sizes, schedule=schedule, micro_batches=count)

@@ -54,7 +54,7 @@ def describe_compile_result(layout: Layout, result: CompileResult) -> str:
     """Returns a line with a mesh's compilation time, or the reason why it failed."""
     if isinstance(result, Compiled):
         return f"{layout}: compiled in {result.seconds:.0f} s"
-    return f"{layout}: {'does not fit. ' * isinstance(result, DoesNotFit)}{result}"
+    return f"{layout}: {'does not fit. ' if isinstance(result, DoesNotFit) else ''}{result}"
 
 
 def wide_console() -> Console:
@@ -67,10 +67,10 @@ def wide_console() -> Console:
 
 def _make_ranking_table(plan: Plan) -> Table:
     best = plan.ranked[:_MAX_ROWS]
-    pipelined = ", ".join(sorted({p.layout.schedule for p in best if p.layout.stage > 1}))
+    schedules = ", ".join(sorted({p.layout.schedule for p in best if p.layout.stage > 1}))
     title = "Meshes by predicted time of a step (lower bounds, ms)"
-    table = Table(title=f"{title}; pipelines {pipelined}" if pipelined else title)
-    rows = [_make_ranking_row(p, bool(pipelined), any(x.recomputed for x in best)) for p in best]
+    table = Table(title=f"{title}; pipelines {schedules}" if schedules else title)
+    rows = [_make_ranking_row(p, bool(schedules), any(x.recomputed for x in best)) for p in best]
     for name in rows[0]:
         is_text = name in ("mesh", "fits", "bound by")
         table.add_column(name, justify="left" if is_text else "right", no_wrap=name == "mesh")
@@ -100,6 +100,11 @@ def _make_ranking_row(prediction: Prediction, pipelined: bool, recomputes: bool)
 
 
 def _get_time_breakdown(prediction: Prediction) -> dict[str, float]:
+    """Returns the seconds of a step and of its components, by column name.
+
+    "products" are matmuls, and "bubble" is a pipeline stage's idle time. Communication is "hidden"
+    if it overlaps with matmuls, "exposed" if not, and "slow" between slices or nodes.
+    """
     return {
         "step": prediction.seconds,
         "products": prediction.compute_seconds,

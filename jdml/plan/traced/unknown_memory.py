@@ -58,9 +58,8 @@ def find_unknown_operation(
       is_trained: For each of its first arguments, whether it gets a gradient.
       axis_names: The axes that it may use in collectives.
     """
-    if (unknown := _find_first_unknown(loss)) or not any(
-        map(is_user_file, _get_derivative_files(walk_equations(loss)))
-    ):
+    unknown = _find_first_unknown(loss)
+    if unknown or not any(map(is_user_file, _get_derivative_files(walk_equations(loss)))):
         return unknown
 
     # The loss has a user-defined derivative rule, whose operations appear only in the gradient.

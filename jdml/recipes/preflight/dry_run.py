@@ -28,41 +28,50 @@ def dry_run(profile: MemoryProfile) -> list[str]:
 
 
 def _memory(profile: MemoryProfile) -> str:
-    room = profile.layout.memory_budget
+    budget = profile.layout.memory_budget
     sizes = profile.of_training()
     sizes |= {"samples": profile.samples} if profile.prompts else {}
     trained, optimizer = map(count_device_bytes, (profile.state.params, profile.state.opt_state))
     working = working_bytes(profile.compiled)
-    given = "frozen parameters and batch" if profile.program.frozen else "batch"
+    inputs_label = "frozen parameters and batch" if profile.program.frozen else "batch"
     parts = {
         "trained parameters": trained,
         "state of optimizer and method": optimizer,
-        given: max(profile.step - working - trained - optimizer, 0),
+        inputs_label: max(profile.step - working - trained - optimizer, 0),
         "gradients, activations and temporaries": working,
     }
-    listed = "; ".join(f"{name} {format_bytes(size)}" for name, size in parts.items())
+    breakdown = "; ".join(f"{name} {format_bytes(size)}" for name, size in parts.items())
     lines = [
-        f"Memory of a device, which has {format_bytes(room.limit)}, of which a run should fill at "
-        f"most {format_bytes(room.usable)}:"
+        f"Memory of a device, which has {format_bytes(budget.limit)}, of which a run should fill "
+        f"at most {format_bytes(budget.usable)}:"
     ]
     for name, size in sizes.items():
         figure = format_bytes(size) if math.isfinite(size) else "?"
-        verdict = "  does not fit" if size > room.limit else "  may not fit" * (size > room.usable)
-        lines.append(f"  {name:12}{figure:>9}{verdict}" + f"  ({listed})" * (name == "step"))
+        verdict = (
+            "  does not fit"
+            if size > budget.limit
+            else "  may not fit"
+            if size > budget.usable
+            else ""
+        )
+        lines.append(
+            f"  {name:12}{figure:>9}{verdict}" + (f"  ({breakdown})" if name == "step" else "")
+        )
     return "\n".join(lines)
 
 
 def _traffic(program: Any, state: TrainState, layout: DeviceLayout) -> str:
     """Reports the bytes sent in each kind of step, counted like the ``bytes_sent`` metric."""
-    listed = [one for one in collectives(program, layout.mesh) if one.axes]
+    ops = [op for op in collectives(program, layout.mesh) if op.axes]
+    # Keep the conditionals whose branch the optimizer state records, as `branch.<name>`.
     logged = {path.rpartition("/branch.")[2] for path, _ in leaves_with_paths(state.opt_state)}
-    names = logged & {name for one in listed for name, _ in one.branches}
+    names = logged & {name for op in ops for name, _ in op.branches}
     lines = []
     for kind, taken in kinds_of_steps(names).items():
         sent: Counter[str] = Counter()
         # Assume that the tokens routed to experts fit in the first exchange.
-        usual = taken | {"experts_overflow": 0}
-        for axes, size in bytes_per_axis(listed, unknown_count=1, taken=usual).items():
+        branches = taken | {"experts_overflow": 0}
+        for axes, size in bytes_per_axis(ops, unknown_count=1, taken=branches).items():
             assert axes is not None
             where = "to other workers" if layout.workers in axes else f"over {' and '.join(axes)}"
             sent[where] += size
@@ -80,18 +89,18 @@ def kinds_of_steps(names: Collection[str]) -> dict[str, dict[str, int]]:
     # Every round of a changing graph sends as much as the first, and a skipped step sends less.
     fixed = {name: index for name, index in {ROUND: 0, FINITE: 1}.items() if name in names}
     exchanges = sorted(set(names) - fixed.keys())
-    none, every = (fixed | dict.fromkeys(exchanges, index) for index in (0, 1))
+    all_off, all_on = (fixed | dict.fromkeys(exchanges, index) for index in (0, 1))
     if not exchanges:
-        return {"a step": none}
+        return {"a step": all_off}
     if "one_bit_adam" in names:
-        return {"a step of the warm-up": none, "a compressed step": every}
+        return {"a step of the warm-up": all_off, "a compressed step": all_on}
     if (variance := "zero_one_adam.variance") in names:
-        kinds = {"a step that updates the variance": every}
-        kinds["a compressed step"] = every | {variance: 0}
-        return kinds | ({"a step between rounds": none} if len(exchanges) > 1 else {})
+        kinds = {"a step that updates the variance": all_on}
+        kinds["a compressed step"] = all_on | {variance: 0}
+        return kinds | ({"a step between rounds": all_off} if len(exchanges) > 1 else {})
     if all(name.startswith("streaming_diloco.") for name in exchanges):  # fragments take turns
-        return {"a step between rounds": none} | {
-            f"a step that ends a round of fragment {name.partition('.')[2]}": none | {name: 1}
+        return {"a step between rounds": all_off} | {
+            f"a step that ends a round of fragment {name.partition('.')[2]}": all_off | {name: 1}
             for name in exchanges
         }
-    return {"a step between rounds": none, "a step that ends a round": every}
+    return {"a step between rounds": all_off, "a step that ends a round": all_on}

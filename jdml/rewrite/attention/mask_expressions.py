@@ -69,7 +69,13 @@ class MaskExpressionBuilder:
         self.sources: list[MaskView] = []
 
     def from_view(self, view: MaskView) -> MaskExpression:
-        """Returns an expression that computes the view, adding to ``sources`` as needed."""
+        """Returns an expression that computes the view, adding to ``sources`` as needed.
+
+        The first matching case applies: a uniform constant becomes a scalar; an iota over queries
+        or keys becomes positions; an elementwise operation is recomputed if that saves memory; and
+        anything else becomes a source. A view's ``varying_labels`` identify the dims of the scores
+        along which its values vary.
+        """
         if view.array.is_constant and not view.varying_labels and view.uniform_value is not None:
             return MaskExpression(_evaluate_scalar, params=(view.uniform_value, view.dtype))
         is_iota = view.name == "iota"
@@ -88,7 +94,9 @@ class MaskExpressionBuilder:
 
     def from_condition(self, condition: MaskCondition) -> MaskExpression:
         """Returns a boolean expression that is True where the condition holds."""
-        return MaskExpression(is_among, (self.from_view(condition.view),), condition[1:])
+        return MaskExpression(
+            is_among, (self.from_view(condition.view),), (condition.values, condition.is_negated)
+        )
 
 
 def make_positions(for_queries: bool, dtype: Any) -> MaskExpression:

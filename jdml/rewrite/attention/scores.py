@@ -166,10 +166,17 @@ def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedSc
 def _propagate_elementwise(
     equation: JaxprEqn, operands: Sequence[Any], scores: TrackedScores
 ) -> TrackedScores:
+    """Advances the state machine over an elementwise equation.
+
+    ``scores`` is the tracked operand with the highest stage. The first matching case applies: a
+    cast, an operation on the row maximum, the exponential, ``logits - max`` or ``exp / sum``, and a
+    mask, scale or offset. Anything else is an obstacle.
+    """
     name, stage, result = get_primitive_name(equation), scores.stage, get_aval(equation.outvars[0])
     if len(scores.dims) != result.ndim:  # The tracked operand is a scalar that is being broadcast.
         return scores.replace(dims=((),) * result.ndim).with_obstacle(FusionObstacle.OTHER)
     others = [x for x in operands if x is not scores]
+    # The length test excludes equations that use the scores twice, such as `s * s`.
     others_are_symbolic = len(others) == len(operands) - 1 and all(
         isinstance(x, SymbolicArray) for x in others
     )
@@ -197,6 +204,7 @@ def _propagate_elementwise(
         return scores.replace(stage=SoftmaxStage.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
     if is_first and len(others) == 1 and isinstance(statistic := others[0], TrackedScores):
         if (name, stage, statistic.stage) == ("sub", SoftmaxStage.LOGITS, SoftmaxStage.ROW_MAX):
+            # The maximum is that of these logits only if both have had the same operations.
             op_name = "peak" if statistic.ops == scores.ops else "shift"
             return _combine_with_row_statistic(scores, statistic).with_op(
                 op_name, result.dtype, *statistic.floors
@@ -212,6 +220,7 @@ def _propagate_elementwise(
             return weights.with_op("softmax", result.dtype)
     if stage in (SoftmaxStage.LOGITS, SoftmaxStage.WEIGHTS) and others_are_symbolic:
         if name == "select_n" and get_dtype(equation.invars[0]) == jnp.bool_:
+            # The operands of select_n are (condition, if_false, if_true).
             where_true = "keep" if operands[2] is scores else "hide"
             return scores.with_op(where_true, result.dtype, *others)
         is_affine = name == "add" or (name in ("div", "sub") and is_first)

@@ -112,6 +112,7 @@ class ActivationPass:
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
         self._only_for_positions = only_for_positions
+        # The partitioning that `evaluate` last chose, until `check` consumes it.
         self._unchecked: ContractionPartitioning | None = None
 
     def call(
@@ -144,6 +145,7 @@ class ActivationPass:
         jaxpr, graph = traced.jaxpr, build_graph_from_call(traced, len(specs), sample_dims)
         graph.has_gradients = True
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}
+        # `seq` can shard the sequence only if it shards neither the batch nor a weight.
         sequence_dims = None if SEQ in axes else self._find_sequence_dims(graph)
         is_sharded = count_shards(axes, self._mesh) > 1 and not self._only_for_positions
         if (sequence_dims or is_sharded) and not (self._has_rules and is_annotated(graph)):
@@ -179,6 +181,7 @@ class ActivationPass:
         self, jaxpr: core.ClosedJaxpr, graph: DataflowGraph, layout: StepLayout
     ) -> core.ClosedJaxpr:
         """Makes each gradient be reduced once: over the axes that shard weights, then the rest."""
+        # The axes to reduce last: those of the caller, or else batch axes that shard no weight.
         axes = self._deferred.axes or layout.replica_axes
         if self._quantizes:
             jaxpr = quantize_collectives(jaxpr, graph, layout, axes)

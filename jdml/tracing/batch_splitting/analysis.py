@@ -80,8 +80,11 @@ class SplitAnalysis:
         self.splits: dict[JaxprEqn, EquationSplit] = {}
         self.split_dims = {x: form for x, form in input_forms.items() if isinstance(form, SplitDim)}
         self.failure_paths: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
+        # The form in which each variable is produced. `split_dims` also has the forms that
+        # consumers request, so the two may disagree.
         self._forms = dict(input_forms)
         self._from_split_inputs = find_dependents(equations, self.split_dims)
+        # The hints at each equation's last visit, to avoid repeating the same attempt.
         self._last_hints: dict[JaxprEqn, ChunkForms] = {}
 
     def get_form(self, atom: Atom) -> ChunkForm:
@@ -105,13 +108,17 @@ class SplitAnalysis:
         ``is_allowed(equation, operand)`` can restrict where this happens.
         """
         for equation in self.equations:
-            sums = [
+            sum_positions = [
                 position
                 for position, x in enumerate(equation.invars)
                 if self.get_form(x) is PartialReduction.SUM and is_allowed(equation, x)
             ]
             current = self.splits.get(equation)
-            if not (sums := [i for i in sums if current is None or current.operands[i] is None]):
+            # Keep only the operands that the equation would otherwise need in full.
+            sum_positions = [
+                i for i in sum_positions if current is None or current.operands[i] is None
+            ]
+            if not sum_positions:
                 continue
             if _is_compound(equation):
                 forms: list[ChunkForm] = [None] * len(get_atoms(equation))
@@ -120,13 +127,20 @@ class SplitAnalysis:
                         *current.operands,
                         *(x if isinstance(x, SplitDim) else None for x in current.results),
                     ]
-                hints = tuple(PartialReduction.SUM if i in sums else x for i, x in enumerate(forms))
+                hints = tuple(
+                    PartialReduction.SUM if i in sum_positions else x for i, x in enumerate(forms)
+                )
                 self._record(equation, self._split_compound_equation(equation, hints))
             elif current is None:
-                self._record(equation, split_over_partial_sums(equation, sums))
+                self._record(equation, split_over_partial_sums(equation, sum_positions))
 
     def _visit(self, equation: JaxprEqn) -> None:
-        """Finds or extends the split of an equation, given the split dims known so far."""
+        """Finds or extends the split of an equation, given the split dims known so far.
+
+        The *hints* are those split dims, one or None for each operand and then each result. A
+        simple equation keeps its first split. A compound equation (see ``_is_compound``) is tried
+        with all hints, then with only the required ones, and is extended as new hints arrive.
+        """
         current = self.splits.get(equation)
         if current is not None and not _is_compound(equation):
             return

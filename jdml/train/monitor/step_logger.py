@@ -75,9 +75,11 @@ class StepTraffic:
         self._branch_names = {name for c in self.collectives for name, _ in c.branches}
         self._bytes_cache: dict[tuple[tuple[str, int], ...], int] = {}
         self.max_bytes = self._sum_bytes({})
+        # No branch has the index -1, so this excludes all named branches.
         self.unconditional_bytes = self._sum_bytes(dict.fromkeys(self._branch_names, -1))
         worker_axes = {axis for axis in entry_to_axes(workers) if mesh.shape[axis] > 1}
         cross_worker = [c for c in self.collectives if worker_axes & set(c.axes or ())]
+        # The path to each conditional exchange: (name, branch index) per enclosing conditional.
         self._rounds = {c.branches for c in cross_worker if c.branches}
         every_step_axes = {axis for c in cross_worker if not c.conditional for axis in c.axes or ()}
         self.is_local = not worker_axes or not worker_axes <= every_step_axes
@@ -94,10 +96,12 @@ class StepTraffic:
     def had_round(self, metrics: Mapping[str, Any]) -> bool | None:
         """Returns whether the workers exchanged in a step; None if its metrics do not show it."""
         rounds = [[(f"branch.{name}", index) for name, index in path] for path in self._rounds]
+        # For each path, whether each branch on it was taken; unreported branches are left out.
         matches = [
             [metrics[key] == index for key, index in path if key in metrics] for path in rounds
         ]
-        return any(all(taken) for taken in matches if taken) if any(matches) else None
+        is_reported = any(matches)  # true if any list is nonempty
+        return any(all(taken) for taken in matches if taken) if is_reported else None
 
     def _sum_bytes(self, taken: dict[str, int]) -> int:
         total = sum(bytes_per_axis(self.collectives, unknown_count=1, taken=taken).values())
@@ -131,6 +135,11 @@ class StepLogger:
 
     All processes must make the same calls. A resumed run continues the totals in ``last``, its last
     log record.
+
+    :meth:`add` puts a call into ``_running``. :meth:`finish` waits for the devices, times the call,
+    and moves it to ``_buffered``. When the buffer is flushed, its metrics are averaged over the
+    workers and logged. That happens after every call, unless workers in several processes take
+    local steps (``_uses_buffer``).
     """
 
     def __init__(
@@ -175,16 +184,18 @@ class StepLogger:
         if count > 0:
             jax.block_until_ready(self._running[count - 1].metrics)
         # Calls that ran without a wait between them get equal shares of their time.
-        share = (time.perf_counter() - self._clock) / max(count, 1)
+        seconds_per_call = (time.perf_counter() - self._clock) / max(count, 1)
         for _ in range(count):
             start, call = time.perf_counter(), self._running.popleft()
             self._buffered.append(call)
             is_last = flush and not self._running
-            steps = self._mean_metrics() if is_last or self._should_flush() else []
-            call = self._buffered[-1] = call._replace(seconds=share + time.perf_counter() - start)
+            step_metrics = self._mean_metrics() if is_last or self._should_flush() else []
+            call = self._buffered[-1] = call._replace(
+                seconds=seconds_per_call + time.perf_counter() - start
+            )
             self.restart_clock()
-            if steps:
-                self._write(steps, evaluate if is_last else None)
+            if step_metrics:
+                self._write(step_metrics, evaluate if is_last else None)
             else:
                 self._show_local_progress(call)
             if not self._running:  # otherwise the devices have been computing the next call
@@ -241,7 +252,8 @@ class StepLogger:
         per_call = self._step.steps_per_call
         for n, metrics in enumerate(steps):
             call, steps_left = calls[n // per_call], per_call - 1 - n % per_call
-            is_last, elapsed = n == len(steps) - 1, call.seconds / per_call
+            is_last = n == len(steps) - 1
+            elapsed = call.seconds / per_call
             values = _flatten_metrics(metrics)
             for name in sorted(values.keys() & _RESERVED_KEYS):
                 message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
@@ -264,11 +276,13 @@ class StepLogger:
             if not failure and evaluate is not None and is_last:
                 before = sent_bytes.total()
                 try:
-                    row |= (evaluated := evaluate())
+                    evaluated = evaluate()
+                    row |= evaluated
                 except BaseException:
                     self._metrics_log.append(row | {EVALUATION_FAILED: True})
                     raise
-                self._bytes_sent += (eval_bytes := sent_bytes.total() - before)
+                eval_bytes = sent_bytes.total() - before
+                self._bytes_sent += eval_bytes
                 row |= {"bytes_per_step": sent + eval_bytes, "bytes_sent": self._bytes_sent}
             self._metrics_log.append(row)
             if call is calls[-1]:  # earlier calls were displayed when they were buffered

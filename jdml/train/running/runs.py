@@ -186,6 +186,7 @@ def run_with_settings(
     _, step = step_fns
     root = storage.as_path(folder)
     data = make_resumable(batches)
+    # 1. Validate the options and the folder before anything is written.
     _check_processes(step, saving, evaluation)
     _check_saving(step, saving)
     init_args = {"params": params, "key": key, "model_state": model_state}
@@ -196,6 +197,8 @@ def run_with_settings(
     if evaluation.best is not None:
         _open_checkpointer(root / "best", saving, read_only=True)  # raises if it is another run's
     with contextlib.ExitStack() as stack:
+        # 2. Lock the folder, and restore or initialize the state. `live` holds the current training
+        # state, and `live.number` is the number of completed steps.
         checkpointer = stack.enter_context(
             _open_checkpointer(
                 root / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every
@@ -207,11 +210,13 @@ def run_with_settings(
         else:
             live, messages = begin(checkpointer, init_args["key"])
         first_step, is_resumed = live.number, checkpointer.latest_step() is not None
+        # 3. Move the data to its saved position, and report where the run resumes.
         position = (live.position() or {}) if is_resumed else None
         progress, data_messages = resume_data(
             data, live, position, num_steps, saving, monitoring.log
         )
         if (epochs := saving.epochs) is not None:
+            # The offset accounts for epochs that had another length before the run resumed.
             epochs.offset = progress.epoch_offset
             num_steps = max(epochs.last_step(num_steps), first_step if epochs.offset else 0)
             if evaluation.every == epochs.steps_per_epoch:
@@ -222,9 +227,8 @@ def run_with_settings(
                     f"the checkpoint overrides num_steps={num_steps}: nothing is trained or "
                     "undone; for a shorter run, give another folder"
                 )
-            elif (
-                first_step == num_steps and saving.config is None
-            ):  # nothing has compared the settings
+            elif first_step == num_steps and saving.config is None:
+                # Without a config, a change of the settings would go unnoticed.
                 messages.append(
                     "this run is finished, so nothing is trained; for another optimizer, loss or "
                     "data, give another folder"
@@ -237,6 +241,7 @@ def run_with_settings(
         if saving.on_start is not None:
             saving.on_start()
 
+        # 4. Open the metrics log and the checkpoints of the best model, and train.
         metrics_log = stack.enter_context(
             MetricsLog(
                 root / "metrics.jsonl", first_step, jax.process_index() == 0, monitoring.trackers
@@ -270,22 +275,27 @@ def run_with_settings(
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
             between=between,
         ).run()
-        model, number = last_model.pop(live.number, None) or get_model(live), live.number
-        has_time = not live.stop_signal
+        # 5. Return the last model, or the best one if it is tracked and no signal stopped the run.
+        model, model_step = last_model.pop(live.number, None) or get_model(live), live.number
+        is_uninterrupted = not live.stop_signal
         del live  # frees the optimizer state before the best model is loaded
-        if has_time and best is not None:
-            if number < num_steps and 0 < evaluation.patience <= best.count_evals_since_best(
+        if is_uninterrupted and best is not None:
+            if model_step < num_steps and 0 < evaluation.patience <= best.count_evals_since_best(
                 metrics_log.rows
             ):
                 misses = counted(best.count_evals_since_best(metrics_log.rows), "evaluation")
                 monitoring.log(
-                    f"stopped early at step {number}, after {misses} without a better "
+                    f"stopped early at step {model_step}, after {misses} without a better "
                     f"{evaluation.best}; raise patience= to continue"
                 )
-            model, number = best.select_model(number, model)
-            monitoring.log(best.summary(number, metrics_log.rows))
+            model, model_step = best.select_model(model_step, model)
+            monitoring.log(best.summary(model_step, metrics_log.rows))
     return RunResult(
-        step.with_frozen(model["params"]), model["model_state"], metrics_log.rows, finished, number
+        step.with_frozen(model["params"]),
+        model["model_state"],
+        metrics_log.rows,
+        finished,
+        model_step,
     )
 
 
@@ -301,7 +311,8 @@ def _restore_or_init(
     """Returns the newest checkpoint's state or a new state, and messages about script changes."""
     init_state, step = step_fns
     abstract = init_state.abstract(params, key, model_state)
-    if is_new := checkpointer.latest_step() is None:
+    is_new = checkpointer.latest_step() is None
+    if is_new:
         checkpointer.check_room(abstract)
         state = jax.block_until_ready(init_state(params, key, model_state))
     checkpointer.track(step, params, key, model_state)

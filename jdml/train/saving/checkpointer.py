@@ -145,11 +145,14 @@ class Checkpointer:
         self._may_change = may_change
         self._keep, self._best_metric = keep, best_metric
         self._best = best_metric, best_mode, keep_best
+        # `save` opens the manager on demand. `close` and a failed save discard it.
         self._manager: orbax.OrbaxManager | None = None
+        # The step of the background save, from `save` until `wait` has seen its outcome.
         self._saving: int | None = None
         self.last_record: record.Json = {}
         self.has_failed = False
         self._claimed = False
+        # The run's inputs that `track` has recorded.
         self._inputs: ScriptInputs | None = None
         self.damaged: set[int] = set()
         self.restored_with: dict[int, ResidualPolicy] = {}
@@ -185,6 +188,7 @@ class Checkpointer:
             claims.check_still_held(lock, what)
             return
         run_on_rank0(lambda: claims.acquire(lock, what))
+        # Set before the check, so that `close` releases the lock even if the check fails.
         self._claimed = True
         folders.check_shared(self.folder)
 
@@ -270,12 +274,13 @@ class Checkpointer:
         arrays = leaves.by_path(state)
         leaves.check_savable(arrays)
         data = _round_trip_json(data)
-        values = {str(k): float(x) for k, x in (metrics or {}).items()}
-        if self._best_metric is not None and self._best_metric not in values:
+        metric_values = {str(k): float(x) for k, x in (metrics or {}).items()}
+        if self._best_metric is not None and self._best_metric not in metric_values:
             raise ValueError(
                 f"save() needs metrics with {self._best_metric!r}, which selects the best "
-                f"checkpoints; got {sorted(values)}."
+                f"checkpoints; got {sorted(metric_values)}."
             )
+        # Lock the folder, and clean up after interrupted saves and damaged checkpoints.
         self.claim()
         if self._manager is None:
             if jax.process_index() == 0:
@@ -291,10 +296,10 @@ class Checkpointer:
                 f"and the newest checkpoint there is step {newest}. Resume from it, or use another "
                 "folder."
             )
-        digests, unequal = digests_to_save(arrays)
-        if unequal:
+        digests, unequal_paths = digests_to_save(arrays)
+        if unequal_paths:
             _warn(
-                f"The processes hold different values of {quoted(unequal)}, which should be "
+                f"The processes hold different values of {quoted(unequal_paths)}, which should be "
                 f"replicated. The checkpoint of step {step} gets the first replica. Create the "
                 "state from the same values in all processes."
             )
@@ -306,7 +311,7 @@ class Checkpointer:
             "digests": digests,
             "residuals": sorted(residuals.residual_paths(state)),
             "data": data,
-            "metrics": values,
+            "metrics": metric_values,
             "keep": self._keep,
             "jax": jax.__version__,
             "jdml": __version__,
@@ -358,7 +363,7 @@ class Checkpointer:
         self._saving = None
 
     def close(self) -> None:
-        """Waits for the last save and ends the background threads."""
+        """Waits for the last save, ends the background threads, and releases the folder's lock."""
         try:
             self.wait()
         finally:
@@ -469,7 +474,7 @@ class Checkpointer:
         if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
             inputs = self._inputs
-        request = (
+        read_args = (
             abstract_state,
             residual,
             only,
@@ -477,11 +482,12 @@ class Checkpointer:
             inputs,
             say or _warn_of_change,
         )
+        # Without a requested step, try the checkpoints from newest to oldest until one is intact.
         reasons = []
         for candidate in reversed(steps) if step is None else [step]:
             try:
                 metadata = self._read_and_check_record(candidate)
-                state = reading.read_step(self.folder, candidate, metadata, *request)
+                state = reading.read_step(self.folder, candidate, metadata, *read_args)
                 self.restored_with[candidate] = residual
                 return Restored(with_shared_variables(state, shapes), metadata["data"], candidate)
             except reading.DamagedCheckpoint as reason:
@@ -576,6 +582,7 @@ class Checkpointer:
         )
 
 
+# This process's checkpointers that have started a save and not yet waited for it.
 _still_saving: set[Checkpointer] = set()
 
 

@@ -159,7 +159,14 @@ class _GradientFlow:
         return [self._label_outputs(equation, operands)] * len(equation.outvars)
 
     def _label_outputs(self, equation: JaxprEqn, operands: list[Labels]) -> Labels:
+        """Returns the union of the operands' labels, updated for the effect of the equation.
+
+        Values that do not depend on the gradients track their sign, so that a negated learning rate
+        is recognized. Other values gain labels when they are negated or pass through a nonlinear
+        primitive, including one label for each method that they have already passed.
+        """
         name, labels = get_primitive_name(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
+        # "name" is the primitive of `checkpoint_name`, which marks the methods.
         if name == "name" and equation.params["name"].startswith(_MARKER):
             return self._label_method_outputs(
                 int(equation.params["name"].removeprefix(_MARKER)), labels

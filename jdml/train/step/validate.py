@@ -104,7 +104,8 @@ def check_model_state(mode: str | None, model_state: PyTree) -> None:
     # A module without model state gives an empty dict or State, which differs from the default,
     # an empty tuple, and is allowed.
     missing = not num_leaves and isinstance(model_state, tuple)
-    if (num_leaves > 0) if mode is None else missing:
+    is_mismatch = num_leaves > 0 if mode is None else missing
+    if is_mismatch:
         raise ValueError(
             f"make_step(model_state={mode!r}), but init got {num_leaves} leaves of model state. "
             "Pass both or neither: 'mean' or 'local' to make_step, and the initial state to init."
@@ -189,6 +190,7 @@ def explain_chain_errors(workers: WorkerAxis, params: PyTree) -> Iterator[None]:
             "worker. Create the chain and its schedules within jax.set_mesh(None), or use NumPy."
         ) from error
     except AttributeError as error:
+        # optax.lookahead reads `params.fast`, which plain parameters lack.
         if error.name != "fast":
             raise
         raise ValueError(
@@ -324,13 +326,13 @@ def check_batch(
 
     ``sample_dims`` has each leaf's batch dim (0 by default), or None for a leaf without one.
     """
-    num_workers, inner = count_shards(workers, mesh), count_shards(batch_axes, mesh)
-    divisor = num_workers * accumulate * inner
+    num_workers, shards_per_worker = count_shards(workers, mesh), count_shards(batch_axes, mesh)
+    divisor = num_workers * accumulate * shards_per_worker
     factors = [f"{num_workers} workers on axis {workers!r}"] if workers else []
     if accumulate > 1:
         factors.append(f"{accumulate} micro-batches")
-    if inner > 1:
-        factors.append(f"{inner} devices on axes {batch_axes}")
+    if shards_per_worker > 1:
+        factors.append(f"{shards_per_worker} devices on axes {batch_axes}")
     if not jax.tree.leaves(batch):
         raise ValueError("step: the batch has no leaves.")
     leaves = leaves_with_paths(batch)

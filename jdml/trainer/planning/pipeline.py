@@ -71,7 +71,7 @@ def with_stages(task: Task, plan: StepPlan) -> StepPlan:
 def _check_no_pipeline_options(task: Task, mesh: Mesh) -> None:
     """Rejects pipeline options for a mesh without stages; on a single device, only warns."""
     given = _find_given_options(task, _PIPELINE_OPTIONS)
-    hint = " Without stages, accumulate= gives micro-batches." * ("micro_batches" in given)
+    hint = " Without stages, accumulate= gives micro-batches." if "micro_batches" in given else ""
     if given and mesh.size == 1:  # the same program should also run on a laptop
         line = f"one device has no pipeline, and so does not use {', '.join(given)}"
         warn_once_per_job(f"Trainer: {line}.{hint}")
@@ -87,7 +87,8 @@ def _check_custom_pipeline(task: Task) -> None:
     given = _find_given_options(
         task, (*_PIPELINE_OPTIONS, "memory") if task.options.limits_memory else _PIPELINE_OPTIONS
     )
-    if given := given + ["remat"] * (task.options.remat in ("dots", "full")):
+    given = given + (["remat"] if task.options.remat in ("dots", "full") else [])
+    if given:
         raise ValueError(
             f"Trainer: the loss runs a pipeline of its own, so {given[0]}= cannot act on it. Leave "
             "it out, or pass the loss for one device."
@@ -122,6 +123,8 @@ def describe_pipeline(built: BuiltStep) -> tuple[str, ...]:
         path for stack in (stacking.persistent_stacks if stacking else ()) for path in stack.paths
     }
     leaves = leaves_with_specs(built.task.params, pipeline.specs)
+    # A weight is sent in every step if it is stored sharded across all stages, as under FSDP
+    # (`spread_specs`), rather than on the stage that uses it.
     moved_bytes = sum(
         x.size * x.dtype.itemsize
         for (path, x, spec), spread in zip(

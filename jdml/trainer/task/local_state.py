@@ -24,6 +24,8 @@ from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.trainer.task.sync_reason import SyncReason
 from jdml.trainer.task.task import Task
 
+# Each value has a set of labels, and `labels >= _AFFINE` tests for one. An empty (falsy) set means
+# that the value is equal on all workers.
 _PER_WORKER: Labels = frozenset({"differs between workers"})
 _AFFINE: Labels = frozenset({"is affine in the old state that differs"})
 _NON_AFFINE: Labels = frozenset({"is another function of that state"})
@@ -43,6 +45,8 @@ def find_state_sync_reason(task: Task) -> SyncReason | None:
     if get_fp8_scales(task.model_state):  # FP8 scales are updated by the backward pass.
         return SyncReason.STATE_IS_READ
     jaxpr, num_params = task.jaxpr, len(jax.tree.leaves(task.params))
+    # The jaxpr's arguments start with the parameters and the state, and its results end with the
+    # new state. A leaf is unchanged if its result is just its own argument.
     origins = find_forwarded_arguments(jaxpr)[-len(state) :]
     is_changed = [origin != num_params + i for i, origin in enumerate(origins)]
     # The step mixes each worker's own key into the model's random keys.

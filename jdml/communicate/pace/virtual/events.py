@@ -73,7 +73,18 @@ class VirtualRun:
 
 
 class Actor:
-    """A worker in the simulation."""
+    """A worker and its state in the simulation.
+
+    Attributes:
+      index: The position in ``Simulation.actors``, which may differ from the worker's id.
+      run: The worker's generator of requests. A restart replaces it and ``connection``.
+      steps: The number of local steps started, which selects the durations of the next ones.
+      in_flight: Whether a push awaits its acknowledgment. Only one push may do so at a time.
+      next_push: A push that blocks the worker until the push in flight is acknowledged.
+      busy_since, busy_until: The start and end of the current computation, or both 0.
+      dead: Whether the worker was killed and has not restarted, or is frozen forever.
+      frozen_until: The time until which replies to the worker are delayed; None if not frozen.
+    """
 
     def __init__(self, index: int, worker: Worker) -> None:
         self.index, self.worker = index, worker
@@ -91,6 +102,17 @@ class Actor:
 
 class Simulation:
     """All workers of a simulation. A worker continues after an event or a change at the server.
+
+    :meth:`drive` takes a worker's requests, which pass through these methods. Each ``~>`` is a
+    delay in simulated time, and :meth:`resume` calls :meth:`drive` again::
+
+        Compute:  drive ~> resume
+        Pull:     drive ~> on_pull ~> resume
+        Push:     drive -> send ~> on_push ~> on_ack -> resume
+
+    A pull that the server cannot answer yet is retried by :meth:`answer_waiting`. After sending a
+    push with ``wait=False``, the worker continues at once. Without a network, messages take no
+    time, and :meth:`drive` serves them directly.
 
     Attributes:
       actors: The workers, in the order of the columns of the computing times.
@@ -116,7 +138,7 @@ class Simulation:
         self.actors = [Actor(k, worker) for k, worker in enumerate(workers)]
         self.num_events = 0
         self.waiting: dict[int, tuple[Pull, float]] = {}
-        self._seen = -1
+        self._seen = -1  # `server.progress` at the last retry of the waiting pulls
         self.computing = [0.0] * len(workers)
         self.waited = [0.0] * len(workers)
         self.refused = 0
@@ -164,6 +186,7 @@ class Simulation:
             handler(actor, *args)
 
     def arrival(self, direction: str, nbytes: int = 0) -> float:
+        """Returns the arrival time of a message sent now, "up" to the server or "down" from it."""
         assert self.network is not None
         return self.network.arrival(direction, self.clock.virtual_seconds, nbytes)
 
@@ -205,7 +228,7 @@ class Simulation:
                         return
                     if (answer := self.pull(actor, request)) is None:
                         return
-                elif actor.in_flight:
+                elif actor.in_flight:  # from here on, the request is a Push
                     actor.next_push = request
                     return
                 else:
@@ -241,7 +264,7 @@ class Simulation:
             self.later(self.arrival("down", snapshot.parcel.nbytes), self.resume, actor, snapshot)
 
     def answer_waiting(self) -> None:
-        """Answers all waiting pulls that are allowed now, in the order of the workers' numbers."""
+        """Answers all waiting pulls that are allowed now, in the order of ``actors``."""
         while self.waiting and self._seen != self.server.progress:
             self._seen = self.server.progress
             for index in sorted(self.waiting):
@@ -251,6 +274,7 @@ class Simulation:
     # Pushes.
 
     def send(self, actor: Actor, request: Push) -> Ack | None:
+        """Encodes and sends a push. Returns its acknowledgment only if there is no network."""
         seq, parcel = actor.connection.encode(request.update)
         self.note(actor, "send", seq)
         message = (actor.connection, seq, parcel, request.base_version)
@@ -309,18 +333,18 @@ class Simulation:
 
     def fail(self, actor: Actor, outage: Outage) -> None:
         """Kills or freezes a worker."""
-        back = self.clock.virtual_seconds + outage.back_after_virtual_seconds
+        recovery_time = self.clock.virtual_seconds + outage.back_after_virtual_seconds
         self.note(actor, outage.kind, actor.connection.incarnation)
         if outage.kind == "frozen":
-            actor.frozen_until, actor.dead = back, back == math.inf
-            self.queue.at(back, self.thaw, actor)
+            actor.frozen_until, actor.dead = recovery_time, recovery_time == math.inf
+            self.queue.at(recovery_time, self.thaw, actor)
             return
         actor.dead = True
         actor.generation += 1
         self.stop_counting(actor)
         actor.in_flight, actor.next_push = False, None
         self.waiting.pop(actor.index, None)
-        self.queue.at(back, self.restart, actor)
+        self.queue.at(recovery_time, self.restart, actor)
 
     def thaw(self, actor: Actor) -> None:
         actor.frozen_until = None

@@ -96,14 +96,15 @@ class SgdWorker(Worker):
                 self.params, self.version = snapshot.params, snapshot.version
             if self.num_summed == 0:
                 self.summed, self.base = None, self.version
+            # Compute until the next pull or push is due, whichever comes first.
             count = min(
                 self.fetch_every - self.num_steps % self.fetch_every,
                 self.push_every - self.num_summed,
             )
             yield Compute(count)
-            reads_next = (self.num_steps + count) % self.fetch_every == 0
-            params, update = self._local_steps(self.params, count, goes_on=not reads_next)
-            self.params = None if reads_next else params
+            pulls_next = (self.num_steps + count) % self.fetch_every == 0
+            params, update = self._local_steps(self.params, count, goes_on=not pulls_next)
+            self.params = None if pulls_next else params
             self.summed = update if self.summed is None else tree_add(self.summed, update)
             self.num_summed += count
             if self.num_summed == self.push_every:

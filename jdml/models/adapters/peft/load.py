@@ -1,4 +1,9 @@
-"""Reads adapters in PEFT's format, with the head and embedding that may be saved beside them."""
+"""Reads adapters in PEFT's format, with the head and embedding that may be saved beside them.
+
+PEFT stores the LoRA factors A and B for each PyTorch linear layer of each block. The model stacks
+its blocks, and may split a fused layer into several kernels. A ``Tensors`` dict (``stored``,
+``kernels``) maps each parameter's path in the model to its name and layout in PyTorch.
+"""
 
 import dataclasses
 import re
@@ -80,24 +85,24 @@ def _load_peft(model: Transformer, path: Any) -> Transformer:
     file = _File(folder / TENSORS, PeftConfig(folder / CONFIG))
     model = without_adapters(model, "load_adapters")
     stored = tensors_of(model)
-    found: dict[Path, Adapter] = {}
+    adapters: dict[Path, Adapter] = {}
     for kernels in linear_layers(stored):
-        found |= _read_layer(file, kernels)
-    whole = [
+        adapters |= _read_layer(file, kernels)
+    fully_saved = [
         where for where in (EMBEDDING, HEAD) if file.has(stored[where].name, stored[where].shape)
     ]
     tokens = _read_tokens(file, model, stored)
     file.check_all_used()
-    if not found:
+    if not adapters:
         raise ValueError(f"{file.where}: the file has no adapters for the decoder")
     # These combinations would untie the head, or give it two adapters.
-    if tokens and (whole or (HEAD in found and (model.head is None or HEAD in tokens))):
+    if tokens and (fully_saved or (HEAD in adapters and (model.head is None or HEAD in tokens))):
         raise ValueError(
             f"{file.where}: trainable_token_indices together with a saved or adapted head or "
             "embedding is not supported; merge the adapters in PEFT (merge_and_unload)"
         )
-    _replace_ends(model, file, stored, whole, needs_head=HEAD in found)
-    for where, (a, b, scale) in found.items():
+    _replace_ends(model, file, stored, fully_saved, needs_head=HEAD in adapters)
+    for where, (a, b, scale) in adapters.items():
         attach_values(at_path(model, where[:-1]), a, b, scale)
     for where, (ids, rows) in tokens.items():
         attach_rows(at_path(model, where[:-1]), ids, rows)
@@ -151,6 +156,7 @@ class PeftConfig:
 
 
 def _by_pattern(patterns: dict[str, Any], module: str, default: Any) -> Any:
+    """Returns the value of the first pattern that matches a dotted suffix of ``module``."""
     matches = (x for pattern, x in patterns.items() if re.fullmatch(rf"(.*\.)?({pattern})", module))
     return next(matches, default)
 
@@ -161,13 +167,14 @@ class _File:
     def __init__(self, path: epath.Path, config: PeftConfig):
         header = safetensors.read_header(path)
         self.where, self.config = str(path), config
+        # Maps each name without prefixes to the name in the file.
         self.given = {plain_name(name): name for name in header}
         places = {plain: Place(path, header[name]) for plain, name in self.given.items()}
         self.tensors = Folder({}, self.where, places, lambda name: name)
         self._left = set(places)
 
     def has(self, name: str, shape: tuple[int, ...]) -> bool:
-        """Whether there is such a tensor; raises ``ValueError`` if it has another shape."""
+        """Checks whether a tensor exists, and marks it as used; raises if its shape differs."""
         found = self.tensors.shape(name)
         if found not in (None, shape):
             raise ValueError(
@@ -203,10 +210,10 @@ def _read_layer(file: _File, kernels: Tensors) -> dict[Path, Adapter]:
     """
     stored = next(iter(kernels.values()))
     modules = {}  # index of the block → plain name, and the name to which patterns apply
-    for place, tensor in stored.names.items():
+    for block, tensor in stored.names.items():
         name = tensor.removesuffix(".weight")
         if given := file.given.get(f"{name}.lora_A.weight"):
-            modules[place] = name, given.removeprefix(BEFORE).removesuffix(".lora_A.weight")
+            modules[block] = name, given.removeprefix(BEFORE).removesuffix(".lora_A.weight")
     if not modules:
         return {}
     inputs, outputs = num_inputs_of(stored), outputs_of(stored)[1]
@@ -214,21 +221,23 @@ def _read_layer(file: _File, kernels: Tensors) -> dict[Path, Adapter]:
     scale = max((file.config.scale(module) for _, module in modules.values()), key=abs)
     a = np.zeros((*stored.stacked, inputs, rank), np.float32)
     b = np.zeros((*stored.stacked, rank, outputs), np.float32)
-    for place, (name, module) in modules.items():
-        own, factor = file.config.rank(module), file.config.scale(module) / scale if scale else 1
-        a[place][:, :own] = file.read(f"{name}.lora_A.weight", (own, inputs)).T
-        b[place][:own] = factor * file.read(f"{name}.lora_B.weight", (outputs, own)).T
-    parts = {path: b[..., outputs_of(own)[0]] for path, own in kernels.items()}
+    for block, (name, module) in modules.items():
+        block_rank = file.config.rank(module)
+        # The stacked blocks share one scale, so each block's ratio to it is folded into B.
+        factor = file.config.scale(module) / scale if scale else 1
+        a[block][:, :block_rank] = file.read(f"{name}.lora_A.weight", (block_rank, inputs)).T
+        b[block][:block_rank] = factor * file.read(f"{name}.lora_B.weight", (outputs, block_rank)).T
+    b_by_kernel = {path: b[..., outputs_of(kernel)[0]] for path, kernel in kernels.items()}
     # Each kernel of a fused layer keeps only the rank components that affect it. Components that
     # are only zero padding are dropped.
-    is_split = len(parts) > 1 and b.any()
+    is_split = len(b_by_kernel) > 1 and b.any()
     adapters = {}
-    for path, part in parts.items():
-        used = part.reshape(-1, rank, part.shape[-1]).any(axis=(0, 2))
+    for path, kernel_b in b_by_kernel.items():
+        used = kernel_b.reshape(-1, rank, kernel_b.shape[-1]).any(axis=(0, 2))
         if not is_split:
             used |= a.reshape(-1, rank).any(axis=0)
         if used.any():
-            adapters[path] = Adapter(a[..., used], part[..., used, :], scale)
+            adapters[path] = Adapter(a[..., used], kernel_b[..., used, :], scale)
     return adapters
 
 
@@ -260,6 +269,7 @@ def _replace_ends(
     was_tied = model.head is None
     if was_tied:
         _untie(model)
+    # Maps each parameter to replace to the parameter whose saved tensor it gets.
     sources = {where: where for where in whole}
     for where in whole:
         # PEFT keeps a tied pair equal, except for modules that it has copied.

@@ -25,9 +25,9 @@ from jdml.weight_files.tensor_layout import Tensors
 
 
 def _read_mistral(f: Fields) -> dict[str, Any]:
-    found = read_silu(f)
-    return found | read_windows(
-        f, f.take("sliding_window", None), found["num_layers"], lambda n: True
+    settings = read_silu(f)
+    return settings | read_windows(
+        f, f.take("sliding_window", None), settings["num_layers"], lambda n: True
     )
 
 
@@ -40,11 +40,11 @@ def _write_ministral(c: TransformerConfig) -> dict[str, Any]:
 
 
 def _read_ministral3(f: Fields) -> dict[str, Any]:
-    found = read_silu(f, own=(_GROWTH, "max_position_embeddings"))
-    growth, scaling = rope_field(f, _GROWTH, 0.0), found["rope_scaling"]
+    settings = read_silu(f, own=(_GROWTH, "max_position_embeddings"))
+    growth, scaling = rope_field(f, _GROWTH, 0.0), settings["rope_scaling"]
     if scaling is None or scaling.kind != "yarn":
         f.refuse("rope_parameters.rope_type", scaling.kind if scaling else "default", "'yarn'")
-    return found | {
+    return settings | {
         "rope_scaling": dataclasses.replace(scaling, query_growth=growth),
         "window": f.take("sliding_window", None),
     }
@@ -53,13 +53,14 @@ def _read_ministral3(f: Fields) -> dict[str, Any]:
 def _write_ministral3(c: TransformerConfig) -> dict[str, Any]:
     raw = _write_mistral(c)
     growth = {_GROWTH: c.rope_scaling.query_growth if c.rope_scaling else 0.0}
-    table = (raw.pop("rope_scaling") or {}) | growth | {"rope_theta": raw.pop("rope_theta")}
+    rope = (raw.pop("rope_scaling") or {}) | growth | {"rope_theta": raw.pop("rope_theta")}
     # llama.cpp reads YaRN's amplitude only from these two fields; see ``common._scaling``.
-    table |= {"mscale": 1.0, "mscale_all_dim": 0.0}
-    stretch = 0.1 * math.log(max(table.get("factor", 1), 1))
-    if stretch and (amplitude := table.pop("attention_factor", None)):
-        table["mscale_all_dim"] = ((1 + stretch) / amplitude - 1) / stretch
-    return raw | {"rope_parameters": table}
+    rope |= {"mscale": 1.0, "mscale_all_dim": 0.0}
+    stretch = 0.1 * math.log(max(rope.get("factor", 1), 1))
+    if stretch and (amplitude := rope.pop("attention_factor", None)):
+        # Solves amplitude = (1 + stretch) / (1 + stretch * mscale_all_dim).
+        rope["mscale_all_dim"] = ((1 + stretch) / amplitude - 1) / stretch
+    return raw | {"rope_parameters": rope}
 
 
 def _read_mixtral(f: Fields) -> dict[str, Any]:

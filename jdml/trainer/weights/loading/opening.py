@@ -98,6 +98,10 @@ def _resolve_existing_path(caller: str, given: Any) -> Path:
             "model, pass the result of huggingface_hub.snapshot_download(name)."
         )
         if not is_ambiguous:
-            hint = " A name on the hub begins with its owner: owner/name." * (len(path.parts) == 1)
+            hint = (
+                " A name on the hub begins with its owner: owner/name."
+                if len(path.parts) == 1
+                else ""
+            )
         raise FileNotFoundError(f"{caller}: there is no file or folder {path}.{hint}")
     return path

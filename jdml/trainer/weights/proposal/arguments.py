@@ -65,6 +65,7 @@ def propose_arguments(
     source: TensorCatalog, model: TensorCatalog, given: TensorTranslation
 ) -> LoadProposal | None:
     """Completes the user's ``given`` arguments; returns None if no tensor matches any array."""
+    # 1. Apply the user's renaming and skips, and pair the remaining tensors.
     names = {old: given.translate_name(old) for old in source.types}
     source_types = {
         x: source.types[x] for x, new in names.items() if new and not given.skips([new])
@@ -80,6 +81,8 @@ def propose_arguments(
         source_types, model_types, {old: new for new, old in already_matched.items() if new}
     )
 
+    # 2. Infer each pair's dim order. The user's order wins if it fits the shapes, and pairs without
+    # a layout are dropped.
     layouts = infer_layouts(
         {pair.source_name: pair.model_name for pair in pairs}, source_types, model_types
     )
@@ -89,9 +92,12 @@ def propose_arguments(
             old, shape, new, model_types[new].shape
         ):
             layouts[old] = TensorLayout(given.get_order(new, len(shape)))
-    if not (pairs := [pair for pair in pairs if pair.source_name in layouts]):
+    pairs = [pair for pair in pairs if pair.source_name in layouts]
+    if not pairs:
         return None
 
+    # 3. Choose the first renaming that works: the user's, generated patterns, or a list of all
+    # names. `filled` has the model's names that get a value, including all names of tied weights.
     targets = {pair.source_name: pair.model_name for pair in pairs}
     paired = set(targets.values())
     filled = {x for weight in model.weights if not paired.isdisjoint(weight) for x in weight}
@@ -103,6 +109,7 @@ def propose_arguments(
         if not _is_valid_renaming(names, targets, filled):
             rules, names = None, {old: targets.get(old) for old in names}
 
+    # 4. Describe the unpaired, reshaped and transposed tensors with patterns.
     unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
     missing = [weight[0] for weight in model.weights if weight[0] not in filled]
     reshaped = {

@@ -79,6 +79,8 @@ class NameAnalyzer:
 
     def __init__(self, modules: Sequence[TensorModule], others: Sequence[TensorModule]) -> None:
         self._known = {word for module in (*modules, *others) for word in _get_words(module)}
+        # A template is a path with `#` for each number. This maps (template, index of a `#`) to all
+        # numbers that occur there.
         self._values: dict[tuple[str, int], set[int]] = collections.defaultdict(set)
         for module in modules:
             for position, number in enumerate(get_numbers(module.path)):
@@ -87,14 +89,16 @@ class NameAnalyzer:
     def get_features(self, family: ModuleFamily) -> NameFeatures:
         """Returns a family's words, and the ranks of the numbers that all its members share."""
         words, template = _get_words(family[0]), get_template(family[0].path)
-        position_hint, ranks = sum(_POSITION_HINTS.get(word, 0.0) for word in words), list[str]()
+        position_hint = sum(_POSITION_HINTS.get(word, 0.0) for word in words)
+        ranks = list[str]()
         columns = zip(*(get_numbers(module.path) for module in family), strict=True)
         for position, column in enumerate(columns):
             values = sorted(self._values[template, position])
-            if len(set(column)) == 1 < len(values):
+            # The number identifies the family if all members share it, but other modules differ.
+            if len(set(column)) == 1 and len(values) > 1:
                 rank = values.index(column[0])
                 ranks.append(f"#{len(ranks)}={rank}")
-                position_hint += 2 * rank / (len(values) - 1) - 1
+                position_hint += 2 * rank / (len(values) - 1) - 1  # maps the rank to [-1, 1]
         distinctive = frozenset((*map(self._stem, words - _GENERIC_WORDS), *ranks))
         return NameFeatures(distinctive, words & _GENERIC_WORDS, position_hint)
 
@@ -112,7 +116,7 @@ def _get_words(module: TensorModule) -> frozenset[str]:
 
 @functools.lru_cache(1024)
 def _split_into_words(text: str) -> frozenset[str]:
-    text = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", text).lower()
+    text = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", text).lower()  # camelCase to snake_case
     for phrase, replacement in _PHRASES.items():
         text = re.sub(phrase, replacement, text)
     return frozenset(_SYNONYMS.get(word, word) for word in re.findall("[a-z]+", text))
