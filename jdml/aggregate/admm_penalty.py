@@ -119,15 +119,18 @@ def choose_penalty(
     sizes = max(0.5, 0.9**every) * state.sizes + measured[:3]
     updates, gradients, descent = sizes
     cosine = jnp.maximum(descent / gradients, MOST_CORRECTION**-0.5)
-    estimate, old_base = PULL * cosine**2 * gradients / (every * updates), rho / state.factor
-    is_known = jnp.isfinite(estimate) & (
-        estimate > 0
-    )  # Zero updates or gradients give no estimate.
+    # Solve ρ H η = PULL for ρ, with η = updates / (gradients cosine²).
+    estimate = PULL * cosine**2 * gradients / (every * updates)
+    old_base = rho / state.factor
+    # Zero updates or gradients give no estimate.
+    is_known = jnp.isfinite(estimate) & (estimate > 0)
+    # Keep the smallest estimate so far, which belongs to the largest η.
     base = jnp.where(is_known & ((old_base == 0) | (estimate < old_base)), estimate, old_base)
 
     # Under independent noise, the distance of the workers from their mean is about √K times the
     # movement of the mean.
     apart, limit = jnp.sqrt(measured[3]), APART * math.sqrt(num_workers) * moved
     change = jnp.where(apart > limit, 2.0, jnp.where(apart <= limit / 2, 0.5, 1.0))
+    # The upper limit is the largest power of 2 that is at most H.
     factor = jnp.clip(state.factor * change, 1, 2 ** (every.bit_length() - 1))
     return jnp.where(state.is_used, factor * base, rho), state._replace(sizes=sizes, factor=factor)

@@ -1,4 +1,9 @@
-"""Local SGD and DiLoCo: workers train independently and average their models from time to time."""
+"""Local SGD and DiLoCo: workers train independently and average their models from time to time.
+
+A *worker* is a data-parallel replica with its own model, and a *codec* compresses what it sends.
+``wire`` is the context that the training step passes to ``update``, with its PRNG key and the
+parameters' specs.
+"""
 
 import functools
 from typing import Any, NamedTuple
@@ -138,14 +143,14 @@ def averaging(
     ) -> tuple[PyTree, AverageParamsState]:
         steps: jax.Array = optax.safe_increment(state.steps)
 
-        moved = optax.apply_updates(params, updates)
+        local_params = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, ...]:
             """Returns the updates, the new parameters, and anchor, outer state and residual."""
             if not anchored:
-                mean, _ = mean_of(moved, (), axis, None, topology, wire)
+                mean, _ = mean_of(local_params, (), axis, None, topology, wire)
                 return updates_to(mean, params, updates), mean, (), (), ()
-            distance = jax.tree.map(jnp.subtract, state.anchor, moved)
+            distance = jax.tree.map(jnp.subtract, state.anchor, local_params)
             mean, residual = mean_of(distance, state.residual, axis, codec, topology, wire)
             if optimizer is None:
                 step, outer_state = jax.tree.map(jnp.negative, mean), ()
@@ -157,11 +162,11 @@ def averaging(
             return updates_to(anchor, params, updates), anchor, anchor, outer_state, residual
 
         due = is_due(every, steps, state.last)
-        without_exchange = updates, moved, state.anchor, state.outer, state.residual
+        without_exchange = updates, local_params, state.anchor, state.outer, state.residual
         result, metrics = if_due("average_params", every, due, exchange, without_exchange)
-        moves, new, anchor, outer_state, residual = result
-        note_new_params(wire, moves, new)
+        new_updates, new_params, anchor, outer_state, residual = result
+        note_new_params(wire, new_updates, new_params)
         last = jnp.where(due, steps, state.last)
-        return moves, AverageParamsState(steps, last, anchor, outer_state, residual, metrics)
+        return new_updates, AverageParamsState(steps, last, anchor, outer_state, residual, metrics)
 
     return transformation(init, update, needs_params="average_params")

@@ -118,6 +118,8 @@ def backup_workers(
         mean, residual = exchange_mean(masked, feedback, axis, codec, topology, wire)
         weight = num_early
         if wire.share is not None:
+            # The gradients are already weighted by ``share``, this worker's count of tokens or
+            # examples relative to the mean count.
             weight = jax.lax.psum(jnp.where(is_early, wire.share, 0), axis)
         scale = num_workers / jnp.where(weight == 0, 1, weight)
         mean = jax.tree.map(lambda g: (g * scale).astype(g.dtype), mean)

@@ -1,4 +1,9 @@
-"""SparseLoCo: local steps, then an exchange of the largest elements of each worker's change."""
+"""SparseLoCo: local steps, then an exchange of the largest elements of each worker's change.
+
+A *worker* is a data-parallel replica with its own model. Its *change* is its difference from the
+*anchor*, the common model after the last exchange. ``wire`` is the context that the training step
+passes to ``update``, with its PRNG key and the parameters' specs.
+"""
 
 import collections
 import math
@@ -123,24 +128,29 @@ def sparse_loco(
     ) -> tuple[PyTree, SparseLoCoState]:
         check_call("sparse_loco", params, axis, None, None, None)
         steps: jax.Array = optax.safe_increment(state.steps)
-        moved = optax.apply_updates(params, updates)
+        local_params = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, ...]:
-            change = state.leaving if delay else jax.tree.map(jnp.subtract, state.anchor, moved)
+            """Returns the updates, and the new parameters, anchor, outer state and residual."""
+            change = (
+                state.leaving if delay else jax.tree.map(jnp.subtract, state.anchor, local_params)
+            )
             merged, residual = _exchange(change, state.residual, axis, code, decay, wire)
             step, outer_state = optimizer.update(
                 merged, state.outer, state.anchor, wire=wire, **extra
             )
             anchor = optax.apply_updates(state.anchor, step)
-            new = carried(moved, anchor, state.anchor, change) if delay else anchor
+            new = carried(local_params, anchor, state.anchor, change) if delay else anchor
             moves = updates_to(new, params, updates)
             return moves, new, anchor, outer_state, residual
 
-        local_step = updates, moved, state.anchor, state.outer, state.residual
+        local_step = updates, local_params, state.anchor, state.outer, state.residual
 
+        # With a delay, the change is recorded in ``leaving`` after every ``every`` steps, and is
+        # exchanged ``delay`` steps later.
         due = (steps > delay) & ((steps - delay) % every == 0)
-        done, metrics = choose("sparse_loco", due, (lambda: local_step, exchange))
-        moves, new, anchor, outer_state, residual = done
+        result, metrics = choose("sparse_loco", due, (lambda: local_step, exchange))
+        moves, new, anchor, outer_state, residual = result
         leaving = state.leaving
         if delay:
             distance = partial(jax.tree.map, jnp.subtract, anchor, new)
@@ -207,17 +217,20 @@ def _between_tiles(spec: PartitionSpec, shape: Shape) -> PartitionSpec:
     """
     sizes = jax.sharding.get_abstract_mesh().shape
     tile = tile_shape(shape)
-    taken: list[list[str]] = [[] for _ in shape]
+    axes_by_dim: list[list[str]] = [[] for _ in shape]
 
-    def place(name: str, d: int) -> bool:
-        fits = shape[d] % (tile[d] * math.prod(sizes[a] for a in [*taken[d], name])) == 0
-        taken[d] += [name] * fits
+    def try_place(name: str, d: int) -> bool:
+        """Shards dim ``d`` over axis ``name`` if tiles stay whole; returns whether it did."""
+        fits = shape[d] % (tile[d] * math.prod(sizes[a] for a in [*axes_by_dim[d], name])) == 0
+        axes_by_dim[d] += [name] if fits else []
         return fits
 
-    moving = [a for d, entry in enumerate(spec) for a in entry_to_axes(entry) if not place(a, d)]
+    moving = [
+        a for d, entry in enumerate(spec) for a in entry_to_axes(entry) if not try_place(a, d)
+    ]
     for name in moving:
-        any(place(name, d) for d in range(len(shape)))
-    return PartitionSpec(*(tuple(names) or None for names in taken))
+        any(try_place(name, d) for d in range(len(shape)))  # stops at the first dim that fits
+    return PartitionSpec(*(tuple(names) or None for names in axes_by_dim))
 
 
 def _gather(messages: Arrays, axis: Axis) -> Arrays:

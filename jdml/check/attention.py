@@ -34,21 +34,23 @@ _REMEDY = (
 
 def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:
     """Returns one check per kernel configuration. Each device processes one example."""
-    usual = TransformerConfig(num_heads=4, num_kv_heads=2, head_dim=64, dtype=dtype)
+    base = TransformerConfig(num_heads=4, num_kv_heads=2, head_dim=64, dtype=dtype)
     cases = {
-        "causal": (usual, False),
-        "packed documents": (usual, True),
-        "sliding window": (dataclasses.replace(usual, window=300), False),
-        "heads of 256": (dataclasses.replace(usual, head_dim=256), False),
+        "causal": (base, False),
+        "packed documents": (base, True),
+        "sliding window": (dataclasses.replace(base, window=300), False),
+        "heads of 256": (dataclasses.replace(base, head_dim=256), False),
     }
     return [_check(name, devices, *case) for name, case in cases.items()]
 
 
 def _check(name: str, devices: Sequence[Any], config: TransformerConfig, packed: bool) -> Check:
     mesh = make_mesh({"data": len(devices)}, devices=devices)
+    # The document id of each position: four documents, one of which has a single token.
     segments = np.searchsorted([100, 101, 700], np.arange(SEQ), "right") if packed else None
 
     def errors() -> dict[str, jax.Array]:
+        # The head counts of the queries, the keys, the values and the output's gradient.
         heads = (config.num_heads, config.num_kv_heads, config.num_kv_heads, config.num_heads)
         keys = jax.random.split(jax.random.key(0), len(heads))
         *arrays, gradient = (
@@ -64,14 +66,16 @@ def _check(name: str, devices: Sequence[Any], config: TransformerConfig, packed:
                 forms.attend_as, config, window=config.window, segment_ids=ids
             )
             output, backward = jax.vjp(attend, *arrays)
-            found = (output, *backward(gradient))
-        plain = functools.partial(_plain, window=config.window or SEQ, segments=segments)
-        output, backward = jax.vjp(plain, *(x.astype(jnp.float32) for x in arrays))
+            actual = (output, *backward(gradient))
+        reference = functools.partial(
+            _reference_attention, window=config.window or SEQ, segments=segments
+        )
+        output, backward = jax.vjp(reference, *(x.astype(jnp.float32) for x in arrays))
         expected = (output, *backward(gradient.astype(jnp.float32)))
         names = ("the output", *(f"the gradient of the {x}" for x in ("queries", "keys", "values")))
         return {
             name: relative_error(x.astype(jnp.float32), y)
-            for name, x, y in zip(names, found, expected, strict=True)
+            for name, x, y in zip(names, actual, expected, strict=True)
         }
 
     program = jax.jit(errors, out_shardings=NamedSharding(mesh, P()))
@@ -82,7 +86,7 @@ def _check(name: str, devices: Sequence[Any], config: TransformerConfig, packed:
     return Check(f"attention: {name}", run, _REMEDY, program.lower)
 
 
-def _plain(
+def _reference_attention(
     query: jax.Array, key: jax.Array, value: jax.Array, window: int, segments: np.ndarray | None
 ) -> jax.Array:
     """Causal attention in float32; it shares no code with the algorithms that it checks."""

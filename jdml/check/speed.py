@@ -66,18 +66,18 @@ def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:
     peak = chip.flops if chip and dtype != "float32" else None
     mesh = make_mesh({"data": len(devices)}, devices=devices)
     return [
-        _product(mesh, sizes, dtype, peak),
-        _links(mesh, sizes),
-        _step(mesh, sizes, dtype, peak),
+        _matmul_check(mesh, sizes, dtype, peak),
+        _all_reduce_check(mesh, sizes),
+        _training_step_check(mesh, sizes, dtype, peak),
     ]
 
 
-def _product(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
-    x = _of_each(mesh, (sizes.side, sizes.side), dtype)
+def _matmul_check(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
+    x = _per_device_array(mesh, (sizes.side, sizes.side), dtype)
     program = jax.jit(lambda x: x @ x)
 
     def run() -> CheckResult:
-        rate = 2 * sizes.side**3 / _seconds(functools.partial(program, _random(x)))
+        rate = 2 * sizes.side**3 / _median_seconds(functools.partial(program, _random(x)))
         text = f"{rate / 1e12:.3g} TFLOP/s per device"
         if peak is None:
             return CheckResult("ok", text)
@@ -88,15 +88,15 @@ def _product(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
     return Check("speed: matmul", run, remedy, lambda: program.lower(x))
 
 
-def _links(mesh: Mesh, sizes: Sizes) -> Check:
+def _all_reduce_check(mesh: Mesh, sizes: Sizes) -> Check:
     name = "speed: all-reduce"
     if mesh.size == 1:
         return skipped(name, "needs two devices")
-    x = _of_each(mesh, (sizes.elements,), jnp.float32)
+    x = _per_device_array(mesh, (sizes.elements,), jnp.float32)
     program = jax.jit(lambda x: x.sum(0), out_shardings=NamedSharding(mesh, P()))
 
     def run() -> CheckResult:
-        size, seconds = 4 * sizes.elements, _seconds(functools.partial(program, _random(x)))
+        size, seconds = 4 * sizes.elements, _median_seconds(functools.partial(program, _random(x)))
         sent = 2 * (mesh.size - 1) / mesh.size * size  # the least that a device must send
         bandwidth = f"{format_bytes(sent / seconds)}/s per device (bus bandwidth)"
         return CheckResult("ok", f"{format_bytes(size)} in {1e3 * seconds:.3g} ms, {bandwidth}")
@@ -105,27 +105,29 @@ def _links(mesh: Mesh, sizes: Sizes) -> Check:
     return Check(name, run, remedy, lambda: program.lower(x))
 
 
-def _step(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
-    shape, rows = dataclasses.replace(sizes.model, dtype=dtype), sizes.rows * mesh.size
+def _training_step_check(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
+    config, batch_size = dataclasses.replace(sizes.model, dtype=dtype), sizes.rows * mesh.size
     options, devices = LayoutOptions(mesh=MeshConfig(model=1)), list(mesh.devices.flat)
-    layout = choose_layout(options, shape, rows, sizes.seq_len, devices=devices)
+    layout = choose_layout(options, config, batch_size, sizes.seq_len, devices=devices)
     tx = optax.chain(mean_gradients("data"), optax.adamw(1e-4))
-    tokens = np.random.default_rng(0).integers(0, shape.vocab_size, (rows, sizes.seq_len), np.int32)
+    tokens = np.random.default_rng(0).integers(
+        0, config.vocab_size, (batch_size, sizes.seq_len), np.int32
+    )
     batch = {"inputs": tokens, "targets": tokens}
 
     def make_model() -> Transformer:
-        return Transformer(shape, rngs=nnx.Rngs(0))
+        return Transformer(config, rngs=nnx.Rngs(0))
 
     def run() -> CheckResult:
         trainer = layout.trainer(
             layout.program(init(make_model, layout.mesh, layout.rules)), tx, batch
         )
-        rate = tokens.size / _seconds(lambda: trainer.step(batch))
-        text = f"{rate:,.0f} tokens/s with {shape.num_params / 1e6:.3g} million parameters"
+        rate = tokens.size / _median_seconds(lambda: trainer.step(batch))
+        text = f"{rate:,.0f} tokens/s with {config.num_params / 1e6:.3g} million parameters"
         if peak is None:
             return CheckResult("ok", f"{text}; no MFU, as the peak is unknown")
-        share = rate * flops_per_token(shape, sizes.seq_len, adapters=False) / (peak * mesh.size)
-        return CheckResult("ok" if share >= SLOW_STEP else "slow", f"{text}, MFU {share:.0%}")
+        mfu = rate * flops_per_token(config, sizes.seq_len, adapters=False) / (peak * mesh.size)
+        return CheckResult("ok" if mfu >= SLOW_STEP else "slow", f"{text}, MFU {mfu:.0%}")
 
     remedy = (
         "If the all-reduce is slow, compress it (--codec) or exchange rarely (--method local); "
@@ -136,7 +138,7 @@ def _step(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
     )
 
 
-def _of_each(mesh: Mesh, shape: tuple[int, ...], dtype: Any) -> jax.ShapeDtypeStruct:
+def _per_device_array(mesh: Mesh, shape: tuple[int, ...], dtype: Any) -> jax.ShapeDtypeStruct:
     """Returns an abstract array that stacks one array of ``shape`` per device."""
     return jax.ShapeDtypeStruct((mesh.size, *shape), dtype, sharding=NamedSharding(mesh, P("data")))
 
@@ -147,7 +149,7 @@ def _random(like: jax.ShapeDtypeStruct) -> jax.Array:
     return jax.jit(draw, out_shardings=like.sharding)(jax.random.key(0))
 
 
-def _seconds(call: Callable[[], Any]) -> float:
+def _median_seconds(call: Callable[[], Any]) -> float:
     """Returns the median duration of ``call`` on host 0, after one warm-up call."""
     ends = []
     for _ in range(REPEATS + 1):

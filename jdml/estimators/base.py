@@ -111,35 +111,43 @@ class LinearEstimator(BaseEstimator):
         ``[outputs, d]`` and the intercepts ``[outputs]`` of all fits together.
         """
         seed = check_random_state(self.random_state).randint(2**31 - 1)
-        column = penalised_intercept if self.fit_intercept else 0.0
-        free = bool(self.fit_intercept) and not column
+        constant_feature = penalised_intercept if self.fit_intercept else 0.0
+        has_free_intercept = bool(self.fit_intercept) and not constant_feature
         dense = not scipy.sparse.issparse(x)
-        if column:
-            parts = [x, np.full((x.shape[0], 1), column, x.dtype)]
+        if constant_feature:
+            parts = [x, np.full((x.shape[0], 1), constant_feature, x.dtype)]
             x = np.hstack(parts) if dense else scipy.sparse.csr_array(scipy.sparse.hstack(parts))
-        padded, means = _prepare(x, weight, center=free, fill_columns=penalty.name != "none")
+        padded, means = _prepare(
+            x, weight, center=has_free_intercept, fill_columns=penalty.name != "none"
+        )
         padding = (0, padded.shape[0] - x.shape[0])
         # With centered columns and a squared loss, the optimal intercept is the mean of the labels.
-        known = free and dense and loss.name == "squared"
-        found = []
+        is_intercept_known = has_free_intercept and dense and loss.name == "squared"
+        fits = []
         # float64 data is fitted in float64, whatever JAX's default precision is.
-        wide = jax.enable_x64(True) if x.dtype == np.float64 else contextlib.nullcontext()
-        with wide, device_for(self.solver, loss):
-            shared = as_rows(padded)
+        precision = jax.enable_x64(True) if x.dtype == np.float64 else contextlib.nullcontext()
+        with precision, device_for(self.solver, loss):
+            features = as_rows(padded)
             for y in targets:
-                shift = _weighted_mean(y, weight) if known else 0.0
-                labels = y - shift if known else y
+                label_mean = _weighted_mean(y, weight) if is_intercept_known else 0.0
+                labels = y - label_mean if is_intercept_known else y
                 labels = np.pad(labels, padding, constant_values=labels[0])
                 problem = LinearProblem(
-                    shared, labels, loss, penalty, np.pad(weight, padding), free and not known
+                    features,
+                    labels,
+                    loss,
+                    penalty,
+                    np.pad(weight, padding),
+                    has_free_intercept and not is_intercept_known,
                 )
                 params, num_steps, certificate = self._solve(problem, seed)
                 w = np.asarray(params.w)[: x.shape[1]]
-                b = shift if params.b is None else np.asarray(params.b)
-                if column:
-                    w, b = w[:-1], column * w[-1]
-                found.append((w.T, b - means[: len(w)] @ w, num_steps, certificate))
-        weights, intercepts, steps, certificates = zip(*found, strict=True)
+                b = label_mean if params.b is None else np.asarray(params.b)
+                if constant_feature:
+                    w, b = w[:-1], constant_feature * w[-1]
+                # Undo the centering: (X - means) w + b = X w + (b - means w).
+                fits.append((w.T, b - means[: len(w)] @ w, num_steps, certificate))
+        weights, intercepts, steps, certificates = zip(*fits, strict=True)
         self.n_iter_, self.certificate_ = max(steps), max(certificates)
         return np.vstack(weights), np.hstack(intercepts)
 
@@ -149,10 +157,10 @@ class LinearEstimator(BaseEstimator):
         The certificate is the convergence measure: a gradient norm or a duality gap.
         """
         method = method_for(self.solver, problem, seed)
-        value, slope = map(float, _at_start(problem))
-        gap = method.certificate == "duality gap"
-        scale, least = (value, GAP_REACHED) if gap else (slope, SLOPE_REACHED)
-        tol = max(self.tol, least * float(jnp.finfo(problem.dtype).eps)) * scale
+        value, gradient_bound = map(float, _at_start(problem))
+        uses_gap = method.certificate == "duality gap"
+        scale, min_epsilons = (value, GAP_REACHED) if uses_gap else (gradient_bound, SLOPE_REACHED)
+        tol = max(self.tol, min_epsilons * float(jnp.finfo(problem.dtype).eps)) * scale
         is_newton = "newton" in method.name and method.order == "second"
         max_steps = self.max_iter or (NEWTON_STEPS if is_newton else OTHER_STEPS)
         solution = solve(problem, method, tol, max_steps, progress=bool(self.verbose))
@@ -178,7 +186,7 @@ def _at_start(problem: LinearProblem) -> tuple[jax.Array, jax.Array]:
     """The objective at 0 and a bound on its gradient's norm; tolerances are relative to them.
 
     The bound is ``√(Σ s φ'²/n) √(Σ s (|x|² + 1)/n)``, which is positive even if the gradient itself
-    happens to be 0.
+    happens to be 0. The sums run over the n examples x, with weights s and loss derivatives φ'.
     """
     margins = problem.margins(problem.init())
     slopes = problem.loss.derivative(margins, problem.y)
@@ -277,16 +285,16 @@ def _prepare(x: Any, weight: np.ndarray, *, center: bool, fill_columns: bool) ->
     rows = max(LEAST_ROWS, 1 << (n - 1).bit_length())
     columns = max(d, LEAST_COLUMNS) if fill_columns else d
     out = np.zeros((rows, columns) if rows * columns <= MOST_PADDED else (n, d), x.dtype)
-    own = out[:n, :d]
-    np.subtract(x, means, out=own)
+    unpadded = out[:n, :d]
+    np.subtract(x, means, out=unpadded)
     if center:
         # Removes the rounding error of the first mean; in a constant column it would look like
         # data.
-        rest = _weighted_mean(own, weight).astype(x.dtype)
-        own -= rest
+        rest = _weighted_mean(unpadded, weight).astype(x.dtype)
+        unpadded -= rest
         means = means + rest
         noise = 8 * np.finfo(x.dtype).eps * np.abs(means)
-        own[:, np.abs(own).max(axis=0) <= noise] = 0
+        unpadded[:, np.abs(unpadded).max(axis=0) <= noise] = 0
     return out, means
 
 

@@ -98,7 +98,7 @@ def solve(
       problem: The problem to minimize.
       method: The method to use.
       tol: Bound on the certificate, the quantity that ``method.certificate`` names; with 0, all
-        ``max_steps`` steps are taken.
+        ``max_steps`` steps are taken unless the certificate reaches 0 or the run diverges.
       max_steps: Largest number of steps, not counting earlier steps of ``state``.
       params: Starting point; ``problem.init()`` by default.
       state: A state to continue from, instead of ``params``.
@@ -133,30 +133,40 @@ def solve(
     if state is None:
         params = problem.init() if params is None else params
         state = method.seeded(_compiled(method, "init", problem, params))
-    found = _Run(state, *_compiled(method, "measure", problem, state))
+    run = _Run(state, *_compiled(method, "measure", problem, state))
     # This call takes no step: it only compiles the program.
-    _advance(method, problem, found, tol, 0, 0, every)
+    _advance(method, problem, run, tol, 0, 0, every)
     compiled = time.perf_counter()
 
-    parts = [History(np.zeros(1, int), np.array([found.value]), np.array([found.certificate]))]
-    taken, checks = 0, 4
+    histories = [History(np.zeros(1, int), np.array([run.value]), np.array([run.certificate]))]
+    taken = 0  # steps so far
+    checks = 4  # certificates to compute in the next call
     with _line(progress, method, tol) as show:
-        while found.certificate > tol and taken < max_steps and np.isfinite(found.value):
+        while run.certificate > tol and taken < max_steps and np.isfinite(run.value):
             before = time.perf_counter()
-            found, steps, count, values, certificates = _advance(
-                method, problem, found, tol, min(checks, CHECKS), max_steps - taken, every
+            run, steps, count, values, certificates = _advance(
+                method, problem, run, tol, min(checks, CHECKS), max_steps - taken, every
             )
-            num, earlier, taken = int(count), taken, taken + int(steps)
-            at = np.minimum(earlier + every * np.arange(1, num + 1), taken)
-            parts.append(History(at, np.asarray(values)[:num], np.asarray(certificates)[:num]))
+            num_checks = int(count)
+            taken_before = taken
+            taken = taken + int(steps)
+            check_steps = np.minimum(taken_before + every * np.arange(1, num_checks + 1), taken)
+            histories.append(
+                History(
+                    check_steps,
+                    np.asarray(values)[:num_checks],
+                    np.asarray(certificates)[:num_checks],
+                )
+            )
             spent = max(time.perf_counter() - before, 1e-6)
+            # Size the next call to take about ``SECONDS``, but grow at most eightfold.
             checks = int(np.clip(checks * SECONDS / spent, 1, 8 * checks))
-            show(taken, found)
-        params = jax.block_until_ready(_compiled(method, "params", problem, found.state))
+            show(taken, run)
+        params = jax.block_until_ready(_compiled(method, "params", problem, run.state))
     end = time.perf_counter()
 
-    history = History(*map(np.concatenate, zip(*parts, strict=True)))
-    value, certificate = float(found.value), float(found.certificate)
+    history = History(*map(np.concatenate, zip(*histories, strict=True)))
+    value, certificate = float(run.value), float(run.certificate)
     return Solution(
         params,
         value,
@@ -164,7 +174,7 @@ def solve(
         taken,
         bool(certificate <= tol and math.isfinite(value)),
         history,
-        found.state,
+        run.state,
         compiled - start,
         end - compiled,
     )

@@ -122,25 +122,29 @@ def _estimate_transfer_seconds(
     links on average along a dim of size n.
     """
     axes, chip = transfer.axis.split("+"), topology.chip
+    # Each axis spans (chips within a slice, slices). A GPU node counts as a slice.
     spans = [layout.spans(topology)[axis] for axis in axes]
-    inside, across = (math.prod(numbers) for numbers in zip(*spans, strict=True))
-    size = inside * across
-    slow_fraction = 1.0 if transfer.pattern == "neighbour" else (across - 1) / (size - 1)
+    chips_per_slice, num_slices = (math.prod(numbers) for numbers in zip(*spans, strict=True))
+    num_chips = chips_per_slice * num_slices
+    slow_fraction = 1.0 if transfer.pattern == "neighbour" else (num_slices - 1) / (num_chips - 1)
+    # A chip sends only during the fraction ``busy`` of the time. Count the rest as extra bytes.
     sent = transfer.sent_bytes / transfer.busy
-    slow_bytes = sent * slow_fraction if across > 1 else 0.0
+    slow_bytes = sent * slow_fraction if num_slices > 1 else 0.0
     fast_bytes = sent if transfer.pattern == "neighbour" else sent - slow_bytes
     links = topology.links(layout.sizes)
     # A sum over several axes uses the links of all.
-    speed = sum(links[axis] for axis in axes) if topology.is_tpu else chip.link_bandwidth
-    hops = 2 * (inside - 1)
+    bandwidth = sum(links[axis] for axis in axes) if topology.is_tpu else chip.link_bandwidth
+    hops = 2 * (chips_per_slice - 1)
     if transfer.pattern == "neighbour":
-        speed, hops = chip.link_bandwidth, 1
+        bandwidth, hops = chip.link_bandwidth, 1
     elif transfer.pattern == "all-to-all" and topology.is_tpu:
-        speed /= max(min(inside, max(topology.shape)) / 4, 1)
-    fast_seconds = fast_bytes / speed + transfer.times * hops * HOP_SECONDS if inside > 1 else 0.0
-    if across == 1:
+        bandwidth /= max(min(chips_per_slice, max(topology.shape)) / 4, 1)
+    fast_seconds = (
+        fast_bytes / bandwidth + transfer.times * hops * HOP_SECONDS if chips_per_slice > 1 else 0.0
+    )
+    if num_slices == 1:
         return fast_seconds, 0.0
-    slow_hops = 1 if transfer.pattern == "neighbour" else 2 * (across - 1)
+    slow_hops = 1 if transfer.pattern == "neighbour" else 2 * (num_slices - 1)
     return (
         fast_seconds,
         slow_bytes / chip.slow_bandwidth + transfer.times * slow_hops * DCN_HOP_SECONDS,

@@ -79,12 +79,14 @@ def _make_linen_rules(context: RulesContext) -> tuple[tuple[str, Axis], ...]:
     The activation rules come first, followed by Linen's existing rules for other names.
     """
     assert context.mesh is not None
-    free = set(context.mesh.axis_names) - context.hide
-    table = dict(reversed(context.rules.table))
-    pairs = [(name, axis) for name, axis in context.rules.table if axis == table[name]]
-    pairs += [(name, axis) for name, axis in get_logical_axis_rules() if name not in table]
+    usable_axes = set(context.mesh.axis_names) - context.hide
+    # Reversing makes the first rule win if a name has several.
+    first_rules = dict(reversed(context.rules.table))
+    pairs = [(name, axis) for name, axis in context.rules.table if axis == first_rules[name]]
+    pairs += [(name, axis) for name, axis in get_logical_axis_rules() if name not in first_rules]
     return tuple(
-        (name, axes_to_entry(a for a in entry_to_axes(axis) if a in free)) for name, axis in pairs
+        (name, axes_to_entry(a for a in entry_to_axes(axis) if a in usable_axes))
+        for name, axis in pairs
     )
 
 

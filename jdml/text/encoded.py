@@ -1,4 +1,8 @@
-"""Tokenizes texts and conversations into memory, and checks them before anything is compiled."""
+"""Tokenizes texts and conversations into memory, and checks them before anything is compiled.
+
+A long text may be split into chunks, each of which is then a document. A token is *counted* if it
+contributes to the loss.
+"""
 
 import abc
 import dataclasses
@@ -131,6 +135,7 @@ class TokenizedDocuments(abc.ABC):
         """The documents for which ``is_kept`` holds, named as the ``title`` part of these."""
         is_continued = self.is_continued
         if is_continued is not None:
+            # A document remains a continuation only if its predecessor is kept too.
             is_continued = (is_continued & np.append(False, is_kept[:-1]))[is_kept]
         return self._with_only(
             is_kept,
@@ -148,14 +153,17 @@ class TokenizedDocuments(abc.ABC):
         random = np.random.RandomState(seed % 2**32)  # a Generator may change with NumPy's version
         if self.is_continued is None or not self.is_continued.any():
             return random.permutation(len(self))[:count]
+        # Group the documents by dataset row; ``sizes`` counts the documents in each group.
         sizes = np.diff(np.flatnonzero(~self.is_continued), append=len(self))
+        # In plain text, unlike in a conversation, every token but the first is counted.
         is_text = (self.num_counted() == self.lengths - 1)[~self.is_continued]
         # A text with more chunks than are held out, such as a book, is drawn chunk by chunk.
-        is_first = ~self.is_continued | np.repeat(is_text & (sizes > count), sizes)
-        sizes = np.diff(np.flatnonzero(is_first), append=len(self))
-        rows = random.permutation(len(sizes))[: min(count, len(sizes) - 1)]
+        starts_group = ~self.is_continued | np.repeat(is_text & (sizes > count), sizes)
+        sizes = np.diff(np.flatnonzero(starts_group), append=len(self))
+        candidates = random.permutation(len(sizes))[: min(count, len(sizes) - 1)]
+        # Take the shuffled groups until they hold at least ``count`` documents.
         is_drawn = np.zeros(len(sizes), np.bool_)
-        is_drawn[rows[: np.searchsorted(np.cumsum(sizes[rows]), count) + 1]] = True
+        is_drawn[candidates[: np.searchsorted(np.cumsum(sizes[candidates]), count) + 1]] = True
         return np.repeat(is_drawn, sizes)
 
 
@@ -247,19 +255,20 @@ def encode_documents(
         an id has no row in the embedding (the message names the document); or no token contributes
         to the loss.
     """
-    reading = documents.summary if isinstance(documents, Documents) else Summary()
+    reader_summary = documents.summary if isinstance(documents, Documents) else Summary()
     stream = documents.stream if isinstance(documents, Documents) else documents
 
     def encoded(tokenizer: TextEncoder, dated: TemplateDate | None) -> EncodedDocuments:
         windows = Windows(seq_len, long, vocab_size)
         results = tokenize(stream, tokenizer, processes=processes, enough=windows.enough)
         chunks = [chunk for chunk, _ in windows.chunks(results)]
-        windows.summary.update(reading)
+        windows.summary.update(reader_summary)
         lengths = np.concatenate([[0], *(chunk.lengths for chunk in chunks)])
         check_not_empty(len(lengths) - 1, name, windows.summary)
         tokens = np.concatenate([chunk.tokens for chunk in chunks])
         is_continued = np.concatenate([chunk.is_continued for chunk in chunks])
         del chunks
+        # ``COUNTS`` is the highest bit, which holds the loss mask. Separate it from the ids.
         counts = tokens >= COUNTS
         tokens &= ~COUNTS
         starts = np.cumsum(lengths, dtype=np.int64)
@@ -269,9 +278,9 @@ def encode_documents(
 
     if isinstance(tokenizer, BatchEncoder) and tokenizer.writes_date:
         stream = list(stream)  # a run that began on another day needs them again
-    found = with_template_date(tokenizer, encoded)
-    found.summary.warn(name)
-    return found
+    result = with_template_date(tokenizer, encoded)
+    result.summary.warn(name)
+    return result
 
 
 def with_template_date(tokenizer: Any, make: Callable[[Any, TemplateDate | None], Any]) -> Any:
@@ -303,7 +312,8 @@ def num_counted(
     counts: npt.NDArray[np.bool_], starts: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.integer[Any]]:
     """The sum of ``counts`` for each document, without its first token, which is not predicted."""
-    sums, step = np.empty(len(starts) - 1, np.int32), 1024  # reduceat converts all of its input
+    sums = np.empty(len(starts) - 1, np.int32)
+    step = 1024  # documents per call, because reduceat copies all of its input to int32
     for first in range(0, len(sums), step):
         bounds = starts[first : first + step + 1]
         part = counts[bounds[0] : bounds[-1]]

@@ -2,8 +2,8 @@
 
 - ``00000.tokens``: uint32 for each token: its id, and in the highest bit whether it has a loss.
 - ``00000.index``: three uint32 for each document: length, number of loss tokens, and CRC-32.
-- ``00000.continued``, if the shard's sizes name it: a bit for each document, from the highest of
-  each byte on: whether it comes from the same row or file as the one before it.
+- ``00000.continued``, omitted if all zero: a bit for each document (most significant first), set
+  if the document comes from the same dataset row or file as the one before it.
 - ``00000.json``: the shard's sizes, and the state from which an interrupted preparation resumes.
 - ``index.json``: the sizes of all shards, and the summary. It is written last.
 
@@ -29,7 +29,7 @@ from jdml.text.windows import Chunk
 
 FORMAT = "jdml.text.1"
 INDEX = "index.json"
-LENGTH, COUNTED, CHECKSUM = range(3)
+LENGTH, COUNTED, CHECKSUM = range(3)  # the columns of a shard's index
 
 
 def write_shard(folder: Path, number: int, chunks: list[Chunk], state: dict[str, Any]) -> Any:
@@ -80,7 +80,7 @@ def read_index(folder: Path, number: int, sizes: dict[str, int]) -> tuple[np.nda
     """A shard's index, uint32 [documents, 3]; and bool [documents], which ones are continued."""
     count = sizes["documents"]
     index = _read_part(folder, f"{number:05}.index", 0, 12 * count, sizes["checksum"])
-    bits = bytes(-(-count // 8))
+    bits = bytes(-(-count // 8))  # a zero bit per document, rounded up to whole bytes
     if "continued" in sizes:
         bits = _read_part(folder, f"{number:05}.continued", 0, len(bits), sizes["continued"])
     is_continued = np.unpackbits(np.frombuffer(bits, np.uint8), count=count).view(np.bool_)
@@ -91,6 +91,7 @@ def read_document(folder: Path, shard: int, start: int, row: npt.NDArray[np.uint
     """The ids and the loss mask of the document with this row of the index, in one request."""
     name, size = f"{shard:05}.tokens", int(row[LENGTH])
     tokens = np.frombuffer(_read_part(folder, name, 4 * start, 4 * size, row[CHECKSUM]), "<u4")
+    # ``COUNTS`` is the highest bit, which holds the loss mask.
     return (tokens & ~COUNTS).view(np.int32), tokens >= COUNTS
 
 

@@ -106,6 +106,7 @@ class FlatProgram:
             return None
         if get_primitive_name(producer) == "unstack" and producer.params["axis"] == 0:
             return producer.invars[0], producer.outvars.index(variable)
+        # Otherwise, look for a slice or split of length 1 whose dim 0 is then squeezed away.
         slicing = (
             self.producers.get(producer.invars[0])
             if get_primitive_name(producer) == "squeeze"
@@ -197,6 +198,7 @@ class FlatProgram:
         """Checks whether the equation scans over stacked weights and contains a matmul."""
         if get_op_kind(equation) is not OpKind.SCAN or not num_matmuls(equation):
             return False
+        # The scanned operands follow the constants and the carries.
         return self.has_weight(operands[sum(get_scan_counts(equation)) :])
 
     def _unroll(

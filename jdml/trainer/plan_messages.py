@@ -55,6 +55,7 @@ def _describe_workers(task: Task, mesh: Mesh) -> str:
 
 def describe_rewrites(plan: StepPlan) -> list[str]:
     """Returns the messages on sequence sharding and fused attention."""
+    # The report lists the fused sites first; omit the others.
     fused = _describe_attention(plan)[: len(plan.attention.value.report.replaced)]
     hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
     return [*plan.attention.effects, *plan.sequence.effects, *(line + hint for line in fused)]

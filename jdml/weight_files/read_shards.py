@@ -2,6 +2,10 @@
 
 Each process reads only the slices that its devices hold. A ``Stored`` layout (see
 ``tensor_layout``) translates each shard of the parameter into slices of the tensors.
+
+``stored.split`` is a tensor's shape with merged dims separated, such as [heads, head_dim, embed]
+for [heads * head_dim, embed]. The parameter's leading dims may stack several tensors, one per layer
+or expert. ``stored.places`` gives the position in ``split`` of each of its other dims.
 """
 
 import math
@@ -39,12 +43,15 @@ def read_parameter(checkpoint: Sliceable, stored: Stored, like: Any) -> jax.Arra
     A shard that several devices hold is read only once. From a disk, the host reads one shard at a
     time. From a bucket, it reads all local shards together, because one request may serve several.
     """
-    holders, arrays = get_local_shards(like), []
-    for shards in [list(holders)] if checkpoint.is_in_bucket else [[x] for x in holders]:
+    devices_by_shard, arrays = get_local_shards(like), []
+    read_groups = (
+        [list(devices_by_shard)] if checkpoint.is_in_bucket else [[x] for x in devices_by_shard]
+    )
+    for shards in read_groups:
         for bounds, part in zip(
             shards, read_slices(checkpoint, stored, shards, like.dtype), strict=True
         ):
-            arrays += [jax.device_put(part, device) for device in holders[bounds]]
+            arrays += [jax.device_put(part, device) for device in devices_by_shard[bounds]]
         jax.block_until_ready(arrays)  # so that the host memory can be freed
     return jax.make_array_from_single_device_arrays(like.shape, like.sharding, arrays)
 
@@ -66,17 +73,19 @@ def read_slices(
     # For each tensor, the slices that are needed, and the views into which they go.
     targets: dict[str, list[tuple[Index, np.ndarray]]] = {}
     for bounds, out in zip(shards, outs, strict=True):
-        stacked = len(bounds) - len(stored.places)
-        index = _in_tensor(stored, bounds[stacked:])
+        num_stacked = len(bounds) - len(stored.places)
+        index = _to_tensor_index(stored, bounds[num_stacked:])
         if any(x.start == x.stop for x in index):  # the shard is all padding
             continue
-        for local_index in np.ndindex(*out.shape[:stacked]):
-            place = tuple(n + start for n, (start, _) in zip(local_index, bounds, strict=False))
-            view = _like_tensor(stored, out[*local_index, ...])
-            targets.setdefault(stored.name_at(place), []).append((index, view))
+        for local_index in np.ndindex(*out.shape[:num_stacked]):
+            global_index = tuple(
+                n + start for n, (start, _) in zip(local_index, bounds, strict=False)
+            )
+            view = _view_in_tensor_order(stored, out[*local_index, ...])
+            targets.setdefault(stored.name_at(global_index), []).append((index, view))
 
     def copy(name: str, block: Index) -> None:
-        chunk = _piece(checkpoint, name, stored, block)
+        chunk = _read_block(checkpoint, name, stored, block)
         for index, view in targets[name]:
             in_view, in_chunk = common_part(index, block)
             view[in_view] = chunk[in_chunk]
@@ -96,7 +105,7 @@ def read_slices(
     return outs
 
 
-def _in_tensor(stored: Stored, bounds: Bounds) -> Index:
+def _to_tensor_index(stored: Stored, bounds: Bounds) -> Index:
     """Converts the bounds of a shard to an index into the tensor reshaped to ``stored.split``."""
     index = [slice(0, size) for size in stored.split]
     for dim, (start, stop) in zip(stored.places, bounds, strict=True):
@@ -107,17 +116,19 @@ def _in_tensor(stored: Stored, bounds: Bounds) -> Index:
     return tuple(index)
 
 
-def _like_tensor(stored: Stored, part: np.ndarray) -> np.ndarray:
+def _view_in_tensor_order(stored: Stored, part: np.ndarray) -> np.ndarray:
     """Returns a view of a shard with its dims in the order of ``stored.split``."""
     view = part.transpose(np.argsort(stored.places).tolist())
     return view if stored.part is None else np.expand_dims(view, stored.part[0])
 
 
-def _piece(checkpoint: Sliceable, name: str, stored: Stored, index: Index) -> np.ndarray:
+def _read_block(checkpoint: Sliceable, name: str, stored: Stored, index: Index) -> np.ndarray:
     """Reads ``index`` from the tensor reshaped to ``stored.split``."""
     if stored.rows is None:
         return checkpoint.read(name, stored.split, index)
-    # Only the first of the merged dims selects consecutive rows; the others are sliced afterwards.
+    # The parameter occupies only some of the tensor's ``total`` rows, from ``start`` on. These rows
+    # may merge several dims, such as heads * head_dim. Only a slice of the first selects
+    # consecutive rows, so the ``inner`` dims are read in full and sliced afterwards.
     (start, total), (_, *inner) = stored.rows, sizes_of(stored.dims[0])
     first, merged, size = index[0], 1 + len(inner), math.prod(inner)
     rows = slice(start + first.start * size, start + first.stop * size)

@@ -4,6 +4,9 @@ The workers exchange two thin factors of each matrix instead of the matrix. The 
 dim of a factor, so that the long dim is contiguous. This makes XLA's CPU matmuls up to 30 times
 faster, and wastes less memory in the tiles of a TPU. Leaves are not reshaped, so that a leaf that
 is sharded over other mesh axes does not move: only the thin factors are summed over these axes.
+
+A matrix M is approximated by ``P Q^T``, where P is the *left* and Q the *right* factor. A *round*
+is one call of ``reduce_mean``. :func:`power_sgd` describes the algorithm.
 """
 
 import dataclasses
@@ -25,7 +28,7 @@ from jdml.sharding.paths import leaves_with_paths
 
 Axis = str | tuple[str, ...]
 
-_FRESH = 1e-3
+_WARM_START_NOISE = 1e-3
 """Length of the random vectors that are added in each round to the unit rows of the last factor."""
 
 
@@ -208,6 +211,7 @@ class PowerSgd(Reducer):
         axis: Axis,
         key: jax.Array | None,
     ) -> tuple[PyTree, PowerSgdState, jax.Array | None]:
+        """Runs :meth:`reduce_mean`, and also returns the mean of the vector ``exact``, if any."""
         if exact is None:
             return *self.reduce_mean(tree, state, axis, key), None
         # Vectors are never compressed, so ``exact`` is added as an extra leaf. It is then sent
@@ -219,10 +223,11 @@ class PowerSgd(Reducer):
         return mean, state._replace(residual=state.residual[0], factors=factors), exact
 
     def alone(self, tree: PyTree, state: PowerSgdState) -> tuple[PyTree, PowerSgdState]:
+        """Handles a single worker: adds the residual to ``tree``, and compresses nothing."""
         leaves, treedef = _flatten(tree)
         residuals = treedef.flatten_up_to(state.residual)
         for i in self._views(tree):
-            leaves[i] = (_wide(leaves[i]) + residuals[i]).astype(leaves[i].dtype)
+            leaves[i] = (_to_float32(leaves[i]) + residuals[i]).astype(leaves[i].dtype)
         residual = jax.tree.map(jnp.zeros_like, state.residual)
         return treedef.unflatten(leaves), state._replace(steps=state.steps + 1, residual=residual)
 
@@ -238,23 +243,28 @@ class PowerSgd(Reducer):
         (leaves, treedef), views = _flatten(tree), self._views(tree)
         residuals = treedef.flatten_up_to(state.residual)
         factors = treedef.flatten_up_to(state.factors) if self.warm_start else []
-        numbers, compressed = list(views), list(views.values())
-        exact = [i for i in range(len(leaves)) if i not in views]
-        matrices = [_wide(leaves[i]) + residuals[i] for i in numbers]
-        kept = [factors[i] for i in numbers] if self.warm_start else None
-        rights = self._first_factors(kept, compressed, state.steps, key)
-        lefts = [v.left(m, q) for v, m, q in zip(compressed, matrices, rights, strict=True)]
+        indices, matrix_views = list(views), list(views.values())
+        exact_indices = [i for i in range(len(leaves)) if i not in views]
+        matrices = [_to_float32(leaves[i]) + residuals[i] for i in indices]
+        previous_rights = [factors[i] for i in indices] if self.warm_start else None
+        rights = self._first_factors(previous_rights, matrix_views, state.steps, key)
+        # First all-reduce: P = orthonormal(mean(M Q)).
+        lefts = [v.left(m, q) for v, m, q in zip(matrix_views, matrices, rights, strict=True)]
         # Leaves that are not compressed are sent together with the left factors.
-        arrived = joined_mean(lefts + [_wide(leaves[i]) for i in exact], axis)
-        means = dict(zip(exact, arrived[len(views) :], strict=True))
-        lefts = orthonormal_rows(arrived[: len(views)], [view.stack for view in compressed])
-        rights = [v.right(m, p) for v, m, p in zip(compressed, matrices, lefts, strict=True)]
+        averaged = joined_mean(lefts + [_to_float32(leaves[i]) for i in exact_indices], axis)
+        means = dict(zip(exact_indices, averaged[len(views) :], strict=True))
+        lefts = orthonormal_rows(averaged[: len(views)], [view.stack for view in matrix_views])
+        # Second all-reduce: Q = mean(M^T P). The result is P Q^T.
+        rights = [v.right(m, p) for v, m, p in zip(matrix_views, matrices, lefts, strict=True)]
         rights = joined_mean(rights, axis)
-        outers = [v.outer(p, q) for v, p, q in zip(compressed, lefts, rights, strict=True)]
-        means.update(zip(numbers, outers, strict=True))
+        approximations = [
+            v.outer(p, q) for v, p, q in zip(matrix_views, lefts, rights, strict=True)
+        ]
+        means.update(zip(indices, approximations, strict=True))
         rounded = [means[i].astype(leaf.dtype) for i, leaf in enumerate(leaves)]
-        for i, matrix, right in zip(numbers, matrices, rights, strict=True):
-            residuals[i] = _finite(matrix - _wide(rounded[i]))
+        # The residual also includes the error of rounding to the leaf's dtype.
+        for i, matrix, right in zip(indices, matrices, rights, strict=True):
+            residuals[i] = _finite(matrix - _to_float32(rounded[i]))
             if self.warm_start:
                 factors[i] = _finite(right)
         new_factors = treedef.unflatten(factors) if self.warm_start else ()
@@ -267,7 +277,11 @@ class PowerSgd(Reducer):
         steps: jax.Array,
         key: jax.Array | None,
     ) -> list[jax.Array]:
-        """The initial right factors of a round, the same on every worker."""
+        """Returns the initial right factors of a round, the same on every worker.
+
+        ``kept`` holds the last round's factors, or is None without ``warm_start``. ``key`` is used
+        only in the latter case.
+        """
         if kept is not None:
             key = jax.random.fold_in(jax.random.key(0), steps)
         assert key is not None, "all_reduce_mean requires a key"
@@ -283,7 +297,7 @@ class PowerSgd(Reducer):
         # Rows of the last factor may be zero or linearly dependent: in the first round, or after a
         # gradient that is zero or has a low rank. The random part makes them independent again.
         return [
-            unit_rows(old, view.stack) + _FRESH * fresh
+            unit_rows(old, view.stack) + _WARM_START_NOISE * fresh
             for view, old, fresh in zip(views, kept, factors, strict=True)
         ]
 
@@ -348,13 +362,13 @@ def _flatten(tree: PyTree) -> tuple[list[Any], Any]:
     return jax.tree.flatten(tree)
 
 
-def _wide(x: jax.Array) -> jax.Array:
+def _to_float32(x: jax.Array) -> jax.Array:
     return x.astype(jnp.float32)
 
 
 def _exact_mean(tree: PyTree, axis: Axis) -> PyTree:
     leaves, treedef = _flatten(tree)
-    means = treedef.unflatten(joined_mean([_wide(x) for x in leaves], axis))
+    means = treedef.unflatten(joined_mean([_to_float32(x) for x in leaves], axis))
     return jax.tree.map(lambda mean, x: mean.astype(x.dtype), means, tree)
 
 

@@ -121,6 +121,7 @@ class SparseCodec(Codec):
             values = self.values.decode_rows(values, whole)[:, :slots]
         gain = self.gain(length)
         if gain != 1:
+            # Finite values must not overflow, but infinite ones must stay infinite.
             largest = jnp.finfo(jnp.float32).max
             scaled = jnp.clip(values * gain, -largest, largest)
             values = jnp.where(jnp.isinf(values), values, scaled)
@@ -218,7 +219,7 @@ class IndexCode:
         """Number of 32-bit words of the bitmap or the unary code."""
         if not self.low_bits:
             return self.num_places // 32
-        return math.ceil((self.num_slots + (self.num_places - 1 >> self.low_bits)) / 32)
+        return math.ceil((self.num_slots + ((self.num_places - 1) >> self.low_bits)) / 32)
 
     @property
     def nbytes(self) -> int:
@@ -230,6 +231,8 @@ class IndexCode:
         if not self.low_bits:
             return {"bitmap": set_bits(places, self.num_words)}
         slot = jnp.arange(self.num_slots, dtype=jnp.int32)
+        # Adding the slot number gives each place a distinct bit, even if high bits are equal.
+        # Unused slots point past the last word, so they set no bit.
         upper = jnp.where(
             places < self.num_places, (places >> self.low_bits) + slot, 32 * self.num_words
         )

@@ -34,7 +34,7 @@ def decompose(matrix: Matrix, shape: tuple[int, ...]) -> tuple[Permutation, ...]
     from an edge coloring.
 
     Args:
-      matrix: Mixing matrix ``[n, n]``.
+      matrix: The averaging weights ``[n, n]``, indexed by ``[target, source]``.
       shape: The workers' positions, row-major.
 
     Reference: König 1916 (a bipartite graph has an edge coloring with as many colors as its
@@ -66,25 +66,28 @@ def _permutation(pairs: list[Edge], matrix: Matrix) -> Permutation:
 def _colour(edges: list[Edge]) -> list[list[Edge]]:
     """Colors the edges so that no source and no target has two edges of the same color."""
     sends: dict[int, dict[int, int]] = {}  # source -> color -> target
-    hears: dict[int, dict[int, int]] = {}  # target -> color -> source
+    receives: dict[int, dict[int, int]] = {}  # target -> color -> source
     for source, target in edges:
-        out, into = sends.setdefault(source, {}), hears.setdefault(target, {})
+        out, into = sends.setdefault(source, {}), receives.setdefault(target, {})
         a, b = _free(out), _free(into)
         if a != b:
             # Color a is free at the source, and color b at the target. The path with alternating
             # colors a, b, a, … from the target cannot end at the source. Swapping the two colors
             # along this path makes a free at the target as well.
-            path, side, here, colour = [], hears, target, a
-            while colour in side.get(here, {}):
-                there = side[here][colour]
-                path.append((there, here, colour) if side is hears else (here, there, colour))
-                side, here = (sends if side is hears else hears), there
+            path, side, node, colour = [], receives, target, a
+            # Collect the path's edges as (source, target, color).
+            while colour in side.get(node, {}):
+                neighbor = side[node][colour]
+                path.append(
+                    (neighbor, node, colour) if side is receives else (node, neighbor, colour)
+                )
+                side, node = (sends if side is receives else receives), neighbor
                 colour = b if colour == a else a
             for s, t, old in path:
-                del sends[s][old], hears[t][old]
+                del sends[s][old], receives[t][old]
             for s, t, old in path:
                 new = b if old == a else a
-                sends[s][new], hears[t][new] = t, s
+                sends[s][new], receives[t][new] = t, s
         out[a], into[a] = target, source
     classes: dict[int, list[Edge]] = {}
     for source, colours in sends.items():

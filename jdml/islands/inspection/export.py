@@ -1,6 +1,10 @@
 """Gets a job's trained weights from its store, without an island.
 
 This gives trees and arrays; ``jdml.recipes.export`` saves a decoder in Hugging Face's format.
+
+An *island* is one of several independent runs that train a model together, as one *job*, through a
+shared folder or bucket (the *store*). Each *round* merges their weight updates into the global
+model. The code calls such an update a *change*.
 """
 
 import collections
@@ -62,10 +66,11 @@ def with_state(model_state: PyTree, job: Job) -> PyTree:
     """
     stored = state_arrays(job, job.newest_record())
     shapes = {path: np.shape(x) for path, x in leaves_with_paths(model_state) if is_stored(x)}
-    if shapes != (there := {path: x.shape for path, x in stored.items()}):
+    job_shapes = {path: x.shape for path, x in stored.items()}
+    if shapes != job_shapes:
         raise ValueError(
-            f"The job in {job.store.name} has the model state {there}, but this one is {shapes}; "
-            "give the state that the islands were given, after their first round."
+            f"The job in {job.store.name} has the model state {job_shapes}, but this one is "
+            f"{shapes}; give the state that the islands were given, after their first round."
         )
     return _replaced(model_state, stored)
 
@@ -81,7 +86,8 @@ def state_arrays(job: Job, record: Record) -> dict[str, Any]:
     while record.round and not record.changes:
         record = job.committed(record.round - 1)
     for change in record.changes:
-        if (data := job.store.get(key := f"states/{change.name}")) is not None:
+        key = f"states/{change.name}"
+        if (data := job.store.get(key)) is not None:
             weights.append(change.weight * change.length)
             try:
                 for path, x in np.load(io.BytesIO(data)).items():

@@ -2,6 +2,10 @@
 
 ``jdml islands status`` prints the result. It is built from the islands' heartbeats and the records
 of the committed rounds, which list the accepted weight updates (*changes*).
+
+An *island* is one of several independent runs that train a model together, as one *job*, through a
+shared folder or bucket (the *store*). Each *round* merges their weight updates into the global
+model.
 """
 
 import dataclasses
@@ -106,6 +110,7 @@ class Status:
             numbers = (str(x.starts), str(x.rounds), rate, f"{x.share:.1%}", own)
             rows.append((x.name, x.state, _ago(x.seen), *numbers, x.version or "-", x.note))
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        # Each "<" or ">" aligns one column to the left or to the right.
         table = [
             "  ".join(f"{x:{to}{n}}" for x, to, n in zip(row, "<<>>>>>><<", widths, strict=True))
             for row in rows
@@ -133,11 +138,11 @@ def status(job: Job, now: float | None = None) -> Status:
         for name in sorted({*heartbeats, *(x.name for x in changes)})
     ]
     last, num_steps = records[-1] if records else job.committed(0), job.num_steps
-    newest = max((x.val_round for x in islands if x.val_round is not None), default=None)
+    newest_val_round = max((x.val_round for x in islands if x.val_round is not None), default=None)
     losses = [
         (x.val_loss, x.tokens or 1)
         for x in islands
-        if x.val_round == newest and x.val_loss is not None
+        if x.val_round == newest_val_round and x.val_loss is not None
     ]
     return Status(
         store=job.store.name,
@@ -184,6 +189,7 @@ def _island(
         seen = max(0.0, now - heartbeat.time)
         if heartbeat.gone or seen <= SILENT_BEATS * heartbeat.beat:
             state, note = heartbeat.state, heartbeat.note
+    # ``life`` numbers an island's launches. Measure within one launch, to exclude downtime.
     recent = [x for x in changes if x.steps and x.life == changes[-1].life][-RECENT:]
     seconds = recent[-1].ended - recent[0].began if recent else 0.0
     tokens = sum(x.tokens for x in changes)

@@ -3,6 +3,10 @@
 The background work consists of four *activities*: writing heartbeats, uploading weight updates
 (*changes*), following the rounds, and storing model snapshots. Each is a function that returns the
 seconds until its next call. ``MemberRunner`` runs each in a thread.
+
+An *island* is one of several independent runs that train a model together, as one *job*, through a
+shared folder or bucket (the *store*). Each *round* merges their weight updates into the global
+model.
 """
 
 import dataclasses
@@ -76,7 +80,11 @@ class Member:
         self._failing: list[tuple[float, OSError] | None] = [None] * len(self.activities)
 
     def attempt(self, activity: Callable[[], float]) -> float:
-        """Calls an activity; a request that fails is repeated by the next call."""
+        """Calls an activity, and returns the seconds until it should be called again.
+
+        An ``OSError`` other than ``RpcError`` is retried with a growing pause, of at most one
+        heartbeat interval. Any other exception is stored in ``error``, and the pause is infinite.
+        """
         number = self.activities.index(activity)
         try:
             pause = activity()
@@ -86,7 +94,8 @@ class Member:
                 self._wake()
                 return math.inf
             now = self._clock.now()
-            since = (self._failing[number] or (now,))[0]
+            earlier_failure = self._failing[number]
+            since = earlier_failure[0] if earlier_failure else now
             self._failing[number] = since, error
             return min(max((now - since) / 2, 2 * SHORTEST_PAUSE), self.island.beat)
         self._failing[number] = None
@@ -125,7 +134,7 @@ class Member:
     def _store_models(self) -> float:
         """Stores a global model if one is due or needed, while no change is being uploaded."""
         archive, current = self.archive, self.rounds.current
-        uploading, might_finish = archive.uploading, self.may_finish
+        previous_upload, could_finish_before = archive.uploading, self.may_finish
         if current is not None:
             archive.consider(*current, self.rounds.peers.living())
 
@@ -133,25 +142,37 @@ class Member:
             return not self.sender.is_busy or self.scheduler.is_finished
 
         # A new upload waits for one call, so that the heartbeat can announce it.
-        if archive.uploading is not None and uploading is not None:
+        if archive.uploading is not None and previous_upload is not None:
             archive.upload(is_link_free)
-        if archive.uploading is not uploading or self.may_finish != might_finish:
+        if archive.uploading is not previous_upload or self.may_finish != could_finish_before:
             self._wake()
         return 0.0 if archive.uploading is not None and is_link_free() else self.island.beat
 
     def _state(self) -> State:
+        """Returns the state for the heartbeat, which is the first of these that applies.
+
+        1. ``end``, if training has ended; "joining" before the first step of this launch.
+        2. "stalled": the island needs a stored model, the store keeps failing, or a step hangs.
+        3. "slow": a step is too long for the rounds, and ``island.delay`` is not set.
+        4. "waiting" between steps, and "training" during a step.
+        """
         scheduler, now = self.scheduler, self._clock.now()
         if self.end or not scheduler.count:
             return self.end or "joining"
-        began, usual = scheduler.step_began, scheduler.step_seconds * scheduler.steps.per_call
-        running = 0.0 if began is None else now - began
-        failing = max((now - since for since, _ in filter(None, self._failing)), default=0.0)
-        if self.rounds.needs or failing > self.island.grace:
+        began, call_seconds = (
+            scheduler.step_began,
+            scheduler.step_seconds * scheduler.steps.per_call,
+        )
+        elapsed = 0.0 if began is None else now - began
+        failing_seconds = max(
+            (now - since for since, _ in filter(None, self._failing)), default=0.0
+        )
+        if self.rounds.needs or failing_seconds > self.island.grace:
             return "stalled"
-        if running > max(self.island.grace, 3 * usual):  # its step seems to hang
+        if elapsed > max(self.island.grace, 3 * call_seconds):  # its step seems to hang
             return "stalled"
         round_seconds = self.rounds.round_seconds
-        is_slow = round_seconds and (usual or running) > max(
+        is_slow = round_seconds and (call_seconds or elapsed) > max(
             LATE_MARGIN * round_seconds, SHORTEST_SLOW_STEP
         )
         if is_slow and self.island.delay is None:

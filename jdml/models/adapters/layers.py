@@ -42,6 +42,8 @@ def dims_of(layer: Any) -> KernelDims:
     Extra leading dims come from ``nnx.vmap`` or ``nnx.scan``, and count as stacked.
     """
     if isinstance(layer, nnx.Einsum):
+        # A kernel subscript is an input dim if it is contracted, a stacked dim if both the input
+        # and the result have it, and an output dim otherwise.
         given, kernel, result = _subscripts(layer)
         roles = [
             "inputs" if x not in result else "stacked" if x in given else "outputs" for x in kernel

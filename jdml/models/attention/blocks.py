@@ -8,7 +8,8 @@ Tiles that a causal mask excludes are not in the list and cost nothing. The list
 function from an index to a pair, so it need not be stored.
 
 Arrays are [batch, kv_heads, ...]: the ``group`` query heads that share a key head have their own
-dim, so that keys need not be repeated.
+dim, so that keys need not be repeated. The einsum subscripts are b (batch), k (kv_heads),
+g (group), t (query position), s (key position) and d (head_dim).
 
 References: Milakov & Gimelshein, "Online normalizer calculation for softmax", 2018; Rabe &
 Staats, "Self-attention does not need O(n²) memory", 2021; Dao et al., "FlashAttention", 2022.
@@ -176,12 +177,12 @@ def block_size(length: int, limit: int) -> int:
 
 def all_pairs(num_queries: int, num_keys: int, block: int) -> BlockPairs:
     """All pairs of a tile of the queries and a tile of the keys, without a causal mask."""
-    across = num_keys // block
+    num_key_tiles = num_keys // block
 
     def pair(number: Any) -> BlockPair:
-        return BlockPair(number // across * block, number % across * block)
+        return BlockPair(number // num_key_tiles * block, number % num_key_tiles * block)
 
-    return BlockPairs(num_queries // block * across, pair)
+    return BlockPairs(num_queries // block * num_key_tiles, pair)
 
 
 def causal_pairs(length: int, block: int) -> BlockPairs:
@@ -223,11 +224,11 @@ def attend_pairs(
     block, key, value = scores.block, held[0], held[1]
 
     def add(number: jax.Array, summed: SoftmaxSums) -> SoftmaxSums:
-        at, keys_at = pair = pairs.pair(number)
-        q = block_at(query, at, block)
-        k, v = (block_at(x, keys_at, block, _SEQ - 1) for x in (key, value))
+        query_start, key_start = pair = pairs.pair(number)
+        q = block_at(query, query_start, block)
+        k, v = (block_at(x, key_start, block, _SEQ - 1) for x in (key, value))
         masked_scores = scores.masked(scores.of(q, k), pair)
-        before = SoftmaxSums(*(block_at(x, at, block) for x in summed))
+        before = SoftmaxSums(*(block_at(x, query_start, block) for x in summed))
         peak = jnp.maximum(before.peak, masked_scores.max(axis=-1))
         shrink = jnp.exp(before.peak - peak)
         weights = jnp.exp(masked_scores - peak[..., None])
@@ -237,7 +238,9 @@ def attend_pairs(
             before.total * shrink + weights.sum(axis=-1),
             peak,
         )
-        return SoftmaxSums(*(_put(x, new, at) for x, new in zip(summed, after, strict=True)))
+        return SoftmaxSums(
+            *(_put(x, new, query_start) for x, new in zip(summed, after, strict=True))
+        )
 
     return walk(pairs.count, add, summed)
 
@@ -272,9 +275,9 @@ def gradients_of_pairs(
     block, key, value = scores.block, held[0], held[1]
 
     def add(number: jax.Array, gradients: Gradients) -> Gradients:
-        at, keys_at = pair = pairs.pair(number)
-        q, g, log_sum, slope = (block_at(x, at, block) for x in saved)
-        k, v = (block_at(x, keys_at, block, _SEQ - 1) for x in (key, value))
+        query_start, key_start = pair = pairs.pair(number)
+        q, g, log_sum, slope = (block_at(x, query_start, block) for x in saved)
+        k, v = (block_at(x, key_start, block, _SEQ - 1) for x in (key, value))
         raw_scores = scores.of(q, k)
         weights = jnp.exp(scores.masked(raw_scores, pair) - log_sum[..., None])
         d_scores = weights * (_product("bkgtd,bksd->bkgts", g, v) - slope[..., None])
@@ -286,9 +289,9 @@ def gradients_of_pairs(
             _product("bkgts,bkgtd->bksd", weights.astype(g.dtype), g),
         )
         return Gradients(
-            add_at(gradients.query, new.query, at),
-            add_at(gradients.key, new.key, keys_at, _SEQ - 1),
-            add_at(gradients.value, new.value, keys_at, _SEQ - 1),
+            add_at(gradients.query, new.query, query_start),
+            add_at(gradients.key, new.key, key_start, _SEQ - 1),
+            add_at(gradients.value, new.value, key_start, _SEQ - 1),
         )
 
     return walk(pairs.count, add, gradients)
@@ -302,10 +305,10 @@ def walk(count: Any, add: Callable[[jax.Array, _T], _T], start: _T) -> _T:
     store the masks of all pairs, [count, batch, kv_heads, group, block, block].
     """
 
-    def turn(carry: tuple[jax.Array, _T]) -> tuple[jax.Array, _T]:
+    def body(carry: tuple[jax.Array, _T]) -> tuple[jax.Array, _T]:
         return carry[0] + 1, add(*carry)
 
-    return jax.lax.while_loop(lambda carry: carry[0] < count, turn, (jnp.int32(0), start))[1]
+    return jax.lax.while_loop(lambda carry: carry[0] < count, body, (jnp.int32(0), start))[1]
 
 
 def _product(formula: str, x: jax.Array, y: jax.Array) -> jax.Array:

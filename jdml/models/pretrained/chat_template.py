@@ -84,6 +84,8 @@ def on_date(template: str, date: datetime.date) -> str:
     values = {letter: date.strftime(f"%{letter}") for letter in _DIRECTIVES}
     values |= {f"-{letter}": values[letter].lstrip("0") or "0" for letter in "dHIjmMS"}
     values |= {"F": date.isoformat(), "T": "00:00:00"}
+    # The macro splits the format at each "%", and looks up the directive that follows, such as "d"
+    # or the unpadded "-d". Unknown directives stay as they are.
     macro = (
         "{% macro strftime_now(format) %}{% set parts = format.split('%') %}{{ parts[0] }}"
         "{% for part in parts[1:] %}{% set n = 2 if part[:1] == '-' else 1 %}"
@@ -105,13 +107,14 @@ def from_transformers(module: str) -> Any:
 
     log = logging.getLogger("transformers")
     log.addFilter(is_shown)
-    if hides := os.environ.get("USE_TORCH") == "0" and "torch" not in sys.modules:
+    hides_torch = os.environ.get("USE_TORCH") == "0" and "torch" not in sys.modules
+    if hides_torch:
         sys.modules["torch"] = None  # type: ignore[assignment]
     try:
         return import_optional(f"transformers.{module}", "a model's tokenizer", "pretrained")
     finally:
         log.removeFilter(is_shown)
-        if hides:
+        if hides_torch:
             del sys.modules["torch"]
 
 
@@ -128,6 +131,7 @@ class _Watch:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        # Thread id -> (wall time, process CPU time) at which its template started.
         self._began: dict[int, tuple[float, float]] = {}
         self._thread: threading.Thread | None = None
 
@@ -152,8 +156,11 @@ class _Watch:
                 if not self._began:
                     self._thread = None
                     return
-                for thread, (clock, used) in list(self._began.items()):
-                    if min(time.monotonic() - clock, time.process_time() - used) > MAX_SECONDS:
+                for thread, (wall_start, cpu_start) in list(self._began.items()):
+                    if (
+                        min(time.monotonic() - wall_start, time.process_time() - cpu_start)
+                        > MAX_SECONDS
+                    ):
                         del self._began[thread]
                         ctypes.pythonapi.PyThreadState_SetAsyncExc(
                             ctypes.c_ulong(thread), ctypes.py_object(_Overdue)

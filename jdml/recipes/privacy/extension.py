@@ -3,6 +3,8 @@
 Any choice that changes the result or leaves the machine may depend on the data only through the
 number of documents. The ledger in the run's folder records the DP parameters and the steps taken,
 including steps that were lost in a crash.
+
+An *island* is one of several independent runs that train a model together through a shared store.
 """
 
 import dataclasses
@@ -48,7 +50,12 @@ _SHARE_OF_ADAPTERS = 0.02  # of a model's parameters, roughly
 
 
 class PrivacyExtension(Extension):
-    """Makes a run private; :meth:`adapt` sets its ``budget``."""
+    """Makes a run private, through hooks that the command calls in the order below.
+
+    The hooks up to :meth:`length` prepare the data and choose defaults for unset options.
+    :meth:`adapt` then fixes the DP parameters, and sets ``budget`` and ``_guarantee`` for
+    :meth:`wrap` and :meth:`report`.
+    """
 
     allows_selection = False  # the validation loss has no noise
     hides_data = True
@@ -62,9 +69,9 @@ class PrivacyExtension(Extension):
         self._is_island = given.islands.store is not None
 
     def choose_first(self, resolver: ConfigResolver[Any], model_config: TransformerConfig) -> None:
-        if terms := read_ledger(self._folder).config:
-            kept = {"privacy.delta": terms.delta, "privacy.clip_norm": terms.clip_norm}
-            resolver.keep(kept | {"batch": terms.batch}, "as when the run began")
+        if saved := read_ledger(self._folder).config:
+            kept = {"privacy.delta": saved.delta, "privacy.clip_norm": saved.clip_norm}
+            resolver.keep(kept | {"batch": saved.batch}, "as when the run began")
         resolver.choose("privacy.clip_norm", CLIP_NORM, "nearly every gradient is clipped")
         resolver.choose("holdout_from", "random")
         if defaults.needs_no_codec(resolver.options, self._devices):
@@ -114,8 +121,8 @@ class PrivacyExtension(Extension):
         """The job with private steps and samples, unless its ledger forbids these settings."""
         assert isinstance(job.data, PrivateDataset)
         options = job.options
-        text = job.data
-        number = job.data.num_documents
+        dataset = job.data
+        num_documents = job.data.num_documents
         if job.model_config.dtype == "float16":
             option = "dtype" if options.fine_tuning else "model.dtype"
             raise ValueError(
@@ -123,25 +130,25 @@ class PrivacyExtension(Extension):
                 f"without noise; give --{option} float32."
             )
         ledger = read_ledger(job.folder)
-        terms = _terms(job, number, ledger)
-        self.budget = budget = PrivacyBudget(job.folder, terms, ledger, job.num_steps)
+        dp_config = _resolve_dp_config(job, num_documents, ledger)
+        self.budget = budget = PrivacyBudget(job.folder, dp_config, ledger, job.num_steps)
         _check_budget(job, budget)
         if is_unset(self._given.accumulate):
             job = _with_small_micro_batches(job)
         # Padding to a multiple of the batch size works with any number of micro-batches.
         sampler = PoissonSampler(
-            np.arange(number),
-            terms.batch,
+            np.arange(num_documents),
+            dp_config.batch,
             multiple_of=job.layout.batch,
-            cut_probability=terms.cut_probability,
+            cut_probability=dp_config.cut_probability,
         )
         per_worker = options.method != "sync" or options.codec != "none"
         privacy = Privacy(
-            terms.noise_multiplier,
-            terms.clip_norm,
-            terms.batch,
+            dp_config.noise_multiplier,
+            dp_config.clip_norm,
+            dp_config.batch,
             per_worker=per_worker,
-            budget=terms,
+            budget=dp_config,
         )
         layout = dataclasses.replace(
             job.layout, privacy=privacy, padding=sampler.size // job.layout.batch
@@ -152,8 +159,8 @@ class PrivacyExtension(Extension):
             layout=layout,
             identity={**job.identity, "privacy": self._guarantee},
             may_change=(*job.may_change, "privacy"),  # the ledger has been compared
-            notes=[*job.notes, *_lines(job, budget, layout, self._is_island)],
-            sampled_batches=PrivateBatches(text, sampler, layout.data_sharding),
+            notes=[*job.notes, *_startup_messages(job, budget, layout, self._is_island)],
+            sampled_batches=PrivateBatches(dataset, sampler, layout.data_sharding),
         )
 
     def first_row(self) -> dict[str, float]:
@@ -170,8 +177,11 @@ class PrivacyExtension(Extension):
                 job.console.print(
                     f"The privacy budget is spent, so the run ends at step {result.step} of "
                     f"{job.num_steps}; only a larger --privacy.epsilon allows further steps."
-                    + " This is the island's local model; jdml export STORE writes the job's."
-                    * self._is_island
+                    + (
+                        " This is the island's local model; jdml export STORE writes the job's."
+                        if self._is_island
+                        else ""
+                    )
                 )
             return result
 
@@ -222,7 +232,7 @@ def _choose_for_documents(
         resolver.choose("steps", as_given(options.steps), reason)
 
 
-def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPConfig:
+def _resolve_dp_config(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPConfig:
     """Returns the DP parameters: from the ledger, or for a new run with the least valid noise.
 
     Raises:
@@ -246,7 +256,7 @@ def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPC
         rate = batch / num_documents
         noise = run_on_rank0(lambda: noise_for(epsilon, delta, rate, steps, cut_probability=cut))
         return DPConfig(epsilon, delta, clip_norm, batch, num_documents, noise, cut)
-    for name, then, now in [
+    for name, saved, requested in [
         # Increasing ε is allowed.
         ("--privacy.epsilon", old.epsilon, min(epsilon, old.epsilon)),
         ("--privacy.delta", old.delta, delta),
@@ -254,11 +264,11 @@ def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPC
         ("--batch", old.batch, batch),
         ("training documents:", old.num_documents, num_documents),
     ]:
-        if then != now:
+        if saved != requested:
             raise ValueError(
-                f"{job.folder} has taken private steps with {name} {then:g}, not {now:g}; resume "
-                "with the original settings, or with a larger ε. A run in another --out adds its ε "
-                "to this one's."
+                f"{job.folder} has taken private steps with {name} {saved:g}, not {requested:g}; "
+                "resume with the original settings, or with a larger ε. A run in another --out "
+                "adds its ε to this one's."
             )
     return dataclasses.replace(old, epsilon=epsilon)
 
@@ -271,7 +281,8 @@ def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
             "cannot know what it has spent; restore that folder."
         )
     remaining = job.num_steps - record.get("step", 0)
-    # Only an extended run is rejected. A run that lost steps to kills ends early (see ``_lines``).
+    # Only an extended run is rejected. A run that lost steps to kills ends early (see
+    # ``_startup_messages``).
     if record and job.num_steps > record["config"]["steps"] and remaining > budget.steps_left:
         raise ValueError(
             f"{job.num_steps} steps would exceed the privacy budget, "
@@ -284,7 +295,7 @@ def needed_for(terms: DPConfig, steps: int) -> str:
     """Returns the ``--privacy.epsilon`` that ``steps`` steps require, for an error message."""
     epsilon = terms.epsilon_after(steps)
     limit = f", but at most {MOST_EPSILON} is allowed; give fewer --steps and the ε that they need"
-    beyond = limit * (epsilon > MOST_EPSILON)
+    beyond = limit if epsilon > MOST_EPSILON else ""
     if math.isinf(epsilon):  # at such an ε, the truncated samples alone exceed δ
         epsilon = dataclasses.replace(terms, cut_probability=0).epsilon_after(steps)
     return f"--privacy.epsilon {np.ceil(100 * epsilon) / 100:g}{beyond}"
@@ -293,20 +304,26 @@ def needed_for(terms: DPConfig, steps: int) -> str:
 def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
     """Adds micro-batches, so that little padding is computed and per-example gradients fit."""
     layout = job.layout
-    rows = layout.batch // layout.sizes.samples
-    share = _SHARE_OF_ADAPTERS if layout.work.adapters else 1
-    row_bytes = 4 * share * job.model_config.num_params / layout.sizes.model
-    fewest = max(job.options.accumulate, _MICRO_BATCHES, rows * row_bytes / _GRADIENT_BYTES)
+    device_batch = layout.batch // layout.sizes.samples  # ``samples`` counts the batch's shards
+    trained_fraction = _SHARE_OF_ADAPTERS if layout.work.adapters else 1
+    # The size of one example's float32 gradient on one device.
+    gradient_bytes = 4 * trained_fraction * job.model_config.num_params / layout.sizes.model
+    min_count = max(
+        job.options.accumulate, _MICRO_BATCHES, device_batch * gradient_bytes / _GRADIENT_BYTES
+    )
     if layout.platform == "cpu":
-        fewest = max(fewest, rows * layout.seq_len / _TOKENS_ON_CPU)
+        min_count = max(min_count, device_batch * layout.seq_len / _TOKENS_ON_CPU)
     # Round up to a divisor of the per-device batch size.
-    accumulate = next((n for n in range(math.ceil(fewest), rows) if rows % n == 0), rows)
-    others = [x for x in layout.memory_policies if x.accumulate >= accumulate]
-    job = dataclasses.replace(job, layout=dataclasses.replace(layout, memory_policies=others))
+    accumulate = next(
+        (n for n in range(math.ceil(min_count), device_batch) if device_batch % n == 0),
+        device_batch,
+    )
+    policies = [x for x in layout.memory_policies if x.accumulate >= accumulate]
+    job = dataclasses.replace(job, layout=dataclasses.replace(layout, memory_policies=policies))
     return job.with_memory_policy(layout.memory_policy._replace(accumulate=accumulate))
 
 
-def _lines(
+def _startup_messages(
     job: Job[OptionsT], budget: PrivacyBudget, layout: DeviceLayout, is_island: bool
 ) -> list[str]:
     """Returns the startup messages on the privacy budget and its caveats."""

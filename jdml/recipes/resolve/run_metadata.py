@@ -77,7 +77,7 @@ class RunMetadata:
         for name in KEPT:
             with contextlib.suppress(AttributeError):  # the other command has this option
                 values[name] = operator.attrgetter(name)(options)
-        used = {name: x for name, x in values.items() if name not in _without_value(options)}
+        used = {name: x for name, x in values.items() if name not in _unrecorded_options(options)}
         return cls(
             used | {"steps": num_steps},
             sorted(chosen),
@@ -97,6 +97,7 @@ def read_metadata(folder: Path, options: JobOptions) -> RunMetadata | None:
         return None
     fields = (record["config"] or {}).get(METADATA_KEY)
     if fields is None:
+        # Checkpoints of jdml 0.1 have no such entry, so it is reconstructed.
         defaults = RunMetadata.of_options(type(options)(options.out), 0, ()).options
         fields = upgrade.metadata_of_0_1(record, defaults)
     return RunMetadata(**fields)
@@ -168,15 +169,15 @@ def first_method_in(out: Path, kind: type) -> str | None:
 
 def keep_options(options: JobOptions, folder: Path) -> None:
     """Writes the options of a run into a folder."""
-    write_config(options, config_in(folder), omit=_without_value(options))
+    write_config(options, config_in(folder), omit=_unrecorded_options(options))
 
 
-def _without_value(options: JobOptions) -> list[str]:
+def _unrecorded_options(options: JobOptions) -> list[str]:
     """Returns the options not to record: superseded ones, and ``holdout`` if it is unset.
 
     An unset holdout must stay unset, because it selects the dataset's validation splits.
     """
-    return [*options.replaced(), *["holdout"] * is_unset(options.holdout)]
+    return [*options.replaced(), *(["holdout"] if is_unset(options.holdout) else [])]
 
 
 @contextlib.contextmanager

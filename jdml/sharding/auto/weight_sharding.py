@@ -121,6 +121,8 @@ def choose_weight_sharding(
     search, fsdp = _TensorParallelSearch(graph, sizes.get("model", 1)), sizes.get("fsdp", 1)
     specs = [search.make_spec(weight, fsdp, min_size) for weight in graph.weights]
     if fsdp > 1:
+        # The first specs are a draft. Use them to find the weights that are cheaper to leave
+        # sharded than to gather, and choose again with their preferred dims.
         placement = ArrayPlacement(graph, specs, sizes, ["fsdp"], sizes.get("data", 1))
         preferred = _find_preferred_fsdp_dims(placement)
         specs = [search.make_spec(x, fsdp, min_size, preferred.get(x)) for x in graph.weights]
@@ -189,6 +191,7 @@ class _TensorParallelSearch:
         self.exchanges: list[ImpliedCollective] = []
         self.flops = sum(op.flops for op in graph.matmuls)
         self.num_weights = sum(weight.size for weight in graph.weights)
+        # Groups that no axis may shard, such as the dim that a scan runs over.
         self.unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
         self.contractions: dict[DimId, list[MatmulOp]] = collections.defaultdict(list)
         self.weights: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
@@ -209,8 +212,10 @@ class _TensorParallelSearch:
     def _run(self) -> None:
         """Searches twice: without a cost limit, then with a limit derived from the first result."""
         conflicts = self._find_conflicts()
+        # A group conflicts with itself if it occurs twice in one activation.
         candidates = [group for group in self._find_candidates() if group not in conflicts[group]]
         costs = self._choose_cheapest(candidates, conflicts, max_cost=math.inf)
+        # Bytes sent per fraction of the FLOPs that is partitioned, over all chosen groups.
         mean_cost = (
             count_exchange_bytes(self.exchanges)
             * max(self.flops, 1)

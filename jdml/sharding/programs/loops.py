@@ -6,6 +6,8 @@ a loop with its count, a small symbolic evaluator finds the counter's start, ste
 A symbolic integer ``(k, offset)`` means ``state[k] + offset``, where ``state`` is the tuple carried
 by the nearest enclosing loop. ``k`` is None for a constant, and -1 if the state is a scalar rather
 than a tuple. None in place of the pair means that the value is unknown.
+
+A ``CallFrame`` is an HLO computation together with the chain of calls that leads to it.
 """
 
 import re
@@ -44,6 +46,7 @@ def _evaluate_parameter(frame: CallFrame, index: int, element: int | None) -> _S
         branches = frame.call.get_references(
             "branch_computations", "true_computation", "false_computation"
         )
+        # Operand 0 selects the branch, and operand 1 + i is the argument of branch i.
         index = 1 + branches.index(frame.computation.name)
     return _evaluate(frame.parent, operands[index], element)
 
@@ -117,6 +120,7 @@ _MIRRORED = {"LT": "GT", "GT": "LT", "LE": "GE", "GE": "LE", "NE": "NE"}
 
 def known_trip_count(loop: Instruction) -> int | None:
     """Returns XLA's ``known_trip_count`` annotation on a loop, or None."""
+    # Matches "known_trip_count":{"n":"12"}.
     known = re.search(r"known_trip_count\W+n\W+(\d+)", loop.attributes)
     return int(known[1]) if known else None
 
@@ -131,6 +135,7 @@ def trip_count(frame: CallFrame, loop: Instruction) -> int | None:
         return known
     condition = _enter_callee(frame, loop, "condition")
     compare = condition.root
+    # Find the comparison behind any fusions, calls and copies.
     while compare.opcode in ("fusion", "call", *_IDENTITY_OPCODES):
         if compare.opcode in _IDENTITY_OPCODES:
             compare = condition.look_up(compare.operands[0])
@@ -143,6 +148,7 @@ def trip_count(frame: CallFrame, loop: Instruction) -> int | None:
     if compare.opcode != "compare" or direction is None or direction[1] not in _MIRRORED:
         return None
     sides = [_evaluate(condition, operand) for operand in compare.operands]
+    # Either side may be the counter: a state element to which each iteration adds a constant.
     for counter, bound, relation in (
         (sides[0], sides[1], direction[1]),
         (sides[1], sides[0], _MIRRORED[direction[1]]),
@@ -168,7 +174,8 @@ def _num_steps(first: int, limit: int, step: int, relation: str) -> int | None:
         return trips if rest == 0 and trips >= 0 else None
     if relation in ("GT", "GE"):
         first, limit, step = -first, -limit, -step
-    limit += relation in ("LE", "GE")
+    limit += 1 if relation in ("LE", "GE") else 0  # makes the limit exclusive
     if first >= limit:
         return 0
+    # This is ceil((limit - first) / step).
     return -((first - limit) // step) if step > 0 else None

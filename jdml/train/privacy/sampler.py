@@ -90,11 +90,12 @@ class PoissonSampler(Iterator[PoissonSample]):
         self.expected_batch_size = expected_batch_size
         self.sampling_rate = expected_batch_size / self.num_rows
         # The guarantee also covers the neighboring dataset with one more example.
-        exceeds = binom(self.num_rows + 1, self.sampling_rate).sf
+        probability_above = binom(self.num_rows + 1, self.sampling_rate).sf
+        # Round the expected size up to a multiple, and grow it until truncation is rare enough.
         self.size = int(-(-expected_batch_size // multiple_of) * multiple_of)
-        while exceeds(self.size) > cut_probability:
+        while probability_above(self.size) > cut_probability:
             self.size += multiple_of
-        self.cut_probability = float(exceeds(self.size))
+        self.cut_probability = float(probability_above(self.size))
         self.step = 0
         self._keys = SecretKeys("samples", insecure_seed)
 

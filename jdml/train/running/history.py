@@ -75,6 +75,9 @@ class StateCopy:
 class StepHistory:
     """The most recent steps of a training state. They survive a rollback to a checkpoint.
 
+    :meth:`before_step` and :meth:`after_step` surround every step. A step has *failed* if its loss
+    or gradient norm is not finite.
+
     Attributes:
       explain: Maps ``(step, state, batch)`` to a report on the cause of a NaN, or to a falsy value
         if it finds none.
@@ -87,9 +90,12 @@ class StepHistory:
         self.explain = explain
         self.steps = collections.deque[PastStep]()
         self.copy: StateCopy | None = None
+        # A weak reference to the ``LiveState`` whose steps are recorded.
         self._owner: Callable[[], object] = lambda: None
+        # The newest step, even if it was left out of ``steps``.
         self._last: PastStep | None = None
-        self._bytes = self._next_copy = 0
+        self._bytes = 0  # the total size of the batches in ``steps``
+        self._next_copy = 0  # the step number at which ``copy`` is renewed
 
     def before_step(
         self, owner: object, read_state: Callable[[], AnyState], number: int, may_copy: bool
@@ -127,6 +133,8 @@ class StepHistory:
         checked = {x: metrics[x] for x in names if isinstance(metrics.get(x), jax.Array)}
         steps, new = self.steps, PastStep(number, batch, checked)
         self._last, size = new, tree_nbytes(batch)
+        # Evict the oldest steps to make space. If steps keep failing, leave out the new one
+        # instead, so that those that led to the failure remain.
         while len(steps) > 1 and (self._bytes + size > MAX_BYTES or len(steps) >= MAX_STEPS):
             if steps[-2].has_failed() and new.has_failed():
                 return

@@ -63,7 +63,13 @@ class TrainingLoop:
     """A single-use training loop that updates ``live``; see :func:`jdml.train.fit` for its options.
 
     The checkpointer and the metrics log must be open, and ``evaluation.function`` must accept the
-    training state. ``between`` is the hook that runs after each call.
+    training state. ``between`` is the hook that runs after each call. It also runs without
+    metrics at the start and after a rollback. ``live`` holds the current training state, and
+    ``live.number`` counts the completed steps.
+
+    Helpers are created in three stages. The constructor creates those that need no data.
+    :meth:`run` adds the rollback policy, the batch feed and the cache of compiled steps.
+    ``_take_steps`` adds the rest once the step is compiled for the first batch, and then loops.
     """
 
     live: LiveState
@@ -96,7 +102,11 @@ class TrainingLoop:
             rounds=self._rounds,
         )
         self._round_messages = RoundMessages(self._schedule, log)
+        # Predicts which calls need no communication. Only multi-process runs with local steps have
+        # one.
         self._local_steps: LocalStepTracker | None = None
+        # Rewinds the processes to a common step after an error. It exists only together with
+        # ``_local_steps`` and a checkpointer.
         self._replay: ReplayLog | None = None
 
     @property
@@ -179,22 +189,24 @@ class TrainingLoop:
             )
             try:
                 while True:
-                    before, num_steps = live.number, len(group) * self.step.steps_per_call
-                    status = f"step {before + num_steps} of {name}"
-                    set_status(status, step=True, rare=before == first_step)
+                    group_start, num_steps = live.number, len(group) * self.step.steps_per_call
+                    status = f"step {group_start + num_steps} of {name}"
+                    set_status(status, step=True, rare=group_start == first_step)
                     hook_stops = self._call_steps(group)
-                    stop = self._stop_signal()
-                    due = self._get_due_actions(before, num_steps, bool(stop), hook_stops)
+                    stop_signal = self._stop_signal()
+                    due = self._get_due_actions(
+                        group_start, num_steps, bool(stop_signal), hook_stops
+                    )
                     try:
                         due = self._log_and_check(due)
                     except NotFiniteError as error:
-                        self._roll_back(error, is_stopping=bool(stop))
+                        self._roll_back(error, is_stopping=bool(stop_signal))
                         due = DueActions()
                     self._save_if_due(due)
                     if due.end:
                         # A signal may also have arrived during the last evaluation.
-                        return stop or self._stop_signal()
-                    self._tune_group_size(tuner, before)
+                        return stop_signal or self._stop_signal()
+                    self._tune_group_size(tuner, group_start)
                     group = self._next_group(tuner)
             except (Exception, SystemExit) as error:
                 # After local steps, another process may have unsaved steps even if this one has
@@ -211,9 +223,9 @@ class TrainingLoop:
         if not self.step.placer.is_active or self.step.placer.may_wait:
             return
         with self._times.measure("compiling"):
-            silent = LocalStepTracker(self.live, self._programs, self.monitoring.log)
-        self._local_steps = silent if silent.has_local_steps else None
-        if silent.has_local_steps and self.checkpointer is not None:
+            tracker = LocalStepTracker(self.live, self._programs, self.monitoring.log)
+        self._local_steps = tracker if tracker.has_local_steps else None
+        if tracker.has_local_steps and self.checkpointer is not None:
             self._replay = ReplayLog(self.live, self.checkpointer)
 
     def _agree_on_options(self) -> None:
@@ -346,6 +358,7 @@ class TrainingLoop:
         self._round_messages.on_due(due, number)
 
         def may_sync() -> bool:
+            """Returns False if a save must wait for a round; else compares the used batches."""
             waits = self._schedule.waits_for_round(self.saving)
             if waits and self._rounds.last_end_up_to(number) <= before:
                 return False
@@ -365,6 +378,7 @@ class TrainingLoop:
           NotFiniteError: the loss or the state is not finite, or too many steps were skipped.
         """
         logger, evaluate = self._step_logger, self._evaluator.evaluate if due.evaluation else None
+        # ``ahead=1`` leaves the newest call unlogged, so that the host need not wait for it.
         logger.finish(any(due), evaluate, ahead=int(self._runs_ahead and not any(due)))
         if due.evaluation_on_resume:
             self._evaluator.defer()
@@ -431,6 +445,7 @@ class TrainingLoop:
             if local_steps and report_failure(cause, where):
                 local_steps.realign()  # the caller may catch the error, and use the step again
             return
+        # Saving needs all processes, so give up unless they all reach this point in time.
         if not report_failure(cause, where):
             return
         # After a save has failed in one process, Orbax waits for it in the others, for hours.

@@ -6,6 +6,9 @@ recomputed by replaying the recorded batches from a *base state*.
 
 The base state is the newest checkpoint or a copy in host memory. A copy is used until the loop's
 first checkpoint, and a small state is copied again periodically to keep the replay short.
+
+A *call* runs the compiled step on one batch. ``live`` holds the current state, and ``live.number``
+counts its completed steps.
 """
 
 import contextlib
@@ -64,7 +67,8 @@ class ReplayLog:
 
     def shorten(self) -> None:
         """Restarts the log if a hook has saved the state, or if it is long and a copy is cheap."""
-        if self._checkpointer.last_record.get("step") == self._live.number > self._base_step:
+        is_step_saved = self._checkpointer.last_record.get("step") == self._live.number
+        if is_step_saved and self._live.number > self._base_step:
             self.restart(is_saved=not self._is_closed)  # the hook may also have changed it
         elif self._is_small and (self._is_closed or len(self._batches) >= CALLS_PER_COPY):
             self.restart(is_saved=False)
@@ -101,6 +105,8 @@ class ReplayLog:
         comparison, per_call = live.step.placer.comparison, live.step.steps_per_call
         with contextlib.suppress(JobError):  # the error may not have come from the data
             comparison.check_used()
+        # Each process reports its current step, its last step before the processes' batches
+        # mismatched, and how many calls it can replay.
         local_counts = (
             live.number,
             live.number - comparison.num_invalid * per_call,
@@ -112,12 +118,14 @@ class ReplayLog:
         local_steps.realign()
         if min(valid) == max(reached):
             return None
+        # Replay up to the last step that is valid and recorded in every process.
         num_calls = min(max(min(valid) - self._base_step, 0) // per_call, *num_recorded)
-        number = self._base_step + num_calls * per_call
+        target_step = self._base_step + num_calls * per_call
         log(
-            f"an error was noticed after step {max(reached)}; all processes return to step {number}"
+            f"an error was noticed after step {max(reached)}; all processes return to step "
+            f"{target_step}"
         )
-        with log_if_slow(log, f"recomputing step {number}"):
+        with log_if_slow(log, f"recomputing step {target_step}"):
             self._load_base_state()
             for batch in self._batches[:num_calls]:
                 local_steps.repeat_call(batch)

@@ -45,6 +45,9 @@ class ShortBatchPolicy:
 
     With a Trainer, no batch is dropped if the batch size varies by design, as under a token budget.
 
+    If :meth:`needs_lookahead` holds for a batch, the caller first passes the next batch's shape to
+    :meth:`record_lookahead`. :meth:`pad_or_drop` then decides what happens to the batch.
+
     Args:
       name: The name of the data source, for messages.
       log: Prints a message.
@@ -73,6 +76,7 @@ class ShortBatchPolicy:
 
     def reset_sizes(self, full: BatchShape | None = None) -> None:
         """Forgets the sizes seen so far; ``full`` is a batch of the new size, if one is known."""
+        # Maps each example length (``BatchShape.length``) to the size of a full batch.
         self._size_by_length = {full.length: full.batch_size} if full else {}
         self._surplus = 0  # the number of accepted batches minus the number of dropped ones
         self.may_be_resized = False
@@ -124,16 +128,26 @@ class ShortBatchPolicy:
     def pad_or_drop(self, batch: PyTree, shape: BatchShape) -> PyTree | None:
         """Returns the batch, padded with repeated examples if necessary, or None to drop it.
 
+        The first rule that applies decides:
+
+        1. If sizes vary by design, a nonempty batch other than a graph is padded as needed.
+        2. A full batch, or a graph that shards evenly, is returned unchanged.
+        3. If the run counts epochs, the batch is padded to the full size, unless it is a graph or
+           the step accepts its size.
+        4. The batch is dropped.
+
         Raises:
           ValueError: most batches are dropped.
         """
         known, batch_size = self._size_by_length, shape.batch_size
         self.may_be_resized = False
         if self._detects_varying_size and known and batch_size not in known.values():
+            # A larger batch, or a new size with longer examples, is taken as variation by design.
             self.size_varies = batch_size > max(known.values()) or shape.length > max(known)
         if self.size_varies and batch_size and not shape.is_graph:
             return self._pad_varying_batch(batch, shape)
         is_divisible = all(size % self.multiple == 0 for size in shape.sizes)
+        # A batch that does not shard evenly is compared with batches of all lengths.
         comparable = (
             n for length, n in known.items() if length >= shape.length or not is_divisible
         )
@@ -168,6 +182,7 @@ class ShortBatchPolicy:
         known[shape.length] = max(known.get(shape.length, 0), batch_size)
         self._surplus += 1
         # Another process may have a full batch of this length, and all need the same shape.
+        # So the fallback is the full size, rounded up to a multiple of the device count.
         default_size = -(-known[shape.length] // self.multiple) * self.multiple
         padded_size = next(
             filter(self.accepts_size, range(batch_size, batch_size + max(known.values()))),

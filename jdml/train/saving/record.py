@@ -83,7 +83,7 @@ def fill_defaults(saved: Json, given: Json, dataclass: Any) -> Json:
 
     If the ``metadata`` of a field has an entry ``formerly``, that was the field's default in
     earlier versions, and has the same effect as the current default. A saved value equal to it is
-    replaced by the current default.
+    replaced by the current default, provided that ``given`` has this default too.
 
     Args:
       saved: The configuration in the checkpoint.

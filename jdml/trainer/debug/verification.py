@@ -110,6 +110,7 @@ class Verification:
         return self._beyond_rounding(self.other_errors)
 
     def _beyond_rounding(self, errors: dict[str, float]) -> list[str]:
+        # Unlike ``>``, the negated comparison also selects NaN errors.
         wrong = [x for x in errors if not errors[x] <= self.tolerances.get(x, self.tolerance)]
         return sorted(wrong, key=lambda name: -errors[name])
 
@@ -118,7 +119,8 @@ class Verification:
             self.reference_loss
         )
         is_close = abs(self.loss - self.reference_loss) <= margin
-        # The measured error of a finite loss decides, as it allows for a loss that is about zero.
+        # If a finite loss has an entry in ``other_errors``, then ``others_differing`` judges it
+        # instead of ``is_close``, because that entry allows for a loss that is about zero.
         is_measured = LOSS in self.other_errors and math.isfinite(self.loss)
         return not (is_close or is_measured) or bool(self.differing or self.others_differing)
 
@@ -145,6 +147,7 @@ class Verification:
     def _describe_equal(self) -> list[str]:
         parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
         kinds = {"metric": "the metrics", "state": "the new state", "update": "the updated weights"}
+        # The second word of a name is its kind, as in "the metric accuracy".
         present = {name.split()[1] for name in self.other_errors}
         if others := [name for kind, name in kinds.items() if kind in present]:
             parts.append(f"also equal: {', '.join(others)}")
@@ -176,7 +179,10 @@ class Verification:
         others = [
             _format_error(x, self.other_errors[x]) for x in self.others_differing if x != LOSS
         ]
-        return [line + abridged(named, 8), *([f"different: {abridged(others, 8)}"] * bool(others))]
+        return [
+            line + abridged(named, 8),
+            *([f"different: {abridged(others, 8)}"] if others else []),
+        ]
 
 
 def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:

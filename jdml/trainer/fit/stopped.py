@@ -19,10 +19,8 @@ from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
 from jdml.runtime.warn import warn_once_per_job
 from jdml.train import STOPPED, RunResult
 
-_unacknowledged: dict[
-    Path, "StoppedRun"
-    # Stopped runs by folder. This is global because the exit status belongs to the whole process.
-] = {}
+# Stopped runs by folder. This is global because the exit status belongs to the whole process.
+_unacknowledged: dict[Path, "StoppedRun"] = {}
 
 
 @dataclasses.dataclass(frozen=True)

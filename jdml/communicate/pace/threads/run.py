@@ -3,6 +3,9 @@
 Each thread computes on its own device, and waits for others in Python, not inside a compiled
 program. The threads are not daemon threads, because a thread that runs JAX while the interpreter
 exits would crash the process. An event tells them to stop.
+
+The server may evict a worker that has not contacted it for the duration of a *lease*. A ``Runner``
+is one worker's training loop, and each start of a worker is an *incarnation*.
 """
 
 import contextlib
@@ -104,8 +107,8 @@ def run_threads(
         )
     every = evaluate_every_seconds
     check_number("run_threads", "evaluate_every_seconds", every, above=0, most=math.inf)
-    places = list(jax.local_devices() if devices is None else devices)
-    if not places:
+    worker_devices = list(jax.local_devices() if devices is None else devices)
+    if not worker_devices:
         raise ValueError("run_threads(devices=[]): expected at least one device, or None.")
     policy = FailurePolicy("run_threads", on_failure, max_restarts)
     pauses = None if slow_down is None else Durations(slow_down, len(workers), seed)
@@ -125,9 +128,9 @@ def run_threads(
             evaluations.append(WallEvaluation(wall_seconds, version, evaluate(params)))
 
     record_evaluation(0.0)
-    began, took = time.monotonic(), 0.0
+    began, elapsed = time.monotonic(), 0.0
     try:
-        threads.start(places, rehearse, heartbeat)
+        threads.start(worker_devices, rehearse, heartbeat)
         began = time.monotonic()
         if server.version < num_versions:  # the worker whose push reaches it sets ``stop``
             for now in evaluation_times(stop, seconds, every):
@@ -136,10 +139,10 @@ def run_threads(
                     break
     finally:
         threads.end(grace_seconds)
-        took = time.monotonic() - began
-    record_evaluation(took)
+        elapsed = time.monotonic() - began
+    record_evaluation(elapsed)
     return WallRun(
-        wall_seconds=took,
+        wall_seconds=elapsed,
         evaluations=evaluations,
         **columns_of({runner.worker.number: runner.tally for runner in runners}),
         restarts=dict(policy.restarts),
@@ -149,7 +152,13 @@ def run_threads(
 
 @dataclass
 class _Threads:
-    """The threads of a run."""
+    """The worker threads of a run, and the thread ``watch``, which expires leases.
+
+    Each worker compiles its functions, releases ``_ready``, and waits for ``_go``, which
+    :meth:`start` sets once all are ready. Workers then train until ``stop`` is set. The lock
+    ``_recovering`` lets only one of them handle a failure at a time. The first fatal error is
+    stored in ``error`` and sets ``stop``; :meth:`end` raises it in the caller's thread.
+    """
 
     server: AnyServer
     runners: list[Runner]
@@ -187,10 +196,10 @@ class _Threads:
         """Stops the threads and waits for them; raises the error that ended the run, if any."""
         self.stop.set()
         self._go.set()
-        last = time.monotonic() + grace_seconds
+        deadline = time.monotonic() + grace_seconds
         for thread in [*self.threads.values(), self.watch]:
             if thread.ident is not None:  # None if Ctrl-C came before the thread was started
-                thread.join(max(0.0, last - time.monotonic()))
+                thread.join(max(0.0, deadline - time.monotonic()))
         for runner in self.runners:
             detach(runner.connection, runner.worker)
         if self.error is not None:

@@ -141,6 +141,7 @@ def _evaluate(traced: AnyJaxpr, mesh: Mesh, hidden: frozenset[str], *args: Any) 
             return convert_axis_types(x)
 
     def convert_param(param: Any) -> Any:
+        """Adapts an equation's parameter: drops a sharding, and retraces a nested jaxpr."""
         if isinstance(param, NamedSharding):
             return None
         if type(param) is tuple:  # the branches of a cond

@@ -54,6 +54,7 @@ def make_rename_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
         }
     )
     names = [pair.model_name for pair in pairs]
+    # For a Linen model, put every name under params/, and then move the statistics to batch_stats/.
     if any(name.startswith("params/") for name in names):
         rules.append(RenameRule("^", "params/"))
         statistics = [name for name in names if name.startswith("batch_stats/")]
@@ -68,12 +69,14 @@ def _make_module_rules(pairs: Sequence[TensorPair]) -> list[RenameRule]:
     parents = {
         path[: separator.start()] for path in paths for separator in re.finditer("[./]", path)
     }
+    # (old template, new template, pattern suffix) -> (old text, new text) -> tensor pairs.
     groups: dict[tuple[str, str, str], dict[tuple[str, str], list[TensorPair]]] = {}
     for pair in pairs:
         old, new = split_name(pair.source_name), split_name(pair.model_name)
         is_layer = (
             has_role(pair.source_name) and has_role(pair.model_name) and old.path and new.path
         )
+        # A prefix rule for a parent module would also rename its submodules.
         if is_layer and old.path not in parents:
             texts, end = (old.path + old.separator, new.path + new.separator), ""
         else:
@@ -100,9 +103,12 @@ def _generalize_rules(
     """
     if all(old == new for old, new in group):
         return []
+    # Column i holds the i-th number of every text: "h.0.fc1" and "h.1.fc1" give the columns (0, 1)
+    # and (1, 1).
     old_columns, new_columns = (
         list(zip(*(get_numbers(x[side]) for x in group), strict=True)) for side in (0, 1)
     )
+    # For each column that varies and occurs on both sides: new position -> old position.
     shared = {
         new_columns.index(column): position
         for position, column in enumerate(old_columns)
@@ -136,11 +142,14 @@ def _replace_numbers(text: str, replacements: Mapping[int, str]) -> str:
 
 def _make_ending_rules(targets: Mapping[str, str]) -> Iterator[RenameRule]:
     """Yields rules for the endings, such as ``weight`` to ``scale`` for norms, else ``kernel``."""
+    # Old ending -> new ending -> the paths of the modules with that change.
     paths: dict[str, dict[str, list[str]]] = collections.defaultdict(dict)
     for name, target in targets.items():
         old, new = split_name(name), split_name(target)
         paths[old.ending].setdefault(new.ending, []).append(old.path)
     for ending, by_target in paths.items():
+        # Each rule must spare the modules that are still in ``by_target``. "kernel" comes last, so
+        # that its rule can usually match all that remain.
         changes = sorted(by_target.keys() - {ending}, key=lambda new: (new == "kernel", new))
         for changed in changes:
             selected = by_target.pop(changed)
