@@ -21,7 +21,7 @@ from jdml.communicate.collectives.payloads import Uncompressed, gather, in_chunk
 from jdml.communicate.wire import varying_axes
 from jdml.sharding.divisibility import entry_to_axes
 
-_EXPONENT = 0x7F800000
+_EXPONENT = 0x7F800000  # the exponent bits of a float32
 
 
 def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformationExtraArgs:
@@ -112,27 +112,29 @@ def _combine(
     Returns:
       The sums, shaped like ``parts``.
     """
-    me = jax.lax.axis_index(axis)
+    worker = jax.lax.axis_index(axis)
     ends = list(itertools.accumulate(part.shape[1] for part in parts))
     rows = parts[0] if len(parts) == 1 else jnp.concatenate(parts, axis=1)
     rows = jnp.pad(rows, ((0, 0), (0, codec.padded_length(rows.shape[1]) - rows.shape[1])))
     length = rows.shape[1]
-    key_out = key_back = None
+    scatter_key = gather_key = None
     if key is not None:
-        key_out, key_back = jax.random.split(jax.random.fold_in(key, me))
+        scatter_key, gather_key = jax.random.split(jax.random.fold_in(key, worker))
 
-    payload = jax.lax.optimization_barrier(codec.encode_rows(rows, key_out))
+    # Phase 1: an all-to-all gives worker k the chunk k of every worker.
+    payload = jax.lax.optimization_barrier(codec.encode_rows(rows, scatter_key))
     received = scatter(payload, axis)
-    shares = jax.lax.optimization_barrier(codec.decode_rows(received, length))
+    worker_chunks = jax.lax.optimization_barrier(codec.decode_rows(received, length))
 
     # Inner products are summed over the workers' chunks and over the shards of the other axes.
-    axes = tuple(sorted(varying_axes(shares) | set(entry_to_axes(axis))))
-    sums = adaptive_sum(jnp.split(shares[:, : ends[-1]], ends[:-1], axis=1), axes)
+    axes = tuple(sorted(varying_axes(worker_chunks) | set(entry_to_axes(axis))))
+    sums = adaptive_sum(jnp.split(worker_chunks[:, : ends[-1]], ends[:-1], axis=1), axes)
     chunk = jnp.pad(jnp.concatenate(sums), (0, length - ends[-1]))[None]
 
-    chunk_payload = jax.lax.optimization_barrier(codec.encode_rows(chunk, key_back))
-    means = codec.decode_rows(gather(chunk_payload, axis), length)
-    return jnp.split(means[:, : ends[-1]], ends[:-1], axis=1)
+    # Phase 2: all-gather the combined chunks.
+    chunk_payload = jax.lax.optimization_barrier(codec.encode_rows(chunk, gather_key))
+    gathered = codec.decode_rows(gather(chunk_payload, axis), length)
+    return jnp.split(gathered[:, : ends[-1]], ends[:-1], axis=1)
 
 
 class _Level(NamedTuple):
@@ -174,8 +176,11 @@ def adaptive_sum(parts: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.
         total = _add(_scale(a.parts, a.units / units), _scale(b.parts, b.units / units))
         squares = [_dots(x.parts, x.parts) for x in (a, b)]
         dots = [_dots(x.parts, total) for x in (a, b)]
-        of_a, of_b, along_a, along_b = jax.lax.psum(jnp.stack(squares + dots), axes)
-        projected = _add(_scale(a.parts, over(along_a, of_a)), _scale(b.parts, over(along_b, of_b)))
+        a_dot_a, b_dot_b, a_dot_d, b_dot_d = jax.lax.psum(jnp.stack(squares + dots), axes)
+        # P_a d + P_b d, where d is ``total``. ``over`` divides, and gives 0 for a zero divisor.
+        projected = _add(
+            _scale(a.parts, over(a_dot_d, a_dot_a)), _scale(b.parts, over(b_dot_d, b_dot_b))
+        )
         joined = [1.5 * t - 0.5 * p for t, p in zip(total, projected, strict=True)]
         return _Level(joined, units)
 
@@ -185,9 +190,9 @@ def adaptive_sum(parts: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.
     while (num := len(level.units)) > 1:
         paired = num // 2 * 2
         joined = join(_take(level, slice(0, paired, 2)), _take(level, slice(1, paired, 2)))
-        odd_one, level = _take(level, slice(paired, num)), joined
+        unpaired, level = _take(level, slice(paired, num)), joined
         if paired < num:
-            level = jax.tree.map(lambda *both: jnp.concatenate(both), joined, odd_one)
+            level = jax.tree.map(lambda *both: jnp.concatenate(both), joined, unpaired)
     return [x[0] for x in _scale(level.parts, level.units)]
 
 

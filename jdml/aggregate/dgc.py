@@ -114,7 +114,9 @@ def dgc(
     check_int("dgc", "warmup_steps", warmup_steps, 0, hint="the paper uses four epochs")
     check_values("dgc", values)
     schedule = densities(sparsity, warmup_steps)
-    bounds = [math.ceil(warmup_steps * i / (len(schedule) - 1)) for i in range(1, len(schedule))]
+    phase_ends = [
+        math.ceil(warmup_steps * i / (len(schedule) - 1)) for i in range(1, len(schedule))
+    ]
 
     def init(params: PyTree) -> DgcState:
         residual = DgcResidual(f32_zeros(params), f32_zeros(params))
@@ -128,16 +130,16 @@ def dgc(
         num_workers = jax.lax.axis_size(axis)
         gradient = in_f32(updates)
         if clip_norm is not None:
-            largest, norm = clip_norm / math.sqrt(num_workers), optax.tree.norm(gradient)
+            max_norm, norm = clip_norm / math.sqrt(num_workers), optax.tree.norm(gradient)
             # Values that are not finite give NaN.
-            gradient = jax.tree.map(lambda g: g * jnp.minimum(1, largest / norm), gradient)
+            gradient = jax.tree.map(lambda g: g * jnp.minimum(1, max_norm / norm), gradient)
 
-        def ahead(u: jax.Array, g: jax.Array) -> jax.Array:
+        def apply_momentum(u: jax.Array, g: jax.Array) -> jax.Array:
             return momentum * u + g
 
-        velocity = jax.tree.map(ahead, state.residual.velocity, gradient)
-        look = jax.tree.map(ahead, velocity, gradient) if nesterov else velocity
-        unsent = jax.tree.map(jnp.add, state.residual.unsent, look)
+        velocity = jax.tree.map(apply_momentum, state.residual.velocity, gradient)
+        increment = jax.tree.map(apply_momentum, velocity, gradient) if nesterov else velocity
+        unsent = jax.tree.map(jnp.add, state.residual.unsent, increment)
         # The barrier makes XLA compute this once. A comparison with the residual below shows which
         # elements were sent, and needs exactly equal values.
         unsent = jax.lax.optimization_barrier(unsent)
@@ -152,18 +154,24 @@ def dgc(
 
         metrics: dict[str, jax.Array] = {}
         if len(schedule) == 1:
-            mean, left = exchange(schedule[0])
+            mean, still_unsent = exchange(schedule[0])
         else:
-            phase = jnp.sum(state.steps >= jnp.asarray(bounds, jnp.int32), dtype=jnp.int32)
-            (mean, left), metrics = choose(
+            phase = jnp.sum(state.steps >= jnp.asarray(phase_ends, jnp.int32), dtype=jnp.int32)
+            (mean, still_unsent), metrics = choose(
                 "dgc", phase, [functools.partial(exchange, density) for density in schedule]
             )
+        # Momentum factor masking: an element was sent if the exchange changed its unsent value.
         if sparsity > 0 and num_workers > 1:
             velocity = jax.tree.map(
-                lambda u, before, after: jnp.where(before == after, u, 0), velocity, unsent, left
+                lambda u, before, after: jnp.where(before == after, u, 0),
+                velocity,
+                unsent,
+                still_unsent,
             )
         steps: jax.Array = optax.safe_increment(state.steps)
-        return in_dtypes(mean, updates), DgcState(steps, DgcResidual(velocity, left), metrics)
+        return in_dtypes(mean, updates), DgcState(
+            steps, DgcResidual(velocity, still_unsent), metrics
+        )
 
     settings = {
         "sparsity": sparsity,

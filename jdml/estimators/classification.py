@@ -32,29 +32,29 @@ class LinearClassifier(ClassifierMixin, LinearEstimator):
         """
         X, y, weight = self._checked(X, y, sample_weight)
         check_classification_targets(y)
-        self.classes_, numbers = np.unique(y, return_inverse=True)
+        self.classes_, class_ids = np.unique(y, return_inverse=True)
         if len(self.classes_) < 2:
             raise ValueError(
                 f"{type(self).__name__}: y has one class, {self.classes_[0]!r}; expected at least "
                 "two classes."
             )
         if self.class_weight is None:
-            return X, numbers, weight
+            return X, class_ids, weight
         if isinstance(self.class_weight, str) and self.class_weight == "balanced":
             # Scales the sample weights so that all classes have the same total weight.
-            totals = np.bincount(numbers, weight)
+            totals = np.bincount(class_ids, weight)
             factors = weight.sum() / (len(totals) * np.where(totals > 0, totals, 1))
         else:
             factors = compute_class_weight(self.class_weight, classes=self.classes_, y=y)
             if not (np.isfinite(factors) & (factors >= 0)).all():
                 refuse(type(self).__name__, "class_weight", self.class_weight, "numbers >= 0")
-        weight = weight * factors[numbers]
+        weight = weight * factors[class_ids]
         if not weight.any():
             raise ValueError(
                 f"{type(self).__name__}(class_weight={self.class_weight!r}): expected a weight > 0 "
                 "for at least one class of y."
             )
-        return X, numbers, weight
+        return X, class_ids, weight
 
     def _keep(self, w: np.ndarray, b: np.ndarray) -> Self:
         self.coef_, self.intercept_ = w, b.astype(w.dtype)
@@ -68,8 +68,8 @@ class LinearClassifier(ClassifierMixin, LinearEstimator):
     def predict(self, X: Any) -> np.ndarray:
         """The class with the largest decision value, ``[n]``."""
         margins = self.decision_function(X)
-        numbers = (margins > 0).astype(int) if margins.ndim == 1 else margins.argmax(axis=1)
-        return self.classes_[numbers]
+        class_ids = (margins > 0).astype(int) if margins.ndim == 1 else margins.argmax(axis=1)
+        return self.classes_[class_ids]
 
 
 @dataclass(eq=False, repr=False)
@@ -120,14 +120,16 @@ class LogisticRegression(LinearClassifier):
         """
         ratio = self._ratio()
         strength = 0.0 if ratio is None else self._alpha()
-        X, numbers, weight = self._checked_classes(X, y, sample_weight)
+        X, class_ids, weight = self._checked_classes(X, y, sample_weight)
         strength /= weight.sum()
         penalty = penalty_of(strength * (ratio or 0), strength * (1 - (ratio or 0)))
         if len(self.classes_) == 2:
-            found = self._fit(X, [2.0 * numbers - 1], weight, logistic(), penalty)
+            coef_and_intercept = self._fit(X, [2.0 * class_ids - 1], weight, logistic(), penalty)
         else:
-            found = self._fit(X, [numbers], weight, multinomial(len(self.classes_)), penalty)
-        return self._keep(*found)
+            coef_and_intercept = self._fit(
+                X, [class_ids], weight, multinomial(len(self.classes_)), penalty
+            )
+        return self._keep(*coef_and_intercept)
 
     def _alpha(self) -> float:
         C = self._number("C", above=0, most=math.inf)
@@ -141,6 +143,7 @@ class LogisticRegression(LinearClassifier):
         return self._number("alpha")
 
     def _ratio(self) -> float | None:
+        """Returns the validated l1 ratio that ``penalty`` implies, or None without a penalty."""
         ratio = self._number("l1_ratio", most=1)
         penalties = ("elasticnet", "l2", "l1", None)
         check_choice("LogisticRegression", "penalty", self.penalty, penalties)
@@ -221,14 +224,14 @@ class LinearSVC(LinearClassifier):
                 "loss='squared_hinge' or 'smoothed_hinge', or penalty='l2'."
             )
         C = self._number("C", above=0)
-        column = self._number("intercept_scaling", above=0)
-        X, numbers, weight = self._checked_classes(X, y, sample_weight)
+        intercept_scaling = self._number("intercept_scaling", above=0)
+        X, class_ids, weight = self._checked_classes(X, y, sample_weight)
         strength = 1 / (C * weight.sum())
         penalty = penalty_of(strength, 0) if self.penalty == "l1" else penalty_of(0, strength)
         positive = [1] if len(self.classes_) == 2 else range(len(self.classes_))
-        targets = [np.where(numbers == number, 1.0, -1.0) for number in positive]
-        column = 0.0 if loss.differentiable else column
-        return self._keep(*self._fit(X, targets, weight, loss, penalty, column))
+        targets = [np.where(class_ids == class_id, 1.0, -1.0) for class_id in positive]
+        intercept_scaling = 0.0 if loss.differentiable else intercept_scaling
+        return self._keep(*self._fit(X, targets, weight, loss, penalty, intercept_scaling))
 
     def _loss(self) -> Loss:
         if self.loss == "smoothed_hinge":

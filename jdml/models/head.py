@@ -187,12 +187,14 @@ def sharded_head_losses(
         [KERNEL, HIDDEN],
     )
 
-    def keep(kernel: jax.Array, hidden: jax.Array, targets: jax.Array) -> Any:
+    def forward_with_residuals(kernel: jax.Array, hidden: jax.Array, targets: jax.Array) -> Any:
         values, log_sum = forward(kernel, hidden, targets)
         return values, (kernel, hidden, targets, log_sum)
 
     losses = jax.custom_vjp(lambda *arrays: forward(*arrays)[0])
-    losses.defvjp(keep, lambda saved, d_losses: (*backward(*saved, d_losses), None))
+    losses.defvjp(
+        forward_with_residuals, lambda saved, d_losses: (*backward(*saved, d_losses), None)
+    )
     return losses(kernel, hidden, targets)
 
 
@@ -215,6 +217,7 @@ def _forward(
         _, (log_sum, target_logit) = jax.lax.scan(chunk, None, chunks)
         return (jnp.logaddexp(carry[0], log_sum), carry[1] + target_logit), None
 
+    # A scan's carry must start out varying over the same mesh axes as the body's results.
     zeros = jnp.zeros(chunks[1].shape, jnp.float32)
     log_sum, target_logit = unify_varying_axes(
         jnp.full_like(zeros, -jnp.inf), zeros, pieces, hidden, targets
@@ -223,6 +226,7 @@ def _forward(
         piece, (log_sum, target_logit), (pieces, jnp.arange(len(pieces)))
     )
     if head.vocab:
+        # Combine the vocabulary shards with a numerically stable logsumexp.
         largest = jax.lax.pmax(log_sum, head.vocab)
         sums = jnp.stack([jnp.exp(log_sum - largest), target_logit])
         sum_exp, target_logit = jax.lax.psum(sums, head.vocab)
@@ -241,7 +245,12 @@ def _backward(
     log_sum: jax.Array,
     slopes: jax.Array,
 ) -> tuple[jax.Array, jax.Array]:
-    """The backward pass: gradients of kernel (f32) and hidden, from those of the losses."""
+    """Returns the gradients of ``kernel`` and ``hidden``, which are accumulated in f32.
+
+    ``slopes`` is the cotangent of the losses, and ``log_sum`` is ``log Z``. The outer scan gathers
+    one piece, and reduce-scatters its gradient. The inner scan recomputes the logits of one chunk,
+    whose gradient is ``(softmax - one_hot(target)) * slopes``.
+    """
     pieces = head.cut(kernel.astype(hidden.dtype))
     chunks = tuple(head.chunks(x) for x in (hidden, targets - head.first(), log_sum, slopes))
     replica_axes = tuple(axis for axis in head.rows if axis not in head.embed)

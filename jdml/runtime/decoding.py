@@ -112,20 +112,20 @@ def lines(blocks: Iterable[str], path: str | os.PathLike[str]) -> Iterator[str]:
     Raises:
       ValueError: a line has more than ``MAX_LINE`` characters.
     """
-    pending: list[str] = []
-    size, number = 0, 1
+    pending: list[str] = []  # the fragments of the current, unfinished line
+    line_length, line_number = 0, 1
     for block in blocks:
         # Not splitlines(), which also splits at U+2028; JSON strings may contain that character.
         *complete, rest = block.split("\n")
-        size += len(complete[0] if complete else rest)
-        if size > MAX_LINE:
-            raise too_long(f"{path}, line {number}")
+        line_length += len(complete[0] if complete else rest)
+        if line_length > MAX_LINE:
+            raise too_long(f"{path}, line {line_number}")
         if complete:
             complete[0] = "".join([*pending, complete[0]])
-            pending, size, number = [], len(rest), number + len(complete)
+            pending, line_length, line_number = [], len(rest), line_number + len(complete)
             yield from (line + "\n" for line in complete)
         pending.append(rest)
-    if size:
+    if line_length:
         yield "".join(pending)
 
 
@@ -157,6 +157,7 @@ def _marked_encoding(path: str | os.PathLike[str], start: bytes) -> str | None:
         if start.startswith(magic):
             raise ValueError(f"{path} is not a text file: it is {what}.")
     encoding = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
+    # In UTF-16, ASCII characters have zeros in either the even or the odd bytes.
     zeros = [half.count(0) / max(1, len(half)) for half in (start[::2], start[1::2])]
     if encoding is None and len(start) > 8 and max(zeros) > 0.5 and min(zeros) < 0.05:
         raise ValueError(

@@ -3,6 +3,9 @@
 If a process does not connect in time, JAX aborts the interpreter and does not name the process.
 Here process 0 listens first and records the connections, so that every process can raise an
 exception that names the missing ones. Then the port is free for JAX.
+
+Every other process sends the line ``jdml <process_id> <num_processes>``. Process 0 replies ``go``
+once all have connected, or ``no <reason>`` if their numbers conflict.
 """
 
 import contextlib
@@ -99,9 +102,8 @@ def _gather(host: str, port: int, num: int, deadline: float, timeout: float) -> 
         for other in recipients:
             with contextlib.suppress(OSError):
                 other.sendall(_NO + problem.encode() + b"\n" if problem else _GO)
-        for (
-            other
-        ) in recipients:  # the other side closes first, so that no TIME_WAIT blocks this port
+        # Wait for the other side to close first, so that no TIME_WAIT blocks this port.
+        for other in recipients:
             _line(other, 1.0)
     if problem:
         raise RuntimeError(

@@ -38,20 +38,21 @@ QUESTIONS = {  # column of the question: columns that may hold its answer
 }
 TEXTS = ("text", "content", "document", "body")
 
-_ASKED = (*QUESTIONS, "query", "input")
+_QUESTION_COLUMNS = (*QUESTIONS, "query", "input")
 _CHOSEN, _REJECTED = ("chosen", "preferred_output"), ("rejected", "non_preferred_output")
 _ANSWERS = ("completion", "output", "response", "answer", *_CHOSEN, "completions")
 _SYSTEM = ("system", "system_prompt", "systeminstruction", "system_instruction")
 _MASKS = ("completion_mask", "assistant_masks", "attention_mask")
 _FURTHER = ("context", "history", "tools", "functions", "documents", "chat_template_kwargs")
 KNOWN = (
-    *(*CONVERSATIONS, *TEXTS, *_ASKED, *_ANSWERS, *_REJECTED, *_SYSTEM, *_FURTHER),
+    *(*CONVERSATIONS, *TEXTS, *_QUESTION_COLUMNS, *_ANSWERS, *_REJECTED, *_SYSTEM, *_FURTHER),
     *("label", "labels", "kto_tag", "weight", "input_ids", *_MASKS),
 )
 """The columns that have a meaning."""
 
 # Columns that are counted without a warning if they are not used.
 _MINOR = ("", "id", "idx", "index", "uuid", "__index_level_0__", "text", "schemaversion")
+# Matches the start of a list of messages in JSON or Python syntax, such as [{"role".
 _BEGINS_MESSAGES = re.compile(r"""\s*\[\s*\{\s*['"](role|from|content)['"]""")
 
 
@@ -62,6 +63,7 @@ class FormatDetector:
         self, column: str | None, columns: Mapping[str, str] | None, summary: Summary
     ) -> None:
         self.column, self.summary = column, summary
+        # Maps a name in KNOWN to the dataset's column that the user has assigned to it.
         self.columns = {_plain(name): own for name, own in (columns or {}).items()}
         if unknown := [name for name in self.columns if name not in KNOWN]:
             raise ValueError(
@@ -85,11 +87,16 @@ class FormatDetector:
         return (
             2
             if any(map(present.issuperset, PAIRS))
-            else _num_usual(present) or int("contents" in present)
+            else _count_standard_columns(present) or int("contents" in present)
         )
 
     def content(self, given: Any, where: str) -> Content | None:
-        """The document of a row; None if the row is left out, which the summary counts."""
+        """Returns the document of a row, or None if the row is left out.
+
+        The row is converted by the first matching form, or from ``column`` if that is set. It is
+        left out if it is empty, incomplete or marked as unwanted. The summary counts such rows and
+        unused columns. ``where`` is the row's location, for messages.
+        """
         if isinstance(given, str):
             return given or self._left_out("empty rows", where, expected=True)
         if not isinstance(given, Mapping):
@@ -98,13 +105,14 @@ class FormatDetector:
         if all(map(_is_empty, given.values())):
             return self._left_out("empty rows", where, expected=True)
         row = _Row(given, self.columns, where)
-        content = self._of_form(row) if self.column is None else _named(row, self.column)
+        content = self._convert_by_form(row) if self.column is None else _named(row, self.column)
         if content is None:
             return self._left_out("rows without text, question or answer", where)
         is_unwanted = _is_unwanted(row, content)
         if isinstance(content, Messages):
             if not is_unwanted:
                 check_messages(content, lambda what: self.summary.note(what, where))
+            # 3 and 4 are the values of ``packed.VERSION`` at which such rows got new tokens.
             if row.has_messages_as_text or has_new_rule(row.peek(*CONVERSATIONS), content):
                 self.summary.note_new_rule(3)
             # Arguments, schemas and Gemini's name of the system prompt were once not converted.
@@ -138,14 +146,15 @@ class FormatDetector:
             self.summary.note_new_rule(4)
         return False
 
-    def _of_form(self, row: "_Row") -> Content | None:
+    def _convert_by_form(self, row: "_Row") -> Content | None:
+        """Converts by the first matching form; returns None if known columns lack values."""
         for form in self._forms:
             row.used.clear()
             if (content := form(row)) is not None:
                 return content
-        if _num_usual(row.names):
+        if _count_standard_columns(row.names):
             return None
-        if row.has(*_ASKED):
+        if row.has(*_QUESTION_COLUMNS):
             raise ValueError(
                 f"{row.where}: the columns {row} hold a question, but none has a known name for "
                 "its answer; name it (--columns completion=NAME)."
@@ -166,14 +175,19 @@ class _Row:
 
     def __init__(self, given: Mapping[Any, Any], columns: Mapping[str, str], where: str) -> None:
         self.where = where
+        # The keys of ``given`` that ``take`` has consumed; ``peek`` consumes nothing.
         self.used: set[Any] = set()
-        self.holds_only_text, self.has_messages_as_text = isinstance(given, TextRow), False
+        self.holds_only_text = isinstance(given, TextRow)  # lists can only be JSON text
+        self.has_messages_as_text = False  # set if messages in JSON are left as plain text
         self._given, self._named = given, columns
+        # Maps each name under which a column can be looked up to its key in ``given``.
         self._keys = {_plain(key): key for key in given} | {key: key for key in given}
         if columns:
             named = {name: self.key_of(own) for name, own in columns.items()}
             self._keys = {k: x for k, x in self._keys.items() if x not in named.values()} | named
-        if not _num_usual(self.names):  # beside the usual names, these may mean other things
+        # Accept the names of other services only without standard columns, beside which they may
+        # mean other things.
+        if not _count_standard_columns(self.names):
             for asked, answer in filter(self.names.issuperset, PAIRS):
                 self._keys |= {"question": self._keys[asked], "answer": self._keys[answer]}
             if isinstance(self.peek("contents"), list):
@@ -244,9 +258,9 @@ class _Row:
         return parse_messages(as_list(value), self.where)
 
 
-def _num_usual(names: set[str]) -> int:
-    """As ``FormatDetector.num_known``, for the names of ``KNOWN``."""
-    if names.intersection(_ASKED) and names.intersection(_ANSWERS):
+def _count_standard_columns(names: set[str]) -> int:
+    """Returns 2 for question and answer columns, 1 for a column with a whole document, else 0."""
+    if names.intersection(_QUESTION_COLUMNS) and names.intersection(_ANSWERS):
         return 2
     return int(not names.isdisjoint((*CONVERSATIONS, *TEXTS, *_CHOSEN, "input_ids")))
 
@@ -259,7 +273,9 @@ def _named(row: _Row, column: str) -> Content | None:
         if _BEGINS_MESSAGES.match(value):  # Malformed messages raise instead of being read as text.
             parsed(value, row.where, "its conversation is ")
         return value.strip()
-    return None if value is None else _completed(row, parse_messages(value, row.where))
+    return (
+        None if value is None else _with_system_and_variables(row, parse_messages(value, row.where))
+    )
 
 
 def _conversation(row: _Row) -> Content | None:
@@ -270,11 +286,12 @@ def _conversation(row: _Row) -> Content | None:
         messages[:0] = [make_message("system", row.text("context"))] if row.first("context") else []
     if messages and messages[-1]["role"] != "assistant" and row.first(*_CHOSEN):
         answer = row.turns(*_CHOSEN) or [make_message("assistant", row.text(*_CHOSEN))]
-        messages = [*_not_learnt(messages), *answer]
-    return _completed(row, messages) if messages else None
+        messages = [*_exclude_from_loss(messages), *answer]
+    return _with_system_and_variables(row, messages) if messages else None
 
 
-def _usual_question(row: _Row) -> Content | None:
+def _standard_question(row: _Row) -> Content | None:
+    """Converts a row whose question and answer columns are paired in ``QUESTIONS``."""
     for asked, answers in QUESTIONS.items():
         if row.first(asked) and row.first(*answers):
             return _question(row, [asked], answers)
@@ -282,59 +299,74 @@ def _usual_question(row: _Row) -> Content | None:
 
 
 def _question(
-    row: _Row, asked: Sequence[str] = _ASKED, answers: Sequence[str] = _ANSWERS
+    row: _Row, asked: Sequence[str] = _QUESTION_COLUMNS, answers: Sequence[str] = _ANSWERS
 ) -> Content | None:
-    name, answer_name = row.first(*asked), row.first(*answers)
-    if name is None or answer_name is None:
+    """Converts a question and its answer to a conversation; returns None if either is missing.
+
+    Each is read from the first non-empty column of ``asked`` or ``answers``. The cases, in order:
+
+    1. The question is a request object with ``messages``, to which the answer is appended.
+    2. The chosen answer is a full conversation, so the question is not needed.
+    3. Each side is messages or text, and the result is history + question + answer.
+    """
+    question_name, answer_name = row.first(*asked), row.first(*answers)
+    if question_name is None or answer_name is None:
         return None
-    request = row.peek(name)
+    request = row.peek(question_name)
     if isinstance(request, Mapping) and "messages" in request:  # OpenAI's form for preferences
         answer = parse_messages(row.take(answer_name), row.where)
-        prompt = parse_messages(row.take(name)["messages"], row.where)
-        return _completed(row, [*_not_learnt(prompt), *answer], request.get("tools"))
+        prompt = parse_messages(row.take(question_name)["messages"], row.where)
+        return _with_system_and_variables(
+            row, [*_exclude_from_loss(prompt), *answer], request.get("tools")
+        )
     # A task may be about JSON, so a text stays a text. It stands for messages only if the other
     # side is messages too, or if it is the question in a table that cannot hold lists.
     question_is_json, answer_is_json = (
-        row.holds_list_as_text(name),
+        row.holds_list_as_text(question_name),
         row.holds_list_as_text(answer_name),
     )
-    is_list = isinstance(row.peek(answer_name), list)
-    turns = row.turns(
-        name, in_text=question_is_json and (answer_is_json or is_list or row.holds_only_text)
+    answer_is_list = isinstance(row.peek(answer_name), list)
+    question_turns = row.turns(
+        question_name,
+        in_text=question_is_json and (answer_is_json or answer_is_list or row.holds_only_text),
     )
-    in_text = answer_is_json and (turns is not None or answer_name in _CHOSEN)
+    in_text = answer_is_json and (question_turns is not None or answer_name in _CHOSEN)
     answer_turns = row.turns(answer_name, in_text=in_text)
-    row.has_messages_as_text = (question_is_json and not turns) or (
+    row.has_messages_as_text = (question_is_json and not question_turns) or (
         answer_is_json and not answer_turns
     )
     if answer_turns and answer_name in _CHOSEN and answer_turns[0]["role"] != "assistant":
-        row.take(name)  # the preferred conversation repeats the prompt
+        row.take(question_name)  # the preferred conversation repeats the prompt
         return _preferred(row)
     text = ""
-    if turns is None:
-        parts = dict.fromkeys((name, "input", "context"))
-        text = "\n\n".join(filter(None, map(row.text, parts)))
+    if question_turns is None:
+        question_columns = dict.fromkeys((question_name, "input", "context"))
+        text = "\n\n".join(filter(None, map(row.text, question_columns)))
     reply = "" if answer_turns else row.text(answer_name)
-    prompt, history = _not_learnt(turns or [make_message("user", text)]), _history(row)
-    messages = _completed(
+    prompt, history = (
+        _exclude_from_loss(question_turns or [make_message("user", text)]),
+        _history(row),
+    )
+    messages = _with_system_and_variables(
         row, [*history, *prompt, *(answer_turns or [make_message("assistant", reply)])]
     )
     # Only a single question and answer can also be learned without a chat template.
-    if not (turns or answer_turns or history or messages.variables):
-        is_apart = name == "prompt" or text[-1:].isspace() or reply[:1].isspace()
+    if not (question_turns or answer_turns or history or messages.variables):
+        needs_no_separator = question_name == "prompt" or text[-1:].isspace() or reply[:1].isspace()
         text = "\n\n".join(filter(None, [row.text(*_SYSTEM), text]))
-        messages.pair = Pair(text if is_apart else text + "\n", reply)
+        messages.pair = Pair(text if needs_no_separator else text + "\n", reply)
     return messages
 
 
 def _preferred(row: _Row) -> Content | None:
     """The preferred one of two conversations or texts that begin with the same prompt."""
-    if row.first(*_CHOSEN) is None or (row.has(*_ASKED) and not row.used):
+    if row.first(*_CHOSEN) is None or (row.has(*_QUESTION_COLUMNS) and not row.used):
         return None
     if chosen := row.turns(*_CHOSEN):
         last = max((n for n, x in enumerate(chosen) if x["role"] == "user"), default=0)
-        return _completed(row, [*_not_learnt(chosen[:last]), *chosen[last:]])
+        return _with_system_and_variables(row, [*_exclude_from_loss(chosen[:last]), *chosen[last:]])
     text, other = row.text(*_CHOSEN), row.text(*_REJECTED)
+    # The prompt is the common prefix of both texts, shortened to a word boundary.
     end = next((n for n, x in enumerate(text) if x != other[n : n + 1]), len(text))
     end = max(text.rfind(" ", 0, end + 1), text.rfind("\n", 0, end + 1), 0)
     return Pair(text[:end], text[end:])
@@ -359,6 +391,7 @@ def _tokenized(row: _Row) -> Content | None:
             raise ValueError(
                 f"{row.where}: expected an integer for each token in {name}, got {shown(values)}."
             )
+    # By Hugging Face's convention, the label -100 excludes a token from the loss.
     labels = lists.get("labels", ids)
     if any(label not in (-100, n) for label, n in zip(labels, ids, strict=True)):
         raise ValueError(f"{row.where}: each of the labels must be -100 or equal to its input id.")
@@ -369,16 +402,16 @@ def _tokenized(row: _Row) -> Content | None:
 
 _FORMS: list[tuple[Sequence[str], Callable[[_Row], Content | None]]] = [
     (CONVERSATIONS, _conversation),
-    ((), _usual_question),
+    ((), _standard_question),
     (TEXTS, _text),
-    ((*_ASKED[:-1], *_ANSWERS), _question),
+    ((*_QUESTION_COLUMNS[:-1], *_ANSWERS), _question),
     ((), _preferred),
     (("input_ids",), _tokenized),
 ]
 """The forms in the order of their precedence, each with the columns that select it by name."""
 
 
-def _completed(row: _Row, messages: list[Message], tools: Any = None) -> Messages:
+def _with_system_and_variables(row: _Row, messages: list[Message], tools: Any = None) -> Messages:
     """The conversation with the row's system prompt, and with its variables for the template."""
     if messages[0]["role"] not in ("system", "developer"):
         if system := row.text(*_SYSTEM):
@@ -421,14 +454,14 @@ def _is_unwanted(row: _Row, content: Content) -> bool:
         marks.append("kto_tag")
         if row.first("completions") and isinstance(row.peek("labels"), list):  # one for each step
             return not all(row.take("labels"))
-    found = {name: parse_bool(row.peek(name)) for name in marks}
-    for name, mark in found.items():
+    parsed_marks = {name: parse_bool(row.peek(name)) for name in marks}
+    for name, mark in parsed_marks.items():
         if mark is not None:
             row.take(name)
-    return False in found.values()
+    return False in parsed_marks.values()
 
 
-def _not_learnt(messages: list[Message]) -> list[Message]:
+def _exclude_from_loss(messages: list[Message]) -> list[Message]:
     """Returns the messages with the assistant's turns excluded from the loss."""
     return [x | {"weight": 0} if x["role"] == "assistant" else x for x in messages]
 

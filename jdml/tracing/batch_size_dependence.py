@@ -111,6 +111,7 @@ class _BatchSizeAnalysis:
 
     def __init__(self, graph: DataflowGraph, doubled: DataflowGraph, batch_size: int) -> None:
         self.graph, self.doubled, self.batch_size = graph, doubled, batch_size
+        # Maps each array of ``graph`` to its counterpart in ``doubled``.
         self.doubled_arrays: dict[GraphArray, GraphArray] = {}
         for a, b in zip(graph.nodes, doubled.nodes, strict=True):
             self.doubled_arrays.update(
@@ -147,13 +148,17 @@ class _BatchSizeAnalysis:
         )
         if literals[0] is not None and literals[1] is not None and array.size == 1:
             small, large = (abs(complex(np.asarray(x).item())) for x in literals)
-            if small < large or large < small:
+            if small < large or large < small:  # Unlike !=, this is false for NaN.
                 exponent = math.log2(large / small) if small and large else 1
                 return BatchSizeDependence(exponent, (DependenceCause.SIZE, reader))
         return self.dependences.get(array, BatchSizeDependence())
 
     def _propagate(self, node: GraphNode) -> BatchSizeDependence:
-        """Computes the dependence of a node's results from the dependences of its operands."""
+        """Computes the dependence of a node's results from the dependences of its operands.
+
+        Collects the operands' permanent causes, computes the exponent, and then adds any cause that
+        the node itself introduces. A cause that is also inherited keeps its earlier node.
+        """
         operands = [self._get_dependence(x, node) for x in node.operands]
         inherited: dict[DependenceCause, GraphNode] = {}
         for position, operand in enumerate(operands):
@@ -180,6 +185,7 @@ class _BatchSizeAnalysis:
         ):
             new_causes = {DependenceCause.ORDER: node}
         elif node.name == "div" and self.graph.depends_on_batch(node.operands[1]):
+            # In a ratio such as mean(losses) / mean(mask), the batch size cancels.
             inherited.pop(DependenceCause.PLAIN_MEAN, None)
         elif node.name == "div" and operands[0].exponent == operands[1].exponent == 1:
             new_causes = {DependenceCause.PLAIN_MEAN: node}
@@ -212,11 +218,12 @@ class _BatchSizeAnalysis:
             return BatchSizeDependence(math.nan)
         if name in _PRESERVE_EXPONENT or node.kind in _DATA_MOVEMENT_KINDS:
             # Ignore the predicate of a select, and constants such as the 1 in maximum(count, 1).
-            pairs = list(zip(node.operands, exponents, strict=True))[name == "select_n" :]
+            first_value = 1 if name == "select_n" else 0
+            pairs = list(zip(node.operands, exponents, strict=True))[first_value:]
             distinct = {
                 round(exponent, 6) for x, exponent in pairs if exponent or x in self.from_arguments
             }
-            if len(distinct) < 2:
+            if len(distinct) < 2:  # The sum is the common exponent, or 0 if there is none.
                 return BatchSizeDependence(sum(distinct), origin)
         # The result is not a power of the batch size, so a nonzero exponent becomes permanent.
         causes = (x._replace(permanent_causes={}).causes for x in operands)

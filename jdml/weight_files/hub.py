@@ -15,6 +15,7 @@ from etils import epath
 from jdml.runtime.extras import import_optional
 from jdml.weight_files.folder import CHAT_FILES, CONFIG, EXPORTED_FILES, INDEX, ONE_FILE, read_json
 
+# Captures owner/name, and the optional revision after "@".
 _NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
 # Configuration, tokenizer, and the index of models with several weight files.
 _SMALL_FILES = (INDEX, *CHAT_FILES)
@@ -28,7 +29,10 @@ class HubName(NamedTuple):
 
 
 def hub_name(path: Any) -> HubName | None:
-    """Parses ``owner/name`` or ``owner/name@revision``; returns None for an existing local path."""
+    """Parses ``owner/name`` or ``owner/name@revision``.
+
+    Returns None for any other text, a ``.gguf`` file, or an existing local path.
+    """
     found = _NAME.fullmatch(str(path))
     if found is None or found[1].endswith(".gguf") or epath.Path(path).exists():
         return None
@@ -50,6 +54,7 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
     model = hub_name(path)
     if model is None:
         return path
+    # The cache names the folder after its commit, so ``folder.name`` pins the revision.
     folder, hub_files = _small_files(model)
     if weights:
         for file in hub_files.intersection(EXPORTED_FILES):
@@ -73,7 +78,7 @@ def _small_files(model: HubName) -> tuple[Path, set[str]]:
         info = _package(model).HfApi().model_info(model.name, revision=model.revision)
         hub_files = {file.rfilename for file in info.siblings or ()}
     except Exception as error:  # the type depends on the package's HTTP client
-        if len(list(folder.iterdir())) == 1:
+        if len(list(folder.iterdir())) == 1:  # only the configuration is cached
             raise _refusal(model, CONFIG, error) from None
         return folder, set()  # the cached version, because the hub cannot be reached
     for file in _SMALL_FILES:

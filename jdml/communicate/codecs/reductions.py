@@ -15,7 +15,7 @@ import jax.numpy as jnp
 
 from jdml.sharding.platforms import platform
 
-SIGN = -(1 << 31)
+SIGN = -(1 << 31)  # the sign bit, as an int32
 
 
 def bits_of(x: jax.Array) -> jax.Array:

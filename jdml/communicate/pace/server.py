@@ -6,6 +6,10 @@ worker's *clock* counts its pushes, and its *incarnation* number counts its rest
 
 All backends use this class. It does not compute gradients, and only :meth:`pull` and
 :meth:`barrier` block; :meth:`try_pull` is for callers that cannot wait, such as the simulation.
+
+An update passes through three stages. A pull records the version that the worker read. A push hands
+the update to the pace, which holds or rejects it. Each batch of held updates that the pace declares
+due is then applied as one new version.
 """
 
 import dataclasses
@@ -76,13 +80,15 @@ class Server(Membership):
         rule.check(num_workers)
         self.push_format = Format(params, push, "push")
         self.pull_format = Format(params, pull, "pull")
+        # The book holds the members, the version and the held updates. The base class stores it,
+        # and creates ``_lock`` and the condition ``_changed``, which uses the same lock.
         book = Book(num_workers, self.push_format, Members(), room=room)
         super().__init__(rule, book, lease, now)
         self._seed, self._on_applied = seed, on_applied
         self._leaves: Leaves = tuple(map(frozen, jax.tree.leaves(params)))
         self._apply_state = rule.apply.init(self._leaves, book)
         self._staleness: Counter[int] = Counter()
-        self._published: Snapshot | None = None
+        self._published: Snapshot | None = None  # the cached result of published()
         self._pushes = self._pushed_bytes = self._pulls = self._pulled_bytes = 0
 
     # Reading.
@@ -127,9 +133,9 @@ class Server(Membership):
             member = self._find(worker, incarnation)
             if self._num_registered < self.num_workers:
                 return None
-            at = member.clock if clock is None else clock
+            worker_clock = member.clock if clock is None else clock
             bound = math.inf if max_staleness is None else max_staleness
-            if not self._rule.pace.may_read(self._book, worker, at, bound):
+            if not self._rule.pace.may_read(self._book, worker, worker_clock, bound):
                 return None
             snapshot = self.published()
             base = snapshot.leaves if self._rule.apply.needs_base else None
@@ -254,17 +260,19 @@ class Server(Membership):
             arrival = Arrival(
                 worker, seq, leaves, base_version, seq - pulled.min_clock, pulled.leaves
             )
-            before = pace.turn(book)
+            # If the turn changes, a waiting pull may now be allowed, so the waiters are woken.
+            old_turn = pace.turn(book)
             accepted = pace.hold(book, arrival)
             if not accepted:
                 member.refused.add(seq)
             book.members.count(member, seq, base_version)
             self._release()
-            if pace.turn(book) != before:
+            if pace.turn(book) != old_turn:
                 self._announce()
             return Ack(book.version, accepted)
 
     def _release(self) -> None:
+        """Applies each batch of held updates that is due, as one new version."""
         book, rule = self._book, self._rule
         while batch := rule.pace.due(book):
             self._leaves, self._apply_state = rule.apply(
@@ -317,8 +325,8 @@ class Server(Membership):
                 "restore it with a ShardedServer that has the same number of servers."
             )
         leaves, apply = self.push_format.checked(state["leaves"]), self._rule.apply
-        before = Book(state["num_workers"], self.push_format, Members())
-        structure: Any = jax.tree.structure(apply.init(leaves, before))
+        saved_book = Book(state["num_workers"], self.push_format, Members())
+        structure: Any = jax.tree.structure(apply.init(leaves, saved_book))
         if structure.num_leaves != len(state["apply"]):
             raise ValueError(
                 f"restore: the saved state of the rule has {len(state['apply'])} leaves, but "

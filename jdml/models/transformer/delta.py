@@ -62,25 +62,26 @@ class GatedDeltaNet(nnx.Module):
         assert config.delta is not None
         self.sizes, self.dtype = config.delta, config.compute_dtype
         embed, heads, width = (config.embed_dim,), self.sizes.value_heads, self.sizes.convolution
-        keys, values = self.sizes.keys, self.sizes.values
+        key_shape, value_shape = self.sizes.keys, self.sizes.values
 
-        def into(outputs: tuple[int, int]) -> Dense:
+        def project_to(outputs: tuple[int, int]) -> Dense:
             return projection(config, embed, outputs, ("embed", "heads", "head_dim"), rngs)
 
         def filters(channels: tuple[int, int]) -> nnx.Param:
             weights = truncated_normal(rngs.params(), (width, *channels), width**-0.5)
             return param(weights, (None, "heads", "head_dim"))
 
-        def of_each_head() -> Dense:  # never in fp8, because its errors add up over the positions
+        # Never in fp8, because its errors add up over the positions.
+        def scalar_per_head() -> Dense:
             names, flatten = ("embed", "heads"), config.flatten_tokens
             return Dense(
                 embed, (heads,), names, rngs.params(), std=config.init_std, flatten=flatten
             )
 
-        self.query, self.query_filter = into(keys), filters(keys)
-        self.key, self.key_filter = into(keys), filters(keys)
-        self.value, self.value_filter = into(values), filters(values)
-        self.strength, self.decay = of_each_head(), of_each_head()
+        self.query, self.query_filter = project_to(key_shape), filters(key_shape)
+        self.key, self.key_filter = project_to(key_shape), filters(key_shape)
+        self.value, self.value_filter = project_to(value_shape), filters(value_shape)
+        self.strength, self.decay = scalar_per_head(), scalar_per_head()
         # As in Mamba-2: rates from 1 to 16 and steps from 0.001 to 0.1, so that heads remember from
         # one position to a thousand.
         rates = jax.random.uniform(rngs.params(), (heads,), jnp.float32, 1, 16)
@@ -88,9 +89,9 @@ class GatedDeltaNet(nnx.Module):
         self.decay_log_scale = param(jnp.log(rates), ("heads",))
         self.decay_bias = param(jnp.log(jnp.expm1(steps)), ("heads",))
         self.norm = RMSNorm(self.sizes.value_dim, epsilon=config.norm_epsilon, name="head_dim")
-        self.output_gate = into(values)
+        self.output_gate = project_to(value_shape)
         names = ("heads", "head_dim", "embed")
-        self.out = projection(config, values, embed, names, rngs, residual=True)
+        self.out = projection(config, value_shape, embed, names, rngs, residual=True)
 
     def init_state(self, layers: int, batch: int, capacity: int) -> DeltaState:
         """Creates the zero decoding state for ``layers`` layers; ``capacity`` is ignored."""
@@ -110,9 +111,12 @@ class GatedDeltaNet(nnx.Module):
         segment_ids: jax.Array | None = None,
         slot: Slot | None = None,
     ) -> tuple[jax.Array, DeltaState | None]:
-        """Returns the output and the updated state.
+        """Returns the output, and the updated cache or None if there is no cache.
 
-        The arguments are as in ``Attention``; ``table`` and ``window`` are ignored.
+        The arguments are as in ``Attention``; ``table`` and ``window`` are ignored. ``start`` is
+        the position of ``x[:, 0]``, and ``first`` is each example's first position after its left
+        padding. With a ``slot``, the cache is stacked over layers, and only ``slot.layer`` is
+        updated.
 
         Raises:
           ValueError: the rules shard the sequence.
@@ -142,14 +146,17 @@ class GatedDeltaNet(nnx.Module):
     ) -> tuple[jax.Array, DeltaState]:
         """The results of the rule, float32 [batch, seq, value_heads, value_dim], and the state."""
         arrays, earlier = [], []
-        for into, weights, before in zip(
+        for project, weights, before in zip(
             (self.query, self.key, self.value),
             (self.query_filter, self.key_filter, self.value_filter),
             state.earlier,
             strict=True,
         ):
             y, last = short_convolution(
-                constrain(into(x), *_HEADS), weights[...], segment_ids=segment_ids, earlier=before
+                constrain(project(x), *_HEADS),
+                weights[...],
+                segment_ids=segment_ids,
+                earlier=before,
             )
             arrays.append(jax.nn.silu(y))
             earlier.append(last)

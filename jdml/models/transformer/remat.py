@@ -66,17 +66,18 @@ def _policy(config: TransformerConfig) -> Any:
     # which costs more than a matmul. They stay on the device, because they are computed inside a
     # ``shard_map``. The results of kernels and of blockwise attention are stored as well, so that
     # their forward pass and its communication are not repeated.
-    saved = _EXPERTS if config.num_experts is not None else ()
-    kept = (KEPT,) if config.attention in ("auto", "cudnn", *DIVIDED) else ()
+    expert_names = _EXPERTS if config.num_experts is not None else ()
+    # KEPT names the results of attention; DIVIDED lists the algorithms for sharded sequences.
+    attention_names = (KEPT,) if config.attention in ("auto", "cudnn", *DIVIDED) else ()
     if config.remat == "offload_dots":
-        products = policies.offload_dot_with_no_batch_dims("device", HOST)
-        named = _named(saved, (*kept, PRODUCT))
+        matmul_policy = policies.offload_dot_with_no_batch_dims("device", HOST)
+        name_policy = _named(expert_names, (*attention_names, PRODUCT))
     else:
-        products = policies.dots_with_no_batch_dims_saveable
-        named = policies.save_only_these_names(*saved, *kept, PRODUCT)
+        matmul_policy = policies.dots_with_no_batch_dims_saveable
+        name_policy = policies.save_only_these_names(*expert_names, *attention_names, PRODUCT)
 
     def policy(primitive: Any, *args: Any, **params: Any) -> Any:
-        chosen = named if primitive.name == "name" else products
+        chosen = name_policy if primitive.name == "name" else matmul_policy
         return chosen(primitive, *args, **params)
 
     return policy

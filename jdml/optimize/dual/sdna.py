@@ -75,7 +75,7 @@ def ascend_blocks(
 ) -> tuple[jax.Array, jax.Array]:
     """Maximizes the dual over each block of ``order``, ``[blocks, τ]``; returns α and u."""
 
-    def one(carry, chosen):
+    def update_block(carry, chosen):
         alpha, u = carry
         rows = samples.rows.take(chosen)
         block = samples._replace(
@@ -85,7 +85,7 @@ def ascend_blocks(
         u = u + rows.rmatvec(block.scale * (new - alpha[chosen]))
         return (alpha.at[chosen].set(new), u), None
 
-    return lax.scan(one, (alpha, u), order)[0]
+    return lax.scan(update_block, (alpha, u), order)[0]
 
 
 def maximise_block(
@@ -95,15 +95,20 @@ def maximise_block(
 
     The variables of all other samples are fixed. It minimizes
     ``Σ s φ*(-α) + aᵀ(s Δ) + (s Δ)ᵀ X Xᵀ (s Δ) / 2λn``. For an l2 penalty this is the block's
-    contribution to ``-nD``, and for an elastic net an upper bound of it.
+    contribution to ``-nD``, and for an elastic net an upper bound of it. Here Δ is the change of α,
+    and ``a = X w`` are the block's margins.
+
+    Each iteration fixes the variables that the gradient presses against a bound, and solves the
+    Newton system of the others once per ridge. It tries every step size along each direction, and
+    keeps the best point.
     """
     box = DualBounds(loss, block.y)
     margins = block.rows.matvec(soft(u, block.kappa))
     # For hinge losses all curvature comes from the kernel matrix. If the block has more samples
     # than columns, this matrix is singular, and without a ridge the Newton step would move far
     # along its null space, to a corner of the box.
-    least = float(jnp.finfo(alpha.dtype).eps) ** 0.5
-    ridges = (least,) if loss.differentiable else (least, *RIDGES)
+    min_ridge = float(jnp.finfo(alpha.dtype).eps) ** 0.5
+    ridges = (min_ridge,) if loss.differentiable else (min_ridge, *RIDGES)
     # s² / λn = s · scale
     kernel = weight[:, None] * block.rows.products() * block.scale
 
@@ -119,29 +124,29 @@ def maximise_block(
         return jnp.sum(terms + weight * margins * change + change * times_kernel(change) / 2)
 
     def unfinished(carry):
-        _, distance, number = carry
-        return (distance > 8 * jnp.finfo(alpha.dtype).eps) & (number < ROUNDS)
+        _, distance, iteration = carry
+        return (distance > 8 * jnp.finfo(alpha.dtype).eps) & (iteration < ROUNDS)
 
     def improve(carry):
-        new, _, number = carry
+        new, _, iteration = carry
         slope = gradient(new)
         is_free = box.free(new, slope)
-        curved = weight * loss.dual_curvature(new, block.y)
-        own = 1e-8 + jnp.diag(kernel)
-        both = is_free[:, None] & is_free
-        inner = jnp.where(both, kernel, 0)
+        curvature = weight * loss.dual_curvature(new, block.y)
+        ridge_scale = 1e-8 + jnp.diag(kernel)
+        both_free = is_free[:, None] & is_free
+        free_kernel = jnp.where(both_free, kernel, 0)
 
-        def along(ridge):
-            hessian = inner + jnp.diag(jnp.where(is_free, curved + ridge * own, 1))
+        def candidates_for(ridge):
+            hessian = free_kernel + jnp.diag(jnp.where(is_free, curvature + ridge * ridge_scale, 1))
             change = jnp.linalg.solve(hessian, jnp.where(is_free, -slope, 0))
             sizes = jnp.asarray(SIZES, alpha.dtype)
             return jax.vmap(lambda t: box.moved(new, t * change))(sizes)
 
-        tries = jnp.concatenate([new[None], *map(along, ridges)])
-        best = tries[jnp.argmin(jax.vmap(objective)(tries))]
-        left = box.distance(best, gradient(best))
+        candidates = jnp.concatenate([new[None], *map(candidates_for, ridges)])
+        best = candidates[jnp.argmin(jax.vmap(objective)(candidates))]
+        remaining_distance = box.distance(best, gradient(best))
         # If no step improves the objective, only rounding errors are left, and the loop ends.
-        return best, jnp.where(jnp.all(best == new), 0.0, left), number + 1
+        return best, jnp.where(jnp.all(best == new), 0.0, remaining_distance), iteration + 1
 
     first = alpha, jnp.full((), jnp.inf, alpha.dtype), jnp.zeros((), jnp.int32)
     return lax.while_loop(unfinished, improve, first)[0]

@@ -49,6 +49,8 @@ class Lbfgs(DescentMethod):
             lambda: _first_length(problem, state, unravel(-direction)),
             lambda: jnp.ones((), problem.dtype),
         )
+        # A point is a pair (params, margins). Margins are linear in the parameters, so with those
+        # of the search direction ``way``, the line search needs no further matmul with X.
         way = point(problem, unravel(-direction))
         end = add(state.point, self._length(problem, state, way), way)
         margins = jax.lax.cond(
@@ -78,8 +80,10 @@ def _first_length(problem: Problem, here: DescentState, way: Params) -> jax.Arra
 
     It scales the first step, for which L-BFGS has no estimate of the curvature yet.
     """
-    bend = dot(way, hessian_product(problem, here.point.margins, way))
-    return jnp.where(bend > 0, -dot(here.gradient, way) / jnp.where(bend > 0, bend, 1.0), 1.0)
+    curvature = dot(way, hessian_product(problem, here.point.margins, way))
+    return jnp.where(
+        curvature > 0, -dot(here.gradient, way) / jnp.where(curvature > 0, curvature, 1.0), 1.0
+    )
 
 
 def lbfgs(memory: int = 10, max_trials: int = 20) -> Lbfgs:

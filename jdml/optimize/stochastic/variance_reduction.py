@@ -2,7 +2,8 @@
 
 The objective P is the mean loss of a linear model plus a penalty R, and the *margins* are the
 predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
-that ``solve`` compares with its tolerance.
+that ``solve`` compares with its tolerance. *Slopes* are derivatives of the loss with respect to the
+margins. To *pull* them is to multiply by Xᵀ, which gives a gradient of the parameters.
 """
 
 import dataclasses
@@ -48,10 +49,10 @@ class Saga(MiniBatchMethod):
     name = "saga"
 
     def init(self, problem, params):
-        at = problem.margins(params)
+        initial_margins = problem.margins(params)
         return SagaState(
             params,
-            problem.loss.derivative(at, problem.y),
+            problem.loss.derivative(initial_margins, problem.y),
             step_or(problem, self.step_size, 1 / 3, self.batch_size),
             jnp.zeros((), jnp.int32),
             jax.random.key(0),
@@ -60,26 +61,26 @@ class Saga(MiniBatchMethod):
     def step(self, problem, state):
         n, size = problem.num_samples, self.batch_size
         key = jax.random.fold_in(state.key, state.num_steps)
-        to_batches, to_draws = jax.random.split(key)
+        partition_key, draw_key = jax.random.split(key)
         # The samples of a batch are distinct, because each has one entry in the table.
-        batches = jax.random.permutation(to_batches, n)[: n // size * size].reshape(-1, size)
-        draws = jax.random.randint(to_draws, (len(batches),), 0, len(batches))
+        batches = jax.random.permutation(partition_key, n)[: n // size * size].reshape(-1, size)
+        draws = jax.random.randint(draw_key, (len(batches),), 0, len(batches))
 
         def move(carry, draw):
-            params, slopes, mean = carry
+            params, slopes, mean_gradient = carry
             chosen = batches[draw]
             batch = take(problem, chosen)
-            here = problem.loss.derivative(margins(batch, params), batch.y)
+            new_slopes = problem.loss.derivative(margins(batch, params), batch.y)
             # The barrier makes XLA read the table before writing to it; otherwise XLA copies the
             # whole table in each update.
-            before, slopes = jax.lax.optimization_barrier((slopes[chosen], slopes))
-            change = mean_pull(batch, here - before, params)
+            old_slopes, slopes = jax.lax.optimization_barrier((slopes[chosen], slopes))
+            change = mean_pull(batch, new_slopes - old_slopes, params)
             moved = jax.tree.map(
-                lambda p, c, m: p - state.step_size * (c + m), params, change, mean
+                lambda p, c, m: p - state.step_size * (c + m), params, change, mean_gradient
             )
-            mean = jax.tree.map(lambda m, c: m + size / n * c, mean, change)
-            slopes = slopes.at[chosen].set(here)
-            return (problem.prox(moved, state.step_size), slopes, mean), None
+            mean_gradient = jax.tree.map(lambda m, c: m + size / n * c, mean_gradient, change)
+            slopes = slopes.at[chosen].set(new_slopes)
+            return (problem.prox(moved, state.step_size), slopes, mean_gradient), None
 
         # The mean is recomputed from the table in each epoch, to remove accumulated rounding
         # errors.
@@ -148,21 +149,22 @@ class Svrg(MiniBatchMethod):
         return self._at(problem, params, step_size, jnp.zeros((), jnp.int32), jax.random.key(0))
 
     def _at(self, problem, params, step_size, count, key) -> SvrgState:
-        at = point(problem, params)
-        found = problem.pull(problem.slopes(at.margins))
-        return SvrgState(*at, objective(problem, at), found, step_size, count, key)
+        """Returns the state with a new snapshot at ``params``."""
+        snapshot = point(problem, params)
+        gradient = problem.pull(problem.slopes(snapshot.margins))
+        return SvrgState(*snapshot, objective(problem, snapshot), gradient, step_size, count, key)
 
     def step(self, problem, state):
         n, size = problem.num_samples, self.batch_size
-        draws = PASSES * n // size
+        num_updates = PASSES * n // size
         key = jax.random.fold_in(state.key, state.num_steps)
-        samples = jax.random.randint(key, (draws, size), 0, n)
-        known = problem.loss.derivative(state.margins, problem.y)
+        samples = jax.random.randint(key, (num_updates, size), 0, n)
+        snapshot_slopes = problem.loss.derivative(state.margins, problem.y)
 
         def move(params, chosen):
             batch = take(problem, chosen)
-            here = problem.loss.derivative(margins(batch, params), batch.y)
-            change = mean_pull(batch, here - known[chosen], params)
+            slopes = problem.loss.derivative(margins(batch, params), batch.y)
+            change = mean_pull(batch, slopes - snapshot_slopes[chosen], params)
             moved = jax.tree.map(
                 lambda p, c, g: p - state.step_size * (c + g), params, change, state.gradient
             )

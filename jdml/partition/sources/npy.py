@@ -27,7 +27,7 @@ def map_npy(path: str | os.PathLike[str]) -> np.memmap[Any, np.dtype[Any]]:
       ValueError: this is not a ``.npy`` file, or its array has objects or no elements.
     """
     file = existing(path, ".npy file")
-    if isinstance(file, str):
+    if isinstance(file, str):  # a URL in a bucket; a local file is a Path
         with fetched(file) as copy:
             return map_npy(copy)
     try:
@@ -108,7 +108,7 @@ class NpyRows:
         return rows.astype(self.dtype, copy=False)
 
     def _read_into(self, view: memoryview, offset: int) -> None:
-        if isinstance(self.path, str):
+        if isinstance(self.path, str):  # a URL in a bucket
             data = read_between(self.path, offset, offset + len(view))
             if len(data) < len(view):
                 raise ValueError(f"{self.path} has become shorter since it was opened.")

@@ -148,6 +148,7 @@ class ArrayStream(Stream):
         self.labels = _validate_labels(self.name, labels, self.shape[0])
         per_row = self.dtype.itemsize * self.shape[1]
         if self.sparse:
+            # The mean bytes per row, rounded up. An entry is a value and a 4-byte column index.
             per_row = -(-self._rows.nnz * (self.dtype.itemsize + 4) // self.shape[0])
         self.starts = _compute_chunk_starts(self.shape[0], chunk_rows, per_row, CHUNK_BYTES)
         if self.sparse:
@@ -249,12 +250,13 @@ class LibsvmStream(Stream):
                 first_blocks.append(k)
                 starts.append(summary.row_offsets[k])
         self.starts = np.array([*starts, summary.num_rows], np.int64)
+        # For each chunk, the (start byte, end byte, first line number) of each of its blocks.
         self._pieces = [
             [(summary.offsets[k], summary.offsets[k + 1], summary.lines[k]) for k in range(a, b)]
             for a, b in zip(first_blocks, [*first_blocks[1:], len(summary.lines)], strict=True)
         ]
-        ends = np.concatenate(([0], np.cumsum(summary.nonzeros)))
-        self.most_entries = int(np.diff(ends[[*first_blocks, len(summary.lines)]]).max())
+        entry_offsets = np.concatenate(([0], np.cumsum(summary.nonzeros)))
+        self.most_entries = int(np.diff(entry_offsets[[*first_blocks, len(summary.lines)]]).max())
 
     def rows(self, number: int) -> Any:
         options: Any = {
@@ -284,7 +286,7 @@ def _validate_labels(name: str, labels: npt.ArrayLike, num_rows: int) -> npt.NDA
 def _compute_chunk_starts(
     num_rows: int, chunk_rows: int | None, row_nbytes: int, chunk_bytes: int
 ) -> npt.NDArray[np.int64]:
-    """Returns the first row of each chunk; the sizes of chunks differ by at most one row."""
+    """Returns each chunk's first row, then ``num_rows``; sizes differ by at most one row."""
     if chunk_rows is None:
         chunk_rows = max(1, chunk_bytes // max(1, row_nbytes))
     if chunk_rows < 1:

@@ -10,7 +10,8 @@ stores 2 × 100 + 2 × 10 MB, and needs 100 MB more while it recomputes a layer.
 unknown primitives is not counted; ``unknown_memory`` detects them.
 
 ``RecomputableBlocks`` is independent of the mesh. ``ActivationMemory`` converts it to per-chip
-bytes for one layout.
+bytes for one layout. ``layout.samples`` is the number of batch shards, and a residual's
+``has_data`` is False if it is computed from weights alone.
 """
 
 import collections
@@ -116,7 +117,8 @@ class RecomputableBlocks:
 
         ``full`` and ``dots`` are the fractions of the group's iterations that use each policy.
         """
-        chosen, has_dots = choose_remat_groups(self.groups, fraction), self.others == "dots"
+        chosen = choose_remat_groups(self.groups, fraction)  # group -> recomputed iterations
+        has_dots = self.others == "dots"
         for group in self.groups if has_dots else chosen:
             full = chosen.get(group, 0) / group.iterations
             yield group, full, 1 - full if has_dots else 0
@@ -159,6 +161,7 @@ def _assign_residuals_to_groups(
             owners.update({(x, *enclosing): group for x in block.equations})
     by_group: dict[RematGroup, list[Residual]] = {group: [] for group in groups}
     for x in residuals:
+        # The innermost enclosing equation that belongs to a block decides the group.
         call_paths = (x.calls[depth:] for depth in range(len(x.calls)))
         if owner := next(filter(None, map(owners.get, call_paths)), None):
             by_group[owner].append(x)
@@ -194,6 +197,8 @@ class ActivationMemory:
 
     def estimate_bytes(self, fraction: float) -> ActivationBytes:
         """Returns the bytes if ``remat_blocks`` recomputes this fraction of the blocks."""
+        # Start with all residuals. Each checkpoint drops its blocks' residuals, and stores their
+        # inputs instead, plus the matmul results under "dots".
         stored = self._stored_without_remat
         recomputed = self._count_bytes(self.blocks.recomputed)
         # Count each checkpoint input once. Blocks may share one, such as an encoder's output.
@@ -230,6 +235,8 @@ class ActivationMemory:
                 traffic += _PASSES_IF_STACKED * (
                     sliced - full * dot_bytes - (full + dots) * other_bytes
                 )
+        # The traffic is per chip and micro-batch, so scale it to global FLOPs. With the backward
+        # pass, a step costs 3 times the forward FLOPs.
         num_splits = self.layout.samples * self.layout.model * self.layout.seq * self.accumulate
         return (flops + flops_per_byte * traffic * num_splits) / max(3 * self.choice.flops, 1)
 
@@ -239,6 +246,7 @@ class ActivationMemory:
         chosen = [x for group, _, _ in policies for x in group.blocks]
         dropped = {x.variable for block in chosen for x in block.residuals}
         dropped -= {x.variable for g, _, dots in policies if dots for x in self.blocks.dots_of[g]}
+        # Live at the peak: saved residuals, checkpoint inputs, and the largest recomputed block.
         live = [x for x in self.blocks.kept if x.variable not in dropped]
         inputs = (x._replace(copies=block.num_runs) for block in chosen for x in block.inputs)
         live += {x.variable: x for x in inputs}.values()

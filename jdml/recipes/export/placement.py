@@ -56,7 +56,7 @@ class Placement:
 
     def holds(self, shape: TransformerConfig, frozen_dtype: FrozenDtype) -> bool:
         """Whether the model fits with its weights in this dtype."""
-        return self._fewest(shape, frozen_dtype) is not None
+        return self._fewest_devices(shape, frozen_dtype) is not None
 
     def place(self, shape: TransformerConfig, frozen_dtype: FrozenDtype | None) -> Placed:
         """Chooses the most precise weight dtype that fits, unless given, and the fewest devices.
@@ -64,20 +64,25 @@ class Placement:
         If nothing is estimated to fit, returns the choice that needs the least memory.
         """
         dtype, reason = self._dtype(shape)
-        possible: list[FrozenDtype] = ["float32", "bfloat16", "int8", "nf4"]
+        candidates: list[FrozenDtype] = ["float32", "bfloat16", "int8", "nf4"]
         if dtype == "bfloat16" and self.devices[0].platform != "cpu":
-            possible.remove("float32")  # each matmul would round the weights to bfloat16 anyway
-        possible = [frozen_dtype] if frozen_dtype else possible
-        stored = next((one for one in possible if self.holds(shape, one)), possible[-1])
-        number = self._fewest(shape, stored) or self._numbers(shape)[-1]
-        chosen = {
+            candidates.remove("float32")  # each matmul would round the weights to bfloat16 anyway
+        candidates = [frozen_dtype] if frozen_dtype else candidates
+        stored = next((x for x in candidates if self.holds(shape, x)), candidates[-1])
+        num_devices = self._fewest_devices(shape, stored) or self._numbers(shape)[-1]
+        note_applies = {
             f"--dtype {dtype}, because {reason}": reason and dtype != "bfloat16",
-            f"--frozen-dtype {stored}, because wider dtypes do not fit": stored != possible[0],
-            f"--devices {number}, because fewer lack the memory": number != (self.num_devices or 1),
+            f"--frozen-dtype {stored}, because wider dtypes do not fit": stored != candidates[0],
+            f"--devices {num_devices}, because fewer lack the memory": num_devices
+            != (self.num_devices or 1),
         }
-        mesh = make_mesh({"data": 1, "fsdp": 1, "model": number}, devices=self.devices[:number])
-        notes = tuple(f"Using {note}." for note, holds in chosen.items() if holds)
-        return Placed(mesh, stored, {"dtype": dtype}, notes, get_kv_rule_overrides(shape, number))
+        mesh = make_mesh(
+            {"data": 1, "fsdp": 1, "model": num_devices}, devices=self.devices[:num_devices]
+        )
+        notes = tuple(f"Using {note}." for note, applies in note_applies.items() if applies)
+        return Placed(
+            mesh, stored, {"dtype": dtype}, notes, get_kv_rule_overrides(shape, num_devices)
+        )
 
     def _dtype(self, shape: TransformerConfig) -> tuple[Dtype, str]:
         return (self.dtype, "") if self.dtype else usual_dtype(self.devices[0], shape)
@@ -89,7 +94,7 @@ class Placement:
         sizes = (*tensor_parallel_sizes(shape).values(), shape.vocab_size)
         return [n for n in range(1, len(self.devices) + 1) if not any(x % n for x in sizes)]
 
-    def _fewest(self, shape: TransformerConfig, frozen_dtype: FrozenDtype) -> int | None:
+    def _fewest_devices(self, shape: TransformerConfig, frozen_dtype: FrozenDtype) -> int | None:
         """Returns the smallest number of devices on which the model fits, or None."""
         shape = dataclasses.replace(shape, dtype=self._dtype(shape)[0])
         positions = min(PROMPT + self.num_tokens, shape.max_seq_len)

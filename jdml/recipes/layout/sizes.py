@@ -1,6 +1,10 @@
 """Resolves the ``--mesh.*`` options to axis sizes, and validates them for a model and batch.
 
 ``Workload.refusal`` runs the checks at the end of this file. Each yields one-line error messages.
+
+Throughout, ``shape`` is the model's configuration, and ``sizes`` has the size of each mesh axis.
+``sizes.samples`` is the number of batch shards, and ``sizes.chunks`` is the number of separate runs
+of layers on each pipeline stage. A *slice* is a group of devices with a fast interconnect.
 """
 
 import dataclasses
@@ -37,10 +41,11 @@ def sizes_of(
     sizes = {axis: as_given(getattr(mesh, axis)) for axis in AXES}
     sizes["model"] = mesh.model or _default_model(mesh, num_devices, shape)
     known = math.prod(size for size in sizes.values() if size > 0)
-    has_free = -1 in sizes.values()
+    has_free = -1 in sizes.values()  # whether an axis takes the remaining devices
     if num_devices % known if has_free else num_devices != known:
         given = " × ".join(f"{axis}={size}" for axis, size in sizes.items() if size > 1)
-        default = " (model=2 is the default of --mesh.model)" * (sizes["model"] > mesh.model == 0)
+        is_default = sizes["model"] > mesh.model and mesh.model == 0
+        default = " (model=2 is the default of --mesh.model)" if is_default else ""
         raise ValueError(
             f"The sizes of the mesh, {given or 'all 1'}{default}, multiply to {known}, which must "
             f"{'divide' if has_free else 'be'} the number of devices, {num_devices}; change a size "
@@ -64,9 +69,9 @@ def with_micro_batches(sizes: plan.Layout, options: LayoutOptions, batch: int) -
     """The sizes with the default number of micro-batches for a batch, unless it is given."""
     if sizes.stage == 1 or options.pipeline.micro_batches:
         return sizes
-    rows = batch // multiple_of(sizes, options)
-    times = max(n for n in range(1, MICRO_BATCHES_PER_STAGE + 1) if rows % n == 0)
-    return dataclasses.replace(sizes, micro_batches=times * sizes.stage)
+    examples_per_shard = batch // multiple_of(sizes, options)
+    per_stage = max(n for n in range(1, MICRO_BATCHES_PER_STAGE + 1) if examples_per_shard % n == 0)
+    return dataclasses.replace(sizes, micro_batches=per_stage * sizes.stage)
 
 
 def multiple_of(sizes: plan.Layout, options: LayoutOptions) -> int:
@@ -129,9 +134,11 @@ class Workload:
             changes["remat"] = "dots"  # or every device would keep all gathered weights
         if sizes.seq == 1:
             return changes
-        usual = "gather" if sizes.stage > 1 else "ring"
-        own = self.shape.attention if self.shape.attention in DIVIDED else usual
-        attention = self.options.seq_attention or own
+        default_attention = "gather" if sizes.stage > 1 else "ring"
+        model_attention = (
+            self.shape.attention if self.shape.attention in DIVIDED else default_attention
+        )
+        attention = self.options.seq_attention or model_attention
         # With Ulysses every device has whole sequences, so their work is equal in any order.
         zigzag = self.shape.causal and attention != "ulysses"
         order = "zigzag" if zigzag else "contiguous"
@@ -144,6 +151,7 @@ class Workload:
 
 
 def _unused(work: Workload, sizes: plan.Layout) -> Iterator[str]:
+    """Rejects options for an axis whose size -1 has resolved to 1."""
     for axis in ("fsdp", "stage", "seq", "expert"):
         if getattr(work.options.mesh, axis) == -1 and getattr(sizes, axis) == 1:
             needed = {
@@ -190,10 +198,12 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     if sizes.stage == 1:
         return
     shape, option = work.shape, f"--mesh.stage {sizes.stage}"
-    if not _has_stages(work, sizes):
-        chunks = f" with {sizes.chunks} chunks on each stage" * (sizes.chunks > 1)
+    if not _stages_fit_model(work, sizes):
+        chunks = f" with {sizes.chunks} chunks on each stage" if sizes.chunks > 1 else ""
         others = (dataclasses.replace(sizes, stage=n) for n in range(1, shape.num_layers + 1))
-        possible = ", ".join(str(one.stage) for one in others if _has_stages(work, one)) or "1"
+        possible = (
+            ", ".join(str(one.stage) for one in others if _stages_fit_model(work, one)) or "1"
+        )
         yield (
             f"{option}{chunks} does not fit the model's {shape.num_layers} layers and its width, "
             f"{shape.embed_dim}; these numbers of stages do: {possible}."
@@ -213,12 +223,13 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
         yield f"--pipeline.micro-batches {sizes.micro_batches} with {option}: {error}"
 
 
-def _has_stages(work: Workload, sizes: plan.Layout) -> bool:
+def _stages_fit_model(work: Workload, sizes: plan.Layout) -> bool:
     """Checks that each chunk gets a layer, and that unequal stages can shard weights evenly."""
-    shape, slices = work.shape, sizes.stage * (1 if work.options.zero else sizes.fsdp)
+    shape = work.shape
+    weight_shards = sizes.stage * (1 if work.options.zero else sizes.fsdp)
     if shape.num_layers < sizes.stage * sizes.chunks:
         return False
-    return has_equal_stages(shape, sizes) or shape.embed_dim % slices == 0
+    return has_equal_stages(shape, sizes) or shape.embed_dim % weight_shards == 0
 
 
 def _sequence(work: Workload, sizes: plan.Layout) -> Iterator[str]:
@@ -255,14 +266,16 @@ def _sequence(work: Workload, sizes: plan.Layout) -> Iterator[str]:
 
 
 def _batch(work: Workload, sizes: plan.Layout) -> Iterator[str]:
-    parts = multiple_of(sizes, work.options)
-    if work.batch % parts:
+    divisor = multiple_of(sizes, work.options)
+    if work.batch % divisor:
         axes = [axis for axis in ("data", "fsdp", "expert") if axis in sizes.sizes]
         over = " × ".join(f"{axis}={sizes.sizes[axis]}" for axis in axes)
-        pipeline = f" the pipeline has {sizes.micro_batches} micro-batches," * (sizes.stage > 1)
+        pipeline = (
+            f" the pipeline has {sizes.micro_batches} micro-batches," if sizes.stage > 1 else ""
+        )
         yield (
-            f"--batch {work.batch} must be a multiple of {parts}: the mesh has {over},{pipeline} "
+            f"--batch {work.batch} must be a multiple of {divisor}: the mesh has {over},{pipeline} "
             f"and --accumulate is {work.options.accumulate}. Give --batch "
-            f"{work.batch + -work.batch % parts}; a run that resumes keeps its batch, so reduce "
+            f"{work.batch + -work.batch % divisor}; a run that resumes keeps its batch, so reduce "
             "these factors instead."
         )

@@ -57,6 +57,7 @@ def find_fsdp_layouts(estimate: ShardingEstimate, axis: str) -> tuple[Layouts, L
         for result in node.results
     ]
 
+    # Both transfer functions return () to stop the tracking at an edge.
     def backward(layout: AxesPerDim, edge: _Edge) -> AxesPerDim:
         return (
             ()
@@ -72,6 +73,8 @@ def find_fsdp_layouts(estimate: ShardingEstimate, axis: str) -> tuple[Layouts, L
             return get_constraint_layout(node, estimate)
         return _transfer_layout(layout, edge, estimate.sizes)
 
+    # First carry the layouts from the stored weights to their marks. Then give each marked gradient
+    # the layout of its weight, and propagate from the marks in both directions.
     stored = _propagate_layouts(
         {x: estimate.get_layout(x) for x in graph.weights}, edges, forward, axis
     )
@@ -131,13 +134,15 @@ def _find_source_dims(source: GraphArray, target: GraphArray, node: GraphNode) -
     if node.name == "transpose":
         order = list(node.params["permutation"])
         return order if target in node.results else [order.index(dim) for dim in dims]
+    # "row" slices an operand of a scan, and "rows" stacks a result.
     if node.name in ("row", "rows", "stack", "unstack"):
         stacked = node.params.get("axis", 0)
         if len(target.dims) > len(source.dims):
             return [*dims[:stacked], None, *dims[stacked:]]
         return dims[:stacked] + dims[stacked + 1 :]
     if node.name in ("reshape", "squeeze", "broadcast_in_dim") and source.size == target.size:
-        # When dims are merged or split, the major one carries the sharding.
+        # When dims are merged or split, the major one carries the sharding. Two dims correspond if
+        # the sizes before them have the same product.
         starts = {math.prod(source.shape[:i]): i for i, n in enumerate(source.shape) if n > 1}
         return [starts.get(math.prod(target.shape[:i])) for i in range(len(target.dims))]
     return dims if len(source.dims) == len(target.dims) else [None] * len(target.dims)

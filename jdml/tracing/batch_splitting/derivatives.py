@@ -71,25 +71,26 @@ def split_with_derivatives(
     if (derivative := trace_custom_derivative(equation)) is None:
         raise CannotSplitError
 
+    # Allocate the slots. The primal split fixes all forms except those of the residuals.
     forms: list[ChunkForm] = []
 
     def add_slots(new: Sequence[ChunkForm]) -> list[int]:
         forms.extend(new)
         return list(range(len(forms) - len(new), len(forms)))
 
-    operands, results = add_slots(primal.operands), add_slots(primal.results)
-    cotangents = add_slots([_get_cotangent_form(primal.results[i]) for i in float_results])
-    gradients = add_slots([_get_cotangent_form(primal.operands[i]) for i in float_operands])
-    fixed = range(len(forms))
-    residuals = add_slots([None] * derivative.num_residuals)
+    operand_slots, result_slots = add_slots(primal.operands), add_slots(primal.results)
+    cotangent_slots = add_slots([_get_cotangent_form(primal.results[i]) for i in float_results])
+    gradient_slots = add_slots([_get_cotangent_form(primal.operands[i]) for i in float_operands])
+    fixed_slots = range(len(forms))
+    residual_slots = add_slots([None] * derivative.num_residuals)
     bodies = [
-        BodySlots(derivative.forward, operands, results + residuals),
-        BodySlots(derivative.backward, residuals + cotangents, gradients),
+        BodySlots(derivative.forward, operand_slots, result_slots + residual_slots),
+        BodySlots(derivative.backward, residual_slots + cotangent_slots, gradient_slots),
     ]
     slot_operands = dict(enumerate(equation.invars))
     deferred: dict[int, DeferredRule] = {}
     try:
-        forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed)
+        forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed_slots)
     except CannotSplitError:
         # Retry with a backward pass that returns plain sums, and defer what follows them.
         returned = list(open_jaxpr(derivative.backward).outvars)
@@ -110,22 +111,24 @@ def split_with_derivatives(
             raise
         truncated = with_results(open_jaxpr(derivative.backward), returned)
         bodies[1] = bodies[1]._replace(jaxpr=ClosedJaxpr(truncated, derivative.backward.consts))
-        forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed)
+        forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed_slots)
 
+    # Combine the split passes into a new rule. ``number`` is the chunk's index.
     @jax.custom_vjp
     def call(number: Any, *xs: Any) -> list[Any]:
         return list(primal.run(BatchChunk(number, outer.num_chunks), list(xs)))
 
     def call_fwd(number: Any, *xs: Any) -> tuple[list[Any], Any]:
         ys = forward(BatchChunk(number, outer.num_chunks), *xs)
-        return ys[: len(results)], (number, ys[len(results) :])
+        return ys[: len(result_slots)], (number, ys[len(result_slots) :])
 
     def call_bwd(saved: Any, ys: list[Any]) -> tuple[Any, ...]:
         xs = backward(
             BatchChunk(saved[0], outer.num_chunks), *saved[1], *(ys[i] for i in float_results)
         )
         gradient_by_operand = dict(zip(float_operands, xs, strict=True))
-        return None, *map(gradient_by_operand.get, operands)
+        # The operands have the first slots, so their slots equal their positions.
+        return None, *map(gradient_by_operand.get, operand_slots)
 
     def run(chunk: BatchChunk, xs: list[Any]) -> list[Any]:
         arguments = (deferred[i](x, xs) if i in deferred else x for i, x in enumerate(xs))

@@ -67,6 +67,9 @@ def make_clipped_sum(
     def worker_sum(
         params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
     ) -> GradientResult:
+        # From the inside out: example_grad returns (gradients, loss, metrics) of one example;
+        # factored_grad evaluates it with outer products left as factors; micro_batch_sum vmaps
+        # that, clips and sums; and the loop at the end adds up the micro-batches.
         def example_grad(example: PyTree, key: jax.Array) -> PyTree:
             return grad_fn(params, (), example, key, SharedInputs(None, shared.frozen))[:3]
 
@@ -74,14 +77,14 @@ def make_clipped_sum(
             example: PyTree, key: jax.Array
         ) -> tuple[list[Factors], jax.Array, Metrics]:
             # Traced inside the vmap, whose axes the derivative of a shard_map must know.
-            traced, (gradients, *others) = jax.make_jaxpr(example_grad, return_shape=True)(
-                example, key
-            )
-            _check_example_loss(traced, others[1], example_axes)
+            traced, (gradients, *loss_and_metrics) = jax.make_jaxpr(
+                example_grad, return_shape=True
+            )(example, key)
+            _check_example_loss(traced, loss_and_metrics[1], example_axes)
             factors, outputs = _evaluate_factored(
                 traced, len(jax.tree.leaves(gradients)), example, key
             )
-            return factors, *jax.tree.unflatten(jax.tree.structure(others), outputs)
+            return factors, *jax.tree.unflatten(jax.tree.structure(loss_and_metrics), outputs)
 
         @jax.jit  # traced once, for the shapes and for the loop
         def micro_batch_sum(index: jax.Array) -> ClippedSums:
@@ -93,6 +96,7 @@ def make_clipped_sum(
             mapped = jax.vmap(
                 factored_grad, spmd_axis_name=batch_axes or (() if is_manual else None)
             )
+            # Each example becomes a batch of size 1.
             outputs = mapped(jax.tree.map(lambda x: x[:, None], examples), keys)
             return _clip_and_sum(*outputs, present, clip_norm)
 
@@ -105,12 +109,12 @@ def make_clipped_sum(
             zeros = jax.tree.map(
                 lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(micro_batch_sum, jnp.int32(0))
             )
-            last = (
+            num_micro_batches = (
                 len(sample.present)
                 if shared.num_micro_batches is None
                 else shared.num_micro_batches
             )
-            sums = jax.lax.fori_loop(0, last, add, zeros)
+            sums = jax.lax.fori_loop(0, num_micro_batches, add, zeros)
         loss, metrics = divide_by_count((sums.loss, sums.metrics), sums.used)
         gradients = jax.tree.unflatten(
             jax.tree.structure(filter_trainable(unwrap_lookahead(params))), sums.gradients

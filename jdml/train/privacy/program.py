@@ -3,6 +3,9 @@
 The Optax chain may do anything with a worker's gradient, including sending it, so each gradient
 that it receives must already be private. It is either the noisy mean over all data-parallel
 workers, or one worker's gradient with the full noise added (``Privacy.per_worker``).
+
+A *sample* is one Poisson-sampled batch, padded to a fixed size; ``sample.present`` marks the real
+examples. A tree of *flags* has True for each leaf that differs between workers.
 """
 
 import functools
@@ -41,13 +44,16 @@ class PrivateProgram(StepProgram):
     def __init__(self, config: StepConfig, privacy: Privacy) -> None:
         super().__init__(config)
         self.privacy = privacy
+        # Whether the workers' gradients are summed before the noise is added.
         self.sums_workers = not privacy.per_worker and config.num_workers > 1
         self.keys = SecretKeys("noise", privacy.insecure_seed)
         sizes = config.mesh.shape
-        inner = {axis for axis in sizes if sizes[axis] > 1} - set(entry_to_axes(config.workers))
+        non_worker_axes = {axis for axis in sizes if sizes[axis] > 1} - set(
+            entry_to_axes(config.workers)
+        )
         # XLA's partitioner can abort if examples are sharded in a shard_map with two Auto axes.
-        shards_examples = bool(inner & set(config.batch_axes))
-        may_abort = config.num_workers > 1 and len(inner) > 1 and shards_examples
+        shards_examples = bool(non_worker_axes & set(config.batch_axes))
+        may_abort = config.num_workers > 1 and len(non_worker_axes) > 1 and shards_examples
         reject_unsupported(
             {
                 "in_backward": config.in_backward is not None,
@@ -172,7 +178,8 @@ class PrivateProgram(StepProgram):
     def _add_noise(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
         """Returns the noisy mean gradient from ``sums[workers, ...]``, or one for each worker."""
         config, layout = self.config, self.layout
-        privacy, (totals, treedef) = self.privacy, jax.tree.flatten(sums)
+        privacy = self.privacy
+        totals, treedef = jax.tree.flatten(sums)
         specs = jax.tree.leaves(filter_like_trainable(unwrap_lookahead(layout.zero_specs), params))
         scale = 1 / privacy.expected_batch_size
         if self.sums_workers:

@@ -48,6 +48,8 @@ _compilation_counter = itertools.count()  # gives barriers the same names in eve
 class CompiledSteps:
     """A cache of compiled steps by batch shape. All processes must make the same calls.
 
+    For each batch, call ``select``, then ``compile`` if that returned False, and then ``call``.
+
     Attributes:
       traffic: The collectives and byte counts of the selected program.
       num_samples: Its number of examples per step; 0 if that is ambiguous or training is private.
@@ -68,6 +70,7 @@ class CompiledSteps:
         self._step, self._mesh, self._workers = live.step, mesh, workers
         self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0
         self._monitoring = monitoring
+        # Maps a batch signature to (program, traffic, num_samples, index).
         self._by_shapes: dict[Any, tuple[FlatStep, StepTraffic, int, int]] = {}
 
     def select(self, batch: PyTree) -> bool:
@@ -116,7 +119,9 @@ class CompiledSteps:
                 f"is new again ({shapes}). Each shape costs compile time and memory; pad the "
                 "batches to a few lengths, such as powers of two."
             )
-        started, self._seconds_waited = time.perf_counter() - self._seconds_waited, 0.0
+        # The first reported time includes the wait for the compiler before this loop.
+        started = time.perf_counter() - self._seconds_waited
+        self._seconds_waited = 0.0
         set_status(f"compiling {name}", rare=True)
         with log_if_slow(log, "compiling the step"):
             lower = functools.cache(lambda: step.lower(state, batch))

@@ -27,6 +27,8 @@ SourceMap = dict[str, LeafSource | None]
 class StateMatch:
     """The correspondence between a step's training state and a checkpoint.
 
+    ``metadata`` describes the checkpoint, and ``wanted`` has the leaves to restore, by path.
+
     Attributes:
       pairs: The step's methods, each with the saved method from which it resumes.
       replaced: The saved methods that the step no longer has.
@@ -65,15 +67,19 @@ class StateMatch:
         reset = conversion.find_reset_leaves(metadata, self.residuals, policy)
         entries = chain.list_entries(abstract.opt_state, abstract.params)
 
+        # Step 1 of the module docstring: methods. ``found`` is a SourceMap that each step extends.
         found = methods.match_fields(self.pairs, saved, entries, self._matcher)
         # These saved leaves must have the same paths in the new state.
         fixed = [
             x for x in self._unmatched_saved_paths(found) if not is_below(x, self.saved_methods)
         ]
+        # Step 2: entries, by structure.
         if self._has_chain_changed(fixed, found):
             found |= self._match_by_entry(entries, found)
             fixed = [path for path in fixed if not chain.in_opt_state(path)]
+        # Step 3: equal paths.
         found |= self._match_by_path(fixed, {*found, *reset}, reset)
+        # Step 4: Adam's moments.
         self.moments = moments.find_moment_transfer(
             [entry for entry in entries if not any(map(found.get, entry.leaves))],
             [x.current for x in self.pairs if x.saved is None],

@@ -127,6 +127,7 @@ def with_shared_variables(restored: PyTree, like: PyTree) -> PyTree:
 
     modules = [x for x in jax.tree.leaves(like, is_leaf=is_module) if is_module(x)]
     graphdef, variables = nnx.split(modules)
+    # nnx.split lists a tied variable once, so equal counts mean that nothing is tied.
     if len(jax.tree.leaves(variables)) == len(jax.tree.leaves(modules)):
         return restored
     nodes, treedef = jax.tree.flatten(restored, is_leaf=is_module)

@@ -95,15 +95,23 @@ class ReferenceStep:
         )
 
     def _differentiate(self, start: ReferenceInputs, batch: PyTree, key: jax.Array) -> StepOutcome:
-        """Returns the outcome before the optimizer update; ``weights`` has the loss's writes."""
+        """Returns the outcome before the optimizer update.
+
+        Its ``weights`` and ``state`` include any changes that the loss made to the model. Its
+        gradients are still multiplied by the loss scale.
+        """
         params, state = start.params, start.state
         trained = _select_leaves(params, self.trained)
 
         def objective(model: Any) -> tuple[jax.Array, Any]:
-            loss, metrics, returned = self.loss_fn(model, batch, key, start.extras)
-            arrays = dict(leaves_with_paths(as_pytree(model if returned is None else returned)))
-            new = (dict(leaves_with_paths(_replace_leaves(x, arrays))) for x in (state, params))
-            outcome = StepOutcome(loss, metrics, {}, *new)
+            loss, metrics, returned_model = self.loss_fn(model, batch, key, start.extras)
+            arrays = dict(
+                leaves_with_paths(as_pytree(model if returned_model is None else returned_model))
+            )
+            state_and_weights = (
+                dict(leaves_with_paths(_replace_leaves(x, arrays))) for x in (state, params)
+            )
+            outcome = StepOutcome(loss, metrics, {}, *state_and_weights)
             return start.scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
 
         if holds_modules(model := self.structure.merge(params, state)):
@@ -118,6 +126,7 @@ class ReferenceStep:
                 )
             )
 
+        # The "gradient" of an fp8 scale is its new value.
         differentiate = jax.grad(array_objective, (0, 1), has_aux=True)
         (gradients, scales), outcome = differentiate(trained, get_fp8_scales(state))
         return outcome._replace(gradients=gradients, state=outcome.state | scales)
@@ -137,6 +146,7 @@ class ReferenceStep:
             weight = split_count(outcome.metrics)[1]
             weight = jnp.float32(1 if weight is None else weight)
             share = weight / jax.lax.pmean(weight, WORKERS)
+            # outcome[:3] is (loss, metrics, gradients).
             weighted = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
             return StepOutcome(*weighted, outcome.state, {})  # type: ignore[call-arg]
 

@@ -81,8 +81,9 @@ class EvaluationCallback:
     def _validate(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
         if self.validation is None:
             return {}
-        metrics, loss = self.validation((params, model_state), self.prefix), f"{self.prefix}loss"
-        warn_of_overflow("fit", loss, metrics[loss], self.state.task)
+        metrics = self.validation((params, model_state), self.prefix)
+        loss_name = f"{self.prefix}loss"
+        warn_of_overflow("fit", loss_name, metrics[loss_name], self.state.task)
         return metrics
 
 
@@ -99,7 +100,7 @@ def _to_log_entries(results: Any, prefix: str) -> dict[str, Any]:
     for keys, value in flatten_dict(dict(results or {})).items():
         name = "/".join(map(str, keys))
         array = np.asarray(to_host(value) if is_global(value) else value)
-        if array.dtype.kind in "OSc":
+        if array.dtype.kind in "OSc":  # objects, bytes or complex numbers
             raise ValueError(
                 f"fit: on_evaluation returned a {type(value).__name__} as {name!r}; the log takes "
                 "real numbers, text, and arrays of these. Write anything else to a file."

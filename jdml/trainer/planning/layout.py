@@ -3,6 +3,8 @@
 The Trainer's constructor runs this phase, which determines how the training state is sharded. It
 only traces and uses cost models; nothing is compiled. The second phase (:mod:`.memory_plan`)
 chooses rematerialization, micro-batches and chunking when the step is first needed.
+
+Each choice is a ``Decision``: a ``value``, who chose it (the user or jdml), and the reason.
 """
 
 import dataclasses
@@ -53,7 +55,7 @@ def choose_layout(
     if mesh is None and not options.plans_mesh:
         mesh = _resolve_user_mesh(task)
     given = None if mesh is None else mesh.value
-    devices = list(options.devices or jax.devices() if given is None else given.devices.flat)
+    devices = list((options.devices or jax.devices()) if given is None else given.devices.flat)
     device = devices[0] if given is None else first_device(given)
 
     # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.

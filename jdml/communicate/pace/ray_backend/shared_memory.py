@@ -81,7 +81,7 @@ class SharedMemory:
     """Writes payloads of this process for other processes.
 
     The files are removed when the object is closed or garbage-collected. Files of killed processes
-    are removed when the next :class:`SharedMemory` is created.
+    are removed when another :class:`SharedMemory` creates its first file.
 
     Args:
       here: :func:`machine` of this process.
@@ -90,9 +90,9 @@ class SharedMemory:
     def __init__(self, here: str) -> None:
         self._here = here
         self._lock = threading.Lock()
-        self._numbers = itertools.count(1)
-        self._files: list[_MappedFile] = []
-        self._folder: Path | None = None
+        self._numbers = itertools.count(1)  # serial numbers; 0 marks an unfinished payload
+        self._files: list[_MappedFile] = []  # least recently written first
+        self._folder: Path | None = None  # created with the first file
 
     def room(self, like: Sequence[np.ndarray]) -> tuple[np.ndarray, ...]:
         """Allocates uninitialized arrays like ``like`` in shared memory, for a zero-copy ``put``.
@@ -120,10 +120,11 @@ class SharedMemory:
         """
         if not self._here:
             return None
-        found: list[pickle.PickleBuffer] = []
-        frame = pickle.dumps(content, protocol=5, buffer_callback=found.append)
-        arrays = [np.frombuffer(x.raw(), np.uint8) for x in found]
+        buffers: list[pickle.PickleBuffer] = []
+        frame = pickle.dumps(content, protocol=5, buffer_callback=buffers.append)
+        arrays = [np.frombuffer(x.raw(), np.uint8) for x in buffers]
         with self._lock:
+            # Arrays from ``room`` are in a file already, and keep it locked. Others are copied.
             for file in self._files:
                 if (places := file.places(arrays)) is not None:
                     file.number = file.number or next(self._numbers)
@@ -134,8 +135,8 @@ class SharedMemory:
                 if (free := self._free(end)) is None:
                     return None
                 file, hold = free, free.opened()
-                whole = np.asarray(hold)
-                in_threads(np.copyto, [whole[i : i + n] for i, n in places], arrays)
+                file_bytes = np.asarray(hold)
+                in_threads(np.copyto, [file_bytes[i : i + n] for i, n in places], arrays)
                 file.number = next(self._numbers)
         return Location(self._here, file.path, file.number, file.nbytes, frame, tuple(places)), hold
 
@@ -148,7 +149,10 @@ class SharedMemory:
                 self._folder = None
 
     def _free(self, nbytes: int) -> "_MappedFile | None":
-        """Locks and returns the file that was written longest ago and is not being read."""
+        """Locks and returns a file of at least ``nbytes``; None if shared memory cannot hold one.
+
+        Reuses the least recently written file that is not in use, or else creates a file.
+        """
         if not self._here:
             return None
         for at, file in enumerate(self._files):
@@ -159,7 +163,7 @@ class SharedMemory:
             if self._folder is None:
                 sweep()
                 self._folder, owner = _folder()
-                weakref.finalize(self, _removed, self._folder, owner, os.getpid())
+                weakref.finalize(self, _remove_folder, self._folder, owner, os.getpid())
             file = _MappedFile(str(self._folder / str(len(self._files))), nbytes)
         except OSError:
             return None
@@ -170,7 +174,11 @@ class SharedMemory:
 
 
 class _MappedFile:
-    """A file in shared memory, mapped by the process that writes it."""
+    """A file in shared memory, mapped by the process that writes it.
+
+    For each payload, ``lock`` claims the file exclusively. ``opened`` then invalidates the old
+    payload and switches to a shared lock. Setting ``number`` publishes the new payload.
+    """
 
     def __init__(self, path: str, nbytes: int) -> None:
         self.path, self.nbytes = path, nbytes
@@ -208,10 +216,10 @@ class _MappedFile:
 
     def places(self, arrays: Sequence[np.ndarray]) -> list[tuple[int, int]] | None:
         """Offset and number of bytes of each array, if all are in this file; else ``None``."""
-        first = self._memory.ctypes.data
-        found = [(x.ctypes.data - first, x.nbytes) for x in arrays]
-        inside = all(i >= _ALIGNED and i + n <= self.nbytes for i, n in found if n)
-        return [(i if n else 0, n) for i, n in found] if found and inside else None
+        base_address = self._memory.ctypes.data
+        spans = [(x.ctypes.data - base_address, x.nbytes) for x in arrays]
+        inside = all(i >= _ALIGNED and i + n <= self.nbytes for i, n in spans if n)
+        return [(i if n else 0, n) for i, n in spans] if spans and inside else None
 
 
 class _LockedMemory:
@@ -238,6 +246,7 @@ class PayloadReader:
     def __init__(self, here: str) -> None:
         self._here = here
         self._lock = threading.Lock()
+        # An LRU cache from a path to (inode, mapped bytes).
         self._mapped: OrderedDict[str, tuple[int, np.ndarray]] = OrderedDict()
 
     def read(self, location: Location) -> Any:
@@ -264,20 +273,20 @@ class PayloadReader:
     def _memory(self, location: Location, fd: int) -> np.ndarray:
         inode = os.fstat(fd).st_ino
         with self._lock:
-            known = self._mapped.get(location.path)
-            if known is None or known[0] != inode:
+            cached = self._mapped.get(location.path)
+            if cached is None or cached[0] != inode:
                 # The mapping uses its own descriptor. It would otherwise keep the lock.
-                own = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY)
+                mapping_fd = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY)
                 try:
-                    memory = mmap.mmap(own, location.nbytes, prot=mmap.PROT_READ)
+                    memory = mmap.mmap(mapping_fd, location.nbytes, prot=mmap.PROT_READ)
                 finally:
-                    os.close(own)
-                known = (inode, np.frombuffer(memory, np.uint8))
-                self._mapped[location.path] = known
+                    os.close(mapping_fd)
+                cached = (inode, np.frombuffer(memory, np.uint8))
+                self._mapped[location.path] = cached
             self._mapped.move_to_end(location.path)
             while len(self._mapped) > _CACHED:
                 self._mapped.popitem(last=False)
-            return known[1]
+            return cached[1]
 
 
 def _places(sizes: Sequence[int]) -> tuple[list[tuple[int, int]], int]:
@@ -307,7 +316,7 @@ def _folder() -> tuple[Path, int]:
     return making.rename(ROOT / f"{_PREFIX}{os.getpid()}-{making.name}"), owner
 
 
-def _removed(folder: Path, owner: int, pid: int) -> None:
+def _remove_folder(folder: Path, owner: int, pid: int) -> None:
     """Removes the folder and releases its lock, if called in the process that created it."""
     if os.getpid() == pid:  # not in a forked process
         shutil.rmtree(folder, ignore_errors=True)

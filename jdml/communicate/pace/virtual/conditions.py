@@ -43,6 +43,7 @@ class NetworkState:
     def __init__(self, network: Network, seed: int) -> None:
         self._network = network
         self._draws = np.random.default_rng([seed, 0x4E7])
+        # The time at which the server's link becomes idle, in each direction.
         self._free = {"up": 0.0, "down": 0.0}
 
     def arrival(self, direction: str, now: float, nbytes: int) -> float:
@@ -50,11 +51,13 @@ class NetworkState:
         network, latency = self._network, self._network.link.latency
         if network.jitter:
             latency *= math.exp(network.jitter * self._draws.standard_normal())
-        there = now + latency + nbytes / network.link.bandwidth
+        arrival_time = now + latency + nbytes / network.link.bandwidth
         if nbytes and network.server_bandwidth < math.inf:
-            there = max(there, self._free[direction]) + nbytes / network.server_bandwidth
-            self._free[direction] = there
-        return there
+            arrival_time = (
+                max(arrival_time, self._free[direction]) + nbytes / network.server_bandwidth
+            )
+            self._free[direction] = arrival_time
+        return arrival_time
 
     def duplicates_next(self) -> bool:
         return bool(self._network.duplicated and self._draws.random() < self._network.duplicated)

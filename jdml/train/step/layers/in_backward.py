@@ -57,7 +57,7 @@ from jdml.train.step.program import StepProgram, make_step_keys
 StackLeaves = tuple[int, ...]
 """Positions of the parameters of stacked layers among the leaves of the state."""
 
-_WHOLE_LAYER = sys.maxsize
+_WHOLE_LAYER = sys.maxsize  # a bucket size that never splits a layer
 
 
 class BackwardResult(NamedTuple):
@@ -120,6 +120,7 @@ class InBackwardProgram(StepProgram):
         config, layout = self.config, self.layout
         if not can_update_slices_in_place(config.mesh):
             return super().step(state, batch)  # exchanges after the backward pass instead
+        # A flag is True for a leaf that differs between workers, and so has a leading worker dim.
         params_flags, (exchange_flags, opt_flags) = (
             layout.flags.params,
             layout.flags.opt_state,
@@ -153,6 +154,7 @@ class InBackwardProgram(StepProgram):
         )
         residual = fetch_from_host(state.opt_state[0], layout.opt_shardings[0])
         inputs = (state.params, state.opt_state[1] if updates_early else (), residual)
+        # The loss is differentiated with respect to ``params``, so all inputs go in that field.
         input_state, shared = state._replace(params=inputs), SharedInputs(None, key=update_key)
         exchanged, losses, metrics, model_state = run_on_workers(
             config,
@@ -206,7 +208,14 @@ class _BackwardPass:
     """One trace of the loss and its backward pass. Leaves are keyed by their indices in the state.
 
     The loss is differentiated with respect to all leaves, because the scans return new parameters,
-    moments and residuals as cotangents.
+    moments and residuals as cotangents. A *stack* is the parameters that one scan loops over.
+
+    The caller differentiates ``loss`` at ``old_leaves``, and passes the cotangents to ``finish``:
+
+    1. ``loss`` traces the user's loss to find the stacks, then runs it with their scans replaced.
+    2. The backward pass of each such scan exchanges, and possibly applies, one layer's gradients at
+       a time. It records its stack in ``_reached``.
+    3. ``finish`` exchanges the remaining gradients, and sorts the cotangents into the result.
 
     Args:
       state: ``(params, optimizer's state, exchange's state)`` of one worker.
@@ -235,6 +244,7 @@ class _BackwardPass:
         )
         self._trained = jax.tree.leaves(self._gradients)
         residuals = jax.tree.leaves(self._exchange_state)
+        # Maps a parameter's position to its residual's position; empty without error feedback.
         self._residual_positions = dict(zip(self._trained, residuals, strict=bool(residuals)))
         # Maps each stack that the backward pass has reached to the leaves that it updated.
         self._reached: dict[StackLeaves, tuple[int, ...]] = {}
@@ -268,7 +278,8 @@ class _BackwardPass:
         self, scan: Callable[..., PyTree], leaves: IndexedLeaves, args: tuple[Any, ...]
     ) -> Any:
         """Calls the loss, with ``scan(stack, ...)`` for its scans over trained parameters."""
-        positions, trace = {id(leaves[n]): n for n in self._trained}, get_opaque_trace_state()
+        positions = {id(leaves[n]): n for n in self._trained}
+        trace = get_opaque_trace_state()
 
         def choose(layer: LayerFn, carry: PyTree, params: PyTree, *more: Any) -> PyTree:
             stack = tuple(positions.get(id(x)) for x in jax.tree.leaves(params))
@@ -298,6 +309,7 @@ class _BackwardPass:
                 "does, if it gets its parameters unchanged; in your own model call "
                 "jdml.sharding.scan_layers, outside of jit, vmap and loops."
             )
+        # The scans got zeros, so a parameter that the jaxpr still reads is used elsewhere.
         used = {id(var) for equation in jaxpr.eqns for var in equation.invars}
         uses = Counter(n for stack in scanned for n in stack)
         uses.update(n for n in self.old_leaves if id(jaxpr.invars[n]) in used)

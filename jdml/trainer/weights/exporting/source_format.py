@@ -52,6 +52,9 @@ class _ModelTensor(NamedTuple):
 class SourceFormatExport:
     """The contents of an export in a source's format. Every process must make the same calls.
 
+    The constructor decides where each tensor comes from. It adds the arrays that match the source,
+    then the new arrays, and applies ``drop``. The remaining tensors are copied from the source.
+
     Args:
       source, match, leaves: The source, the assignment of its tensors to leaves, and these leaves.
       arrays: The model's arrays by name; a leaf without one is left out.
@@ -73,23 +76,25 @@ class SourceFormatExport:
         options: ExportOptions,
     ) -> None:
         self._source, self._options = source, options
-        self._from_model: dict[str, _ModelTensor] = {}
-        self._untied: list[str] = []
+        self._from_model: dict[str, _ModelTensor] = {}  # by exported name
+        self._untied: list[str] = []  # aliases in the source that become separate tensors
         self.overflowed: set[str] = set()
         present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
-        pairs = [(leaf, *x) for n, leaf in present.items() for x in match.matches[n].items()]
+        # Each entry is (leaf, name in the source, name in the model).
+        matches = [(leaf, *x) for n, leaf in present.items() for x in match.matches[n].items()]
         # Handle arrays that match a tensor's primary name before arrays that match an alias.
-        pairs.sort(key=lambda pair: options.translation.translate_name(pair[1]) != pair[2])
-        for leaf, old, name in pairs:
-            self._add_known(old, name, arrays[leaf.name])
+        matches.sort(key=lambda triple: options.translation.translate_name(triple[1]) != triple[2])
+        for leaf, source_name, name in matches:
+            self._add_known(source_name, name, arrays[leaf.name])
         self._replaced = [x for x, y in self._from_model.items() if y.name in match.skipped]
-        new = {x.name: arrays[x.name] for n, x in present.items() if not match.matches[n]}
-        self._add_new(new)
+        new_arrays = {x.name: arrays[x.name] for n, x in present.items() if not match.matches[n]}
+        self._add_new(new_arrays)
 
         names = list(dict.fromkeys([*source.tensors, *self._from_model]))
         check_used("export", "drop", options.drop, names)
+        # All exported names. ``get_messages`` describes _replaced, _new and _copied.
         self._names = [name for name in names if not selects(options.drop, [name])]
-        self._new = [name for name, entry in self._from_model.items() if entry.name in new]
+        self._new = [name for name, entry in self._from_model.items() if entry.name in new_arrays]
         self._copied = [name for name in self._names if name not in self._from_model]
         if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
             raise ValueError(
