@@ -63,26 +63,28 @@ def bmuf(
         outer = optax.sgd(block_learning_rate, momentum=eta, nesterov=nesterov)
         return averaging(axis, every, outer, codec, topology)
 
-    def built() -> optax.GradientTransformationExtraArgs:
+    def build_for_axis() -> optax.GradientTransformationExtraArgs:
         """Builds the transformation inside ``shard_map``, where the number of workers is known."""
         return build(1 - 1 / jax.lax.axis_size(axis) if block_momentum is None else block_momentum)
 
     def convert(state: Any, resume: Resume) -> Any:
-        before, now = (1 - 1 / k for k in (resume.saved_workers, resume.num_workers))
+        """Adapts a restored state, and logs if the default momentum has changed."""
+        old_eta, new_eta = (1 - 1 / k for k in (resume.saved_workers, resume.num_workers))
         if (
             block_momentum is None
             and "block_momentum" not in resume.changed_settings
-            and before != now
+            and old_eta != new_eta
         ):
             resume.say(
-                f"bmuf's momentum changes with the number of workers, from {before:.3g} to "
-                f"{now:.3g}; block_momentum={before:.3g} would keep it"
+                f"bmuf's momentum changes with the number of workers, from {old_eta:.3g} to "
+                f"{new_eta:.3g}; block_momentum={old_eta:.3g} would keep it"
             )
         return align_rounds(every, state, resume)
 
     build(0.0)  # checks the arguments immediately
     method = optax.GradientTransformationExtraArgs(
-        lambda params: built().init(params), lambda *args, **extra: built().update(*args, **extra)
+        lambda params: build_for_axis().init(params),
+        lambda *args, **extra: build_for_axis().update(*args, **extra),
     )
     settings = {
         "every": every,

@@ -81,10 +81,13 @@ def mean_gradients(
     def update(
         updates: PyTree, state: MeanGradientsState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, MeanGradientsState]:
+        # `wire` is the step's communication context. A single-device reference run sets skip_mean,
+        # to observe this call without an exchange.
         if wire.skip_mean is not None:
             wire.skip_mean(codec, updates)
             return updates, state
-        # An earlier part of the chain may have made the workers' gradients differ again.
+        # A private step has already averaged the gradients, but an earlier transformation in the
+        # chain may have made them differ between workers again.
         if wire.averaged and not any(varies(g, axis) for g in jax.tree.leaves(updates)):
             if codec is None:
                 return updates, state

@@ -87,6 +87,8 @@ def initialize(
         publish_number()  # the script may have connected through JAX
         _schedule_for_gloo()
         return this_host()
+
+    # Fill in missing arguments from `jdml launch` or the cluster, and validate them.
     launcher = os.environ.get("JDML_COORDINATOR")
     coordinator = coordinator or launcher
     if launcher is not None and coordinator == launcher:
@@ -116,6 +118,8 @@ def initialize(
             "join the others; call initialize() before the first computation, jax.devices() or "
             "make_mesh"
         )
+
+    # Configure JAX, wait for the other processes, and connect.
     if getattr(jax.config, "jax_cpu_collectives_implementation", None) is None:
         jax.config.update("jax_cpu_collectives_implementation", "gloo")
     is_on_cpus = has_cpus_alone(jax.config.values["jax_platforms"])
@@ -123,10 +127,10 @@ def initialize(
         # With the compilation cache, a program of several CPU processes may wait forever in its
         # first collectives. This was observed with jax 0.12.1 whenever a run was restarted.
         jax.config.update("jax_enable_compilation_cache", False)
-    stall = limit_from_environment() if stall_timeout is None else stall_timeout
+    stall_seconds = limit_from_environment() if stall_timeout is None else stall_timeout
     leave_at_once_on_failure(lambda: messages.coordinator().wait_at_barrier("jdml/leaving", 2000))
     meet(coordinator, num_processes, process_id, timeout)
-    local = coordinator.rpartition(":")[0] in ("127.0.0.1", "localhost")
+    is_loopback = coordinator.rpartition(":")[0] in ("127.0.0.1", "localhost")
     with notices_for_those_who_ask():
         jax.distributed.initialize(
             coordinator,
@@ -136,11 +140,13 @@ def initialize(
             cluster_detection_method="deactivate",
             initialization_timeout=max(1, int(timeout)),
             heartbeat_timeout_seconds=max(1, int(heartbeat_timeout)),
-            coordinator_bind_address=coordinator if local else None,
+            coordinator_bind_address=coordinator if is_loopback else None,
         )
-    if local and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
+    if is_loopback and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
         use_gloo_on_loopback()
     _schedule_for_gloo()
+
+    # Assign the GPUs, check the compilation cache, and start the watchdogs.
     host = Host(process_id, num_processes)
     if (client := connection().client) is not None:
         divide_gpus(client, process_id, timeout, is_on_cpus)
@@ -150,10 +156,11 @@ def initialize(
             jax.config.update("jax_enable_compilation_cache", False)
         host = this_host()  # only now, because this may open the devices
         publish_number()
-        watch(client, *host, stall)
-        if stall:
-            serving = number_of_coordinator(timeout)
-            name_silent_processes(client, *host, 0.6 * heartbeat_timeout, serving)
+        watch(client, *host, stall_seconds)
+        if stall_seconds:
+            coordinator_rank = number_of_coordinator(timeout)
+            # Report a dead process before JAX's own heartbeat timeout ends the job.
+            name_silent_processes(client, *host, 0.6 * heartbeat_timeout, coordinator_rank)
     if coordinator == launcher and os.environ.get("JAX_PLATFORMS") == "cpu":
         # Gloo waits at most 30 s for a connection in the first collective, so run one now, while
         # all processes are at the same point.

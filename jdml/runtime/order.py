@@ -118,7 +118,7 @@ def _start_watching() -> None:
         before = None
         # The coordinator gets at most 100 reads per second.
         while not stop_event.wait(max(PAUSE, state.num_processes / 100)):
-            if _position is before:
+            if _position is before:  # no progress since the last check
                 _end_on_conflict(before)
             before = _position
 
@@ -127,21 +127,22 @@ def _start_watching() -> None:
 
 
 def _end_on_conflict(mine: Position) -> None:
+    """Ends this process if a published position shows that it is deadlocked."""
     state = connection()
     try:
-        found = state.client.key_value_dir_get(_KEY) if state.client else []
+        published = state.client.key_value_dir_get(_KEY) if state.client else []
         if mine.shapes:
             _publish("stalled")
     except Exception:  # the coordinator has ended, so JAX ends this process
         return
-    for _, text in found:
-        number, *fields = json.loads(text)
+    for _, text in published:
+        rank, *fields = json.loads(text)
         if conflicts(mine, other := Position(*fields)):
-            end_process(out_of_step((this_host().process_id, mine.what), (number, other.what)))
+            end_process(out_of_step((this_host().process_id, mine.what), (rank, other.what)))
         is_same_point = (mine.steps, mine.messages) == (other.steps, other.messages)
         if is_same_point and mine.shapes != other.shapes:
             end_process(
-                f"the processes {number} and {this_host().process_id} have passed batches of "
+                f"the processes {rank} and {this_host().process_id} have passed batches of "
                 "different shapes to their local steps. Every process must pass the same shapes "
                 "in a step: pad to a common length."
             )

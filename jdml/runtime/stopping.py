@@ -28,7 +28,7 @@ It differs from 0, which would mean that the run is complete, and from the statu
 C's ``sysexits.h`` this number means a temporary failure.
 """
 
-_questions = itertools.count(1)  # numbers the preemption checks, identically in every process
+_check_ids = itertools.count(1)  # numbers the preemption checks, identically in every process
 
 
 @contextlib.contextmanager
@@ -37,7 +37,7 @@ def stop_on_signals() -> Iterator[Callable[[], int]]:
 
     The signals are Ctrl-C and SIGTERM. A Ctrl-C after either ends the process immediately; a
     SIGTERM does not, because SLURM sends two when it preempts a job. If one of several processes
-    gets a signal, the function returns it in all of them after the same step, within about a
+    gets a signal, the function returns SIGTERM in all of them after the same step, within about a
     second. Later calls return it too.
     """
     is_multiprocess = jax.process_count() > 1
@@ -56,10 +56,11 @@ def stop_on_signals() -> Iterator[Callable[[], int]]:
         if not is_multiprocess:
             return received[0] if received else 0
         with contextlib.suppress(RuntimeError):  # JAX's preemption service is disabled
-            agreed = agreed or multihost_utils.reached_preemption_sync_point(next(_questions))
+            agreed = agreed or multihost_utils.reached_preemption_sync_point(next(_check_ids))
         return signal.SIGTERM if agreed else 0
 
     with contextlib.suppress(ValueError):  # raised outside the main thread
+        # With several processes, SIGTERM is left to JAX's handler.
         for number in (signal.SIGINT,) if is_multiprocess else (signal.SIGINT, signal.SIGTERM):
             old_handlers[number] = signal.signal(number, handle)
     try:
@@ -78,8 +79,8 @@ def align_stop_checks() -> None:
 
     A later loop can then again stop at the same step in all processes.
     """
-    global _questions
-    _questions = itertools.count(max(all_gather(next(_questions), "the end of a loop")))
+    global _check_ids
+    _check_ids = itertools.count(max(all_gather(next(_check_ids), "the end of a loop")))
 
 
 @contextlib.contextmanager
@@ -91,16 +92,18 @@ def notices_for_those_who_ask() -> Iterator[None]:
     if sys.platform == "win32":
         yield
         return
-    before = _set_sigterm(None)  # C's signal() only returns the old handler when it sets a new one
-    _set_sigterm(before)
+    old_handler = _set_sigterm(
+        None
+    )  # C's signal() only returns the old handler when it sets a new one
+    _set_sigterm(old_handler)
     try:
         yield
     finally:
-        noticing = _set_sigterm(before)
+        jax_handler = _set_sigterm(old_handler)
         state = connection()
         signal.siginterrupt(signal.SIGTERM, True)  # as Python does for its own handlers
         if (manager := state.preemption_sync_manager) is not None:
-            state.preemption_sync_manager = _Notices(manager, noticing, before)
+            state.preemption_sync_manager = _Notices(manager, jax_handler, old_handler)
 
 
 class _Notices:

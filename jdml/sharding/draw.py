@@ -39,6 +39,7 @@ def show(
     if not isinstance(sharding, Sharding):
         raise ValueError(f"show: the array of shape {shape} is on no device; pass sharding=")
     shard = sharding.shard_shape(shape)
+    # The number of shards along each dim.
     counts = [
         -(-size // shard_size) if shard_size else 1
         for size, shard_size in zip(shape, shard, strict=True)
@@ -50,6 +51,7 @@ def show(
     assert dims is not None
     if any(not 0 <= dim < len(shape) for dim in dims) or len(set(dims)) < len(dims):
         raise ValueError(f"show: dims={dims}; expected different dims of an array of shape {shape}")
+    # A single dim is drawn as columns; a scalar has neither rows nor columns.
     rows, columns = (*dims, None, None)[:2] if len(dims) != 1 else (None, dims[0])
     cells = _make_device_grid(sharding, shape, counts, dims[:2])
     title = f"shape {shape}, {format_sharding(sharding)}"
@@ -117,6 +119,7 @@ def _make_device_grid(
         )
         grid[position] = tuple(sorted((*grid[position], device.id)))
     others = [dim for dim in range(len(shape)) if dim not in dims]
+    # Take the first shard along the other dims. The ellipsis keeps a 0-d result an array.
     return np.atleast_2d(grid.transpose(*others, *dims)[(0,) * len(others) + (...,)])
 
 

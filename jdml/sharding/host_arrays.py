@@ -129,7 +129,8 @@ def get_canonical_dtype(x: Any) -> Any:
 
 def format_array_type(x: Any) -> str:
     """Returns the JAX type as text, such as ``float32[8, 3]`` or ``global float32[8, 3]``."""
-    return f"{'global ' * is_global(x)}{_get_dtype_name(get_canonical_dtype(x))}{list(np.shape(x))}"
+    prefix = "global " if is_global(x) else ""
+    return f"{prefix}{_get_dtype_name(get_canonical_dtype(x))}{list(np.shape(x))}"
 
 
 @functools.cache  # NumPy builds the name in Python, which would slow down a short step
@@ -148,7 +149,8 @@ def spans_all_processes(mesh: Mesh) -> bool:
     """Checks whether there are several processes, and each has devices in the mesh."""
     if not isinstance(mesh, Mesh):  # an abstract mesh has no devices
         return False
-    return 1 < len({device.process_index for device in mesh.devices.flat}) == jax.process_count()
+    num_owners = len({device.process_index for device in mesh.devices.flat})
+    return num_owners > 1 and num_owners == jax.process_count()
 
 
 @functools.cache
@@ -271,6 +273,7 @@ def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) ->
         axes = entry_to_axes(entry)
         if not axes:
             continue
+        # This process holds one shard for each distinct position of its devices along `axes`.
         coordinates = np.stack(np.unravel_index(np.flatnonzero(is_local), mesh.devices.shape))
         shard_coordinates = coordinates[[mesh.axis_names.index(a) for a in axes]]
         num_local = np.unique(shard_coordinates, axis=1).shape[1]
@@ -290,5 +293,5 @@ def aligned_zeros(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
     """Returns zeros aligned to 64 bytes, so that JAX's CPU devices can use them without a copy."""
     size = np.dtype(dtype).itemsize * math.prod(shape)
     raw = np.zeros(size + 64, np.uint8)
-    start = -raw.ctypes.data % 64
+    start = -raw.ctypes.data % 64  # bytes up to the next aligned address
     return raw[start : start + size].view(dtype).reshape(shape)

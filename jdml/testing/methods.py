@@ -80,22 +80,23 @@ def check_method(
             f"check_method needs {2 * num_workers} devices, and JAX has {jax.device_count()}. Call "
             f'jax.config.update("jax_num_cpu_devices", {2 * num_workers}) at the start.'
         )
-    workers = _MethodTrial("several workers", tx, num_workers, 1, num_steps)
-    copies_sent = workers.learns()
-    workers.exchange()
-    workers.is_as_described()
+    trial = _MethodTrial("several workers", tx, num_workers, 1, num_steps)
+    copies_sent = trial.learns()
+    trial.exchange()
+    trial.is_as_described()
     _MethodTrial("one worker", tx, 1, 2, num_steps).learns()
     sharded = _MethodTrial("sharded parameters", tx, num_workers, 2, num_steps)
     sharded.learns()
     sharded.resumes()
     with tempfile.TemporaryDirectory() as folder:
-        problem, before = (_loss, workers.params, workers.batch), num_steps // 2 | 1
-        StoppedRun(*problem, tx, folder, num_workers, before).check_other_workers()
+        problem = (_loss, trial.params, trial.batch)
+        stop_step = num_steps // 2 | 1  # odd, so that it is likely to fall between exchanges
+        StoppedRun(*problem, tx, folder, num_workers, stop_step).check_other_workers()
     matrices = {name: len(shape) == 2 for name, shape in _SHAPES.items()}
     others = {name: not chosen for name, chosen in matrices.items()}
     masked = optax.chain(optax.masked(tx, matrices), optax.masked(optax.set_to_zero(), others))
     _MethodTrial("optax.masked", masked, num_workers, 2, num_steps).learns()
-    return MethodReport(workers.per_worker(), copies_sent)
+    return MethodReport(trial.per_worker(), copies_sent)
 
 
 def _loss(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
@@ -157,6 +158,7 @@ class _MethodTrial:
         """Returns the bytes that a worker sent in each step, given each step's metrics."""
         listed, sent = collectives(self.step, self.mesh), []
         for row in rows:
+            # The metric "branch.<name>" tells which branch of a conditional ran in this step.
             branches = (name for name in row if name.startswith("branch."))
             taken = {name.removeprefix("branch."): round(float(row[name])) for name in branches}
             sent.append(bytes_per_axis(listed, unknown_count=1, taken=taken).get(("data",), 0))
@@ -166,8 +168,8 @@ class _MethodTrial:
         """Checks the result model and the exchange schedule against the ``MethodDescription``."""
         methods = [x.description for x in self.train_step.methods]
         state, records = self.train(self.num_steps)
-        if kept := next((x for x in methods if x.result), None):
-            field = f"{kept.name}'s result, {kept.result!r},"
+        if with_result := next((x for x in methods if x.result), None):
+            field = f"{with_result.name}'s result, {with_result.result!r},"
             self.expect(self.train_step.results, f"{field} must have the tree of the parameters")
             loss, _ = _loss(self.train_step.consensus(state)[0], self.batch, state.key)
             self.expect(
@@ -178,12 +180,13 @@ class _MethodTrial:
         if len(methods) != 1 or (method := methods[0]).period in (None, 1):
             return
         first, sent = method.first_exchange or method.period, self.bytes_sent(records)
-        named = list(range(first, len(records) + 1, method.period))
-        seen = [number for number, x in enumerate(sent, 1) if x > min(sent)]
+        declared = list(range(first, len(records) + 1, method.period))
+        # A step counts as an exchange if it sends more than the quietest step.
+        observed = [number for number, x in enumerate(sent, 1) if x > min(sent)]
         self.expect(
-            seen == named,
-            f"{method.name} should exchange in the steps {named} according to its description, but "
-            f"does in {seen or 'all or none'}. Correct its period, or branch with choose",
+            observed == declared,
+            f"{method.name} should exchange in the steps {declared} according to its description, "
+            f"but does in {observed or 'all or none'}. Correct its period, or branch with choose",
         )
 
     def exchange(self) -> None:
@@ -203,11 +206,11 @@ class _MethodTrial:
 
     def resumes(self) -> None:
         """Checks that a resumed run matches an uninterrupted run bit for bit."""
-        before = self.num_steps // 2 | 1  # odd, so that it is likely to fall between exchanges
+        stop_step = self.num_steps // 2 | 1  # odd, so that it is likely to fall between exchanges
         with tempfile.TemporaryDirectory() as folder, Checkpointer(folder) as checkpointer:
-            checkpointer.save(before, self.train(before)[0], wait=True)
+            checkpointer.save(stop_step, self.train(stop_step)[0], wait=True)
             restored = checkpointer.restore(self.abstract).state
-        resumed = _arrays(self.train(self.num_steps - before, restored)[0])
+        resumed = _arrays(self.train(self.num_steps - stop_step, restored)[0])
         for path, x in _arrays(self.train(self.num_steps)[0]).items():
             self.expect(
                 np.array_equal(x, resumed[path]),
@@ -217,12 +220,13 @@ class _MethodTrial:
 
     def per_worker(self) -> tuple[str, ...]:
         """Returns the paths of the training state that are stored per worker."""
-        found: dict[str, None] = {}
+        paths: dict[str, None] = {}
         for path, x in jax.tree_util.tree_leaves_with_path(self.abstract):
             if tuple(x.sharding.spec)[:1] == ("data",):
+                # List a tree shaped like the parameters once, instead of each of its leaves.
                 in_params = getattr(path[-1], "key", None) in _SHAPES
-                found[path_str(path[:-1] if in_params else path)] = None
-        return tuple(found)
+                paths[path_str(path[:-1] if in_params else path)] = None
+        return tuple(paths)
 
 
 def _arrays(state: TrainState) -> dict[str, np.ndarray]:

@@ -109,7 +109,11 @@ _UNANALYZED_KINDS = (OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN, OpKind.KER
 class _MixingAnalysis:
     """A forward dataflow analysis that assigns a state to each array that combines examples.
 
+    A state starts at a node that sums or mixes examples (``_get_initial_state``), and flows toward
+    the loss (``_propagate``). Each array keeps the most severe state that reaches it.
+
     Attributes:
+      needed: The arrays on which the loss depends.
       nodes: The nodes on a path from the batch to the loss.
       differentiated: The arrays through which a gradient can flow to the weights.
       from_data_only: The arrays that depend on the batch but not on the weights.
@@ -169,6 +173,10 @@ class _MixingAnalysis:
     # Operations that combine examples
 
     def _is_batch_dim(self, dim: DimId) -> bool:
+        """Checks whether a dim ranges over examples that may end up in different sub-batches.
+
+        In a batch reshaped to ``[groups, group_size]``, the first dim is the *major* one.
+        """
         layout = self.graph.get_example_layout(dim)
         return (
             layout is not None and layout.count > 1 and (layout.is_major or not self.is_contiguous)
@@ -203,6 +211,7 @@ class _MixingAnalysis:
             return any(self._has_batch_dim_at(array, [0]) for array in node.params["stacked"])
         if node.kind is OpKind.SCATTER:  # For example, a sum per class or per expert.
             has_batch_dim = [any(map(self._is_batch_dim, x.dims)) for x in node.operands]
+            # Operand 0 is the destination, and operand 1 holds the indices.
             return has_batch_dim[1] and not has_batch_dim[0]
         return False
 
@@ -222,10 +231,11 @@ class _MixingAnalysis:
         if node.name in ("slice", "split"):
             return SampleMixingKind.ORDER if self._is_combined_with_other_slice(node) else None
         if node.kind is OpKind.CONVOLUTION:
-            _, *others = node.params["dimension_numbers"].lhs_spec
+            _, *feature_and_spatial = node.params["dimension_numbers"].lhs_spec
             # A vmap over the kernel moves the examples into feature groups, which do not mix.
             is_grouped = node.params["feature_group_count"] > 1
-            convolves_batch = self._has_batch_dim_at(first, others[is_grouped:])
+            mixed_dims = feature_and_spatial[1:] if is_grouped else feature_and_spatial
+            convolves_batch = self._has_batch_dim_at(first, mixed_dims)
             return SampleMixingKind.ORDER if convolves_batch else None
         if node.kind is OpKind.LINEAR_ALGEBRA and len(first.dims) > 1:
             takes_matrices = node.name not in ("lu_pivots_to_permutation", "tridiagonal_solve")
@@ -276,6 +286,8 @@ class _MixingAnalysis:
             layout = self.graph.get_example_layout(dim)
             if layout is None or not self._is_batch_dim(dim):
                 continue
+            # The dim cycles through the examples `outer` times, as in concatenated batches, so
+            # offsets that differ by `period` select the same examples.
             period, start = operand.shape[position] // layout.outer, 0
             for result in node.results:
                 stride, size = 1, result.shape[position]
@@ -298,13 +310,19 @@ class _MixingAnalysis:
     def _propagate(
         self, node: GraphNode, states: dict[GraphArray, _MixingState]
     ) -> Iterator[_MixingState]:
-        """Yields the state that each operand passes on to the node's results."""
+        """Yields the state that each operand passes on to the node's results.
+
+        Apart from the special cases, a sum or count becomes SUM in a linear operation and MIXED in
+        any other. Scaling by a count yields nothing, and is recorded in ``count_divisions``.
+        """
         # Skip the group sizes of a ragged matmul, which only assign rows to experts.
         operands = node.operands[:2] if node.name in RAGGED_MATMULS else node.operands
         from_batch = [x for x in operands if self.graph.depends_on_batch(x)]
         is_count = [x not in self.unsummed and x not in self.differentiated for x in from_batch]
         stays_count = all(is_count) and self.differentiated.isdisjoint(node.results)
-        is_scaling = node.name in ("div", "mul") and from_batch[1:] and is_float(node.results[0])
+        is_scaling = (
+            node.name in ("div", "mul") and len(from_batch) > 1 and is_float(node.results[0])
+        )
         for position, operand in enumerate(operands):
             if (state := states.get(operand)) is None:
                 continue
@@ -313,6 +331,7 @@ class _MixingAnalysis:
                 if not self._sums_over_batch(state.origin):
                     yield state
             elif node.kind is OpKind.COLLECTIVE and self._spans_all_workers(node):
+                # The collective makes a sum, count, maximum or minimum global, and thus correct.
                 if state.level is _MixingLevel.MIXED and node.name not in ("pmax", "pmin"):
                     yield state
             elif state.level is _MixingLevel.MIXED or node.kind in _UNANALYZED_KINDS or stays_count:
@@ -323,7 +342,8 @@ class _MixingAnalysis:
                 self.count_divisions.append(node)
             else:
                 # A factor that is a count was recorded above, and is treated as a constant here.
-                is_linear = _is_linear(node, position, len(from_batch) - sum(is_count) <= 1)
+                others_are_constant = len(from_batch) - sum(is_count) <= 1
+                is_linear = _is_linear(node, position, others_are_constant)
                 yield state._replace(level=_MixingLevel.SUM if is_linear else _MixingLevel.MIXED)
 
 

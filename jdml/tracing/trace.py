@@ -75,6 +75,7 @@ def build_graph_from_call(
       enters_shard_maps: Whether to include the operations inside ``shard_map`` calls.
     """
     graph = _build_graph(call.jaxpr, enters_shard_maps)
+    # Leaves that the jaxpr does not take get placeholders, so that positions match the arguments.
     placeholders = [GraphArray((), (), None) for _ in call.is_input]
     arrays = replace_leaves(placeholders, call.is_input, graph.scope.arguments)
     data = zip(arrays[num_weights:][: len(sample_dims)], sample_dims, strict=True)

@@ -89,6 +89,7 @@ def dynamic_loss_scale(
       ValueError: a scale or the factor is not a power of two, or not ``least <= initial <= most``.
     """
     for name, value in dict(initial=initial, factor=factor, least=least, most=most).items():
+        # Exactly the powers of two have the mantissa 0.5.
         if not (math.isfinite(value) and value > 0 and math.frexp(value)[0] == 0.5):
             refuse("dynamic_loss_scale", name, value, "a power of two", "others would round")
     check_number("dynamic_loss_scale", "factor", factor, above=1)
@@ -106,6 +107,8 @@ def dynamic_loss_scale(
     ) -> tuple[PyTree, DynamicLossScaleState]:
         scale = state.loss_scale
         finite = all_finite(updates)
+        # Count the workers with non-finite gradients, so that all skip together. `wire` is the
+        # communication context that the training step passes to the chain.
         if (wire := extra.get("wire")) is None or wire.has_workers:
             with jax.named_scope(AGREEMENT_SCOPE):
                 finite = jax.lax.psum(mark_varying(jnp.where(finite, 0.0, 1.0), axis), axis) == 0

@@ -14,7 +14,11 @@ from jdml.communicate.codecs.lifting import Lift, lift, lift_for, lift_one, lowe
 
 @dataclasses.dataclass(frozen=True)
 class Qsgd(BlockCodes):
-    """See :func:`qsgd`."""
+    """The codec that :func:`qsgd` creates and documents.
+
+    To avoid underflow and overflow, ``lift`` multiplies each block by 2^100, 1 or 2^-100, and
+    ``lower`` undoes this.
+    """
 
     levels: int
     block: int = 512
@@ -37,22 +41,23 @@ class Qsgd(BlockCodes):
 
     def grid(self, scales: dict[str, jax.Array]) -> tuple[Lift, jax.Array, jax.Array]:
         """Returns the scaling of blocks, their scaled norms, and the scaled largest f32."""
-        by = lift_for(scales["rms"])
-        most = jnp.where(by.factor < 1, jnp.finfo(jnp.float32).max * 2.0**-100, jnp.inf)
-        return by, lift_one(scales["rms"], by) * math.sqrt(self.block), most
+        scaling = lift_for(scales["rms"])
+        limit = jnp.where(scaling.factor < 1, jnp.finfo(jnp.float32).max * 2.0**-100, jnp.inf)
+        return scaling, lift_one(scales["rms"], scaling) * math.sqrt(self.block), limit
 
     def to_codes(self, x: jax.Array, grid: Grid, noise: jax.Array | None) -> jax.Array:
         assert noise is not None
-        by, norm, _ = grid
-        steps = lift(x, by) * over(self.levels, norm)
+        scaling, norm, _ = grid
+        steps = lift(x, scaling) * over(self.levels, norm)  # levels / norm, or 0 if norm is 0
         return round_to_int(jnp.clip(steps + noise, -self.levels, self.levels))
 
     def from_codes(self, codes: jax.Array, grid: Grid) -> jax.Array:
-        by, norm, most = grid
+        scaling, norm, limit = grid
+        # Sign-extend the codes from `width` bits to 8.
         unused = 8 - self.width
         codes = (codes << unused).astype(jnp.int8) >> unused
-        part = codes.astype(jnp.float32) * jnp.float32(1 / self.levels)
-        return lower(jnp.clip(part * norm, -most, most), by)
+        fraction = codes.astype(jnp.float32) * jnp.float32(1 / self.levels)
+        return lower(jnp.clip(fraction * norm, -limit, limit), scaling)
 
 
 def qsgd(levels: int, block: int = 512) -> Qsgd:

@@ -10,7 +10,14 @@ from jdml.islands.store.base import Store, UnusableError
 from jdml.runtime import storage
 from jdml.runtime.time_limits import seconds_left
 
-_LASTING = {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTSUP, errno.EEXIST, errno.ENOTDIR}
+_PERMANENT_ERRORS = {
+    errno.EACCES,
+    errno.EPERM,
+    errno.EROFS,
+    errno.ENOTSUP,
+    errno.EEXIST,
+    errno.ENOTDIR,
+}
 _NO_LINKS = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EPERM, errno.EMLINK, errno.EXDEV}
 
 
@@ -22,14 +29,14 @@ class FolderStore(Store):
     def __init__(self, root: Path) -> None:
         super().__init__(str(root))
         self._root = root.absolute()
-        self._has_job = False
+        self._has_job = False  # whether the job's run.json has ever been seen
 
     def prepare(self) -> None:
         try:
             self._request(lambda: self._root.mkdir(parents=True, exist_ok=True), "creating", "")
             super().prepare()
         except OSError as error:
-            if error.errno not in _LASTING:
+            if error.errno not in _PERMANENT_ERRORS:
                 raise
             raise UnusableError(
                 f"{self.name}: {error.strerror}; islands need a folder in which they can create "
@@ -68,6 +75,7 @@ class FolderStore(Store):
             raise UnusableError(f"{self.name}/{key}: {error.strerror}") from error
 
     def _put(self, key: str, data: bytes, once: bool) -> None:
+        """Writes atomically. With ``once``, raises ``FileExistsError`` if the key exists."""
         target = self._current(key)
         for folder in reversed(Path(key).parents[:-1]):  # never the root
             (self._root / folder).mkdir(exist_ok=True)
@@ -92,7 +100,8 @@ class FolderStore(Store):
 
     def _remove(self, folder: str) -> None:
         storage.remove(path := self._current(folder))
-        if folder.count("/") > 1:  # as in a bucket, a round's folder goes with its last change
+        # Also remove the parent (a round's folder) if it is now empty, as a bucket would.
+        if folder.count("/") > 1:
             with contextlib.suppress(OSError):
                 path.parent.rmdir()
 

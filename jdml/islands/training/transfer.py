@@ -1,9 +1,12 @@
 """Copies weights between sharded device arrays and a flat host vector, with bounded memory.
 
-Islands exchange their weights as such vectors. The copy proceeds in *batches* (of weights, not of
-data): several small leaves, or one *box* (rectangular slice) of a large leaf. One jitted program
-converts a batch to or from a flat, replicated f32 array. A box's position is a traced argument, so
-boxes of one shape share a program. Arrays may have a leading worker dim.
+Islands (independent machines that train one model) exchange their weights as such vectors. Each
+process of an island stores one *span* (contiguous range) of a vector.
+
+The copy proceeds in *batches* (of weights, not of data): several small leaves, or one *box*
+(rectangular slice) of a large leaf. One jitted program converts a batch to or from a flat,
+replicated f32 array. A box's position is a traced argument, so boxes of one shape share a program.
+Arrays may have a leading worker dim.
 
 Every process calls the methods, and copies only the batches that overlap its span of the vector.
 Batches are scheduled in *waves* of one per process, so that all copy at the same time.
@@ -42,12 +45,18 @@ BATCH = 1 << 22
 """The most elements of a batch: 16 MB."""
 
 # Smaller batches would match the requested spans more closely, but need more compilations.
-_LEAST_BATCH = 1 << 18
+_MIN_BATCH = 1 << 18
 
 
 @dataclasses.dataclass
 class Transfer:
-    """Copies the leaves of a layout on a mesh. Each process holds the elements in one span."""
+    """Copies weights from devices to a vector (``read``), and back (``move``).
+
+    Attributes:
+      layout: The shape of each leaf of the weights, and its position in the vector.
+      mesh: The mesh of the device arrays.
+      spans: The range of the vector that each process stores, by process index.
+    """
 
     layout: FlatLayout
     mesh: Mesh
@@ -55,6 +64,8 @@ class Transfer:
 
     def read(self, arrays: Sequence[Any], into: Vector | None, only: Spans = None) -> None:
         """Writes the arrays, or their means over the workers, into the vector.
+
+        A process that passes ``into=None`` only takes part in the collectives.
 
         Raises:
           OSError: the vector cannot be written; it is raised only after all collectives have run.
@@ -78,19 +89,19 @@ class Transfer:
                 except OSError as error:
                     errors.append(error)
 
-        earlier: list[tuple[Batch, jax.Array]] = []
+        previous_wave: list[tuple[Batch, jax.Array]] = []
         for wave in self._waves(on_mesh, only):
             local = []
             for batch in wave:
                 leaves = [_on_auto_axes(arrays[i]) for i, _ in batch]
                 program = _reader(mesh, tuple(x.sharding for x in leaves), _shapes(batch))
                 flat = program(leaves, _start(batch))
-                store(earlier)  # while the devices work
+                store(previous_wave)  # while the devices work
                 jax.block_until_ready(flat)
                 if self._is_local(batch):
                     local.append((batch, flat))
-            earlier = local
-        store(earlier)
+            previous_wave = local
+        store(previous_wave)
         if errors:
             raise errors[0]
         if into is None:
@@ -113,17 +124,20 @@ class Transfer:
         """Adds a vector to arrays, or replaces their elements; the arrays are donated.
 
         Args:
-          copies: For some of the layout's leaves, arrays of that shape. The values are rounded to
-            the dtype of the first.
-          vectors: The vector, or two whose difference is meant; none in a process without a span.
-          reset: Whether to replace.
+          copies: A map from a leaf's index to the arrays that each hold a copy of that leaf. The
+            vector's values are rounded to the dtype of the first copy.
+          vectors: ``[a]`` to apply a, or ``[a, b]`` for a - b; empty in a process without a span.
+          reset: Whether to overwrite the elements instead of adding to them.
           only: The spans outside which the vector is 0.
+
+        Returns:
+          The new arrays, with the structure and the shardings of ``copies``.
         """
         layout, mesh = self.layout, self.mesh
         results, running = dict(copies), None
-        kept = {i: [x.sharding for x in arrays] for i, arrays in copies.items()}
+        old_shardings = {i: [x.sharding for x in arrays] for i, arrays in copies.items()}
         waves = self._waves(copies, only)
-        left = collections.Counter(i for wave in waves for batch in wave for i, _ in batch)
+        boxes_left = collections.Counter(i for wave in waves for batch in wave for i, _ in batch)
         for wave in waves:
             flats = [
                 _flat(vectors, layout, batch) if self._is_local(batch) else None for batch in wave
@@ -131,22 +145,24 @@ class Transfer:
             for batch in wave:
                 jax.block_until_ready(running)  # otherwise batches would pile up
                 shapes = _shapes(batch)
-                everywhere = _from_holders(flats.pop(0), sum(map(math.prod, shapes)), mesh)
+                replicated = _from_holders(flats.pop(0), sum(map(math.prod, shapes)), mesh)
                 arrays = [[on_device(x) for x in results[i]] for i, _ in batch]
                 program = _mover(tuple(tuple(x.sharding for x in xs) for xs in arrays), shapes)
-                running = program(arrays, everywhere, _start(batch), reset)
+                running = program(arrays, replicated, _start(batch), reset)
                 for (i, _), moved in zip(batch, running, strict=True):
-                    left[i] -= 1  # offloaded arrays go back after their last box
-                    results[i] = moved if left[i] else list(map(put, moved, kept[i]))
+                    boxes_left[i] -= 1  # offloaded arrays go back after their last box
+                    results[i] = moved if boxes_left[i] else list(map(put, moved, old_shardings[i]))
         jax.block_until_ready(results)
         return results
 
     @functools.cached_property
     def _limit(self) -> int:
-        return min(BATCH, max(self.layout.size // 32, _LEAST_BATCH))
+        """The maximum number of elements in a batch."""
+        return min(BATCH, max(self.layout.size // 32, _MIN_BATCH))
 
     @functools.cached_property
     def _boxes(self) -> list[list[Box]]:
+        """The boxes of each leaf; a small leaf has only one."""
         return [self.layout.boxes(i, self._limit) for i in range(len(self.layout.shapes))]
 
     def _waves(self, leaves: Iterable[int], only: Spans) -> list[list[Batch]]:
@@ -158,12 +174,13 @@ class Transfer:
         queues = collections.defaultdict(list)
         for batch in (batch for batch in batches if self._touches(batch, only)):
             start = layout.place(*batch[0]).start
-            queues[sum(span.stop <= start for span in spans)].append(batch)
+            process = sum(span.stop <= start for span in spans)  # whose span contains `start`
+            queues[process].append(batch)
         return [list(filter(None, wave)) for wave in itertools.zip_longest(*queues.values())]
 
     def _is_local(self, batch: Batch) -> bool:
         """Whether this process has some of the batch's elements."""
-        own = self.spans[jax.process_index() :][:1]
+        own = self.spans[jax.process_index() :][:1]  # empty if this process has no span
         return jax.process_count() == 1 or self._touches(batch, own)
 
     def _touches(self, batch: Batch, spans: Spans) -> bool:
@@ -225,7 +242,9 @@ def _flat(vectors: Sequence[Vector], layout: FlatLayout, batch: Batch) -> Floats
 def _split(flat: Any, shapes: Sequence[Shape]) -> Iterator[Any]:
     start = 0
     for shape in shapes:
-        yield flat[start : (start := start + math.prod(shape))].reshape(shape)
+        stop = start + math.prod(shape)
+        yield flat[start:stop].reshape(shape)
+        start = stop
 
 
 def _is_on(mesh: Mesh, x: Any) -> bool:
@@ -256,15 +275,16 @@ def _from_holders(flat: Floats | None, size: int, mesh: Mesh) -> Any:
     """
     if jax.process_count() == 1:
         return flat
+    # Each device contributes one row. Only a process's first device gets its data.
     rows, (first, *others) = NamedSharding(mesh, PartitionSpec(mesh.axis_names)), mesh.local_devices
-    placed = [_no_bits(size, device) for device in others]
-    own = _no_bits(size, first) if flat is None else flat.view(np.uint32)[None]
+    placed = [_zero_row(size, device) for device in others]
+    own = _zero_row(size, first) if flat is None else flat.view(np.uint32)[None]
     placed.insert(0, jax.device_put(own, first))
     bits = jax.make_array_from_single_device_arrays((mesh.size, size), rows, placed)
     return jax.block_until_ready(_sum_of_rows(bits, mesh))
 
 
-def _no_bits(size: int, device: Any) -> jax.Array:
+def _zero_row(size: int, device: Any) -> jax.Array:
     with no_mesh():
         return jnp.zeros((1, size), jnp.uint32, device=device)
 
@@ -320,13 +340,16 @@ def _mover(shardings: tuple[tuple[Any, ...], ...], shapes: tuple[Shape, ...]) ->
 
 
 def _read_box(x: jax.Array, sharding: Any, start: jax.Array, shape: Shape) -> jax.Array:
+    """Returns the box of ``shape`` at ``start``, replicated and averaged over any worker dim."""
     workers, axes = _axes(sharding, x.ndim, len(shape))
 
     def on_shard(shard: jax.Array, start: jax.Array) -> jax.Array:
         corner, sides, offsets = _window(shard, axes, start, shape)
         box = lax.dynamic_slice(shard, corner, sides).reshape(sides[-len(shape) :])
         box = box.astype(jnp.float32)
-        if offsets:  # a sum of integers, of which all but one are 0, keeps every bit
+        # Each device shifts its window into place in a box of zeros. Only one device contributes to
+        # each element, so summing the bits as integers is exact.
+        if offsets:
             bits = lax.bitcast_convert_type(box, jnp.uint32)
             bits = _shifted(bits, {d: -offset for d, offset in offsets.items()}, shape)
             box = lax.bitcast_convert_type(lax.psum(bits, sum(axes, ())), jnp.float32)
@@ -339,6 +362,7 @@ def _read_box(x: jax.Array, sharding: Any, start: jax.Array, shape: Shape) -> ja
 
 
 def _move_box(x: jax.Array, sharding: Any, box: jax.Array, start: Any, reset: Any) -> jax.Array:
+    """Returns ``x`` with ``box`` added at ``start``, or written there if ``reset`` is true."""
     _, axes = _axes(sharding, x.ndim, box.ndim)
 
     def on_shard(shard: jax.Array, box: jax.Array, start: Any, reset: Any) -> jax.Array:
@@ -365,16 +389,23 @@ def _axes(sharding: Any, ndim: int, own: int) -> tuple[tuple[str, ...], list[tup
 def _window(
     shard: jax.Array, axes: Sequence[tuple[str, ...]], start: jax.Array, shape: Shape
 ) -> tuple[list[Any], Shape, dict[int, jax.Array]]:
-    """The window's corner in the shard, its sides, and its offsets in the box's sharded dims."""
+    """Locates a slice of this device's shard that covers its overlap with the box at ``start``.
+
+    The window has the same shape on all devices, so it may lie partly or fully outside the box.
+
+    Returns:
+      The window's start indices in the shard, its shape, and a dict that maps each sharded dim to
+      the window's start relative to the box's start.
+    """
     leading = shard.shape[: -len(shape)]
     corner: list[Any] = [np.int32(0)] * len(leading)
     sides, offsets = list(leading), {}
     for d, length in enumerate(shard.shape[-len(shape) :]):
         sides.append(min(shape[d], length))
-        wanted = start[d] - (lax.axis_index(axes[d]) * length if axes[d] else 0)
-        corner.append(jnp.clip(wanted, 0, length - sides[-1]))
+        start_in_shard = start[d] - (lax.axis_index(axes[d]) * length if axes[d] else 0)
+        corner.append(jnp.clip(start_in_shard, 0, length - sides[-1]))
         if axes[d]:
-            offsets[d] = corner[-1] - wanted
+            offsets[d] = corner[-1] - start_in_shard
     return corner, tuple(sides), offsets
 
 

@@ -1,6 +1,9 @@
 """The tokenizer of a pretrained model: converts texts and conversations to ids, and back.
 
 ``tokenizer_files`` reads it with ``transformers``; ``conversations`` applies its chat template.
+
+A *marked* text comes with the character spans of the answers, on which the loss is computed. Long
+texts are tokenized in *fragments*: chunks that each begin with the end of the previous chunk.
 """
 
 import bisect
@@ -90,15 +93,21 @@ class Tokenizer:
         """
         if self.template is None:
             return None
+        # Render a dummy conversation to see which ids follow an answer, both when it is the final
+        # turn and when another turn follows.
         probe = [("user", "Why?"), ("assistant", "Because."), ("user", "How?")]
         turns = [{"role": role, "content": content} for role, content in probe]
         try:
             texts = [self.render(turns[:n], answer_follows=False) for n in (2, 3)]
         except TemplateError:  # the template needs other messages
             return self.stop[0] if self.stop else None
-        last, inner = (self._plain(x.partition("Because.")[2].partition("How?")[0]) for x in texts)
+        after_final, after_inner = (
+            self._plain(x.partition("Because.")[2].partition("How?")[0]) for x in texts
+        )
         added = self.model.get_added_tokens_decoder()
-        for ids in ([n for n in last if n in inner], last):
+        # Prefer ids that occur in both cases. Among the candidates, prefer a stop token, then a
+        # special token, then any added token that is not whitespace.
+        for ids in ([n for n in after_final if n in after_inner], after_final):
             ends = [n for n in ids if n in self.stop]
             ends += [n for n in ids if n in added and added[n].special]
             ends += [n for n in ids if n in added and added[n].content.strip()]
@@ -182,7 +191,7 @@ class Tokenizer:
     def mark_pair(self, prompt: str, completion: str) -> MarkedText:
         """Joins a prompt and its completion without a template, for :meth:`encode_marked`."""
         text = prompt + completion
-        return MarkedText(text, [(len(prompt), len(text) + 1)], True, True)
+        return MarkedText(text, [(len(prompt), len(text) + 1)], needs_start=True, needs_end=True)
 
     def mark(
         self,
@@ -229,6 +238,7 @@ class Tokenizer:
 
         A very long text is tokenized in fragments, and is cut off after more than ``enough`` ids.
         """
+        # Short texts are batched together; the loop takes their encodings in order.
         short = self._encodings(Fragment(x.text) for x in texts if len(x.text) <= _AT_ONCE)
         conversations = []
         for marked in texts:
@@ -236,12 +246,14 @@ class Tokenizer:
             parts = [next(short)] if is_short else self._encodings(self.fragments([marked.text]))
             ids, is_answer, size = [], [], 0
             for part, encoding in parts:
-                inner, mask = self._answers_in(encoding, part, marked.spans)
-                start = self._missing_start(inner) if marked.needs_start and part.is_first else []
-                end = self._missing_end(inner) if marked.needs_end and part.is_last else []
-                ids.append(np.array(start + inner + end, np.int32))
+                text_ids, mask = self._answers_in(encoding, part, marked.spans)
+                start = (
+                    self._missing_start(text_ids) if marked.needs_start and part.is_first else []
+                )
+                end = self._missing_end(text_ids) if marked.needs_end and part.is_last else []
+                ids.append(np.array(start + text_ids + end, np.int32))
                 is_answer += [np.zeros(len(start), np.bool_), mask, np.ones(len(end), np.bool_)]
-                size += len(inner)
+                size += len(text_ids)
                 if enough is not None and size > enough:
                     break
             conversations.append(Conversation(np.concatenate(ids), np.concatenate(is_answer)))
@@ -273,13 +285,15 @@ class Tokenizer:
     def _encodings(self, parts: Iterable[Fragment]) -> Iterator[tuple[Fragment, Any]]:
         """Yields each fragment with its ``tokenizers.Encoding``; encodes batches on all cores."""
         batch, size = [], 0
-        for part in itertools.chain(parts, [None]):
+        for part in itertools.chain(parts, [None]):  # None flushes the last batch
             if part is not None:
                 batch.append(part)
                 size += len(part.text)
             if part is None or size >= _AT_ONCE:
-                found = self.model.encode_batch([x.text for x in batch], add_special_tokens=False)
-                yield from zip(batch, found, strict=True)
+                encodings = self.model.encode_batch(
+                    [x.text for x in batch], add_special_tokens=False
+                )
+                yield from zip(batch, encodings, strict=True)
                 batch, size = [], 0
 
     def _answers_in(
@@ -291,14 +305,18 @@ class Tokenizer:
         # share a token with a newline of the answer, as in the empty thinking block of Qwen3.5.
         splits_at_answers = ChatBehavior(self.chat_version).answers_follow_prompts
         starts = [start - part.start for start, _ in spans] if splits_at_answers else []
-        for at in reversed(starts):
-            if at < 1 or part.text[at - 1 : at] != "\n":
+        # Split each such token in two. Going backward keeps the earlier token indices valid.
+        for boundary in reversed(starts):
+            if boundary < 1 or part.text[boundary - 1 : boundary] != "\n":
                 continue
-            n = encoding.char_to_token(at)
-            if n is None or n < part.num_repeated or encoding.char_to_token(at - 1) != n:
+            n = encoding.char_to_token(boundary)
+            if n is None or n < part.num_repeated or encoding.char_to_token(boundary - 1) != n:
                 continue
             first, end = encoding.token_to_chars(n)
-            before, after = self._plain(part.text[first:at]), self._plain(part.text[at:end])
+            before, after = (
+                self._plain(part.text[first:boundary]),
+                self._plain(part.text[boundary:end]),
+            )
             if self.decode(before + after) == self.decode([ids[n]]):  # some tokenizers add a space
                 ids[n : n + 1] = before + after
                 split = np.repeat([False, True], [len(before), len(after)])
@@ -312,6 +330,8 @@ class Tokenizer:
     @functools.cached_property
     def _frame(self) -> tuple[list[int], list[int]]:
         """The ids that begin and end a text for training."""
+        # Encode any text to see which special tokens surround it; these have no sequence id. Append
+        # a stop token if they do not end with one.
         probe = self.model.encode(self.model.id_to_token(0) or "a")
         text = [n for n, sequence in enumerate(probe.sequence_ids) if sequence is not None]
         start, end = (probe.ids[: text[0]], probe.ids[text[-1] + 1 :]) if text else ([], [])

@@ -52,6 +52,8 @@ class QuasiNewtonState(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class QuasiNewton(MiniBatchMethod):
+    """The method that :func:`quasi_newton` creates and documents."""
+
     batch_size: int
     hessian_batch: int
     cycle: int
@@ -71,6 +73,7 @@ class QuasiNewton(MiniBatchMethod):
         check_batch(self.name, "hessian_batch", self.hessian_batch, problem)
 
     def check_every(self, problem):
+        # The number of cycles per epoch, rounded up.
         return -(-problem.num_samples // (self.batch_size * self.cycle))
 
     def init(self, problem, params):
@@ -83,41 +86,42 @@ class QuasiNewton(MiniBatchMethod):
         )
 
     def step(self, problem, state):
+        """Runs one cycle of preconditioned SGD updates, then adds an L-BFGS pair ``(s, y)``."""
         n = problem.num_samples
         flat, unravel = ravel_pytree(state.params)
         key = jax.random.fold_in(state.key, state.cycle)
         for_gradients, for_hessian = jax.random.split(key)
         samples = jax.random.randint(for_gradients, (self.cycle, self.batch_size), 0, n)
-        before = state.cycle.astype(flat.dtype) * self.cycle
-        sizes = self.scale / (1 + (before + jnp.arange(self.cycle)) / self.offset)
+        updates_done = state.cycle.astype(flat.dtype) * self.cycle
+        rates = self.scale / (1 + (updates_done + jnp.arange(self.cycle)) / self.offset)
 
         def move(carry, draw):
             flat, total = carry
-            chosen, size = draw
-            slope, _ = ravel_pytree(gradient(problem, chosen, unravel(flat)))
-            flat = flat - size * _precondition(state, slope)
+            chosen, rate = draw
+            grad, _ = ravel_pytree(gradient(problem, chosen, unravel(flat)))
+            flat = flat - rate * _precondition(state, grad)
             return (flat, total + flat), None
 
         (flat, total), _ = jax.lax.scan(
-            move, (flat, jnp.zeros_like(flat)), (samples, sizes.astype(flat.dtype))
+            move, (flat, jnp.zeros_like(flat)), (samples, rates.astype(flat.dtype))
         )
         mean = total / self.cycle
         chosen = jax.random.randint(for_hessian, (self.hessian_batch,), 0, n)
-        moved = mean - state.mean
-        bent, _ = ravel_pytree(self._product(problem, chosen, unravel(mean), unravel(moved)))
+        s = mean - state.mean
+        y, _ = ravel_pytree(self._product(problem, chosen, unravel(mean), unravel(s)))
         # The first cycle has no previous mean. A pair without curvature would make H indefinite.
-        enough = jnp.finfo(flat.dtype).eps * dot(bent, bent)
-        useful = (state.cycle > 0) & (dot(moved, bent) > enough)
+        min_curvature = jnp.finfo(flat.dtype).eps * dot(y, y)
+        keep_pair = (state.cycle > 0) & (dot(s, y) > min_curvature)
 
         def pushed(memory, new):
-            return jnp.where(useful, jnp.concatenate([memory[1:], new[None]]), memory)
+            return jnp.where(keep_pair, jnp.concatenate([memory[1:], new[None]]), memory)
 
         return state._replace(
             params=unravel(flat),
             mean=mean,
-            moves=pushed(state.moves, moved),
-            bends=pushed(state.bends, bent),
-            pairs=jnp.minimum(state.pairs + useful, self.memory),
+            moves=pushed(state.moves, s),
+            bends=pushed(state.bends, y),
+            pairs=jnp.minimum(state.pairs + keep_pair, self.memory),
             cycle=state.cycle + 1,
         )
 
@@ -127,30 +131,33 @@ class QuasiNewton(MiniBatchMethod):
         bend = problem.loss.curvature_product(
             margins(batch, params), batch.y, margins(batch, change)
         )
-        found = mean_pull(batch, bend, params)
-        return found._replace(w=found.w + problem.penalty.strong_convexity * change.w)
+        loss_product = mean_pull(batch, bend, params)
+        return loss_product._replace(w=loss_product.w + problem.penalty.strong_convexity * change.w)
 
 
 def _precondition(state: QuasiNewtonState, gradient: jax.Array) -> jax.Array:
     """H times a gradient, by the L-BFGS two-loop recursion; ``gradient / L`` without pairs."""
     memory = len(state.moves)
-    there = jnp.arange(memory) >= memory - state.pairs
-    inner = jnp.sum(state.moves * state.bends, axis=1)
-    rho = jnp.where(there, 1 / jnp.where(there, inner, 1.0), 0.0)
+    # The memory fills from the end. Empty slots get rho = 0, so both loops ignore them.
+    is_filled = jnp.arange(memory) >= memory - state.pairs
+    s_dot_y = jnp.sum(state.moves * state.bends, axis=1)
+    rho = jnp.where(is_filled, 1 / jnp.where(is_filled, s_dot_y, 1.0), 0.0)
 
     def back(v, pair):
-        move, bend, rho = pair
-        alpha = rho * dot(move, v)
-        return v - alpha * bend, alpha
+        s, y, rho = pair
+        alpha = rho * dot(s, v)
+        return v - alpha * y, alpha
 
     def forth(v, pair):
-        move, bend, rho, alpha = pair
-        return v + (alpha - rho * dot(bend, v)) * move, None
+        s, y, rho, alpha = pair
+        return v + (alpha - rho * dot(y, v)) * s, None
 
     pairs = (state.moves, state.bends, rho)
     v, alphas = jax.lax.scan(back, gradient, pairs, reverse=True)
-    last = dot(state.bends[-1], state.bends[-1])
-    scale = jnp.where(state.pairs > 0, inner[-1] / jnp.where(last > 0, last, 1.0), state.first)
+    y_dot_y = dot(state.bends[-1], state.bends[-1])
+    scale = jnp.where(
+        state.pairs > 0, s_dot_y[-1] / jnp.where(y_dot_y > 0, y_dot_y, 1.0), state.first
+    )
     v, _ = jax.lax.scan(forth, scale * v, (*pairs, alphas))
     return v
 

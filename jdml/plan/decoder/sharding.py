@@ -155,8 +155,12 @@ def _compute_weight_shards(
         size = math.prod(leaf.shape)
         if stacked:
             assignment = assignments[path.split("/")[1] if len(assignments) > 1 else ""]
+            # Every segment is padded to the number of layers of the largest one.
             size = size // assignment.num_layers * assignment.size * len(assignment.layers)
-        embed = next((entry_to_axes(entry) for entry in spec if "fsdp" in entry_to_axes(entry)), ())
-        gathered_over = tuple(axis for axis in embed if axis in axes)
+        # The parameter is gathered over all axes of the dim that "fsdp" shards.
+        fsdp_dim_axes = next(
+            (entry_to_axes(entry) for entry in spec if "fsdp" in entry_to_axes(entry)), ()
+        )
+        gathered_over = tuple(axis for axis in fsdp_dim_axes if axis in axes)
         shards.append(WeightShard(path, size // num_shards, axes, stacked, gathered_over))
     return tuple(shards)

@@ -47,7 +47,8 @@ class ChipStep:
     @property
     def tokens(self) -> int:
         """The number of tokens on the chip, summed over all micro-batches."""
-        return self.batch // self.layout.samples * (self.seq // self.layout.seq)
+        batch_shards, seq_shards = self.layout.samples, self.layout.seq
+        return self.batch // batch_shards * (self.seq // seq_shards)
 
     @property
     def micro_tokens(self) -> int:
@@ -96,6 +97,7 @@ class ChipStep:
 
     def returns_scattered(self, axes: tuple[str, ...]) -> bool:
         """Checks whether gradients are reduce-scattered, rather than all-reduced and sliced."""
+        # The exception is a 2-D torus on which the axes span more chips than its longest side.
         return self.topology.chip.dims != 2 or self.parts(axes) <= max(self.topology.shape)
 
     @property
@@ -129,6 +131,7 @@ class ChipStep:
         """Number of chunks in which the head is gathered; None if it is gathered at once."""
         config = self.config
         if self.exchanges_rows and is_cut(self.seq, config.vocab_size):
+            # The loss is chunked. Make each chunk of the head at most as large as one layer.
             chunks = math.ceil(config.embed_dim * config.vocab_size / config.num_layer_params)
             return None if self._holds_all_logits else chunks
         return None
@@ -136,8 +139,9 @@ class ChipStep:
     @property
     def loss_chunks(self) -> tuple[int, int]:
         """The pair ``(chunks of a micro-batch's loss, logits per chunk)``."""
-        vocab, vocab_splits = self.config.vocab_size, self.vocab_parts * (self.num_pieces or 1)
-        logits = -(-self.micro_tokens * vocab // vocab_splits)
+        vocab = self.config.vocab_size
+        vocab_splits = self.vocab_parts * (self.num_pieces or 1)
+        logits = -(-self.micro_tokens * vocab // vocab_splits)  # rounded up
         if self._holds_all_logits:
             return 1, logits
         gpu_logits = logits if self.topology.is_gpu else None

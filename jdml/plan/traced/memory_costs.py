@@ -3,6 +3,9 @@
 The search asks for candidate *policies*, each a number of micro-batches with a level of
 rematerialization, and for their estimated memory and slowdown. Only *exact* micro-batch counts are
 chosen, which reproduce the result of the unsplit batch.
+
+A remat level fully recomputes a ``fraction`` of the blocks (layers), and applies the policy
+``others`` to the rest. A *case* is the description of a run that the cost formulas evaluate.
 """
 
 import dataclasses
@@ -41,6 +44,7 @@ class TracedMemoryCosts:
         self._usable, self._gradient_bytes, self._pieces = usable, gradient_bytes, pieces
         self._count = functools.cache(self._best_count)
         self._case = functools.cache(self._make_case)
+        # Both take (micro-batch count, `others`), and return a dict keyed by `fraction`.
         self._memories = functools.cache(lambda *x: self._case(*x).memory_by_fraction(layout))
         self._slowdowns = functools.cache(lambda *x: self._case(*x).slowdown_by_fraction(layout))
 
@@ -49,7 +53,12 @@ class TracedMemoryCosts:
         return MemoryPolicy(count, self.remat_levels[0], self._pieces)
 
     def policies(self, capacity: float, after: MemoryPolicy | None = None) -> list[MemoryPolicy]:
-        """Returns the Pareto-optimal remat levels for one micro-batch count, fastest first."""
+        """Returns the Pareto-optimal remat levels for one micro-batch count, fastest first.
+
+        The count is the fastest that fits in ``capacity`` bytes, or else the user's. With
+        ``after``, only larger counts are considered, and the largest is the fallback; the result is
+        empty if there is none. The level that recomputes most always comes last.
+        """
         if after is None:
             count = self._count(capacity, 0) or self.model.base_case.accumulate
         else:

@@ -44,9 +44,11 @@ Files = Mapping[str, str | bytes]
 Location = str | Path | None
 """The value of an option such as ``--model``."""
 
-_RESULT = "jdml.result.1"
-_BASE_OF, _MARK = "jdml.base-of.1", ".jdml-base-of-"
-_TOKENIZER, _LISTING = "jdml.tokenizer.1", "files.json"
+_RESULT = "jdml.result.1"  # the record's key in the safetensors header
+_BASE_OF = "jdml.base-of.1"  # the key under which a marker file names the dependent run
+_MARK = ".jdml-base-of-"  # the prefix of a marker file's name
+_TOKENIZER = "jdml.tokenizer.1"  # the key of the file names in _LISTING
+_LISTING = "files.json"  # the index of a run's tokenizer folder
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,9 +104,13 @@ def save_result(
       run: The folder with ``checkpoints/``, if it is not ``folder``.
       privacy: The guarantee of a private run.
     """
-    saved = (Checkpointer((run or folder) / x, read_only=True) for x in ("checkpoints", "best"))
-    found = (Record.of_checkpoint(step, x.metadata(step)) for x in saved if step in x.steps())
-    record = dataclasses.replace(next(found, Record(step)), privacy=privacy)
+    checkpointers = (
+        Checkpointer((run or folder) / x, read_only=True) for x in ("checkpoints", "best")
+    )
+    records = (
+        Record.of_checkpoint(step, x.metadata(step)) for x in checkpointers if step in x.steps()
+    )
+    record = dataclasses.replace(next(records, Record(step)), privacy=privacy)
     save_model(model, folder / "model", folder / "adapters", record, dtype, files)
 
 
@@ -119,7 +125,8 @@ def save_model(
 ) -> None:
     """Writes the merged model to ``folder``, and its adapters, if it has any, to ``adapters``.
 
-    Both are complete before any earlier file is replaced.
+    Both are complete before any earlier file is replaced. If a folder must not be overwritten but
+    ``folder`` already holds this checkpoint in this dtype, nothing is written or raised.
 
     Raises:
       ValueError: the model, one of its other ``inputs``, or another run needs what a folder holds.
@@ -131,6 +138,7 @@ def save_model(
         raise ValueError(f"{reason}; move that folder, or give another --out.")
 
     def metadata(record: Record) -> dict[str, str]:
+        # Flag a model whose privacy guarantee was voided.
         mark = {guarantee.FORMAT: guarantee.VOID_MESSAGE} if loss_of(record.privacy) else {}
         return {_RESULT: json.dumps(dataclasses.asdict(record)), **mark}
 
@@ -142,7 +150,8 @@ def save_model(
             for name in (ADAPTER_CONFIG, *companions, TENSORS):
                 (adapters / name).unlink(missing_ok=True)
 
-    files, has_adapters = {**(files or {}), **card(record.privacy)}, any(adapted_layers(model))
+    files = {**(files or {}), **card(record.privacy)}  # the card is PRIVACY.md
+    has_adapters = any(adapted_layers(model))
     contents = [model_contents(model, folder, dtype, files, metadata(record))]
     if has_adapters:
         base = sum_of_bits(model, adapters=False)
@@ -239,9 +248,9 @@ def keep_tokenizer(run: Path, files: Files) -> None:
     With them a checkpoint can be used although ``--template`` or ``--tokenizer`` has moved or
     changed. Call it on every process.
     """
-    small = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
-    small[_LISTING] = as_json({_TOKENIZER: sorted(files)})
-    write_folders(Contents(epath.Path(run / "tokenizer"), _LISTING, small))
+    contents = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
+    contents[_LISTING] = as_json({_TOKENIZER: sorted(files)})
+    write_folders(Contents(epath.Path(run / "tokenizer"), _LISTING, contents))
 
 
 def kept_tokenizer(run: Path) -> dict[str, bytes] | None:

@@ -34,11 +34,11 @@ Data, batch size, mesh and the training method within an island may differ.
 
 # The options that a joining island inherits. The learning rate and the warm-up have computed
 # defaults, so they are inherited through the resolver instead.
-_TAKEN = (
+_INHERITED = (
     *("seed", "optimizer", "momentum", "weight_decay", "clip"),
     *("schedule.decay", "schedule.final_fraction"),
 )
-_TAKEN_BY_FINETUNE = (
+_INHERITED_BY_FINETUNE = (
     *("model", "adapter", "frozen_dtype"),
     *("rank", "targets", "alpha", "dropout", "train_tokens"),
 )
@@ -81,15 +81,20 @@ def common_fields(shape: dict[str, Any]) -> dict[str, Any]:
     Fields added in later releases are omitted at their defaults, because older stores lack them.
     """
 
-    def without(fields: dict[str, Any], usual: Any, first_added: str) -> dict[str, Any]:
-        defaults = json.loads(to_json(usual))
+    def drop_new_defaults(
+        fields: dict[str, Any], default_config: Any, first_added: str
+    ) -> dict[str, Any]:
+        """Drops the fields from ``first_added`` onward that have their default values."""
+        defaults = json.loads(to_json(default_config))
         added = list(defaults)[list(defaults).index(first_added) :]
         return {name: x for name, x in fields.items() if name not in added or x != defaults[name]}
 
-    found = without(shape, TransformerConfig(), "parts")
-    if found["rope_scaling"]:
-        found["rope_scaling"] = without(found["rope_scaling"], RopeScaling(1.0), "beta_fast")
-    return {name: x for name, x in found.items() if name not in _OWN_FIELDS}
+    common = drop_new_defaults(shape, TransformerConfig(), "parts")
+    if common["rope_scaling"]:
+        common["rope_scaling"] = drop_new_defaults(
+            common["rope_scaling"], RopeScaling(1.0), "beta_fast"
+        )
+    return {name: x for name, x in common.items() if name not in _OWN_FIELDS}
 
 
 def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, list[str]]:
@@ -102,34 +107,38 @@ def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, 
       ValueError: the job belongs to the other command or has another dtype of frozen weights, or
         the given options do not go with those of the job.
     """
-    about, where = spec.get("about"), f"The job in {given.islands.store}"
-    if not isinstance(about, dict) or about.get("recipe") not in ("train", "finetune"):
+    job_info = spec.get("about")
+    where = f"The job in {given.islands.store}"
+    if not isinstance(job_info, dict) or job_info.get("recipe") not in ("train", "finetune"):
         # A custom script created the job. Any mismatch is reported when the island joins.
         return given, []
-    if about["recipe"] != command_of(given):
+    if job_info["recipe"] != command_of(given):
         raise ValueError(
-            f"{where} was created by jdml {about['recipe']}; use that command, or another store."
+            f"{where} was created by jdml {job_info['recipe']}; use that command, or another store."
         )
-    there = about["options"]
-    values = _left_out(given, there, (*_TAKEN, *_TAKEN_BY_FINETUNE * given.fine_tuning))
+    job_options = job_info["options"]
+    finetune_names = _INHERITED_BY_FINETUNE if given.fine_tuning else ()
+    values = _left_out(given, job_options, (*_INHERITED, *finetune_names))
     if spec["keep_all"] and not given.islands.keep_all:
         values["islands.keep_all"] = True
     if not given.fine_tuning:
-        values |= _of_pretraining(given, there, config_of(about["model"]))
-    elif there.get("template") == "none":  # a template itself is among the job's files
-        values |= _left_out(given, there, ("template",))
-    words = [as_option(name, value) for name, value in values.items()]
+        values |= _inherit_pretraining_options(given, job_options, config_of(job_info["model"]))
+    elif job_options.get("template") == "none":  # a template itself is among the job's files
+        values |= _left_out(given, job_options, ("template",))
+    arguments = [as_option(name, value) for name, value in values.items()]
     try:
         options = with_values(given, values)
     except ValueError as error:
         raise ValueError(
-            f"{where} has {' '.join(words)}, which causes an error here: {error}"
+            f"{where} has {' '.join(arguments)}, which causes an error here: {error}"
         ) from None
-    if (dtype := there.get("frozen_dtype", options.dtype_of_frozen)) != options.dtype_of_frozen:
+    if (
+        dtype := job_options.get("frozen_dtype", options.dtype_of_frozen)
+    ) != options.dtype_of_frozen:
         raise ValueError(
             f"{where} has --frozen-dtype {dtype}, not {options.dtype_of_frozen}; leave it out."
         )
-    return options, words
+    return options, arguments
 
 
 def _left_out(given: Any, there: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
@@ -138,18 +147,21 @@ def _left_out(given: Any, there: Mapping[str, Any], names: tuple[str, ...]) -> d
     for name in names:
         group, _, last = name.rpartition(".")
         value = (there.get(group, {}) if group else there).get(last)
-        here = operator.attrgetter(name)(given)
-        if is_left_out(here) and value not in (None, [], here):
+        local_value = operator.attrgetter(name)(given)
+        if is_left_out(local_value) and value not in (None, [], local_value):
             if name in ("adapter", "template"):
                 value = Path(str(value))
             values[name] = tuple(value) if isinstance(value, list) else value
     return values
 
 
-def _of_pretraining(
+def _inherit_pretraining_options(
     given: Any, there: Mapping[str, Any], shape: TransformerConfig
 ) -> dict[str, Any]:
-    """Returns the tokenizer and model options to inherit. Default model fields count as omitted."""
+    """Returns the tokenizer and model options to inherit. Default model fields count as omitted.
+
+    ``there`` holds the stored job's options, and ``shape`` is its model configuration.
+    """
     if given.preset or given.published:
         return _left_out(given, there, ("tokenizer", "vocab_size"))
     # The model is inherited field by field, so only the tokenizer and vocabulary size of the job's
@@ -159,16 +171,19 @@ def _of_pretraining(
         "tokenizer": there.get("tokenizer") or there.get("published"),
         "vocab_size": shape.vocab_size if sets_vocabulary else None,
     }
-    values, usual = _left_out(given, tokens, tuple(tokens)), TransformerConfig()
+    values = _left_out(given, tokens, tuple(tokens))
+    defaults = TransformerConfig()
     for name in (field.name for field in dataclasses.fields(shape)):
-        is_open = getattr(given.model, name) == getattr(usual, name) != getattr(shape, name)
-        if is_open and name not in (*_OWN_FIELDS, "vocab_size"):
+        is_omitted = getattr(given.model, name) == getattr(defaults, name)
+        inherits = is_omitted and getattr(defaults, name) != getattr(shape, name)
+        if inherits and name not in (*_OWN_FIELDS, "vocab_size"):
             values[f"model.{name}"] = getattr(shape, name)
     # The default lengths may not fit into a small model.
-    positions = values.get("model.max_seq_len", math.inf)
-    if is_left_out(given.seq_len) and given.seq_len > positions:
-        values["seq_len"] = positions
-    room = positions - max(len(given.prompt.encode()), 1)
-    if given.sample_tokens == type(given).sample_tokens > room:
-        values["sample_tokens"] = max(room, 0)
+    max_seq_len = values.get("model.max_seq_len", math.inf)
+    if is_left_out(given.seq_len) and given.seq_len > max_seq_len:
+        values["seq_len"] = max_seq_len
+    tokens_after_prompt = max_seq_len - max(len(given.prompt.encode()), 1)
+    default_tokens = type(given).sample_tokens
+    if given.sample_tokens == default_tokens and default_tokens > tokens_after_prompt:
+        values["sample_tokens"] = max(tokens_after_prompt, 0)
     return values

@@ -57,32 +57,34 @@ def build_optimizer(
     inner = inner_optimizer(options, rate, momentum)
 
     if method in ("sync", "adasum", "backup"):
-        return optax.chain(_of_gradients(options, workers), clip, inner)
+        return optax.chain(_gradient_exchange(options, workers), clip, inner)
     if method in ADAMS:
         return optax.chain(clip, _compressed_adam(options, rate, num_steps, workers))
     if method == "dgc":  # DGC applies the momentum itself.
         sparsity, values = 1 - options.fraction, codec(options)
         exchange = aggregate.dgc(workers, sparsity, momentum, clip_norm=options.clip, values=values)
         return optax.chain(exchange, inner_optimizer(options, rate, 0.0))
-    content, route = compression(options), topology(options)
+    compressor, all_reduce = compression(options), topology(options)
     if method == "server":  # its optimizer counts pushes, not steps
         inner = inner_optimizer(options, lambda pushes: rate(pushes * every), momentum)
         return aggregate.parameter_server(
-            inner, workers, content, content, every, every, clip_norm=options.clip
+            inner, workers, compressor, compressor, every, every, clip_norm=options.clip
         )
     if method == "admm":
         admm = aggregate.consensus_admm(
-            inner, workers, options.rho, every, codec=content, topology=route
+            inner, workers, options.rho, every, codec=compressor, topology=all_reduce
         )
         return optax.chain(clip, admm)
     if method == "elastic":  # With SGD, the method applies the momentum itself (EAMSGD).
         alpha = options.elasticity or 0.9 / num_workers
         momentum = momentum if options.optimizer == "sgd" else 0.0
-        pull = aggregate.elastic_average(workers, every, alpha, content, route, momentum=momentum)
+        pull = aggregate.elastic_average(
+            workers, every, alpha, compressor, all_reduce, momentum=momentum
+        )
         return optax.chain(clip, inner_optimizer(options, rate, 0.0), pull)
     if method in ("gossip", "push-sum", "choco"):
-        return optax.chain(clip, inner, _among_neighbours(options, workers))
-    return optax.chain(clip, inner, _of_models(options, workers))
+        return optax.chain(clip, inner, _neighbor_exchange(options, workers))
+    return optax.chain(clip, inner, _model_exchange(options, workers))
 
 
 class GradientNormState(NamedTuple):
@@ -123,13 +125,14 @@ def learning_rate(schedule: ScheduleConfig, steps: int) -> optax.Schedule:
 
 def outer_optimizer(options: MethodOptions) -> optax.GradientTransformation:
     """SGD with Nesterov's momentum, which grows during ``--outer-warmup``."""
-    (rate, full), warmup = options.outer_step, options.outer_warmup
-    if not (full and warmup):
-        return optax.sgd(rate, full or None, nesterov=True)
+    (rate, final_momentum), warmup = options.outer_step, options.outer_warmup
+    if not (final_momentum and warmup):
+        return optax.sgd(rate, final_momentum or None, nesterov=True)
 
     def momentum(rounds_before: jax.Array) -> jax.Array:
-        settled = jnp.minimum(1, (rounds_before + 1) / warmup)
-        return 1 - 1 / (1 + settled * full / (1 - full))
+        progress = jnp.minimum(1, (rounds_before + 1) / warmup)
+        # Momentum m amplifies updates by 1 / (1 - m). Increase that factor linearly.
+        return 1 - 1 / (1 + progress * final_momentum / (1 - final_momentum))
 
     return optax.inject_hyperparams(optax.sgd)(rate, momentum, nesterov=True)
 
@@ -187,7 +190,7 @@ def topology(options: MethodOptions) -> str | None:
     return options.topology or ("all_gather" if options.codec in SPARSE else None)
 
 
-def _of_gradients(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
+def _gradient_exchange(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
     """Methods that combine the gradients, before the optimizer."""
     if options.method == "adasum":
         return aggregate.adasum(workers, codec(options))
@@ -197,17 +200,17 @@ def _of_gradients(options: MethodOptions, workers: Workers) -> optax.GradientTra
     return aggregate.mean_gradients(workers, *exchange)
 
 
-def _of_models(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
+def _model_exchange(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
     """Methods that combine all models after a round of local steps."""
     every, (rate, momentum) = options.interval, options.outer_step
     outer = outer_optimizer(options)
     if options.method == "sparse":
         density, delay = options.density or 1 / 32, options.steps_of_delay
         return aggregate.sparse_loco(workers, every, density, outer=outer, delay=delay)
-    content, route = compression(options), topology(options)
+    compressor, all_reduce = compression(options), topology(options)
     # With a warm-up, BMUF is built as DiLoCo below.
     if options.method == "bmuf" and not options.outer_warmup:
-        return aggregate.bmuf(workers, every, momentum, rate, codec=content, topology=route)
+        return aggregate.bmuf(workers, every, momentum, rate, codec=compressor, topology=all_reduce)
     if options.method == "streaming-diloco":
         return aggregate.streaming_diloco(
             workers,
@@ -216,15 +219,17 @@ def _of_models(options: MethodOptions, workers: Workers) -> optax.GradientTransf
             outer,
             delay=options.steps_of_delay,
             mixing=options.mixing or 0.0,
-            codec=content,
-            topology=route,
+            codec=compressor,
+            topology=all_reduce,
             carry=options.mixing is None,
         )
     is_mean = options.method == "local" and rate == 1
-    return aggregate.average_params(workers, every, None if is_mean else outer, content, route)
+    return aggregate.average_params(
+        workers, every, None if is_mean else outer, compressor, all_reduce
+    )
 
 
-def _among_neighbours(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
+def _neighbor_exchange(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
     """Methods that mix the models over a graph."""
     default = "one_peer_exponential" if options.method == "push-sum" else "ring"
     graph = getattr(graphs, options.graph or default)

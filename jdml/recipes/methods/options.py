@@ -153,15 +153,15 @@ class MethodOptions(Options):
     @property
     def steps_of_delay(self) -> int:
         """``--delay``, or the method's default."""
-        usual = min(1, self.interval - 1) if self.method == "streaming-diloco" else 0
-        return usual if self.delay is None else self.delay
+        default = min(1, self.interval - 1) if self.method == "streaming-diloco" else 0
+        return default if self.delay is None else self.delay
 
     @property
     def outer_step(self) -> tuple[float, float]:
-        """Learning rate and momentum of the outer optimizer.
+        """Learning rate and momentum of the outer optimizer, which runs after each round.
 
-        The commands fill in both (:func:`usual_outer_step`). The fixed values are for programs that
-        do not, and for runs that began with them.
+        The commands set both options from :func:`usual_outer_step`. The fallbacks here serve
+        scripts that leave them unset, and resumed runs that were started with these values.
         """
         if self.method == "local":
             return self.outer_rate or 1.0, 0.0
@@ -196,13 +196,14 @@ def usual_outer_step(options: MethodOptions, num_workers: int) -> dict[str, floa
         every = max(every, MOMENTUM_FROM)
     warmup = warmup_rounds(options.interval)
     rate, momentum = outer_settings(num_workers, every, warmup, options.steps_of_delay)
-    found = {"outer_rate": round(rate, 2), "outer_momentum": round(momentum, 2)}
+    defaults = {"outer_rate": round(rate, 2), "outer_momentum": round(momentum, 2)}
     if momentum and options.outer_momentum is None:
-        found["outer_warmup"] = warmup
-    return {name: x for name, x in found.items() if name in METHODS[options.method].settings}
+        defaults["outer_warmup"] = warmup
+    return {name: x for name, x in defaults.items() if name in METHODS[options.method].settings}
 
 
 def _check_settings(options: MethodOptions) -> None:
+    """Rejects method-specific options that the chosen method does not use or support."""
     for name in SETTINGS:
         value = getattr(options, name)
         if value is None or name in METHODS[options.method].settings:
@@ -253,11 +254,11 @@ def _check_codec(options: MethodOptions) -> None:
 
 
 def _check_optimizer(options: MethodOptions) -> None:
-    taken = METHODS[options.method].optimizers
-    if options.optimizer not in taken:
+    supported = METHODS[options.method].optimizers
+    if options.optimizer not in supported:
         raise ValueError(
             f"--method {options.method} does not work with --optimizer {options.optimizer}; use "
-            f"--optimizer {' or '.join(taken)}."
+            f"--optimizer {' or '.join(supported)}."
         )
     if options.momentum is not None and options.optimizer != "sgd":
         raise ValueError(
@@ -291,6 +292,7 @@ def run_name(options: MethodOptions) -> str:
 
 
 def _codec_words(options: MethodOptions) -> list[str]:
+    """Returns the codec's name, its main setting if any, and ``ef`` for error feedback."""
     name = options.codec_in_use
     if name == "none":
         return []

@@ -37,11 +37,14 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
     resumed, the extensions (islands and privacy), and the default rules.
 
     Attributes:
+      given: The user's options, completed by the extensions.
+      resolver: Collects the chosen values and their reasons; its ``options`` include them.
       begun: The metadata of the run that is being resumed; None for a new run.
       model_config, data, files: As in :class:`Job`; the rules set and refine them.
       max_length: As in :class:`RunMetadata`.
       extensions: The optional features that are in use.
-      allows_selection, hides_data: As in :class:`Extension`, for all of them together.
+      allows_selection: Whether all extensions allow selecting a model by its validation loss.
+      hides_data: Whether any extension keeps the data private; see :class:`Extension`.
     """
 
     model_config: TransformerConfig
@@ -71,6 +74,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         resolver = self.resolver
         devices = self.devices
         extensions = self.extensions
+        # 1. Choose the mesh and the options that do not depend on the data.
         self.model_config = self.read_model_config()
         for extension in extensions:
             extension.choose_first(resolver, self.model_config)
@@ -79,6 +83,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         # Reject an invalid mesh before reading the data.
         batch_multiple(resolver.options, devices, shape=self.model_config)
 
+        # 2. Read the data, then choose the batch size and how to fit it into memory.
         self.read_data(scratch)
         for extension in extensions:
             self.data = extension.prepare_data(self.data)
@@ -91,24 +96,27 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
             resolver, self.model_config, devices, self.data.seq_len
         )
 
+        # 3. Choose the number of steps, and what depends on it. If jobs may read shards of the
+        # data, which are not packed tightly, count the steps without tight packing.
         packed = self._packed_data()
         if not any(x.divides_data for x in extensions):
             self.data = packed
         data = self.data
         batch = layout.batch
         mix = resolver.options.source_weights
-        shares = passes_per_step(data, batch, mix)
-        fewest = self.choose_steps(layout, one_pass=round(1 / min(shares), 6))
+        epochs_per_step = passes_per_step(data, batch, mix)  # for each data source
+        min_steps = self.choose_steps(layout, one_pass=round(1 / min(epochs_per_step), 6))
         epochs = self.given.epochs
         steps_per_epoch = functools.partial(data.steps_per_epoch, batch, mix)
         seed = resolver.options.seed
         num_steps = data.steps_of(epochs, batch, mix, seed) if epochs else resolver.options.steps
         for extension in extensions:
-            num_steps = extension.length(resolver, num_steps, steps_per_epoch, fewest)
-        self._choose_selection(num_steps, 1 / max(shares))
+            num_steps = extension.length(resolver, num_steps, steps_per_epoch, min_steps)
+        self._choose_selection(num_steps, 1 / max(epochs_per_step))
         self.choose_schedule(layout, num_steps)
         defaults.choose_outer_step(resolver, layout.num_workers)
 
+        # 4. Build the job.
         options = resolver.options
         metadata = dataclasses.replace(
             RunMetadata.of_options(options, num_steps, resolver.reasons),
@@ -130,7 +138,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
             num_steps=num_steps,
             seed=options.seed,
             metadata=metadata,
-            passes=[num_steps * x for x in shares],
+            passes=[num_steps * x for x in epochs_per_step],
             notes=resolver.lines(),
             extensions=extensions,
         )
@@ -148,6 +156,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         return self.data
 
     def _choose_selection(self, num_steps: int, one_pass: float) -> None:
+        """Chooses ``--best`` and ``--early-stopping``; ``one_pass`` is the steps per epoch."""
         begun = self.begun
         is_possible = self.allows_selection
         if begun and begun.best and begun.validation != validation_fingerprint(self.data):

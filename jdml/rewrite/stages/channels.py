@@ -61,6 +61,7 @@ class MessageLayout:
         # Peers are the corresponding variables of identical segments. They must share a channel.
         peers: list[tuple[Var, ...]] = []
         for variant in variants:
+            # Each `xs` holds the same result of every segment in the variant.
             results = zip(*(segment.results for segment in variant), strict=True)
             written = [xs for xs in results if not last_read.keys().isdisjoint(xs)]
             self.writes |= {segment: [xs[i] for xs in written] for i, segment in enumerate(variant)}
@@ -75,6 +76,8 @@ class MessageLayout:
         self.slots: dict[Var, int] = {}
         self._channel_indices: dict[Var, int] = {}
         self._channels: list[_Channel] = []
+        # Activations that are linked as peers share a channel. Each takes the first slot that is
+        # free throughout its live range, or else a new slot.
         for group in find_components(list(live_ranges), peers):
             slots: list[set[int]] = []
             for x in group:

@@ -17,7 +17,8 @@ table[ids]`` becomes::
 
 A *contraction* is a matmul, a convolution or an embedding lookup. An array's *default layout* is
 its sharding between contractions, and its *compute layout* is its sharding during one. A *dimension
-group* is a set of array dimensions that must be sharded together.
+group* is a set of array dimensions that must be sharded together. A layout maps each batch axis of
+the mesh to the dimension group that it shards, so an empty layout is replicated over those axes.
 """
 
 import functools
@@ -63,7 +64,7 @@ class ActivationConstraints:
                 if self._is_small_batch and contraction.kind != "lookup":
                     layouts = [compute_layout]
                 elif self._is_reduce_scattered(array, contraction):
-                    layouts.pop()
+                    layouts.pop()  # Only the default layout remains.
                 constraints[array] = self._make_specs(array, *layouts)
             elif (
                 compute_layout

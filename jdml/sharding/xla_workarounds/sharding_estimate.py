@@ -54,14 +54,17 @@ class ShardingEstimate:
         self.sizes = sizes
         self.dim_groups = graph.get_dim_groups()
         self.batch_axes = tuple(axis for axis in batch_axes if axis in sizes)
+        # The layouts of weights, constrained arrays, and arrays that inherit a layout from them.
         self._known: dict[GraphArray, _PartialLayout] = {}
         self._weights_by_group: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
+        # For each dimension group, the first non-batch axes that were seen to shard it.
         self._group_axes: dict[DimId, Axes] = {}
         for weight, spec in zip(graph.weights, weight_specs, strict=True):
             self._known[weight] = self._spec_to_partial_layout(weight, spec)
             self.propagate(weight, self._known[weight])
             for group in self.dim_groups.get_groups(weight):
                 self._weights_by_group[group].append(weight)
+        # Keep the evidence from weights apart, because it takes precedence in get_layout.
         self._group_axes_in_weights = dict(self._group_axes)
         for array, spec in graph.constraints:
             self._known.setdefault(array, self._spec_to_partial_layout(array, spec))
@@ -132,6 +135,7 @@ class ShardingEstimate:
         for operand, result, node in reversed(links):
             if result in self._known and operand not in self._known:
                 forward = node.params["permutation"] if node.name == "transpose" else ()
+                # Invert the permutation of a transpose.
                 order = [forward.index(position) for position in range(len(forward))]
                 self._known[operand] = self._transfer_layout(result, operand, order)
 

@@ -51,8 +51,8 @@ class MetricsLog:
         self._file: _DiskFile | _BucketFile | None = None
         self._lock: Path | None = None
         self._trackers = trackers if write else ()
-        self._failed: set[type] = set()
-        self._has_warned = False
+        self._failed: set[type] = set()  # the tracker classes whose failure has been logged
+        self._has_warned = False  # about a failed write
         if self.path is not None:
             self.rows = _read_up_to(resume_step, self.path)
             if write:
@@ -156,6 +156,7 @@ class _DiskFile:
             while written < len(self._pending):
                 written += self._file.write(memoryview(self._pending)[written:])
         finally:
+            # If a write failed mid-line, remove the partial line from the file and keep it pending.
             complete = self._pending.rfind(b"\n", 0, written) + 1
             del self._pending[:complete]
             if complete < written:

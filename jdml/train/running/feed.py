@@ -69,6 +69,9 @@ class BatchFeed:
 
     If the data fails or ends in one process, all processes raise, so they can still save together.
 
+    Inside ``track_position``, the loop gets a group of batches from ``next``, and calls
+    ``mark_used`` for each batch that it trains on. This advances the position that a save stores.
+
     Args:
       data: The result of :func:`jdml.train.running.loaders.make_resumable`.
       progress: Bookkeeping that is saved along with the data position.
@@ -101,20 +104,21 @@ class BatchFeed:
         self.may_read_ahead = self._loader is not None and is_safe_to_prefetch(self._loader.source)
         if self._placer.is_active:
             self.may_read_ahead = all(all_gather(self.may_read_ahead, "the kind of its data"))
-        self._prefetched: _PendingBatches = []
-        self._failure: BaseException | None = None
-        self._largest_bytes = 1
+        self._prefetched: _PendingBatches = []  # read early, for the next call of next()
+        self._failure: BaseException | None = None  # deferred to the next call of next()
+        self._largest_bytes = 1  # the size of the largest batch so far, which limits a group
         # The data position before each batch that has been read but not yet trained on.
         self._unused_positions = collections.deque[Callable[[], Any]]()
-        self._has_host_arrays = False
-        self._is_first = True
+        self._has_host_arrays = False  # whether the latest batches had any non-global leaf
+        self._is_first = True  # until the first group is placed
         self._logged_messages: list[str] = []  # from the loaders; only process 0 prints them
         # An iterator that implements state() and restore() checks its batch size itself.
         self._saves_batch_sizes = isinstance(data, ResumableLoader | NumberedBatches)
+        # The sizes from the checkpoint; cleared once the first batch has been compared with them.
         self._saved_batch_sizes: set[int] = (
             data.saved_batch_sizes if self._saves_batch_sizes else set()
         )
-        self._batch_sizes: set[int] = set()
+        self._batch_sizes: set[int] = set()  # the global batch sizes to save with the position
         if self._loader is not None:
             if has_checkpoints and not self._loader.has_position:
                 log("the position in these batches cannot be saved, so a resume starts them again")
@@ -140,7 +144,8 @@ class BatchFeed:
         with self._placer.reading(
             local_steps.get_independent_groups(count) if local_steps else None
         ):
-            pending, self._prefetched = self._prefetched or self._start_placement(count), []
+            pending = self._prefetched or self._start_placement(count)
+            self._prefetched = []
         group: list[PlacedBatch] = []
         try:
             for finish, epoch in pending:
@@ -243,7 +248,10 @@ class BatchFeed:
         return lambda: bookmark() | sizes | {"same_batches": is_same}
 
     def _start_placement(self, count: int, is_early: bool = False) -> _PendingBatches:
-        """Reads up to ``count`` batches, and starts the vote on them."""
+        """Reads up to ``count`` batches, and starts the vote on them.
+
+        An error while reading goes into the vote and gets a final entry, whose function raises.
+        """
         # A process that has no batch must still vote if the others do.
         must_vote = self._loader is not None or self._has_host_arrays or self._is_first
         batches, epochs, error = list[PyTree](), [], None
@@ -268,6 +276,7 @@ class BatchFeed:
         return list(zip(finishers, epochs, strict=True))
 
     def _bookmark(self) -> Callable[[], Any]:
+        """Captures the source's current position, and returns a function that retrieves it."""
         if self._loader is not None:
             return self._loader.bookmark()
         position = copy.deepcopy(self._data.state())

@@ -16,7 +16,9 @@ from jdml.train.saving.state_match import StateMatch
 from jdml.train.saving.worker_layouts import is_below
 
 _METRIC_FIELDS = {"metrics"}
+# Matches a repr such as "Codec(a=1, b=2)", and captures the class name and the arguments.
 _CALL = re.compile(r"(\w+)\((\w+=.*)\)")
+# Matches one "name=value", whose value may be a tuple or a nested call.
 _FIELD = re.compile(r"\w+=(?:\w*\(.*\)|[^,]+)")
 
 
@@ -24,6 +26,7 @@ def describe_worker_changes(
     conversion: RestorePlan, saved_workers: int, num_workers: int
 ) -> Iterator[str]:
     """Yields a message on how per-worker arrays were redistributed, if they were."""
+    # Each redistributed leaf is either sliced among the workers, a residual, or averaged.
     redistributed = {path: x for path, x in conversion.sources.items() if x.is_redistributed}
     sliced = {
         path
@@ -33,7 +36,7 @@ def describe_worker_changes(
     residuals = {path for path in redistributed.keys() - sliced if path in conversion.residuals}
     averaged = [redistributed[path] for path in redistributed.keys() - sliced - residuals]
     # The parameters may come from the former method's result instead.
-    models = "models and " * any(is_below(x.path, ["params"]) for x in averaged)
+    models = "models and " if any(is_below(x.path, ["params"]) for x in averaged) else ""
     mean = f"the mean of the former workers' {models}optimizer states"
     effects = {
         f"each resumes from {mean if saved_workers > 1 else 'the saved state'}": averaged,
@@ -71,6 +74,7 @@ def describe_method_changes(match: StateMatch) -> Iterator[str]:
         lost = sorted(fields_below(method.path, match.unused) - _METRIC_FIELDS)
         state = f", and without {quoted(lost, 8)} of its state" if lost else ""
         yield f"the run resumes without {method.name}{state}"
+    # Check whether a leaf outside the optimizer state is restored from inside the saved one.
     if any(
         chain.in_opt_state(x.path)
         for path, x in match.sources.items()

@@ -75,12 +75,15 @@ def find_moment_transfer(
     """
     method_paths = {x.path for x in new if x.name in _ADAM_METHODS}
     receivers = [x for x in entries if x.path in method_paths or x.name == "ScaleByAdamState"]
+    # Map each saved state's path to its method, or to None for Optax's Adam, which is recognized by
+    # its fields.
     donors: dict[str, SavedMethod | None] = {
         x.path: x for x in replaced if x.path and x.name in _ADAM_METHODS
     }
     prefixes = (path.removesuffix("/count") for path in unused if path.endswith("/count"))
     donors |= {x: None for x in prefixes if fields_below(x, unused) == {"count", "mu", "nu"}}
     for entry, (prefix, former) in zip(receivers, donors.items(), strict=False):
+        # Map current paths to saved ones. The step count is "steps" in a method, "count" in Optax.
         count = f"{entry.path}/{'steps' if entry.path in method_paths else 'count'}"
         paths = {count: f"{prefix}/{'steps' if former else 'count'}"}
         paths |= {

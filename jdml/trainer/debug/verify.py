@@ -6,6 +6,9 @@
 3. Run the reference (:mod:`.reference`) from the same inputs, and compute relative errors.
 4. If an error is large, *probe* whether rounding explains it, by rerunning the reference with
    slightly perturbed weights (:mod:`.rounding`).
+
+A ``Task`` holds the loss, the optimizer, the batch shapes and the options from which a step is
+built. *Workers* are data-parallel replicas, and a *codec* compresses what devices send.
 """
 
 import dataclasses
@@ -120,6 +123,8 @@ def _compare(
     planned = state.planner.step_for(batch)
     if reference.optimizer is None:
         planned = build_step(_without_update(planned.task), planned.plan)
+    # The verdict uses a step without FSDP or pipeline codecs. If the real step has one, it runs
+    # too, and its gradient errors are reported separately.
     exact = _without_codecs(planned)
     run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
     start, actual = run(exact)
@@ -188,7 +193,16 @@ class _ReferenceComparison:
     def widen_tolerances(
         self, tolerances: RoundingTolerances, epsilon: float, unrounded: set[str]
     ) -> tuple[str, ...]:
-        """Probes until rounding explains the step's errors; returns the undecided arrays' names."""
+        """Widens ``tolerances`` in place, by probing until rounding explains the step's errors.
+
+        Args:
+          tolerances: The step's error and its limit, for each array.
+          epsilon: The relative size of the perturbations.
+          unrounded: The paths of weights that are perturbed only by float32's rounding error.
+
+        Returns:
+          The names of the *undecided* arrays, whose errors are tolerated but too large to trust.
+        """
         start, step_distances = self._start, self._distances(self._actual)
         for seed in range(1, _MAX_PROBES + 1):
             params = perturb(start.params, epsilon, seed, unrounded)
@@ -223,8 +237,8 @@ def _iter_scopes(
     planned, loss = state.planned_step, state.task.model_loss
     full_task = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
-    means = _find_worker_means(full_task)
-    has_codec = any(x.codec is not None for x in means or ())
+    mean_calls = _find_worker_means(full_task)
+    has_codec = any(x.codec is not None for x in mean_calls or ())
     for task, rewrite, notes in _iter_smaller_references(full_task, planned):
         stateless = task.replace(
             optimizer=optax.identity(), has_workers=False, per_worker_reason=None
@@ -234,13 +248,15 @@ def _iter_scopes(
             optimizer, num_workers = None, _num_reference_workers(planned)
             if (num_workers or 1) > 1:
                 notes.append("loss and state of the whole batch, as workers draw their own numbers")
+            # Updated weights are compared only if the reference gets an optimizer. Every other
+            # branch notes why it gets none.
             if task.options.privacy is not None:
                 notes.append("the clipping, the noise and the updated weights of the private step")
-            elif means is None:
+            elif mean_calls is None:
                 notes.append("what the workers exchange, and their updated weights")
             # The effect of transforming gradients before their mean would be indistinguishable from
             # the codec's error.
-            elif has_codec and not all(x.is_first for x in means):
+            elif has_codec and not all(x.is_first for x in mean_calls):
                 notes.append(
                     "the updated weights, because the chain changes each worker's gradient before "
                     "mean_gradients; clipping and Adam belong after it"
@@ -276,12 +292,13 @@ def _iter_smaller_references(
     """
     yield task, lambda function: function, []
     full_size, notes = task.batch_size, []
-    unit = count_shards(get_batch_axes(planned.mesh), planned.mesh)
+    # Each smaller batch must still split evenly into shards and micro-batches.
+    batch_multiple = count_shards(get_batch_axes(planned.mesh), planned.mesh)
     if (pipeline := planned.plan.stages.value) is not None:
-        unit *= pipeline.micro_batches * task.accumulate
+        batch_multiple *= pipeline.micro_batches * task.accumulate
     elif task.options.loss_per_part or not task.whole_batch:
-        unit *= task.accumulate
-    while (half := task.batch_size // (2 * unit) * unit) > 0:
+        batch_multiple *= task.accumulate
+    while (half := task.batch_size // (2 * batch_multiple) * batch_multiple) > 0:
         smaller = task.replace(batch=_resize_batch(task, half))
         try:
             _ = smaller.jaxpr
@@ -368,6 +385,7 @@ def _run_step(
     """
     loss, (params, model_state) = state.task.model_loss, state.weights()
     init_state, step = make_gradient_reporting_step(planned.step)
+    # Reuse the current optimizer state only if there is one and the updates are compared.
     live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
     opt_state = live.opt_state if live is not None and updates else None
 
@@ -384,6 +402,7 @@ def _run_step(
 
     new, metrics, scale = _take_step(step, copy_state, batch)
     num_workers = planned.mesh.shape[WORKERS] if planned.task.loss_per_worker else 1
+    # Recreate the random keys that the step used, so that the reference draws the same numbers.
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
 
@@ -397,13 +416,17 @@ def _run_step(
         state_arrays = {path: x for path, x in state_arrays.items() if not is_key(x)}
     weights = _leaves_by_path(place(step.with_frozen(new_params))) if updates else {}
     metrics = _leaves_by_path(place(metrics))
-    average = loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
+    moving_average = (
+        loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
+    )
     if opt_state is not None:  # the reference is one worker
-        leaves, flags = map(jax.tree.leaves, (place(opt_state), step.per_worker.opt_state))
+        leaves, per_worker_flags = map(
+            jax.tree.leaves, (place(opt_state), step.per_worker.opt_state)
+        )
         with jax.set_mesh(None):
             opt_state = [
                 mean_over_dim_0(x) if per_worker else x
-                for x, per_worker in zip(leaves, flags, strict=True)
+                for x, per_worker in zip(leaves, per_worker_flags, strict=True)
             ]
     start = ReferenceInputs(
         place(params),
@@ -414,7 +437,7 @@ def _run_step(
         place(update_key),
         place(np.float32(scale)),
         gradients if updates else {},
-        place(LossExtras(loss.get_step(model_state), average)),
+        place(LossExtras(loss.get_step(model_state), moving_average)),
     )
     return start, StepOutcome(metrics.pop("loss"), metrics, gradients, state_arrays, weights)
 
@@ -434,6 +457,7 @@ def _take_step(
             # The real step gives its own warnings, and here the comparison shows what they mean.
             warnings.simplefilter("ignore", UserWarning)
             state, metrics = jax.block_until_ready(step(step.stacked(state), batch))
+        # The step lowers the scale after an overflow. The next attempt starts from that scale.
         if not has_scale or float(reduced_scale := state.opt_state.loss_scale) >= scale:
             return step.unstacked(state), metrics, scale
 

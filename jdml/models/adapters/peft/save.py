@@ -95,6 +95,9 @@ def adapter_contents(
     folder = destination(path, "save_adapters", CONFIG, "peft_type")
     check_no_worker_dim(model, "save_adapters")
     check_names(files or (), "save_adapters", CONFIG)
+
+    # Convert the LoRA factors. `stored` maps parameter paths to their Hugging Face tensors. All
+    # adapters get one rank and scale: the factors are zero-padded, and B absorbs the scale ratio.
     stored = tensors_of(model)
     layers = linear_layers(stored)
     adapters = [_joined(model, kernels) for kernels in layers]
@@ -105,54 +108,66 @@ def adapter_contents(
     modules: dict[str, dict[str, bool]] = {}
     for kernels, adapter in zip(layers, adapters, strict=True):
         tensor = next(iter(kernels.values()))
-        for place, name in tensor.names.items():
-            modules.setdefault(_ending(tensor.name), {})[_in_decoder(name)] = bool(adapter)
+        for stack_index, name in tensor.names.items():
+            modules.setdefault(_name_in_layer(tensor.name), {})[_name_in_decoder(name)] = bool(
+                adapter
+            )
             if adapter:
-                a = adapter.a[place]
-                b = adapter.b[place] * (adapter.scale / scale if scale else 1)
+                a = adapter.a[stack_index]
+                b = adapter.b[stack_index] * (adapter.scale / scale if scale else 1)
                 module = BEFORE + module_of(name, model)
                 padding = (0, rank - len(b))
                 tensors[f"{module}.lora_A.weight"] = np.pad(a.T, [padding, (0, 0)])
                 tensors[f"{module}.lora_B.weight"] = np.pad(b.T, [(0, 0), padding])
+
+    # List PEFT's target modules, by suffix if every module with that suffix has an adapter.
     targets: list[str] = []
-    for ending, is_adapted in modules.items():
+    for suffix, is_adapted in modules.items():
         # If only some stacks of a decoder have an adapter, each of their layers is named.
-        targets += [ending] if all(is_adapted.values()) else filter(is_adapted.get, is_adapted)
+        targets += [suffix] if all(is_adapted.values()) else filter(is_adapted.get, is_adapted)
     config = _config(model, targets, rank, scale)
-    for where in model.origin.replaced if model.origin else ():
-        layout = stored[tuple(where.split("/"))]
+
+    # Add the full weights that load_adapters replaced.
+    for param_path in model.origin.replaced if model.origin else ():
+        layout = stored[tuple(param_path.split("/"))]
         module = module_of(layout.name, model)
         if module in targets:
             module += ".base_layer"
         else:
             config.setdefault("modules_to_save", []).append(module.rpartition(".")[2])
-        value = host_copy(at_path(model, tuple(where.split("/"))).get_value())
+        value = host_copy(at_path(model, tuple(param_path.split("/"))).get_value())
         tensors[f"{BEFORE}{module}.weight"] = value.transpose(layout.places)
+
+    # Add the trained rows of individual tokens.
     for table, layer in (EMBEDDING, model.embed), (HEAD, model.head):
         if isinstance(tokens := getattr(layer, "lora", None), TokenRows):
             module = module_of(stored[table].name, model)
             config.setdefault("trainable_token_indices", {})[module.rpartition(".")[2]] = tokens.ids
             tensors[BEFORE + module + TOKEN_ROWS] = host_copy(tokens.rows.get_value())
-    small: dict[str, bytes] = {}
+
+    # Collect the files besides the weights, and the files of an earlier export to remove.
+    small_files: dict[str, bytes] = {}
     header = dict(metadata or {})
-    earlier = list[str]()
+    removable = list[str]()
     if files is not None and jax.process_index() == 0:
         existing = [TENSORS] if (folder / TENSORS).exists() else []
-        small, earlier = replaceable(folder, existing, companions_of(model.origin, files)[0])
-        header |= metadata_of(small)
-    small[CONFIG] = as_json(config)
+        small_files, removable = replaceable(
+            folder, existing, companions_of(model.origin, files)[0]
+        )
+        header |= metadata_of(small_files)
+    small_files[CONFIG] = as_json(config)
     weights = {name: Tensor(x.shape, np.float32, x.view) for name, x in tensors.items()}
-    return Contents(folder, CONFIG, small, {TENSORS: weights}, header, earlier)
+    return Contents(folder, CONFIG, small_files, {TENSORS: weights}, header, removable)
 
 
-def _in_decoder(tensor: str) -> str:
+def _name_in_decoder(tensor: str) -> str:
     """The name of a tensor's module within the decoder."""
     return tensor.removesuffix(".weight").removeprefix("model.")
 
 
-def _ending(tensor: str) -> str:
+def _name_in_layer(tensor: str) -> str:
     """Returns the name of a tensor's module within its layer, such as ``self_attn.q_proj``."""
-    return _in_decoder(tensor).rpartition("{layer}.")[2]
+    return _name_in_decoder(tensor).rpartition("{layer}.")[2]
 
 
 def _joined(model: Transformer, kernels: Tensors) -> Adapter | None:
@@ -168,6 +183,7 @@ def _joined(model: Transformer, kernels: Tensors) -> Adapter | None:
         stacked = a.shape[: -layer.num_inputs - 1]
         rank = a.shape[-1]
         a = a.reshape(*stacked, -1, rank)[..., : num_inputs_of(stored), :]  # without padding
+        # Widen B to all outputs of the fused layer, with zeros for the other kernels' columns.
         wide = np.zeros((*stacked, rank, outputs), np.float32)
         wide[..., columns] = b.reshape(*stacked, rank, -1)[..., : len(columns)]
         factors.append((a, wide))
@@ -184,9 +200,10 @@ def _joined(model: Transformer, kernels: Tensors) -> Adapter | None:
 def _config(model: Transformer, modules: list[str], rank: int, scale: float) -> dict[str, Any]:
     """The fields of ``adapter_config.json``."""
     origin = model.origin
-    base, revision = origin.hub or (origin.path, None) if origin else (None, None)
+    base, revision = (origin.hub or (origin.path, None)) if origin else (None, None)
     targets: list[str] | str = sorted(modules)
     if origin and origin.part:  # the other parts have layers of the same names
+        # In a multimodal model, match the targets only at the top level or inside the decoder.
         targets = rf"(model\.{origin.part}\.(.*\.)?)?({'|'.join(map(re.escape, targets))})"
     return {
         "peft_type": "LORA",

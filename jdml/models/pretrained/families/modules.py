@@ -2,6 +2,9 @@
 
 Each function returns a dict from a parameter's path in jdml's decoder to the name and layout of the
 Hugging Face tensor that stores it. A ``Stack`` is a group of layers with the same structure.
+
+In ``Stored(name, dims, order)``, ``dims`` is the shape in the checkpoint, and ``order`` gives the
+stored dim for each dim of the parameter, so ``(1, 0)`` is a transpose.
 """
 
 from jdml.models.transformer.config import TransformerConfig
@@ -36,10 +39,10 @@ def norms(c: TransformerConfig) -> Tensors:
             "attention_post_norm": "post_attention_layernorm",
             "mlp_post_norm": "post_feedforward_layernorm",
         }
-    found: Tensors = {}
+    tensors: Tensors = {}
     for role, name in names.items():
-        found |= norm((role,), LAYER + name, c.embed_dim)
-    return found
+        tensors |= norm((role,), LAYER + name, c.embed_dim)
+    return tensors
 
 
 def attention(stack: Stack) -> Tensors:
@@ -50,17 +53,19 @@ def attention(stack: Stack) -> Tensors:
         head_counts |= dict.fromkeys(
             ["key"] if stack.keys_as_values else ["key", "value"], c.num_kv_heads
         )
-    found: Tensors = {}
+    tensors: Tensors = {}
     for role, number in head_counts.items():
-        heads, name = (number, c.head_dim), module + role[0]
-        is_gated, bias = role == "query" and c.parts.attention_gate, c.biases != "none"
+        heads = (number, c.head_dim)
+        name = module + role[0]  # q, k or v
+        is_gated = role == "query" and c.parts.attention_gate
+        bias = c.biases != "none"
         outputs = (number, 2 * c.head_dim) if is_gated else heads
-        found |= linear(("attention", role), f"{name}_proj", c.embed_dim, outputs, bias)
+        tensors |= linear(("attention", role), f"{name}_proj", c.embed_dim, outputs, bias)
         if c.query_key_norm and role != "value":
             size = heads if c.parts.norm_across_heads else c.head_dim
-            found |= norm(("attention", f"{role}_norm"), f"{name}_norm", size)
+            tensors |= norm(("attention", f"{role}_norm"), f"{name}_norm", size)
     heads, bias = (c.num_heads, c.head_dim), c.biases == "all"
-    return found | linear(("attention", "out"), f"{module}o_proj", heads, c.embed_dim, bias)
+    return tensors | linear(("attention", "out"), f"{module}o_proj", heads, c.embed_dim, bias)
 
 
 def mlp(c: TransformerConfig, path: Path = ("mlp",), name: str = "mlp", width: int = 0) -> Tensors:
@@ -81,21 +86,22 @@ def experts(
     """Maps a mixture with separate tensors per expert; ``kernels`` names gate, up and down."""
     embed, hidden, module = c.embed_dim, c.mlp_dim, f"{LAYER}{name}."
     router = Stored(f"{module}gate.weight", (c.num_experts or 0, embed), (1, 0))
-    found: Tensors = {("mlp", "router"): router}
+    tensors: Tensors = {("mlp", "router"): router}
     for role, kernel in zip(("gate", "up", "down"), kernels, strict=True):
         shape = (embed, hidden) if role == "down" else (hidden, embed)
-        found["mlp", role] = Stored(f"{module}experts.{{expert}}.{kernel}.weight", shape, (1, 0))
+        tensors["mlp", role] = Stored(f"{module}experts.{{expert}}.{kernel}.weight", shape, (1, 0))
     if c.shared_experts:
-        found |= mlp(c, ("mlp", "shared"), f"{name}.shared_expert", c.shared_experts * hidden)
+        tensors |= mlp(c, ("mlp", "shared"), f"{name}.shared_expert", c.shared_experts * hidden)
     if c.shared_gate:
         gate = Stored(f"{module}shared_expert_gate.weight", (1, embed), (1, 0))
-        found["mlp", "shared_gate"] = gate
-    return found
+        tensors["mlp", "shared_gate"] = gate
+    return tensors
 
 
 def fused_experts(c: TransformerConfig, name: str) -> Tensors:
     """Maps the kernels of all experts to ``gate_up_proj`` and ``down_proj`` in module ``name``."""
     number, embed, hidden = c.num_experts or 0, c.embed_dim, c.mlp_dim
+    # The tensor is viewed as [experts, 2, hidden, embed]; part=(1, i) selects index i of dim 1.
     both, dims = f"{LAYER}{name}.gate_up_proj", (number, (2, hidden), embed)
     return {
         ("mlp", "gate"): Stored(both, dims, (0, 3, 2), part=(1, 0)),

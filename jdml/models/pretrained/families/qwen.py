@@ -1,4 +1,9 @@
-"""Converts the Hugging Face configurations of Qwen2, 2.5 and 3, both dense and with experts."""
+"""Converts the Hugging Face configurations of Qwen2, 2.5 and 3, both dense and with experts.
+
+The ``_read_*`` functions turn the fields of ``config.json`` into arguments of
+``TransformerConfig``, and ``_write_*`` do the reverse. ``f.take(name, default)`` also marks a field
+as handled, so it is called for ignored fields too. ``f.only`` rejects unsupported values.
+"""
 
 from typing import Any
 
@@ -21,8 +26,9 @@ def _window(f: Fields) -> int | None:
 
 
 def _read_dense(f: Fields) -> dict[str, Any]:
-    found, first = read_silu(f), f.take("max_window_layers", 28)
-    return found | read_windows(f, _window(f), found["num_layers"], lambda n: n >= first)
+    config = read_silu(f)
+    first_windowed = f.take("max_window_layers", 28)
+    return config | read_windows(f, _window(f), config["num_layers"], lambda n: n >= first_windowed)
 
 
 def _write_dense(c: TransformerConfig) -> dict[str, Any]:
@@ -68,12 +74,13 @@ def _write_mixture(c: TransformerConfig) -> dict[str, Any]:
 
 
 def _read_qwen2_moe(f: Fields) -> dict[str, Any]:
-    found, last = read_silu(f) | _read_mixture(f, 60), f.take("max_window_layers", 28)
-    found |= read_windows(f, _window(f), found["num_layers"], lambda n: n % 2 == 0 and n < last)
-    shared, width = f.take("shared_expert_intermediate_size", 5632), found["mlp_dim"]
+    config = read_silu(f) | _read_mixture(f, experts=60)
+    end = f.take("max_window_layers", 28)
+    config |= read_windows(f, _window(f), config["num_layers"], lambda n: n % 2 == 0 and n < end)
+    shared, width = f.take("shared_expert_intermediate_size", 5632), config["mlp_dim"]
     if shared % width:
         f.refuse("shared_expert_intermediate_size", shared, f"a multiple of {width}")
-    return found | {
+    return config | {
         "attention_bias": "qkv" if f.take("qkv_bias", True) else "none",
         "shared_experts": shared // width,
         "shared_gate": shared > 0,
@@ -90,9 +97,9 @@ def _write_qwen2_moe(c: TransformerConfig) -> dict[str, Any]:
 def _read_qwen3_moe(f: Fields) -> dict[str, Any]:
     f.take("max_window_layers", None)
     f.take("use_qk_norm", None)  # this family always has these norms
-    found = read_silu(f) | _read_mixture(f, 128) | read_attention_bias(f)
-    found |= read_windows(f, _window(f), found["num_layers"], lambda n: True)
-    return found | {"query_key_norm": True}
+    config = read_silu(f) | _read_mixture(f, experts=128) | read_attention_bias(f)
+    config |= read_windows(f, _window(f), config["num_layers"], lambda n: True)
+    return config | {"query_key_norm": True}
 
 
 def _write_qwen3_moe(c: TransformerConfig) -> dict[str, Any]:

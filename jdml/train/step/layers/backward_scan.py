@@ -88,23 +88,25 @@ def consuming_scan(
             (carry, y), pullback = _vjp_of_floats(apply, (shared, carry, weights, x))
             return carry, (y, _strip_inputs(pullback, (shared, weights, x)))
 
-        carry, (ys, stored) = plain_scan(loop_body, carry, params, xs, unroll)
-        return (carry, ys), (shared, xs, stored)
+        # A pullback is a pytree of residuals, so the scan can stack the pullbacks of all layers.
+        carry, (ys, pullbacks) = plain_scan(loop_body, carry, params, xs, unroll)
+        return (carry, ys), (shared, xs, pullbacks)
 
     def backward(saved: PyTree, cotangents: PyTree) -> PyTree:
-        shared, xs, stored = saved
+        shared, xs, pullbacks = saved
         d_carry, d_ys = filter_trainable(cotangents)
 
         def differentiate(
             index: jax.Array | int, arrays: IndexedLeaves, accumulated: PyTree
         ) -> PyTree:
+            """Returns one layer's weight gradients, and the new ``(d_shared, d_carry, d_xs)``."""
             d_shared, d_carry, d_xs = accumulated
             # XLA's GPU compiler fuses kernels that read the same array. If this read were fused
             # with the previous layer's update, all matmuls would wait for that layer's exchange.
             # For the same reason, the loop computes the layer index instead of reading it from an
             # array.
             params = jax.lax.optimization_barrier(consumer.get_params(arrays))
-            weights, x, residuals, d_y = get_layer((params, xs, stored, d_ys), index)
+            weights, x, residuals, d_y = get_layer((params, xs, pullbacks, d_ys), index)
             pullback = _restore_inputs(residuals, (shared, weights, x))
             ((d_shared_here, d_carry, gradients, d_x),) = pullback((d_carry, d_y))
             d_shared = jax.tree.map(jnp.add, d_shared, d_shared_here)

@@ -50,6 +50,10 @@ def check_objective(
 ) -> None:
     """Warns if splitting the batch among workers and micro-batches changes the objective.
 
+    One of two checks runs. The strict check covers the loss, the metrics and the model state. The
+    other only looks for mixing in the loss: in ``traced`` if that has several examples, and
+    otherwise in a new trace of a doubled batch.
+
     Args:
       config: The step's configuration.
       layout: The layout of the training state.
@@ -72,6 +76,7 @@ def check_objective(
     def loss_to_trace(params: PyTree, batch: PyTree) -> PyTree:
         if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
             plain = config.loss_fn.without_stages(layout.join(*params), state, batch, key)
+            # Match the results of `loss`: (gradients, loss, metrics, model state).
             return None, *plain, None
         return loss(LossWeights(params[0], params[1], state), batch, *others)
 
@@ -151,7 +156,7 @@ def _warn_if_mixed(
     results: PyTree,
     micro_batches: int,
 ) -> None:
-    """Warns if the loss value, which is ``results[1]`` in ``graph``, mixes examples."""
+    """Warns if the loss in ``results = (gradients, loss, metrics, state)`` mixes examples."""
     _, loss, metrics, _ = results
     if not isinstance(loss, GraphArray):  # a constant
         return
@@ -214,7 +219,9 @@ def _describe_remedy(
         and micro_batches == 1
     ):
         remedy += f" For BatchNorm, axis_name={config.workers!r} suffices"
-        remedy += ", but the workers then wait for each other in every step" * config.local_steps
+        remedy += (
+            ", but the workers then wait for each other in every step" if config.local_steps else ""
+        )
         remedy += "."
     return remedy
 
