@@ -110,7 +110,10 @@ class HeadSharding:
         logits = jnp.matmul(hidden, piece, preferred_element_type=jnp.float32)
         column = number * self.size + jnp.arange(self.size)
         if self.num_pieces * self.size > self.num_own:
-            logits = jnp.where(column < self.num_own, logits, -jnp.inf)
+            is_real = column < self.num_own
+            logits = jnp.where(is_real, logits, -jnp.inf)
+            # Padding must match no target, but its indices are the first ids of the next shard.
+            column = jnp.where(is_real, column, jnp.iinfo(column.dtype).max)
         return logits, column
 
     def gather(self, piece: jax.Array) -> jax.Array:

@@ -55,6 +55,8 @@ def compiled(request):
     draws = np.random.default_rng(1)
     tokens = draws.integers(VOCAB, size=(workers, 4, 14)).astype(np.int32)
     mask = draws.random(tokens.shape) < 0.8
+    # The second vocabulary shard starts with this id, where the first one has a column of padding.
+    tokens[:, 0, 1], mask[:, 0, 1] = VOCAB // 2, True
 
     def loss(params, tokens, mask):
         model = nnx.merge(graphdef, params)
