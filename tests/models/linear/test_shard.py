@@ -160,7 +160,7 @@ def test_columns_are_taken_as_they_are_and_put_back_in_order(sparse):
     [
         (lambda p: shard_problem(p, mesh_of(data=2)), "neither samples nor features"),
         (lambda p: shard_problem(p, mesh_of(data=2), "rows"), "no axis 'rows'"),
-        (lambda p: shard_problem(p, mesh_of(data=2, model=2), "data"), r"axes \['model'\] divide"),
+        (lambda p: shard_problem(p, mesh_of(data=2, model=2), "data"), r"axes \['model'\] shard"),
         (lambda p: divide(p, "data"), "pass the mesh"),
         (lambda p: divide(p, 2, mesh=mesh_of(data=2)), "its axes"),
         (lambda p: divide(p, 0), "at least one"),
