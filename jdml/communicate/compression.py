@@ -1,4 +1,8 @@
-"""The types that functions accept as ``codec=``."""
+"""The types that functions accept as ``codec=``, and the all-reduce algorithm that suits each.
+
+The usual algorithm (*topology*) is ``"two_phase"``: an all-to-all gives each worker one chunk to
+average, and an all-gather distributes the means. Both phases compress what they send.
+"""
 
 from collections.abc import Iterable
 from typing import TypeVar

@@ -143,12 +143,12 @@ class JitProgram:
         """Chooses the shardings and builds ``jitted``, unless that has been done."""
         if self.jitted is not None:
             return
-        settings, weights = self._settings, self._read_only
+        settings, read_only = self._settings, self._read_only
         state, data = self._split_arguments(call)
         self._shardings = _state_shardings(state, mesh, settings)
         self._sample_dims = get_argument_sample_dims(call.names, data, settings.sample_dims)
         self._data_shardings = [
-            _data_shardings(name, x, self._sample_dims[i], i in weights, mesh, settings)
+            _data_shardings(name, x, self._sample_dims[i], i in read_only, mesh, settings)
             for i, (name, x) in enumerate(zip(call.names, data, strict=True))
         ]
         # For each data argument, a predicate that says whether a leaf keeps its sharding. Read-only
@@ -159,7 +159,7 @@ class JitProgram:
         self._specs = jax.tree.map(explicit.get_array_spec, self._merge_arguments(state, data))
         # The rewrite passes take the batch leaves separately from all others ("weights").
         # ``_is_batch`` has one flag per leaf of ``(NNX variables, args)``.
-        flags = self._batch_flags(data, weights, mesh)
+        flags = self._batch_flags(data, read_only, mesh)
         dims = zip(jax.tree.leaves(flags), itertools.chain(*self._sample_dims), strict=True)
         self._batch_dims = [dim for is_batch, dim in dims if is_batch]
         self._is_batch = jax.tree.leaves(

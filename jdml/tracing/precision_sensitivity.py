@@ -45,7 +45,7 @@ class PrecisionSensitivity(NamedTuple):
     Attributes:
       matmul_ids: ``id(equation)`` of each matmul or convolution that computes or reads positions or
         angles.
-      arguments: For each argument, whether angles are computed from it, as from frequencies.
+      arguments: For each argument, whether angles or integer positions are computed from it.
     """
 
     matmul_ids: set[int]
@@ -68,7 +68,7 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         kind = get_op_kind(equation)
         if kind in CONTROL_FLOW:
-            return None
+            return None  # propagate_labels then visits the bodies
         if kind is OpKind.ANNOTATION and len(operands) == len(equation.outvars):
             return operands
         pairs = zip(operands, equation.invars, strict=True)
@@ -92,6 +92,7 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
 
     propagate_labels(jaxpr, arguments, rule)
     angle_matmuls = {x for x in matmul_inputs if x in sensitive}
+    # The operands of a sensitive matmul are sensitive too, although it has replaced their labels.
     sources = sensitive.union(*(matmul_inputs[x] for x in angle_matmuls))
     return PrecisionSensitivity(angle_matmuls | integer_matmuls, [x <= sources for x in arguments])
 

@@ -5,8 +5,8 @@ element. A *place* is an element's bit position in a packed selection mask (``Bi
 
 An index of 22 bits would take 4 bytes without compression. Elias-Fano coding stores the lowest 8 or
 16 bits of each index directly. The remaining high bits are ascending, and their differences are
-stored in unary, which takes ``k + n / 2**8`` bits for k of n indices. With k = n / 100 an index
-takes 1.17 bytes; the entropy is 1.01 bytes.
+stored in unary, which takes ``k + n / 2**low_bits`` bits for k of n indices. With k = n / 100 an
+index takes 1.17 bytes; the entropy is 1.01 bytes.
 """
 
 import abc
@@ -85,12 +85,12 @@ class SparseCodec(Codec):
         if key is not None:
             index_key, value_key = jax.random.split(key)
         rows = rows.astype(jnp.float32)
-        index, elements = self.choose(rows, index_key)
-        kept = self.mark(rows, take(rows, elements))
+        encoded_indices, indices = self.choose(rows, index_key)
+        kept = self.mark(rows, take(rows, indices))
         if self.values is not None:
             kept = fill_up(kept, self.values.padded_length(kept.shape[1]), self.values.fill)
             kept = self.values.encode_rows(kept, value_key)
-        return {"index": index, "values": kept}
+        return {"index": encoded_indices, "values": kept}
 
     @functools.partial(jax.jit, static_argnames=("self", "length"))
     def decode_rows(self, payload: Payload, length: int) -> jax.Array:
@@ -205,7 +205,7 @@ class IndexCode:
     Attributes:
       num_places: n, the number of places in a row; for a bitmap a multiple of 32.
       num_slots: k, the number of places in a payload.
-      low_bits: Number of low bits of each place that are stored directly, up to 16. The high bits
+      low_bits: Number of low bits of each place that are stored directly, 8 or 16. The high bits
         are stored by setting bit ``slot + (place >> low_bits)`` of the words. 0 stands for a bitmap
         of all places.
     """

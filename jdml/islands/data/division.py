@@ -210,8 +210,8 @@ def _assign_free_positions(
 class DividedBatches:
     """An island's share of batches that have ``order`` and ``read``, such as ``Batches``.
 
-    The first island reads as it would without a store, until a record shows another. Every process
-    of an island has such an object, and makes the same calls.
+    The first island reads in the usual order, until a record shows a second island with its data.
+    Every process of an island has such an object, and makes the same calls.
 
     The island reads batches with ``next``, calls :meth:`report` for each change that it uploads,
     and :meth:`follow` for each new record. A position thus goes from ``_queue`` to ``_unsent``,

@@ -38,8 +38,8 @@ class ModelArchive:
     """Uploads stored models; one thread calls all methods but :meth:`note`.
 
     The job's creator stores the initial model. Later models are stored by the island that commits
-    the round at which one is due. If none is stored or an island needs one, the working island
-    whose name sorts first stores it. Two islands that store a model at once write the same bytes.
+    the round at which one is due. :meth:`consider` describes two further cases. Two islands that
+    store a model at once write the same bytes.
 
     An upload has three phases: :meth:`note` queues a model that is due, :meth:`consider` decides
     whether to :meth:`begin`, and repeated calls of :meth:`upload` write the model's objects,
@@ -69,7 +69,16 @@ class ModelArchive:
             self._due.append(model)
 
     def consider(self, model: GlobalModel, record: Record, living: Sequence[Heartbeat]) -> None:
-        """Starts an upload if it is this island's turn, or abandons one that duplicates another."""
+        """Starts an upload if it is this island's turn, or abandons one that duplicates another.
+
+        ``living`` has the heartbeats of the other islands. If nobody is uploading, this island
+        starts for any of three reasons:
+
+        1. :meth:`note` has queued a model.
+        2. Another island requests a model, and this one has the first name of the working islands.
+        3. The store has no model, and this island is the round's first contributor by name, or the
+           job has reached its last step.
+        """
         name, now = self._island.name, self._clock.now()
         uploaders = [x.name for x in living if x.archiving]
         due = self._due.pop() if self._due else None
@@ -143,8 +152,8 @@ class ModelArchive:
             if round < stored[-1] and round != older.round:
                 job.store.remove(f"anchors/{round:08d}")
         old = [f"merged/{r:08d}" for r in job.numbers("merged") if r <= older.round]
-        # A change of an old round that was undecided then may be accepted later, so it stays. An
-        # island has one such change at a time, also if it was killed.
+        # Keep the changes that were neither accepted nor rejected by the older model's round, since
+        # a later round may accept them. An island has at most one, even if it was killed.
         for round in (r for r in job.numbers("changes") if r <= older.round):
             folder = f"changes/{round:08d}"
             changes = change_keys([f"{name}.{round}" for name in job.store.names(folder)])

@@ -1,16 +1,17 @@
 """Ring attention that runs cuDNN's kernel on each tile; also used for unsharded sequences.
 
 The kernel returns the output and the log-sum-exp of a tile, which are merged into the running sums
-of ``blocks.py``. Its backward pass gets the merged results. It stores no scores, so a tile is a
-whole chunk of a device.
+of ``blocks.py``. Its backward pass gets the merged results. It stores no scores, so a tile can
+cover all of a device's positions.
 
 Segment ids, and sliding windows on more than one device, need an explicit mask array with one
 element per score. Tiles are then limited to ``MAX_MASKED`` positions, so that memory stays linear
 in the length of the sequence.
 
-A GPU's host would have to wait for the device to decide whether to skip a round (one step of the
-ring). In contiguous order a device therefore computes the masked rounds too, and discards them.
-This takes no longer, because the last device has no round to skip.
+With causal attention, a round's keys may all be masked. A GPU's host would have to wait for the
+device to decide whether to skip a round (one step of the ring). In contiguous order a device
+therefore computes the masked rounds too, and discards them. This takes no longer, because the last
+device has no round to skip.
 
 A *chunk* is a run of consecutive positions: a device has two in zigzag order, and otherwise one.
 ``held`` has the keys and values of a round, ``[2, batch, kv_heads, local seq, head_dim]``.

@@ -45,9 +45,10 @@ def hoist_slice(
     if not isinstance(form, SplitDim):
         return False
     length = get_shape(operand)[form.dim]
+    # Give up if the region cannot be split into one chunk per row, or the slice keeps all rows.
     if get_shape(region.array)[dim] % length or get_shape(equation.outvars[0])[form.dim] == length:
         return False
-    # Check that every row can be computed independently of the others.
+    # Split the region into `length` chunks of one row each, and check that they are independent.
     chunked = ChunkedRegion(
         region, dim, length, IndexEvaluator(program.equations, program.constants)
     )
@@ -69,6 +70,7 @@ def hoist_slice(
     bounds = list(zip(params["start_indices"], params["limit_indices"], strides, strict=True))
 
     def compute_kept_rows(*arrays: Any) -> Arrays:
+        # `stacked` has the inputs that differ by row, with the rows along dim 0.
         shared, stacked = evaluator.split(arrays)
         (kept,) = evaluator.run_slices(
             shared, [jax.lax.slice_in_dim(x, *bounds[form.dim]) for x in stacked]

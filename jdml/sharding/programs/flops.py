@@ -1,7 +1,8 @@
 """Counts the floating point operations of matmuls and convolutions in a compiled program.
 
 A multiplication and an addition are two operations. Elementwise operations count as zero, and so do
-kernels whose content HLO does not show, such as fused attention; cuBLAS's matmuls are counted.
+kernels whose content HLO does not show, such as fused attention and cuDNN's convolutions; cuBLAS's
+matmuls are counted.
 """
 
 import math
@@ -19,7 +20,7 @@ _CUBLAS = ("__cublas$gemm", "__cublas$lt$matmul")
 
 
 def instruction_flops(frame: CallFrame, instr: Instruction) -> int:
-    """Returns the exact FLOPs of an instruction and its callees, excluding padding.
+    """Returns the FLOPs of an instruction and its callees, excluding convolution padding.
 
     A loop body is multiplied by its trip count, or by 1 if that is unknown. For a conditional, the
     most expensive branch counts.

@@ -102,7 +102,8 @@ def split_with_derivatives(
             else {}
         )
         for i, total in deferrable.items():
-            # The gradient of a sliced operand must not be a sum, so the retry fails in that case.
+            # If the operand is sliced, this sum conflicts with its gradient's fixed slot, and
+            # solve_slot_forms raises again.
             deferred[float_operands[i]] = make_deferred_rule(
                 derivative, primal.operands, returned[i], total
             )

@@ -93,7 +93,7 @@ class BucketLease:
         return None
 
     def _remove_if_contains(self, text: str) -> None:
-        """Removes the object, unless another process has replaced it in the meantime."""
+        """Removes the object if it contains ``text``. Reading and removing are not atomic."""
         if text in self._read():
             with contextlib.suppress(FileNotFoundError):
                 self._files.rm_file(self._name)

@@ -7,6 +7,7 @@ This lets a run resume after its Optax chain has changed. Leaves are matched in 
    *entry*) is matched by its structure.
 3. All other leaves, including the parameters, must have the same path as in the checkpoint.
 4. Leftover moments of Adam are transferred to a newly added variant of Adam.
+5. If a method that merges weights was removed, the parameters start from its merged model.
 """
 
 from collections.abc import Collection, Mapping
@@ -51,16 +52,17 @@ class StateMatch:
     ) -> None:
         abstract, saved = step.abstract_state, metadata["leaves"]
         self.pairs, self.replaced = methods.pair_methods(metadata, step)
-        former = [x.saved for x in self.pairs if x.saved] + self.replaced
+        all_saved_methods = [x.saved for x in self.pairs if x.saved] + self.replaced
+        # The lists are the saved and the current fields of which each worker holds only a slice.
         self._matcher = LeafMatcher(
             metadata,
             step,
-            [path for x in former for path in x.field_paths(*x.sliced)],
+            [path for x in all_saved_methods for path in x.field_paths(*x.sliced)],
             [path for _, x, _ in self.pairs for path in x.field_paths(*x.sliced)],
         )
-        weights = (path for x in former for path in x.field_paths(x.model_weight))
+        weights = (path for x in all_saved_methods for path in x.field_paths(x.model_weight))
         self.model_weight = next((x for x in weights if saved[x]["shape"]), None)
-        self.saved_methods = [x.path for x in former if x.path]
+        self.saved_methods = [x.path for x in all_saved_methods if x.path]
         self.is_described = "methods" in metadata
         self.residuals = residual_paths(abstract)
         self._metadata, self._wanted = metadata, wanted

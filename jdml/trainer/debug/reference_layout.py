@@ -1,7 +1,8 @@
 """Chooses the devices for the reference step of ``Trainer.verify``, and runs it there.
 
-The reference is the user's unmodified program under plain ``jax.jit``. It runs on one device if it
-fits. Otherwise its weights are sharded, preferably on a different mesh than the Trainer's.
+The reference is the user's program under plain ``jax.jit``, without its sharding constraints. It
+runs on one device if it fits. Otherwise its weights are sharded, preferably on a different mesh
+than the Trainer's.
 """
 
 import dataclasses

@@ -63,7 +63,8 @@ def test_a_group_ends_where_something_is_due(per_call, period, shift, in_round, 
         methods=[PlacedMethod(MethodDescription("rounds", "weights", period=period), None)],
         per_worker=SimpleNamespace(params=True),
         program=SimpleNamespace(
-            config=SimpleNamespace(skip_not_finite=False), unweighed_metrics=lambda: ["branch.x"]
+            config=SimpleNamespace(skip_not_finite=False),
+            get_unweighted_metrics=lambda: ["branch.x"],
         ),
     )
     rounds = RoundTracker(step, MetricsLog(None))

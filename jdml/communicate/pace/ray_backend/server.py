@@ -76,8 +76,8 @@ class RayServer:
 
     Bytes sent: a pull transfers the encoded parameters, and a push the encoded update. On one
     machine they go through shared memory, and the receiver reads them without a copy. To another
-    machine they go through Ray's object store, with one transfer per machine and version. All other
-    messages are smaller than a kilobyte.
+    machine they go through Ray's object store, with one transfer per machine and version. Calls
+    that carry no parameters or state send less than a kilobyte.
 
     Attributes:
       name: Name of the server in messages.

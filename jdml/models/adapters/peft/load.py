@@ -58,7 +58,7 @@ def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
 
     Ranks may differ between layers, and some blocks may have no adapters. A head or an embedding in
     the file (``modules_to_save``) replaces that of the model. A tied head becomes a separate one if
-    it no longer equals the embedding.
+    the file has a head, an embedding or an adapter for the head.
 
     Args:
       model: the model for which they were trained, without adapters.
@@ -229,7 +229,7 @@ def _read_layer(file: _File, kernels: Tensors) -> dict[Path, Adapter]:
         b[block][:block_rank] = factor * file.read(f"{name}.lora_B.weight", (outputs, block_rank)).T
     b_by_kernel = {path: b[..., outputs_of(kernel)[0]] for path, kernel in kernels.items()}
     # Each kernel of a fused layer keeps only the rank components that affect it. Components that
-    # are only zero padding are dropped.
+    # are only zero padding are dropped. An untrained adapter has B = 0, so there A decides.
     is_split = len(b_by_kernel) > 1 and b.any()
     adapters = {}
     for path, kernel_b in b_by_kernel.items():
@@ -272,7 +272,7 @@ def _replace_ends(
     # Maps each parameter to replace to the parameter whose saved tensor it gets.
     sources = {where: where for where in whole}
     for where in whole:
-        # PEFT keeps a tied pair equal, except for modules that it has copied.
+        # PEFT keeps a tied pair equal, except for the modules in modules_to_save.
         module = stored[where].name.removesuffix(".weight")
         if was_tied and not module.endswith(tuple(file.config.modules_to_save)):
             sources.setdefault(HEAD if where == EMBEDDING else EMBEDDING, where)
