@@ -65,7 +65,10 @@ def describe_conversions(conversion: RestorePlan) -> Iterator[str]:
         for paths in (conversion.saved, conversion.wanted)
     )
     if had_state and not has_state:
-        yield "the checkpoint's model state is left out, because the step has none"
+        yield (
+            "the checkpoint's model state, including any moving average of ema=, is left out, "
+            "because the step has none"
+        )
 
 
 def describe_method_changes(match: StateMatch) -> Iterator[str]:
