@@ -101,7 +101,7 @@ def sent_by(compiled, mesh):
 
 def assert_only_exchange(sent, method, shard_bytes):
     """In an all-reduce between two workers, a device sends its shard of the weights once."""
-    exchange, others = sent.unconditional_bytes, sent.in_round
+    exchange, others = sent.always, sent.in_round
     if METHODS[method][0] is ADMM:
         exchange, others = others, exchange
     metrics = SCALARS
