@@ -79,9 +79,9 @@ def test_the_bytes_are_those_of_the_steps_of_a_run(given, tmp_path):
     layout = two_workers(shape)
     tx = build_optimizer(MethodOptions(**given), 10, "data", 2, log_norm=True)
     make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
-    stated = re.findall(r": (.*) to other workers", dry_run(layout, make, tx, BATCH)[1])
+    stated = re.findall(r": (.*)", dry_run(layout, make, tx, BATCH)[1])
     trainer = layout.trainer(layout.program(init(make, layout.mesh, layout.rules)), tx, BATCH)
     batch = jax.device_put(BATCH, layout.batch_sharding)
     rows = trainer.fit(lambda _: batch, tmp_path, 10).rows
-    taken = [row for row in rows if row.get("branch.finite", 1)]
-    assert set(stated) == {format_bytes(row["bytes_per_step"]) for row in taken}
+    sent = {row["bytes_per_step"] for row in rows if row.get("branch.finite", 1)}
+    assert set(stated) == {f"{format_bytes(n)} to other workers" if n else "none" for n in sent}
