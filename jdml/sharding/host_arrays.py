@@ -170,8 +170,11 @@ def get_local_indices(sharding: NamedSharding, shape: tuple[int, ...], dim: int)
 def put_local_shards(x: Any, sharding: NamedSharding) -> jax.Array:
     """Places ``x`` like ``jax.device_put``, but each process copies only its local shards.
 
-    ``device_put`` would gather a host array from all processes to assert that they are equal.
+    ``device_put`` would gather a host array from all processes to assert that they are equal. A
+    ``ShapeDtypeStruct`` only gets the sharding.
     """
+    if isinstance(x, jax.ShapeDtypeStruct):
+        return x.update(sharding=sharding)
     # device_put cannot reshard PRNG keys that span processes, but it can reshard their key data.
     if sharding.is_fully_addressable or (is_global(x) and not is_key(x)) or is_abstract(x):
         return jax.device_put(x, sharding)
@@ -208,8 +211,11 @@ def to_host(tree: PyTree) -> PyTree:
 def is_on_mesh(x: Any, mesh: Mesh) -> bool:
     """Checks whether ``x`` has a ``NamedSharding`` on the devices of ``mesh``."""
     sharding = getattr(x, "sharding", None)
-    return isinstance(sharding, NamedSharding) and (
-        sharding.mesh is mesh or sharding.device_set == set(mesh.devices.flat)
+    if not isinstance(sharding, NamedSharding):
+        return False
+    # The shapes from ``eval_shape`` may have an abstract mesh, which has no devices.
+    return sharding.mesh is mesh or (
+        isinstance(sharding.mesh, Mesh) and sharding.device_set == set(mesh.devices.flat)
     )
 
 

@@ -20,10 +20,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from flax import nnx
+from jax.sharding import Mesh
 
 from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.sharding.divisibility import get_leaf_shape
+from jdml.sharding.host_arrays import is_on_mesh
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.sharding.specs import holds_optimizer
@@ -94,6 +96,23 @@ class CallArguments(NamedTuple):
             for i, name in enumerate(self.names)
             if _is_selected(selectors, i, name, num_positional, parameters)
         ]
+
+    def select_by_name(self, indices: Collection[int]) -> dict[str, PyTree]:
+        """Returns name → arrays for these arguments, in the order of the call."""
+        variables = {i: self.variables.get(n) for n, i in enumerate(self.modules)}
+        return {self.names[i]: variables.get(i, self.args[i]) for i in sorted(indices)}
+
+    def with_shapes(self, mesh: Mesh) -> "CallArguments":
+        """Replaces the arrays that are not on ``mesh`` with their shapes, so that none is moved."""
+
+        def to_shape(x: Any) -> Any:
+            if is_on_mesh(x, mesh):
+                return x
+            aval = jax.typeof(x)
+            return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+
+        variables, args = jax.tree.map(to_shape, (self.variables, self.args))
+        return self._replace(variables=variables, args=args)
 
     def check_not_deleted(self) -> None:
         """Raises ``ValueError`` if an array was donated; unlike JAX's error, it names the array."""
@@ -181,10 +200,63 @@ def unwrap_static(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda x: x.value if is_static(x) else x, tree, is_leaf=is_static)
 
 
-def find_returned_state(args: tuple[Any, ...], outputs: tuple[Any, ...]) -> dict[int, int]:
+def find_stacked_weights(
+    call: CallArguments, batches: Collection[str], is_first_state: bool
+) -> list[int]:
+    """Returns the indices of weights that look like a batch, because all have the same first dim.
+
+    This applies to an ensemble, or to the layers of a scan. Such an argument has Flax's paths, or
+    the paths and shapes of parameters in another argument. ``batches`` names known data, and
+    ``is_first_state`` says whether the function returns a new value for its first argument.
+    """
+    arguments = list(call.select_by_name(range(len(call.args))).values())
+    shapes = [
+        {
+            f"/{path}": get_leaf_shape(x)
+            for path, x in leaves_with_paths(tree)
+            if not is_unbatched(x)
+        }
+        for tree in arguments
+    ]
+    candidates = [
+        i for i, x in enumerate(call.args) if x is not None and shapes[i] and could_be_batch(x)
+    ]
+
+    def is_copy(index: int, other: int) -> bool:
+        """Checks whether each array of one argument matches a parameter or moment of another."""
+        is_model = other in call.modules or holds_optimizer(arguments[other]) == "alone"
+        if other == 0 and is_first_state:
+            # The first argument holds parameters, unless the data shows that it has a batch dim.
+            sizes = {x[0] for i in candidates if shapes[i] != shapes[0] for x in shapes[i].values()}
+            is_model |= bool(sizes) and sizes.isdisjoint(x[0] for x in shapes[index].values())
+        params = [x for x in shapes[other].items() if is_model or "params/" in x[0]]
+        return all(
+            any(
+                shape == other_shape and other_path.endswith(path)
+                for other_path, other_shape in params
+            )
+            for path, shape in shapes[index].items()
+        )
+
+    def is_weights(index: int) -> bool:
+        paths = [path.split("/")[1:] for path in shapes[index]]
+        if any(len(keys) > 1 and keys[-1] == "kernel" for keys in paths):
+            return True
+        # An array, or a tuple of arrays, has no names that could rule out a coincidence.
+        if all(keys == ["<root>"] or (len(keys) == 1 and keys[0].isdigit()) for keys in paths):
+            return False
+        return any(is_copy(index, other) for other in range(len(arguments)) if other != index)
+
+    return [i for i in candidates if call.names[i] not in batches and is_weights(i)]
+
+
+def find_returned_state(
+    args: tuple[Any, ...], outputs: tuple[Any, ...], stacked: Collection[int] = ()
+) -> dict[int, int]:
     """Maps the index of each state argument to the index of the output with its new value.
 
-    An argument is state if an output has the same structure, shapes and dtypes.
+    An argument is state if an output has the same structure, shapes and dtypes. ``stacked`` is the
+    result of :func:`find_stacked_weights`.
     """
     positions: dict[int, int] = {}
     output_signatures = [_get_signature(x) for x in outputs]
@@ -202,7 +274,8 @@ def find_returned_state(args: tuple[Any, ...], outputs: tuple[Any, ...]) -> dict
             signature == _get_signature(args[0]) and not hasattr(x, "shape")
         )
         has_leaves = bool(signature[1])
-        if has_leaves and matches and (not could_be_batch(x) or (like_first and len(args) > 1)):
+        is_weights = index in stacked or not could_be_batch(x)
+        if has_leaves and matches and (is_weights or (like_first and len(args) > 1)):
             positions[index] = matches[0]
     return positions
 
@@ -217,7 +290,9 @@ def find_unsafe_to_donate(args: tuple[Any, ...], returned: Collection[int]) -> l
     return [i for i in returned if could_be_batch(args[i]) or _get_signature(args[i]) in others]
 
 
-def find_read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> list[int]:
+def find_read_only_weights(
+    args: tuple[Any, ...], returned: Collection[int], stacked: Collection[int] = ()
+) -> list[int]:
     """Returns the indices of weights that are not returned, such as a teacher model."""
     states = [_get_signature(args[i]) for i in returned]
 
@@ -230,7 +305,7 @@ def find_read_only_weights(args: tuple[Any, ...], returned: Collection[int]) -> 
     return [
         i
         for i, x in enumerate(args)
-        if i not in returned and not could_be_batch(x) and is_weights(x)
+        if i not in returned and (i in stacked or (not could_be_batch(x) and is_weights(x)))
     ]
 
 
@@ -240,10 +315,12 @@ def guess_weight_arguments(call: CallArguments, batches: Collection[str]) -> lis
     ``batches`` names the arguments that are known to be data.
     """
     has_batch_later = not call.modules and len(call.args) > 1
+    stacked = find_stacked_weights(call, batches, has_batch_later)
     return [
         i
         for i, (name, x) in enumerate(zip(call.names, call.args, strict=True))
-        if name not in batches and (not could_be_batch(x) or (i == 0 and has_batch_later))
+        if name not in batches
+        and (i in stacked or not could_be_batch(x) or (i == 0 and has_batch_later))
     ]
 
 

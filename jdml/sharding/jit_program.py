@@ -24,7 +24,6 @@ from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
 from jdml.sharding import explicit
-from jdml.sharding.auto.sequence_dims import SEQ
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.auto.unused_axes import (
     explain_unused_axis,
@@ -56,6 +55,7 @@ from jdml.sharding.jit_arguments import (
     could_be_batch,
     find_read_only_weights,
     find_returned_state,
+    find_stacked_weights,
     find_unsafe_to_donate,
     get_argument_sample_dims,
     parameter_positions,
@@ -65,8 +65,8 @@ from jdml.sharding.jit_arguments import (
 from jdml.sharding.paths import as_pytree, broadcast_specs, holds_modules, leaves_with_paths
 from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.samples import sample_spec
-from jdml.sharding.spec_trees import extend_specs_to_state
 from jdml.sharding.specs import specs
+from jdml.sharding.state_specs import extend_specs_to_arguments
 from jdml.sharding.xla_workarounds.rewrite import call_with_workarounds
 from jdml.tracing.walk import walk_equations
 
@@ -129,13 +129,15 @@ class JitProgram:
         self.is_explicit = is_explicit
         self._specs = jax.tree.map(explicit.get_array_spec, (call.variables, call.args))
         _, outputs = jax.eval_shape(self._trace, call.variables, call.args)
+        is_first_state = 0 in find_returned_state(call.args, outputs)
+        stacked = find_stacked_weights(call, settings.sample_dims, is_first_state)
         # Maps the index of each state argument to the index of the output with its new value.
-        self._returned = find_returned_state(call.args, outputs)
+        self._returned = find_returned_state(call.args, outputs, stacked)
         self._not_donated = find_unsafe_to_donate(call.args, self._returned)
         if settings.donated:
             donated = call.select_indices(settings.donated, parameter_positions(settings.function))
             self._not_donated = [i for i in (*call.modules, *self._returned) if i not in donated]
-        read_only = find_read_only_weights(call.args, self._returned)
+        read_only = find_read_only_weights(call.args, self._returned, stacked)
         self._read_only = [i for i in read_only if call.names[i] not in settings.sample_dims]
         self.weight_indices = [*self._returned, *self._read_only]
 
@@ -145,15 +147,19 @@ class JitProgram:
             return
         settings, read_only = self._settings, self._read_only
         state, data = self._split_arguments(call)
-        self._shardings = _state_shardings(state, mesh, settings)
+        self._shardings = self._choose_weight_shardings(
+            state, [*call.modules, *self._returned], call, mesh
+        )
         self._sample_dims = get_argument_sample_dims(call.names, data, settings.sample_dims)
         self._data_shardings = [
-            _data_shardings(name, x, self._sample_dims[i], i in read_only, mesh, settings)
-            for i, (name, x) in enumerate(zip(call.names, data, strict=True))
+            self._choose_data_shardings(x, i, call, mesh) for i, x in enumerate(data)
         ]
         # For each data argument, a predicate that says whether a leaf keeps its sharding. Read-only
         # parameters, as in an evaluation, also keep leaves that are replicated.
-        self._keeps_sharding = [is_placed if could_be_batch(x) else is_on_mesh for x in data]
+        self._keeps_sharding = [
+            is_placed if could_be_batch(x) and i not in read_only else is_on_mesh
+            for i, x in enumerate(data)
+        ]
         self._donates = bool(settings.donate)
         state, data = self.place_arguments(call)
         self._specs = jax.tree.map(explicit.get_array_spec, self._merge_arguments(state, data))
@@ -168,13 +174,13 @@ class JitProgram:
         self._weight_specs = _partition_leaves(jax.tree.leaves(self._specs), self._is_batch)[0]
         # Plain data parallelism has no conflict between the axes of weights and of activations.
         is_sharded = any(count_shards(x, mesh) > 1 for spec in self._weight_specs for x in spec)
-        if is_sharded or mesh.shape.get(SEQ, 1) > 1:
+        if is_sharded or not explicit.is_explicit_mesh_set():
             self._activation_pass = ActivationPass(
                 settings.mesh,
                 entry_to_axes(settings.batch),
                 settings.rules,
                 settings.constrain_activations,
-                only_for_positions=not is_sharded,
+                only_if_needed=not is_sharded,
             )
         self.jitted = self._jit()
         if settings.donate is None and _exceeds_memory(self.jitted, (state, data), mesh):
@@ -189,6 +195,35 @@ class JitProgram:
         self._warn_of_unused_axes(state, data)
         if settings.rules is not None and (codec := settings.rules.fsdp_codec) is not None:
             warn_of_unused_codec("jit_step", codec, mesh, self.jitted.trace(state, data).jaxpr)
+
+    def _choose_weight_shardings(
+        self, tree: PyTree, indices: Sequence[int], call: CallArguments, mesh: Mesh
+    ) -> PyTree:
+        """Returns the shardings of ``tree``, which holds the arguments at ``indices``."""
+        settings = self._settings
+
+        def make_specs() -> PyTree:
+            if settings.param_specs is None:
+                return specs(tree, mesh, settings.rules)
+            names = [call.names[i] for i in indices]
+            arguments = call.select_by_name([*call.modules, *self.weight_indices])
+            return extend_specs_to_arguments(tree, names, arguments, settings.param_specs)
+
+        return _state_shardings(tree, mesh, make_specs)
+
+    def _choose_data_shardings(
+        self, data: PyTree, index: int, call: CallArguments, mesh: Mesh
+    ) -> PyTree:
+        """Returns a data argument's shardings, which apply unless it is already on the mesh."""
+        name = call.names[index]
+        if index in self._read_only:
+            try:
+                return self._choose_weight_shardings(data, [index], call, mesh)
+            except ValueError as error:  # the rules may be those of another model
+                log_once_per_job(
+                    _log, "jit_step: %s is sharded along dim 0, because of: %s", name, error
+                )
+        return _batch_shardings(name, data, self._sample_dims[index], mesh, self._settings)
 
     def _warn_of_unused_axes(self, *arguments: PyTree) -> None:
         """Warns about mesh axes that nothing is sharded over.
@@ -439,7 +474,7 @@ def _partition_leaves(leaves: list[Any], flags: list[bool]) -> tuple[list[Any], 
     return [x for x, flag in pairs if not flag], [x for x, flag in pairs if flag]
 
 
-def _state_shardings(state: PyTree, mesh: Mesh, settings: JitSettings) -> PyTree:
+def _state_shardings(state: PyTree, mesh: Mesh, make_specs: Callable[[], PyTree]) -> PyTree:
     """Returns the state's shardings: placed leaves keep theirs, others follow specs or rules."""
     leaves, treedef = jax.tree.flatten(state)
     # One sharded leaf shows that the replicated ones were left so on purpose.
@@ -447,10 +482,7 @@ def _state_shardings(state: PyTree, mesh: Mesh, settings: JitSettings) -> PyTree
     keeps = [is_on_mesh(x, mesh) if is_sharded else is_placed(x, mesh) for x in leaves]
     if all(keeps):
         return jax.tree.map(lambda x: x.sharding, state)
-    if settings.param_specs is None:
-        layout = specs(state, mesh, settings.rules)
-    else:
-        layout = extend_specs_to_state(state, settings.param_specs)
+    layout = make_specs()
     shardings = (
         x.sharding if keep else NamedSharding(mesh, spec)
         for x, keep, spec in zip(leaves, keeps, broadcast_specs(layout, state), strict=True)
@@ -458,22 +490,10 @@ def _state_shardings(state: PyTree, mesh: Mesh, settings: JitSettings) -> PyTree
     return jax.tree.unflatten(treedef, shardings)
 
 
-def _data_shardings(
-    name: str,
-    data: PyTree,
-    dims: Sequence[int | None],
-    is_weights: bool,
-    mesh: Mesh,
-    settings: JitSettings,
+def _batch_shardings(
+    name: str, data: PyTree, dims: Sequence[int | None], mesh: Mesh, settings: JitSettings
 ) -> PyTree:
-    """Returns the shardings for a data argument, which apply unless it is already on the mesh."""
-    if is_weights:
-        try:
-            return _state_shardings(data, mesh, settings)
-        except ValueError as error:  # the rules may be those of another model
-            log_once_per_job(
-                _log, "jit_step: %s is sharded along dim 0, because of: %s", name, error
-            )
+    """Returns shardings that split the batch dim of each leaf, if the batch axes divide it."""
     notes: list[Note] = []
     shardings = []
     for (path, x), dim in zip(leaves_with_paths({name: data}), dims, strict=True):
@@ -504,4 +524,8 @@ def _exceeds_memory(jitted: Any, args: PyTree, mesh: Mesh) -> bool:
 
 
 def _memory_limit(mesh: Mesh) -> int:
-    return (mesh.local_devices[0].memory_stats() or {}).get("bytes_limit", 0)
+    """Returns the bytes of memory per device, or 0 if they are unknown."""
+    try:
+        return (mesh.local_devices[0].memory_stats() or {}).get("bytes_limit", 0)
+    except (IndexError, jax.errors.JaxRuntimeError):  # compile-only devices
+        return 0

@@ -154,7 +154,11 @@ class JittedStep(JitSettings):
         return self if instance is None else functools.partial(self, instance)
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
-        """Returns the lowered program for a call with these arguments, which are not changed."""
+        """Returns the lowered program for a call with these arguments, which are not changed.
+
+        Any array may be a ``jax.ShapeDtypeStruct``, as from ``jax.eval_shape`` or
+        ``nnx.eval_shape``. The mesh may consist of compile-only devices, as from ``gpu_devices``.
+        """
         call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
         return self._apply(call, lambda program, *placed: program.jitted.lower(*placed))[1]
 
@@ -183,6 +187,8 @@ class JittedStep(JitSettings):
                 converted = self._hosts.make_global(
                     converted, weights, compare=method is JitProgram.run
                 )
+            if method is not JitProgram.run:
+                converted = converted.with_shapes(mesh)
             program = self._program_for(converted, has_explicit)
             program.prepare(converted, mesh)
             return program, method(program, *program.place_arguments(converted))

@@ -43,8 +43,8 @@ from jdml.sharding.paths import (
     leaves_with_specs,
 )
 from jdml.sharding.rules import OnIndivisible, Rules, validate_policy
-from jdml.sharding.spec_trees import extend_specs_to_state
 from jdml.sharding.specs import specs as specs_by_rules
+from jdml.sharding.state_specs import extend_specs_to_state
 
 
 def shardings(specs: PyTree, mesh: Mesh | Sizes) -> PyTree:

@@ -3,7 +3,7 @@ import optax
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.spec_trees import extend_specs_to_state
+from jdml.sharding.state_specs import extend_specs_to_state
 
 COLUMNS, ROWS = P("fsdp", "model"), P("model", "fsdp")
 

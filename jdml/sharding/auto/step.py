@@ -92,8 +92,8 @@ class ActivationPass:
         ``shard_map`` already maps over.
       rules: The sharding rules for the model's ``constrain`` calls, if any.
       constrains: If False, the compiler shards the activations; :meth:`check` still works.
-      only_for_positions: If True, constraints are only inserted when the ``seq`` axis shards the
-        sequence dimension.
+      only_if_needed: If True, constraints are only inserted for what XLA cannot propagate from the
+        batch: a sequence dimension that ``seq`` shards, or samples that the function draws.
       quantizes: Whether to compress the collectives of weights marked by ``quantize_fsdp``.
       deferred: The gradient reductions that the caller takes over.
     """
@@ -104,14 +104,14 @@ class ActivationPass:
         batch_axes: Sequence[str],
         rules: Rules | None = None,
         constrains: bool = True,
-        only_for_positions: bool = False,
+        only_if_needed: bool = False,
         quantizes: bool = True,
         deferred: DeferredReductions | None = None,
     ) -> None:
         self._quantizes, self._deferred = quantizes, deferred or DeferredReductions()
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
-        self._only_for_positions = only_for_positions
+        self._only_if_needed = only_if_needed
         # The partitioning that `evaluate` last chose, until `check` consumes it.
         self._unchecked: ContractionPartitioning | None = None
 
@@ -147,7 +147,8 @@ class ActivationPass:
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}
         # `seq` can shard the sequence only if it shards neither the batch nor a weight.
         sequence_dims = None if SEQ in axes else self._find_sequence_dims(graph)
-        is_sharded = count_shards(axes, self._mesh) > 1 and not self._only_for_positions
+        is_left_to_xla = self._only_if_needed
+        is_sharded = count_shards(axes, self._mesh) > 1 and not is_left_to_xla
         if (sequence_dims or is_sharded) and not (self._has_rules and is_annotated(graph)):
             sizes = self._mesh.shape
             placement = ArrayPlacement(
@@ -163,9 +164,9 @@ class ActivationPass:
                     else ActivationConstraints(partitioning)
                 )
                 jaxpr = ConstraintInserter(constraints, self._mesh).rewrite(jaxpr, graph.scope)
-        jaxpr = self._rewrite_reductions(
-            jaxpr, graph, StepLayout(specs, self._mesh, self._batch_axes)
-        )
+        if not is_left_to_xla or self._mesh.shape.get(SEQ, 1) > 1:
+            layout = StepLayout(specs, self._mesh, self._batch_axes)
+            jaxpr = self._rewrite_reductions(jaxpr, graph, layout)
         jaxpr = apply_workarounds(jaxpr, graph, specs, self._mesh, self._batch_axes)
         return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
 

@@ -21,7 +21,7 @@ from jdml.sharding import (
     replace_specs,
     save_specs,
 )
-from jdml.sharding.spec_trees import extend_specs_to_state
+from jdml.sharding.state_specs import extend_specs_to_state
 
 MESH = AbstractMesh((1, 2, 4), ("data", "fsdp", "model"))
 COLUMNS, ROWS = P("fsdp", "model"), P("model", "fsdp")
