@@ -95,7 +95,8 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
 
     settings = {"codec": codec}
     description = MethodDescription("adasum", "gradients", settings=settings, convert=convert)
-    return described(transformation(lambda params: optax.EmptyState(), update), description)
+    method = transformation("adasum", axis, lambda params: optax.EmptyState(), update)
+    return described(method, description)
 
 
 def _combine(

@@ -102,7 +102,7 @@ def average_params(
     Reference: Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019; Douillard et
     al., "DiLoCo", 2023 (``outer=optax.sgd(0.7, momentum=0.9, nesterov=True)``, ``every=500``).
     """
-    method = averaging(axis, every, outer, codec, topology)
+    method = averaging("average_params", axis, every, outer, codec, topology)
     description = MethodDescription(
         "average_params",
         "weights",
@@ -114,6 +114,7 @@ def average_params(
 
 
 def averaging(
+    name: str,
     axis: Axis,
     every: Every,
     outer: optax.GradientTransformation | None,
@@ -169,4 +170,4 @@ def averaging(
         last = jnp.where(due, steps, state.last)
         return new_updates, AverageParamsState(steps, last, anchor, outer_state, residual, metrics)
 
-    return transformation(init, update, needs_params="average_params")
+    return transformation(name, axis, init, update, needs_params=True)

@@ -143,4 +143,4 @@ def backup_workers(
         "topology": topology,
     }
     description = MethodDescription("backup_workers", "gradients", settings=settings)
-    return described(transformation(init, update), description)
+    return described(transformation("backup_workers", axis, init, update), description)

@@ -61,7 +61,7 @@ def bmuf(
 
     def build(eta: float) -> optax.GradientTransformationExtraArgs:
         outer = optax.sgd(block_learning_rate, momentum=eta, nesterov=nesterov)
-        return averaging(axis, every, outer, codec, topology)
+        return averaging("bmuf", axis, every, outer, codec, topology)
 
     def build_for_axis() -> optax.GradientTransformationExtraArgs:
         """Builds the transformation inside ``shard_map``, where the number of workers is known."""
@@ -81,9 +81,8 @@ def bmuf(
             )
         return align_rounds(every, state, resume)
 
-    build(0.0)  # checks the arguments immediately
     method = optax.GradientTransformationExtraArgs(
-        lambda params: build_for_axis().init(params),
+        build(0.0).init,  # The initial state does not depend on the momentum.
         lambda *args, **extra: build_for_axis().update(*args, **extra),
     )
     settings = {

@@ -128,7 +128,7 @@ def choco(
 
     settings = {"graph": graph, "codec": codec, "gamma": gamma}
     description = MethodDescription("choco", "weights", settings=settings, convert=convert)
-    return described(transformation(init, update, needs_params="choco"), description)
+    return described(transformation("choco", axis, init, update, needs_params=True), description)
 
 
 def _graph(graph: GraphOf, axis: Axis) -> Graph:

@@ -264,7 +264,8 @@ def consensus_admm(
         convert=convert,
         notes=(NOTE_ON_DEFAULTS,) if rho is None else (),
     )
-    return described(transformation(init, update, needs_params="consensus_admm"), description)
+    method = transformation("consensus_admm", axis, init, update, needs_params=True)
+    return described(method, description)
 
 
 METRICS = (

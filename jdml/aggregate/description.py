@@ -9,7 +9,7 @@ variable. This adds nothing to the optimizer state or to the compiled program.
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple
 
@@ -17,7 +17,11 @@ import jax
 import optax
 
 from jdml._checks import check_choice, check_int
+from jdml._internals.errors import unbound_axis
 from jdml._typing import PyTree
+from jdml.communicate.collectives.checks import advise_on_unbound_axis
+from jdml.communicate.summed_gradients import allow_invariant_inputs
+from jdml.communicate.wire import Wire
 from jdml.sharding.paths import path_str
 
 
@@ -126,8 +130,17 @@ def result_trees(methods: Iterable[PlacedMethod]) -> list[str]:
     return [f"{path}/{x.result}" for x, path in methods if x.result and path]
 
 
+class MethodInit(NamedTuple):
+    """A call of a method's ``init``, with its argument and its result."""
+
+    description: MethodDescription
+    params: PyTree
+    state: Any
+
+
 class _Listener(NamedTuple):
-    on_init: Callable[[MethodDescription, Any], None] | None = None
+    on_init: Callable[[MethodInit], None] | None = None
+    make_wire: Callable[[PyTree], Wire] | None = None
     instead_of_update: Callable[[MethodDescription, PyTree], PyTree] | None = None
 
 
@@ -159,22 +172,48 @@ def described(
     inner = optax.with_extra_args_support(method)
 
     def init(params: PyTree) -> Any:
-        state = inner.init(params)
+        with _explain_unbound_axis(description.name, "init"):
+            state = inner.init(params)
         if description.result is not None and not hasattr(state, description.result):
             raise ValueError(
                 f"{description.name}: its description has result={description.result!r}, but its "
                 f"state, a {type(state).__name__}, has no such field."
             )
         if (listener := _listener.get()) and listener.on_init:
-            listener.on_init(description, state)
+            listener.on_init(MethodInit(description, params, state))
         return state
 
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[Any, Any]:
         if (listener := _listener.get()) and listener.instead_of_update:
             return listener.instead_of_update(description, updates), state
-        return inner.update(updates, state, params, **extra)
+        if listener and listener.make_wire and extra.get("wire") is None:
+            extra["wire"] = listener.make_wire(updates)
+        is_in_jdml_step = extra.get("wire") is not None
+        with (
+            _explain_unbound_axis(description.name, "update"),
+            allow_invariant_inputs() if is_in_jdml_step else contextlib.nullcontext(),
+        ):
+            return inner.update(updates, state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+@contextlib.contextmanager
+def _explain_unbound_axis(name: str, function: str) -> Iterator[None]:
+    """Replaces the error about an unbound axis with one that says where a method can run.
+
+    The axis is not checked in advance, because the Trainer traces a chain without it, up to the
+    first collective, to find out how to call an inner optimizer.
+    """
+    try:
+        yield
+    except (NameError, ValueError) as error:
+        if (axis := unbound_axis(error)) is None:
+            raise
+        raise ValueError(
+            f"{name}: axis {axis!r} is not bound here, but {function} needs it. "
+            f"{advise_on_unbound_axis(axis)}"
+        ) from error
 
 
 def standing_in(
@@ -188,24 +227,44 @@ def standing_in(
     return _listening(_Listener(instead_of_update=stand_in))
 
 
+def providing_wire(make_wire: Callable[[PyTree], Wire]) -> contextlib.AbstractContextManager[None]:
+    """Returns a context that passes ``wire=make_wire(updates)`` to methods that get no wire.
+
+    ``jdml.jit`` needs this, because the user's step calls ``update`` itself.
+    """
+    return _listening(_Listener(make_wire=make_wire))
+
+
+@contextlib.contextmanager
+def recording_inits() -> Iterator[list[MethodInit]]:
+    """Yields a list that collects the calls of the described methods' ``init``."""
+    calls: list[MethodInit] = []
+    with _listening(_Listener(on_init=calls.append)):
+        yield calls
+
+
 def find_methods(init: Callable[[PyTree], PyTree], params: PyTree) -> tuple[PlacedMethod, ...]:
     """Calls ``init(params)`` and returns the described methods that it initializes, in order."""
-    calls: list[tuple[MethodDescription, Any]] = []
-    with _listening(_Listener(on_init=lambda *call: calls.append(call))):
+    with recording_inits() as calls:
         opt_state = init(params)
+    return locate_methods(calls, {"opt_state": opt_state})
+
+
+def locate_methods(calls: Sequence[MethodInit], tree: PyTree) -> tuple[PlacedMethod, ...]:
+    """Returns the methods of these calls, with the paths of their states in ``tree``."""
     paths: list[str | None] = []
     # States without arrays are indistinguishable, so each path is assigned only once.
-    for _, state in calls:
-        paths.append(next((x for x in _paths_of(state, opt_state) if x not in paths), None))
-    return tuple(PlacedMethod(x, path) for (x, _), path in zip(calls, paths, strict=True))
+    for call in calls:
+        paths.append(next((x for x in _paths_of(call.state, tree) if x not in paths), None))
+    return tuple(PlacedMethod(x.description, path) for x, path in zip(calls, paths, strict=True))
 
 
-def _paths_of(state: Any, opt_state: PyTree) -> list[str]:
+def _paths_of(state: Any, tree: PyTree) -> list[str]:
     """Returns the paths of the nodes with the same type and array objects as ``state``."""
     arrays = list(map(id, jax.tree.leaves(state)))
 
     def is_state(node: Any) -> bool:
         return type(node) is type(state) and list(map(id, jax.tree.leaves(node))) == arrays
 
-    nodes = jax.tree_util.tree_leaves_with_path({"opt_state": opt_state}, is_leaf=is_state)
+    nodes = jax.tree_util.tree_leaves_with_path(tree, is_leaf=is_state)
     return [path_str(path) for path, node in nodes if is_state(node)]

@@ -182,7 +182,7 @@ def dgc(
         "values": values,
     }
     description = MethodDescription("dgc", "gradients", settings=settings)
-    return described(transformation(init, update), description)
+    return described(transformation("dgc", axis, init, update), description)
 
 
 def densities(sparsity: float, warmup_steps: int) -> tuple[float, ...]:

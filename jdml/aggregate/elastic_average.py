@@ -170,4 +170,5 @@ def elastic_average(
         settings=settings,
         convert=convert,
     )
-    return described(transformation(init, update, needs_params="elastic_average"), description)
+    method = transformation("elastic_average", axis, init, update, needs_params=True)
+    return described(method, description)

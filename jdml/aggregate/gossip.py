@@ -150,7 +150,7 @@ def gossip(
         settings=settings,
         convert=functools.partial(align_rounds, every),
     )
-    return described(transformation(init, update, needs_params="gossip"), description)
+    return described(transformation("gossip", axis, init, update, needs_params=True), description)
 
 
 def mix_shards(

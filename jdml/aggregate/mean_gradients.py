@@ -100,4 +100,4 @@ def mean_gradients(
 
     settings = {"codec": codec, "topology": topology}
     description = MethodDescription("mean_gradients", "gradients", settings=settings)
-    return described(transformation(init, update), description)
+    return described(transformation("mean_gradients", axis, init, update), description)

@@ -157,7 +157,7 @@ def one_bit_adam(
     description = MethodDescription(
         "one_bit_adam", "gradients", is_optimizer=True, settings=settings, convert=convert
     )
-    parts = [transformation(init, update)]
+    parts = [transformation("one_bit_adam", axis, init, update)]
     if weight_decay:
         parts.append(optax.add_decayed_weights(weight_decay))
     return described(optax.chain(*parts, optax.scale_by_learning_rate(learning_rate)), description)

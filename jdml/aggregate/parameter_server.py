@@ -287,7 +287,8 @@ def parameter_server(
         convert=convert,
         sliced=("inner", "pending", "residual/pull"),
     )
-    return described(transformation(init, update, needs_params="parameter_server"), description)
+    method = transformation("parameter_server", axis, init, update, needs_params=True)
+    return described(method, description)
 
 
 def _period(push_every: int, pull_every: int, pulls_alone: bool) -> int | None:

@@ -188,18 +188,8 @@ def slices_of(tree: PyTree, axis: Axis) -> ServerSlices:
     The size of this dim is a multiple of K times the number of devices on the other, automatic mesh
     axes, over which the leaf may be sharded. A leaf without such a dim is not split. With a single
     worker no leaf is split.
-
-    Raises:
-      ValueError: the axis is not bound here.
     """
-    try:
-        num_workers = int(jax.lax.axis_size(axis))
-    except NameError as error:
-        raise ValueError(
-            f"parameter_server: axis {axis!r} is not bound here. tx.init already selects the slice "
-            "of each worker, so call both init and update inside a jax.shard_map over a mesh with "
-            f"the axis {axis!r}, as make_step(..., workers={axis!r}) does."
-        ) from error
+    num_workers = int(jax.lax.axis_size(axis))
     mesh = jax.sharding.get_abstract_mesh()
     others = [size for name, size in mesh.shape.items() if name not in mesh.manual_axes]
     multiple = num_workers * math.prod(others)
@@ -235,7 +225,7 @@ def check_elementwise(inner: optax.GradientTransformationExtraArgs, owned: PyTre
     """
 
     def update(owned: PyTree) -> PyTree:
-        return inner.update(owned, inner.init(owned), owned, value=jnp.zeros(()))
+        return inner.update(owned, inner.init(owned), owned, wire=Wire(None), value=jnp.zeros(()))
 
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), owned)
     traced = list(walk_equations(jax.make_jaxpr(update)(shapes)))

@@ -87,4 +87,4 @@ def push_sum(
 
     settings = {"graph": graph, "codec": codec}
     description = MethodDescription("push_sum", "weights", settings=settings, model_weight="weight")
-    return described(transformation(init, update, needs_params="push_sum"), description)
+    return described(transformation("push_sum", axis, init, update, needs_params=True), description)

@@ -28,7 +28,7 @@ from jdml.communicate.collectives.checks import check_call, check_names
 from jdml.communicate.collectives.payloads import Axis, finite
 from jdml.communicate.frequency import check_every
 from jdml.communicate.transport import gather_rows
-from jdml.communicate.wire import mark_varying, note_new_params, varying_axes
+from jdml.communicate.wire import map_over_other_axes, mark_varying, note_new_params, varying_axes
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 
@@ -174,7 +174,8 @@ def sparse_loco(
         settings=settings,
         convert=restart_delayed_rounds,
     )
-    return described(transformation(init, update, needs_params="sparse_loco"), description)
+    method = transformation("sparse_loco", axis, init, update, needs_params=True)
+    return described(method, description)
 
 
 def _exchange(
@@ -204,7 +205,7 @@ def _exchange(
             for path, x in leaves_with_paths(change)
         ]
         both = (specs, specs)
-        run = jax.shard_map(run, in_specs=both, out_specs=both, axis_names=set(wire.other_axes))
+        run = map_over_other_axes(run, wire, both, both)
     merged, residuals = run(changes, jax.tree.leaves(residual))
     return jax.tree.unflatten(treedef, merged), jax.tree.unflatten(treedef, residuals)
 

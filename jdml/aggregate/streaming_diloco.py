@@ -204,7 +204,8 @@ def streaming_diloco(
         settings=settings,
         convert=restart_delayed_rounds,
     )
-    return described(transformation(init, update, needs_params="streaming_diloco"), description)
+    method = transformation("streaming_diloco", axis, init, update, needs_params=True)
+    return described(method, description)
 
 
 def _distance(anchor: PyTree, params: PyTree) -> PyTree:

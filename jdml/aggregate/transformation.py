@@ -15,19 +15,28 @@ from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.communicate.branch import choose
 from jdml.communicate.frequency import Every
+from jdml.communicate.summed_gradients import warn_if_summed
+from jdml.communicate.transport import Axis
 
 T = TypeVar("T")
 
 
 def transformation(
-    init: Callable[[PyTree], Any], update: Callable[..., Any], needs_params: str = ""
+    name: str,
+    axis: Axis,
+    init: Callable[[PyTree], Any],
+    update: Callable[..., Any],
+    *,
+    needs_params: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """An Optax transformation that calls ``update(updates, state, params, wire, **extra)``.
 
     Args:
+      name: The method's name in messages.
+      axis: The worker axis.
       init: As in Optax.
       update: Gets None for ``params`` and an empty ``Wire`` if its caller leaves them out.
-      needs_params: The name of the method, if a call without parameters is an error.
+      needs_params: Whether a call without parameters is an error.
     """
 
     def optax_update(
@@ -40,8 +49,12 @@ def transformation(
     ) -> tuple[PyTree, Any]:
         if needs_params and params is None:
             raise ValueError(
-                f"{needs_params} needs the parameters: call tx.update(updates, state, params)."
+                f"{name} needs the parameters: call tx.update(updates, state, params)."
             )
+        # jdml's steps and enclosing methods pass a wire, so only the user's own call is checked.
+        if wire is None:
+            # Workers with equal updates may still have different parameters to exchange.
+            warn_if_summed(name, (updates, params) if needs_params else updates, axis)
         return update(updates, state, params, wire or Wire(None), **extra)
 
     return optax.GradientTransformationExtraArgs(init, optax_update)

@@ -310,4 +310,4 @@ def zero_one_adam(
         settings=settings,
         convert=convert,
     )
-    return described(transformation(init, update, needs_params=name), description)
+    return described(transformation(name, axis, init, update, needs_params=True), description)

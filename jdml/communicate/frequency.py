@@ -1,5 +1,6 @@
 """Communication frequency: the interval between exchanges, and the delay of their results."""
 
+import contextlib
 import dataclasses
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -10,6 +11,8 @@ import optax
 
 from jdml._checks import check_int
 from jdml._typing import PyTree
+from jdml.communicate.summed_gradients import allow_invariant_inputs
+from jdml.sharding.region import varying_axes
 
 Every = int | Callable[[jax.Array], jax.Array]
 """Number of steps between exchanges, or a schedule that maps the step count to that number."""
@@ -108,7 +111,10 @@ def delayed(
         # along. Drop them, or the exchange would have to wait for this step's computation.
         if steps and extra.get("wire"):
             extra["wire"] = dataclasses.replace(extra["wire"], cargo=None)
-        out, inner_state = inner.update(oldest, state.inner, params, **extra)
+        # The initial zeros are the same on all workers, even if the gradients differ.
+        differ = any(map(varying_axes, jax.tree.leaves(updates)))
+        with allow_invariant_inputs() if differ else contextlib.nullcontext():
+            out, inner_state = inner.update(oldest, state.inner, params, **extra)
         return out, DelayedState(tuple(rest), inner_state)
 
     return optax.GradientTransformationExtraArgs(init, update)

@@ -95,6 +95,7 @@ class Wire:
       one_message: Allows two workers to use a single all-gather; ``None`` keeps the codec's default
         topology.
       cargo: The step's metrics, to be averaged in the same message as the first exchange.
+      unchecked_axes: The worker axes, if the step runs under ``check_vma=False``.
     """
 
     key: jax.Array | None
@@ -116,6 +117,7 @@ class Wire:
     )
     one_message: OneMessage | None = dataclasses.field(default=None, metadata={"static": True})
     cargo: PiggybackedMetrics | None = dataclasses.field(default=None, metadata={"static": True})
+    unchecked_axes: tuple[str, ...] = dataclasses.field(default=(), metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:
@@ -162,12 +164,29 @@ def on_shards(
 
     specs = tuple(jax.tree_util.tree_map_with_path(spec_of, tree) for tree in trees)
     extra_specs = [PartitionSpec()] * len(extras)
+    out_specs = (specs[0],) * num_outputs + (PartitionSpec(),) * num_whole
+    return map_over_other_axes(exchange, wire, (*specs, *extra_specs), out_specs)(*trees, *extras)
+
+
+def map_over_other_axes(
+    function: Callable[..., PyTree], wire: Wire, in_specs: PyTree, out_specs: PyTree
+) -> Callable[..., PyTree]:
+    """Returns ``function`` in a nested ``shard_map`` that makes the remaining axes manual.
+
+    JAX's types are always checked inside, because codecs use them to keep replicated leaves apart
+    from shards. Around it they may not mention ``wire.unchecked_axes``.
+    """
+
+    def with_worker_types(*args: PyTree) -> PyTree:
+        results = function(*mark_varying(args, wire.unchecked_axes))
+        return jax.tree.map(lambda x: claim_equal(x, wire.unchecked_axes), results)
+
     return jax.shard_map(
-        exchange,
-        in_specs=(*specs, *extra_specs),
-        out_specs=(specs[0],) * num_outputs + (PartitionSpec(),) * num_whole,
+        with_worker_types if wire.unchecked_axes else function,
+        in_specs=in_specs,
+        out_specs=out_specs,
         axis_names=set(wire.other_axes),
-    )(*trees, *extras)
+    )
 
 
 def mark_varying(tree: PyTree, axis: str | tuple[str, ...]) -> PyTree:

@@ -16,6 +16,7 @@ from jdml.communicate.collectives.payloads import Axis as Axis
 from jdml.communicate.collectives.payloads import Uncompressed, gather
 from jdml.communicate.collectives.topologies import gather_sum, hierarchical, ring, tree, two_phase
 from jdml.communicate.compression import Compression, default_topology, split_feedback
+from jdml.communicate.summed_gradients import warn_if_summed
 from jdml.communicate.tiles import Exchange, in_tiles
 
 TOPOLOGIES: Mapping[str, Exchange] = MappingProxyType(
@@ -69,6 +70,10 @@ def all_reduce_mean(
     and unbiased ``random_k``: they use ``"all_gather"``, because their papers average the workers'
     payloads. For two workers ``"all_gather"`` sends no more bytes, and ``jdml.Trainer`` chooses it.
 
+    Inside ``shard_map``, JAX already sums the gradients of replicated parameters. To get each
+    worker's own gradient, differentiate at ``jax.lax.pcast(params, axis, to="varying")``. This
+    function warns if no leaf of ``x`` varies over the axis.
+
     Examples:
       >>> import jax, jax.numpy as jnp
       >>> from jdml.communicate import all_reduce_mean
@@ -118,6 +123,7 @@ def all_reduce_mean(
     a link.
     """
     mean, new, _ = mean_carrying(x, None, axis, codec, topology, key, residual, bucket_elements)
+    warn_if_summed("all_reduce_mean", x, axis)
     return mean if residual is None else (mean, new)
 
 

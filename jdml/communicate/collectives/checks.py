@@ -84,6 +84,15 @@ def check_call(
         return int(jax.lax.axis_size(axis))
     except NameError as error:
         raise ValueError(
-            f"{name}: axis {axis!r} is not bound here. Call it inside a jax.shard_map over a mesh "
-            f"with the axis {axis!r}."
+            f"{name}: axis {axis!r} is not bound here. A collective needs a jax.shard_map or "
+            f"jax.pmap over that axis. {advise_on_unbound_axis(axis)}"
         ) from error
+
+
+def advise_on_unbound_axis(axis: Axis) -> str:
+    """Returns the part of an error message that says how to train with workers on ``axis``."""
+    return (
+        "For a quantized all-reduce, use jdml.jit(step, codec=int8()) with a plain optimizer; for "
+        f"a method in the Optax chain, use jdml.jit(step, workers={axis!r}) with the state from "
+        "step.init, or jdml.Trainer."
+    )

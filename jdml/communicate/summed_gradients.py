@@ -1,0 +1,67 @@
+"""Warns about an exchange of gradients that JAX has already summed over the workers.
+
+Inside a ``shard_map`` with ``check_vma=True``, JAX all-reduces the gradient with respect to a
+replicated parameter. The mean of these sums is too large by a factor of the number of workers, and
+a codec only adds traffic. Such a gradient is recognized by its type, which does not vary over the
+worker axis. The check adds nothing to the traced program.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.communicate.transport import Axis
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.region import varying_axes
+
+_is_allowed: ContextVar[bool] = ContextVar("allows_invariant_inputs", default=False)
+
+
+@contextlib.contextmanager
+def allow_invariant_inputs() -> Iterator[None]:
+    """Disables :func:`warn_if_summed`; also works as a decorator.
+
+    To find the state that differs between workers, jdml's steps first trace the optimizer with
+    invariant state. An exchange of that state is not a mistake.
+    """
+    token = _is_allowed.set(True)
+    try:
+        yield
+    finally:
+        _is_allowed.reset(token)
+
+
+def warn_if_summed(name: str, tree: PyTree, axis: Axis) -> None:
+    """Warns if there is a worker axis over which no leaf of ``tree`` varies.
+
+    Some leaves may be invariant, as the zero gradients of unused or frozen parameters are.
+    """
+    leaves = jax.tree.leaves(tree)
+    if not leaves or _is_allowed.get():
+        return
+    varying = frozenset[str]().union(*map(varying_axes, leaves))
+    summed = tuple(a for a in entry_to_axes(axis) if a not in varying and _can_vary(a))
+    if not summed:
+        return
+    shown = summed[0] if len(summed) == 1 else summed
+    warn_once_per_job(
+        f"{name}: its input is already the same on all workers of axis {shown!r}. Inside "
+        "shard_map, JAX sums the gradients of replicated parameters without compression, which "
+        f"gives {jax.lax.axis_size(summed)} times their mean. Call params = jax.lax.pcast(params, "
+        f'{shown!r}, to="varying") before differentiating, and do not pmean the gradients or the '
+        "differentiated loss."
+    )
+
+
+def _can_vary(axis: str) -> bool:
+    """Checks whether ``axis`` has several workers, and JAX's types record what varies over it.
+
+    They do not under ``pmap``, ``vmap`` or ``check_vma=False``, where JAX sums no gradients either.
+    """
+    if axis not in jax.sharding.get_abstract_mesh().manual_axes or jax.lax.axis_size(axis) == 1:
+        return False
+    return axis in varying_axes(jax.eval_shape(lambda: jax.lax.axis_index(axis)))
