@@ -18,6 +18,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.errors import Failure
+from jdml._internals.linen_boxes import allow_flattened_kernels
 from jdml.sharding.divisibility import entry_to_axes, fit_spec
 from jdml.sharding.explicit import is_explicit_mesh_set, with_auto_axes
 from jdml.sharding.mesh import Sizes, as_mesh
@@ -69,6 +70,7 @@ def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Ite
         _context(context),
         nnx.use_eager_sharding(False),
         logical_axis_rules(_make_linen_rules(context)),
+        allow_flattened_kernels(),
     ):
         yield
 
@@ -111,7 +113,7 @@ def call_in_mesh(function: Callable[..., Any], mesh: Mesh, *args: Any) -> Any:
 @contextmanager
 def no_mesh() -> Iterator[None]:
     """Makes ``constrain`` the identity, for a single device or a test of the model alone."""
-    with _context(_NO_MESH), nnx.use_eager_sharding(False):
+    with _context(_NO_MESH), nnx.use_eager_sharding(False), allow_flattened_kernels():
         yield
 
 

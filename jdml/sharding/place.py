@@ -18,6 +18,7 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.linen_boxes import allow_flattened_kernels
 from jdml._typing import PyTree
 from jdml.sharding.divisibility import Note, fit_spec, get_leaf_shape, log_notes, padded_shape
 from jdml.sharding.explicit import (
@@ -216,10 +217,11 @@ def _compile_init(
     explicit_specs: list[P] = []  # filled in if make_model needs Explicit axes
 
     def make_arrays(*args: Any) -> PyTree:
-        model = make_model(*args)
+        with allow_flattened_kernels():
+            model = make_model(*args)
         if holds_modules(model):
             graphdef, model = nnx.split(model)
-            _check_no_tracers(graphdef)
+            check_no_tracers(graphdef)
             graphdefs[:] = [graphdef]
         return model
 
@@ -269,7 +271,7 @@ def _compile_init(
     return jitted, assemble, jax.tree.unflatten(treedef, abstract_leaves)
 
 
-def _check_no_tracers(graphdef: Any) -> None:
+def check_no_tracers(graphdef: Any) -> None:
     """Rejects arrays in plain module attributes, which Flax treats as static while tracing."""
     for name, attribute in getattr(graphdef, "attributes", ()):
         if isinstance(getattr(attribute, "value", None), jax.core.Tracer):
