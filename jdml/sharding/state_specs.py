@@ -26,7 +26,7 @@ from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.optimizer import specs_like
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.paths import as_pytree, leaves_with_paths, leaves_with_specs
 
 _MIN_REPORTED_SIZE = 2**16
 """An ambiguous array with fewer elements is replicated without a warning."""
@@ -81,6 +81,18 @@ def extend_specs_to_arguments(
     if matched.keys().isdisjoint(paths):
         raise _make_missing_error(leaves, specs)
     return _make_spec_tree(tree, paths, matched)
+
+
+def extend_specs_to_copies(tree: PyTree, params: PyTree, param_specs: PyTree) -> PyTree:
+    """Returns specs for a tree beside the parameters, which may copy all or some of them."""
+    tree, params = as_pytree(tree), as_pytree(params)
+    leaves = dict(leaves_with_paths(tree))
+    mirrored = specs_like(leaves, params, param_specs, unmatched=None)
+    matched = {path: spec for path, spec in mirrored.items() if spec is not None}
+    specs = {path: spec for path, _, spec in leaves_with_specs(params, param_specs)}
+    originals = _StateMatch(specs, dict(leaves_with_paths(params)))
+    copies = _match_copies({x: leaves[x] for x in leaves if x not in matched}, originals)
+    return _make_spec_tree(tree, [path for path, _ in leaves_with_paths(tree)], matched | copies)
 
 
 def _make_spec_tree(tree: PyTree, paths: Sequence[str], matched: Mapping[str, P]) -> PyTree:
