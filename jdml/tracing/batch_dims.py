@@ -27,20 +27,33 @@ def mark_batch_dims(graph: DataflowGraph, batch_dims: Iterable[DimId]) -> None:
     """Fills in ``graph.example_layouts``, starting from the batch dims of the arguments."""
     for dim in batch_dims:
         graph.example_layouts[graph.find_root(dim)] = ExampleLayout(1, graph.sizes[dim])
-    marker = _BatchDimMarker(graph)
-    for node in graph.nodes:
-        # The graph has already joined all dims of an elementwise operation.
-        if node.kind is not OpKind.ELEMENTWISE:
-            marker.visit(node)
+    _BatchDimMarker(graph, graph.example_layouts).run()
+
+
+def mark_drawn_samples(graph: DataflowGraph, samples: dict[GraphArray, int]) -> None:
+    """Makes the given dim of each random array a batch dim in the graph's dimension groups."""
+    layouts = dict(graph.example_layouts)
+    for array, position in samples.items():
+        root = graph.find_root(array.dims[position])
+        layouts.setdefault(root, ExampleLayout(1, array.shape[position]))
+    _BatchDimMarker(graph, layouts).run()
+    graph.set_drawn_samples(samples, layouts)
 
 
 class _BatchDimMarker:
     """A visitor that propagates batch dims from the operands of a node to its results."""
 
-    def __init__(self, graph: DataflowGraph) -> None:
-        self.graph = graph
-        self.batch_sizes = {layout.count for layout in graph.example_layouts.values()}
+    def __init__(self, graph: DataflowGraph, layouts: dict[DimId, ExampleLayout]) -> None:
+        self.graph, self.layouts = graph, layouts
+        self.batch_sizes = {layout.count for layout in layouts.values()}
         self.weight_dims = {graph.find_root(dim) for weight in graph.weights for dim in weight.dims}
+
+    def run(self) -> None:
+        """Adds the dims that derive from those in ``layouts`` to it."""
+        for node in self.graph.nodes:
+            # The graph has already joined all dims of an elementwise operation.
+            if node.kind is not OpKind.ELEMENTWISE:
+                self.visit(node)
 
     def visit(self, node: GraphNode) -> None:
         if node.name == "reshape":
@@ -64,12 +77,12 @@ class _BatchDimMarker:
         # is a slice along a batch dim, but it contains no examples.
         root = self.graph.find_root(dim)
         if self.graph.sizes[dim] > 1 and root not in self.weight_dims:
-            self.graph.example_layouts.setdefault(root, layout)
+            self.layouts.setdefault(root, layout)
 
     def _get_layouts(self, array: GraphArray) -> dict[int, ExampleLayout]:
         """Returns the layout of each batch dim of the array, keyed by position in the shape."""
-        layouts = {i: self.graph.get_example_layout(dim) for i, dim in enumerate(array.dims)}
-        return {i: layout for i, layout in layouts.items() if layout is not None}
+        roots = enumerate(map(self.graph.find_root, array.dims))
+        return {i: self.layouts[root] for i, root in roots if root in self.layouts}
 
     def _visit_same_position(self, node: GraphNode, may_resize: bool) -> None:
         """Marks the result dims that are at the same position as a batch dim of an operand.
@@ -144,7 +157,7 @@ class _BatchDimMarker:
         for position, layout in self._get_layouts(result).items():
             if not layout.is_major:
                 root = self.graph.find_root(result.dims[position])
-                self.graph.example_layouts[root] = layout._replace(is_major=True, is_group=True)
+                self.layouts[root] = layout._replace(is_major=True, is_group=True)
 
     def _visit_gather(self, node: GraphNode) -> None:
         """Marks the rows gathered from a batch dim as examples, even for constant indices."""

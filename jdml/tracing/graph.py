@@ -216,6 +216,9 @@ class DataflowGraph:
       nodes: The operations, in program order.
       example_layouts: The layout of each dim that indexes examples, keyed by ``find_root(dim)``.
       from_batch, from_weights: The arrays that depend on ``batch``, and on ``weights``.
+      drawn_samples: The random arrays that hold samples, such as a generator's latents, each with
+        the position of its sample dim; see ``jdml.tracing.drawn_samples``.
+      from_drawn_samples: The arrays that depend on ``drawn_samples``.
       has_gradients: Whether the function includes the backward pass.
       arrays: All arrays, including those inside loops and calls.
       matmuls: All matmul-like operations.
@@ -238,6 +241,8 @@ class DataflowGraph:
         self.example_layouts: dict[DimId, ExampleLayout] = {}
         self.from_batch: set[GraphArray] = set()
         self.from_weights: set[GraphArray] = set()
+        self.drawn_samples: dict[GraphArray, int] = {}
+        self.from_drawn_samples: set[GraphArray] = set()
         self.has_gradients = False
         self.arrays: list[GraphArray] = []
         self.matmuls: list[MatmulOp] = []
@@ -252,6 +257,8 @@ class DataflowGraph:
         # The pairs from `join_reshaped`. Whether they merge depends on the number of shards, so
         # `_find_dim_groups` applies them to a copy of the forest.
         self._reshapes: list[tuple[ImpliedCollective, ImpliedCollective]] = []
+        # Like `example_layouts`, but `set_drawn_samples` adds the dims of drawn samples.
+        self._sample_layouts = self.example_layouts
         # The cache of `get_dim_groups`, keyed by the number of shards.
         self._dim_groups: dict[int, DimGroups] = {}
 
@@ -283,6 +290,14 @@ class DataflowGraph:
         """
         self._reshapes.append((before, after))
 
+    def set_drawn_samples(
+        self, samples: dict[GraphArray, int], layouts: dict[DimId, ExampleLayout]
+    ) -> None:
+        """Records drawn samples. ``layouts`` extends ``example_layouts`` with their dims."""
+        self.drawn_samples, self._sample_layouts = samples, layouts
+        self.from_drawn_samples = self.find_dependents(samples)
+        self._dim_groups.clear()
+
     def get_dim_groups(self, num_shards: int = 1) -> "DimGroups":
         """Returns the cached dimension groups for ``num_shards``. The graph must be complete."""
         if num_shards not in self._dim_groups:
@@ -301,14 +316,14 @@ class DataflowGraph:
                 parents[find_root(parents, before.dim)] = find_root(parents, after.dim)
         group_by_dim = [find_root(parents, dim) for dim in range(len(parents))]
         batch = frozenset(
-            group_by_dim[dim] for dim, layout in self.example_layouts.items() if layout.is_major
+            group_by_dim[dim] for dim, layout in self._sample_layouts.items() if layout.is_major
         )
         return DimGroups(group_by_dim, batch, collectives)
 
     def _is_outer_factor(self, a: DimId, b: DimId) -> bool:
         """Checks whether one dim is ``[time × batch]`` and the other covers only ``time``."""
         factor, merged = sorted((a, b), key=self.sizes.__getitem__)
-        layout = self.get_example_layout(merged)
+        layout = self._sample_layouts.get(self.find_root(merged))
         return layout is not None and self.sizes[factor] <= layout.outer
 
     def get_example_layout(self, dim: DimId) -> ExampleLayout | None:
@@ -319,9 +334,13 @@ class DataflowGraph:
         """Checks whether the array depends on the batch, like an activation or a gradient."""
         return array in self.from_batch
 
+    def depends_on_samples(self, array: GraphArray) -> bool:
+        """Checks whether the array depends on the batch or on drawn samples."""
+        return array in self.from_batch or array in self.from_drawn_samples
+
     def is_weight(self, array: GraphArray) -> bool:
-        """Checks whether the array depends on the weights but not on the batch."""
-        return array in self.from_weights and array not in self.from_batch
+        """Checks whether the array depends on the weights but not on any samples."""
+        return array in self.from_weights and not self.depends_on_samples(array)
 
     @property
     def unknown_nodes(self) -> list[GraphNode]:
@@ -347,7 +366,7 @@ class DimGroups:
 
     Attributes:
       group_by_dim: The group of each dim, indexed by ``DimId``.
-      batch: The groups that index the examples of the batch.
+      batch: The groups that index the examples of the batch, or drawn samples.
       collectives: The communication that sharding causes outside of matmuls, including reshapes.
       get_groups: Returns the group of each dim of an array.
       has_batch_dim: Checks whether an array has a dim in one of the ``batch`` groups.

@@ -11,8 +11,9 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
-from jdml.tracing.batch_dims import mark_batch_dims
+from jdml.tracing.batch_dims import mark_batch_dims, mark_drawn_samples
 from jdml.tracing.call import TracedCall, replace_leaves, trace_call
+from jdml.tracing.drawn_samples import find_drawn_samples
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 from jdml.tracing.graph_rules import add_jaxpr
 
@@ -74,35 +75,36 @@ def build_graph_from_call(
       sample_dims: The batch dim of each batch leaf, or None for a leaf that all examples share.
       enters_shard_maps: Whether to include the operations inside ``shard_map`` calls.
     """
-    graph = _build_graph(call.jaxpr, enters_shard_maps)
+    graph = build_graph(call.jaxpr, enters_shard_maps)
     # Leaves that the jaxpr does not take get placeholders, so that positions match the arguments.
     placeholders = [GraphArray((), (), None) for _ in call.is_input]
     arrays = replace_leaves(placeholders, call.is_input, graph.scope.arguments)
     data = zip(arrays[num_weights:][: len(sample_dims)], sample_dims, strict=True)
     dims = {x: x.dims[i] for x, i in data if i is not None and i < len(x.dims)}
-    _mark_arguments(graph, arrays[:num_weights], dims)
+    mark_arguments(graph, arrays[:num_weights], dims)
     return graph
 
 
 def rebuild_graph(graph: DataflowGraph, jaxpr: ClosedJaxpr) -> DataflowGraph:
     """Builds the graph of a rewritten jaxpr that takes the same arguments as ``graph``."""
-    new = _build_graph(jaxpr)
+    new = build_graph(jaxpr)
     arrays = dict(zip(graph.scope.arguments, new.scope.arguments, strict=True))
     weights = [arrays.get(x, x) for x in graph.weights]  # Non-array leaves keep their placeholders.
     # Arguments are added first, so their dims have the same ids in both graphs.
     dims = {arrays[x]: next(filter(graph.get_example_layout, x.dims)) for x in graph.batch}
-    _mark_arguments(new, weights, dims)
+    mark_arguments(new, weights, dims)
     return new
 
 
-def _build_graph(jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> DataflowGraph:
+def build_graph(jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> DataflowGraph:
+    """Builds the graph of a jaxpr, in which no argument is marked as a weight or a batch yet."""
     graph = DataflowGraph(jaxpr, enters_shard_maps)
     graph.scope.arguments = [graph.new_array(aval) for aval in jaxpr.in_avals]
     graph.results = add_jaxpr(graph, jaxpr, graph.scope)
     return graph
 
 
-def _mark_arguments(
+def mark_arguments(
     graph: DataflowGraph, weights: list[GraphArray], sample_dims: dict[GraphArray, DimId]
 ) -> None:
     """Records the weight and batch arguments, and propagates both through the graph."""
@@ -110,3 +112,5 @@ def _mark_arguments(
     graph.from_weights = graph.find_dependents(graph.weights)
     graph.from_batch = graph.find_dependents(graph.batch)
     mark_batch_dims(graph, sample_dims.values())
+    if samples := find_drawn_samples(graph):
+        mark_drawn_samples(graph, samples)

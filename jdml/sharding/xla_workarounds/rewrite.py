@@ -174,7 +174,7 @@ class _WorkaroundPass:
         partitioning = partition_contraction(contraction, layouts, self._estimate.sizes)
         # If both operands differ between workers, the vmapped dim becomes a batch dim of the
         # matmul, and the worker axes do not count.
-        gets_batched = all(map(self._estimate.graph.depends_on_batch, node.operands))
+        gets_batched = all(map(self._estimate.graph.depends_on_samples, node.operands))
         axes = set(self._estimate.sizes) if gets_batched else self._partitioned
         if is_safe_for_xla(contraction, layouts, partitioning, axes):
             return None
