@@ -18,6 +18,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.communicate.summed_gradients import allow_invariant_inputs
 from jdml.communicate.wire import mark_varying, varies
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
@@ -124,7 +125,11 @@ class WorkerRegion(NamedTuple):
         )
         axes = set(entry_to_axes(self.axis))
         return jax.shard_map(
-            body, mesh=self.mesh, in_specs=in_specs, out_specs=out_specs, axis_names=axes
+            allow_invariant_inputs()(body),
+            mesh=self.mesh,
+            in_specs=in_specs,
+            out_specs=out_specs,
+            axis_names=axes,
         )
 
     def unstack(self, stacked: PyTree, flags: PyTree) -> list[PyTree]:

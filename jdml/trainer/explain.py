@@ -8,6 +8,7 @@ import dataclasses
 from pathlib import Path
 
 import jax
+from jax.sharding import Mesh
 from rich.console import Group, RenderableType
 from rich.text import Text
 
@@ -20,7 +21,9 @@ from jdml.sharding.describe import as_text
 from jdml.train import RunResult
 from jdml.train.monitor.report import plot_runs
 from jdml.train.step.assembly import WORKERS
+from jdml.train.step.compiler_options import CompilerOptions
 from jdml.train.step.worker_traffic import measure_worker_traffic
+from jdml.trainer.compilation.planned_step import get_compile_context
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.plan_messages import describe_layout, describe_step
 from jdml.trainer.planning.one_message import describe_one_message
@@ -32,7 +35,7 @@ _MAX_PLOTTED_METRICS = 4
 
 @dataclasses.dataclass(frozen=True, repr=False)
 class Report:
-    """The result of :meth:`jdml.Trainer.explain`; ``print`` it.
+    """The result of ``explain`` of a Trainer or of a :func:`jdml.jit` step; ``print`` it.
 
     Attributes:
       lines: One sentence for each choice.
@@ -60,7 +63,7 @@ def explain(planned: BuiltStep) -> Report:
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     details.append(f"{trained:,} of {total:,} parameters are trained")
-    details += _describe_compiler_options(planned)
+    details += describe_compiler_options(planned.step.compiler_options, planned.mesh)
     specs = plan.specs.value
     if plan.stages.value is not None:
         specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
@@ -97,11 +100,10 @@ def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
     return lines
 
 
-def _describe_compiler_options(planned: BuiltStep) -> list[str]:
+def describe_compiler_options(options: CompilerOptions, mesh: Mesh) -> list[str]:
     """Lists the XLA options for overlapping collectives, and all options that XLA rejected."""
-    with planned.compile_context():
-        options = planned.step.compiler_options
-        passed, overlap = options.passed, overlap_options(planned.mesh)
+    with get_compile_context(mesh):
+        passed, overlap = options.passed, overlap_options(mesh)
     values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
     line = f"the compiler's options for overlapping collectives: {values or 'none'}"
     return [*([line] if overlap else []), *options.dropped.values()]

@@ -43,48 +43,60 @@ _DEFAULT_COMPILER_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_di
 class TrainerOptions:
     """The user's options. See ``Trainer`` for the meaning and the default of each field.
 
+    The fields with a default here are those that ``jdml.jit``, which extends this class, lacks.
+
     Raises:
       ValueError: an option is invalid, or two options are incompatible.
     """
 
     # Training
-    key: jax.Array | int
-    frozen: FrozenSelector | None
-    ema: float | None
+    key: jax.Array | int = 0
+    frozen: FrozenSelector | None = None
+    ema: float | None = None
     precision: Precision | None
-    privacy: Privacy | None
-    optimizer_paths: OptimizerPaths
-    loss_per_part: bool
-    skip_not_finite: bool
+    privacy: Privacy | None = None
+    optimizer_paths: OptimizerPaths = "auto"
+    loss_per_part: bool = False
+    skip_not_finite: bool = False
     # The batch
     sample_dims: PyTree
     host_batch: HostBatch
     # Mesh and sharding
     mesh: MeshSizes | Mesh | None
     devices: Sequence[Any] | None
-    specs: PyTree
+    specs: PyTree = None
     rules: Rules | None
-    zero: ZeroStage
-    constrain_activations: bool
+    zero: ZeroStage = 0
+    constrain_activations: bool = True
     # Memory
     memory: float | None
     remat: Remat
     accumulate: int | Literal["auto"]
     fuse_attention: bool
-    optimizer_memory: OptimizerMemory
+    optimizer_memory: OptimizerMemory = "device"
     # Communication
-    fsdp_codec: Codec | None
-    local_steps: bool | Literal["auto"]
+    fsdp_codec: Codec | None = None
+    local_steps: bool | Literal["auto"] = "auto"
     compiler_options: dict[str, Any] | None
     # The pipeline
-    micro_batches: int | None
-    schedule: Schedule | None
-    stage_codec: Codec | None
-    ends_codec: Codec | None
+    micro_batches: int | None = None
+    schedule: Schedule | None = None
+    stage_codec: Codec | None = None
+    ends_codec: Codec | None = None
 
     def __post_init__(self) -> None:
         self._check_values()
         self._check_combinations()
+
+    @property
+    def caller(self) -> str:
+        """The name that prefixes errors and warnings."""
+        return "Trainer"
+
+    @property
+    def allows_inexact_accumulation(self) -> bool:
+        """Whether a given ``accumulate`` averages the micro-batches if no exact split exists."""
+        return True
 
     @property
     def limits_memory(self) -> bool:
@@ -128,27 +140,27 @@ class TrainerOptions:
             "optimizer_memory": get_args(OptimizerMemory),
         }
         for name, allowed in choices.items():
-            check_choice("Trainer", name, getattr(self, name), allowed)
+            check_choice(self.caller, name, getattr(self, name), allowed)
         if self.precision not in (None, *get_args(Precision)):
             expected = "'bfloat16', 'float16', or None for the model's own"
-            refuse("Trainer", "precision", self.precision, expected)
+            refuse(self.caller, "precision", self.precision, expected)
         if self.accumulate != "auto":
             hint = "it counts the micro-batches, or is 'auto'"
-            check_int("Trainer", "accumulate", self.accumulate, hint=hint)
+            check_int(self.caller, "accumulate", self.accumulate, hint=hint)
         if self.limits_memory:
             hint = "it is the bytes of one device, such as 16e9"
-            check_number("Trainer", "memory", self.memory, least=1e4, optional=True, hint=hint)
+            check_number(self.caller, "memory", self.memory, least=1e4, optional=True, hint=hint)
         hint = "it is the decay"
-        check_number("Trainer", "ema", self.ema, above=0, below=1, optional=True, hint=hint)
+        check_number(self.caller, "ema", self.ema, above=0, below=1, optional=True, hint=hint)
         if not (is_int(self.key) or isinstance(self.key, jax.Array)):
-            refuse("Trainer", "key", self.key, "an int, or a key of jax.random")
+            refuse(self.caller, "key", self.key, "an int, or a key of jax.random")
         if not isinstance(self.privacy, Privacy | None):
             expected = "a jdml.train.Privacy, as from sampler.privacy(...)"
-            refuse("Trainer", "privacy", self.privacy, expected)
+            refuse(self.caller, "privacy", self.privacy, expected)
         if self.fsdp_codec is not None:
             check_fsdp_codec("Trainer(fsdp_codec=)", self.fsdp_codec)
         _check_frozen(self.frozen)
-        _check_compiler_options(self.compiler_options)
+        _check_compiler_options(self.caller, self.compiler_options)
 
     def _check_combinations(self) -> None:
         if self.privacy is not None and self.ema is not None:
@@ -162,8 +174,9 @@ class TrainerOptions:
             )
         if not self.limits_memory and (self.plans_mesh or self.remat in ("dots", "full")):
             raise ValueError(
-                "Trainer: memory=inf turns off the planning of the mesh and of recomputation. Give "
-                "all sizes of mesh= and no remat='full' or 'dots', or a finite memory=."
+                f"{self.caller}: memory=inf turns off the planning of the mesh and of "
+                "recomputation. Give all sizes of mesh= and no remat='full' or 'dots', or a finite "
+                "memory=."
             )
         given = {"privacy": self.privacy is not None, "local_steps": self.asks_for_local_steps}
         for other, is_given in given.items():
@@ -179,14 +192,14 @@ def get_dtype_name(given: Any) -> Any:
     return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
 
 
-def _check_compiler_options(given: Any) -> None:
-    check_compiler_options("Trainer", given)
+def _check_compiler_options(caller: str, given: Any) -> None:
+    check_compiler_options(caller, given)
     # An option that is None never reaches the compiler, which therefore cannot report a typo in its
     # name.
     for name, value in (given or {}).items():
         if value is None and name not in _DEFAULT_COMPILER_OPTIONS:
             raise ValueError(
-                f"Trainer: compiler_options= has None for {name!r}, which the Trainer never sets. "
+                f"{caller}: compiler_options= has None for {name!r}, which jdml never sets. "
                 f"None removes one of {', '.join(_DEFAULT_COMPILER_OPTIONS)}."
             )
 

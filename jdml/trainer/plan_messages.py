@@ -10,7 +10,7 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import MemoryBudget
-from jdml.plan.step_plan import NO_REMAT, StepPlan
+from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan
 from jdml.sharding.host_arrays import format_array_type
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.assembly import WORKERS
@@ -24,9 +24,15 @@ def describe_layout(built: BuiltStep) -> list[str]:
     task, plan, mesh = built.task, built.plan, built.mesh
     worker_lines = [_describe_workers(task, mesh)] if task.has_workers else []
     worker_lines += [line for method in built.step.methods for line in method.description.notes]
-    mesh_line = f"mesh {format_mesh(mesh)}" if mesh.size > 1 else format_mesh(mesh)
-    mesh_line += f": {plan.mesh.reason}" if plan.mesh.reason else ""
+    mesh_line = describe_mesh(plan.mesh)
     return [mesh_line, *worker_lines, *describe_rounds(task), *task.notes, *plan.stages.effects]
+
+
+def describe_mesh(decision: Decision[Mesh]) -> str:
+    """Describes a mesh, with the reason for choosing it."""
+    mesh = decision.value
+    line = f"mesh {format_mesh(mesh)}" if mesh.size > 1 else format_mesh(mesh)
+    return f"{line}: {decision.reason}" if decision.reason else line
 
 
 def describe_rounds(task: Task) -> list[str]:
@@ -56,7 +62,7 @@ def _describe_workers(task: Task, mesh: Mesh) -> str:
 def describe_rewrites(plan: StepPlan) -> list[str]:
     """Returns the messages on sequence sharding and fused attention."""
     # The report lists the fused sites first; omit the others.
-    fused = _describe_attention(plan)[: len(plan.attention.value.report.replaced)]
+    fused = describe_attention(plan)[: len(plan.attention.value.report.replaced)]
     hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
     return [*plan.attention.effects, *plan.sequence.effects, *(line + hint for line in fused)]
 
@@ -81,7 +87,7 @@ def describe_step(plan: StepPlan) -> list[str]:
     return [
         *plan.sequence.effects,
         *plan.attention.effects,
-        *_describe_attention(plan),
+        *describe_attention(plan),
         *describe_memory(plan),
         *([f"only the compiler knows the memory of the {unknown}"] if unknown else []),
         *plan.fsdp_exchange.effects,
@@ -91,7 +97,7 @@ def describe_step(plan: StepPlan) -> list[str]:
 def describe_memory(plan: StepPlan) -> list[str]:
     """Describes chunking, rematerialization, the step's memory use, and gradient accumulation."""
     if plan.memory is None:
-        return ["the memory is not checked, and the Trainer recomputes nothing"]
+        return ["the memory is not checked, and jdml recomputes nothing"]
     remat, needed = plan.remat.value, plan.remat.reason
     if remat == NO_REMAT:
         recomputed = f"{needed}, without recomputation"
@@ -107,6 +113,7 @@ def format_shapes(batch: PyTree) -> str:
     return format_array_type(batch)
 
 
-def _describe_attention(plan: StepPlan) -> list[str]:
+def describe_attention(plan: StepPlan) -> list[str]:
+    """Returns one message per attention site, starting with those that are fused."""
     user_micro_batches = plan.accumulate.value if plan.accumulate.chosen_by == "user" else 1
     return plan.attention.value.report.lines(plan.mesh.value.size * user_micro_batches)

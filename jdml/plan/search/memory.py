@@ -12,6 +12,7 @@ collective calls, provided that their budgets and measurements agree.
 """
 
 import dataclasses
+import functools
 import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -103,6 +104,7 @@ class MemorySearchOptions:
     Attributes:
       trusted_fraction: The default policy is accepted without compiling if its estimate is at most
         this fraction of the usable memory.
+      checks_default: Whether such a default is measured anyway, and searched past if too large.
       safety_factor: A guess must still fit after its variable bytes are multiplied by this factor.
       min_shrink_factor: After a failure, the next guess must reduce the variable bytes by at least
         this factor.
@@ -112,6 +114,7 @@ class MemorySearchOptions:
     """
 
     trusted_fraction: float = 0
+    checks_default: bool = False
     safety_factor: float = 1
     min_shrink_factor: float = 1
     max_guesses: float = math.inf
@@ -154,12 +157,17 @@ def search_memory(
         the estimates alone decide.
       options: The search settings.
     """
+    measure = measure and functools.cache(measure)
     fallbacks = iter(models)
     first = next(fallbacks)
     default = first.default()
     estimate = first.estimate(default)
     if estimate.size <= options.trusted_fraction * budget.usable:
-        return MemoryResult(default, estimate.size, False, "trusted")
+        if not options.checks_default:
+            return MemoryResult(default, estimate.size, False, "trusted")
+        checked = _MemorySearch(first, budget, measure, options).attempt(default)
+        if checked.verdict == "fits":
+            return checked
     if measure is None or estimate.fixed > budget.limit:  # in the latter case no policy can help
         search = _MemorySearch(first, budget, None, options)
         return search.attempt(search.guess(first.policies(budget.usable)))

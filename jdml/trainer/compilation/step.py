@@ -5,34 +5,34 @@
 candidate steps without allocating arrays.
 """
 
-import contextlib
 import dataclasses
 from typing import Any, Literal
 
 import jax
-from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.partition.accumulation.split import CutReport
 from jdml.partition.pipeline.staged_loss import StagedLoss
-from jdml.plan.step_plan import NO_REMAT, StepPlan
-from jdml.rewrite import remat_options
+from jdml.plan.compiler.program import count_device_bytes
+from jdml.plan.step_plan import StepPlan
 from jdml.rewrite.quantize import with_quantization_marks
-from jdml.sharding import WITHOUT_GPUS, Rules, compiling_without_gpus, overlap_options
+from jdml.sharding import Rules
 from jdml.sharding.divisibility import entry_to_axes
-from jdml.sharding.platforms import platform
 from jdml.train.state import TrainState
 from jdml.train.step.assembly import WORKERS, get_step_axes, lower_for_shapes
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.config import StepConfig
 from jdml.train.step.make import make_step_from_config
+from jdml.train.step.offload import HOST
 from jdml.train.step.validate import check_batch
+from jdml.trainer.compilation.planned_step import PlannedStep, get_compiler_options
 from jdml.trainer.compilation.rewrites import apply_plan_rewrites
 from jdml.trainer.task.loss import PureLoss
 from jdml.trainer.task.task import Task
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class BuiltStep:
+class BuiltStep(PlannedStep):
     """A training step with its task and plan. Calls reuse a program compiled via :meth:`lower`.
 
     Attributes:
@@ -43,15 +43,9 @@ class BuiltStep:
     """
 
     task: Task
-    plan: StepPlan
     step: TrainStep
     abstract: TrainState
     gathered: set[int]
-
-    @property
-    def mesh(self) -> Mesh:
-        """The plan's mesh."""
-        return self.plan.mesh.value
 
     @property
     def num_sharing_workers(self) -> int:
@@ -74,19 +68,19 @@ class BuiltStep:
         with self.compile_context():
             return lower_for_shapes(self.step, self.abstract, batch, is_placed=is_placed)
 
-    def with_explanations(self, **entries: Any) -> "BuiltStep":
-        """Replaces plan entries to add reasons or messages; the decided values must not change."""
-        plan = dataclasses.replace(self.plan, **entries)
-        assert plan.policy == self.plan.policy
-        return dataclasses.replace(self, plan=plan)
+    def rebuild(self, plan: StepPlan) -> "BuiltStep":
+        return build_step(self.task, plan)
+
+    def count_known_bytes(self) -> tuple[int, int]:
+        state = jax.tree.leaves((self.abstract, self.step.frozen_shapes))
+        state_bytes = count_device_bytes([x for x in state if x.sharding.memory_kind != HOST])
+        return state_bytes, count_device_bytes(self.abstract.params)
+
+    def get_split_report(self) -> CutReport | None:
+        return self.step.cut
 
     def check_hosts(self) -> None:
-        """Raises ``ValueError`` in every process unless all would compile this step."""
         self.step.jitted.check_hosts("Trainer", self.lower)
-
-    def compile_context(self) -> contextlib.AbstractContextManager[None]:
-        """Returns the context for compiling, which supports GPUs that are not attached."""
-        return compiling_without_gpus() if _has_absent_gpus(self.mesh) else contextlib.nullcontext()
 
 
 def build_step(task: Task, plan: StepPlan) -> BuiltStep:
@@ -132,7 +126,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         constrain_activations=options.constrain_activations,
     )
     init_state, step = make_step_from_config(
-        config, 1, _compiler_options(task, plan), options.host_batch
+        config, 1, get_compiler_options(options, mesh, plan.remat.value), options.host_batch
     )
     abstract = init_state.abstract(task.params, jax.eval_shape(jax.random.key, 0), task.model_state)
     if task.loss_per_worker or task.accumulate > 1 or options.privacy:
@@ -192,17 +186,3 @@ def _state_mode(task: Task) -> Literal["mean", "local"] | None:
     # whole model. Local states are averaged when they are read.
     is_local = task.average is not None or task.local_steps
     return "local" if task.loss_per_worker and is_local else "mean"
-
-
-def _compiler_options(task: Task, plan: StepPlan) -> dict[str, Any]:
-    """Returns the XLA options for overlap and remat, overridden by the user's options."""
-    mesh = plan.mesh.value
-    for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
-    for_remat = remat_options(mesh) if plan.remat.value != NO_REMAT else {}
-    return (
-        overlap_options(mesh) | for_absent_gpus | for_remat | (task.options.compiler_options or {})
-    )
-
-
-def _has_absent_gpus(mesh: Mesh) -> bool:
-    return platform(mesh) == "gpu" and mesh.devices.flat[0] not in jax.devices()

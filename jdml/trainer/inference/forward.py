@@ -112,7 +112,9 @@ class ForwardProgram(BatchProgram):
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         task, mesh = context.task, context.plan.mesh.value
         forward = functools.partial(call_with_streams, function, task.model_loss.structure)
-        forward = apply_forward_rewrites(forward, task, context.plan)
+        forward = apply_forward_rewrites(
+            forward, task.options.precision, context.plan.attention.value, context.plan.mesh.value
+        )
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
         # The cache logs each message only once.

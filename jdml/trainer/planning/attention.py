@@ -1,4 +1,4 @@
-"""Decides which attention in a Trainer's loss is replaced with fused attention.
+"""Decides which attention in a planned loss is replaced with fused attention.
 
 Fused attention does not store the score matrix, and jdml can shard it over heads and sequence
 positions. ``choose_layout`` records these decisions in the step's plan, and
@@ -15,7 +15,7 @@ from jdml.rewrite.attention.fuse import explain_traced_attention, replace_cudnn_
 from jdml.rewrite.attention.report import AttentionReport, FusionObstacle
 from jdml.sharding.platforms import first_device
 from jdml.trainer.planning.sequence import raise_sequence_error
-from jdml.trainer.task.task import Task
+from jdml.trainer.task.loss_task import LossTask, LossTaskT
 
 MIN_LENGTH = 512
 """The shortest sequence that is fused on devices without an attention kernel.
@@ -24,7 +24,7 @@ For shorter sequences, storing the scores is no slower than recomputing them in 
 """
 
 
-def choose_fusion(task: Task, device: Any) -> Decision[FusedAttention]:
+def choose_fusion(task: LossTask, device: Any) -> Decision[FusedAttention]:
     """Decides which attention sites are fused on this kind of device."""
     report = explain_traced_attention(task.jaxpr, task.params, MIN_LENGTH, device)
     if task.options.fuse_attention:
@@ -36,8 +36,8 @@ def choose_fusion(task: Task, device: Any) -> Decision[FusedAttention]:
 
 
 def with_shardable_cudnn(
-    task: Task, fusion: Decision[FusedAttention], mesh: Mesh | None
-) -> tuple[Task, Decision[FusedAttention]]:
+    task: LossTaskT, fusion: Decision[FusedAttention], mesh: Mesh | None
+) -> tuple[LossTaskT, Decision[FusedAttention]]:
     """Replaces the model's cuDNN attention calls with jdml's, which can be sharded.
 
     This must precede the inference of specs and pipeline stages, because JAX's call hides the head
@@ -77,7 +77,7 @@ def with_shardable_cudnn(
 
 
 def fuse_for_sequence_sharding(
-    task: Task, fusion: Decision[FusedAttention], mesh: Mesh
+    task: LossTask, fusion: Decision[FusedAttention], mesh: Mesh
 ) -> Decision[FusedAttention]:
     """Extends fusion to short sequences, because ``seq`` can shard only fused attention."""
     report = explain_traced_attention(task.jaxpr, task.params, 0, first_device(mesh))
@@ -85,7 +85,7 @@ def fuse_for_sequence_sharding(
     if report.replaced and not is_allowed:
         line = report.replaced[0].line
         raise_sequence_error(
-            mesh, f"the attention at {line} is not jdml's; leave out fuse_attention=False"
+            task, mesh, f"the attention at {line} is not jdml's; leave out fuse_attention=False"
         )
     value = fusion.value._replace(min_length=0 if is_allowed else None, report=report)
     return Decision(value, fusion.chosen_by, "'seq' splits only fused attention", fusion.effects)

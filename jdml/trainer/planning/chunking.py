@@ -9,7 +9,7 @@ import functools
 from collections.abc import Iterator
 
 from jdml.rewrite.chunking.transform import ChunkingSite, chunk_and_report
-from jdml.trainer.task.task import Task
+from jdml.trainer.task.loss_task import LossTask
 
 CHUNK_COUNTS = (4, 16, 64, 256)
 """The numbers of chunks to try for the largest array. Each costs one trace of the loss."""
@@ -18,7 +18,7 @@ CHUNK_COUNTS = (4, 16, 64, 256)
 class ChunkChoices:
     """An iterable of increasing chunk counts, skipping counts that change nothing further."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: LossTask) -> None:
         self._task = task
         self._sites = functools.cache(self._find_sites)
 

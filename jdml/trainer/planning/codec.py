@@ -27,6 +27,7 @@ from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.planning.mesh import build_mesh, format_mesh
+from jdml.trainer.task.loss_task import LossTask
 from jdml.trainer.task.task import Task
 
 MIN_SIZE = 2**12
@@ -37,7 +38,7 @@ times the bytes of a gather and a reduction in int8.
 """
 
 
-def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
+def mesh_for_codec(task: LossTask, planned: Decision[Mesh]) -> Decision[Mesh]:
     """Moves devices from ``data`` to ``fsdp`` if there is a codec; ``data`` still spans slices."""
     if task.options.fsdp_codec is None or task.has_workers:
         return planned
@@ -51,7 +52,7 @@ def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
     return Decision(mesh, "jdml", "FSDP in place of data parallelism, for fsdp_codec")
 
 
-def specs_for_codec(task: Task, mesh: Mesh) -> PyTree:
+def specs_for_codec(task: LossTask, mesh: Mesh) -> PyTree:
     """Infers specs that also shard small weights."""
     keywords = task.loss_keywords
     return infer_specs(task.loss, task.params, task.batch, mesh, min_size=MIN_SIZE, **keywords)

@@ -3,6 +3,7 @@
 The Trainer's constructor runs this phase, which determines how the training state is sharded. It
 only traces and uses cost models; nothing is compiled. The second phase (:mod:`.memory_plan`)
 chooses rematerialization, micro-batches and chunking when the step is first needed.
+``jdml.jit`` runs both phases too, the first through :func:`choose_sharding`.
 
 Each choice is a ``Decision``: a ``value``, who chose it (the user or jdml), and the reason.
 """
@@ -24,6 +25,7 @@ from jdml.sharding.platforms import first_device
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.rewrites import apply_attention_fusion
 from jdml.trainer.compilation.step import BuiltStep, build_step
+from jdml.trainer.options import TrainerOptions
 from jdml.trainer.planning import attention, codec
 from jdml.trainer.planning.costs import TaskCosts
 from jdml.trainer.planning.local_steps import with_local_steps
@@ -31,6 +33,7 @@ from jdml.trainer.planning.memory import compute_available_budget, find_unestima
 from jdml.trainer.planning.mesh import mesh_to_layout, plan_mesh, resolve_mesh
 from jdml.trainer.planning.pipeline import describe_pipeline, with_stages
 from jdml.trainer.planning.sequence import choose_sequence
+from jdml.trainer.task.loss_task import LossTask, LossTaskT
 from jdml.trainer.task.make import describe_loss, with_optimizer_paths
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.trainer.task.precision import describe_dtype_costs, describe_precision
@@ -51,9 +54,39 @@ def choose_layout(
     Returns:
       The step without any automatic memory savings, and the cost models of its loss.
     """
+    task, plan, costs, notes = choose_sharding(task, trainer_arrays, mesh)
+    num_workers = plan.mesh.value.shape.get(WORKERS, 1)
+    task = with_optimizer_paths(task.with_notes(*describe_loss(task)), num_workers)
+    task = task.with_notes(*notes)
+
+    # Choose FSDP's collectives and the pipeline stages.
+    plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
+    built = build_step(task, with_stages(task, plan))
+
+    # Decide whether the workers can share a loss, and can skip communication between rounds.
+    if (reason := _find_per_worker_reason(built)) is not None:
+        task = task.replace(per_worker_reason=reason)
+        costs = TaskCosts(
+            costs.task.replace(per_worker_reason=reason), costs.devices, task.options.remat
+        )
+    if (task := with_local_steps(task, built)) is not built.task:
+        built = build_step(task, built.plan)  # This reuses the traces from above.
+    stages = dataclasses.replace(built.plan.stages, effects=describe_pipeline(built))
+    return built.with_explanations(stages=stages), costs
+
+
+def choose_sharding(
+    task: LossTaskT, step_arrays: PyTree, mesh: Decision[Mesh] | None = None
+) -> tuple[LossTaskT, StepPlan, TaskCosts, list[str]]:
+    """Chooses the kernels, the mesh and the specs for a loss; see :func:`choose_layout`.
+
+    Returns:
+      The task with its kernels, a plan without a pipeline or memory savings, the cost models of the
+      loss, and messages on its precision and kernels.
+    """
     options = task.options
     if mesh is None and not options.plans_mesh:
-        mesh = _resolve_user_mesh(task)
+        mesh = resolve_user_mesh(options)
     given = None if mesh is None else mesh.value
     devices = list((options.devices or jax.devices()) if given is None else given.devices.flat)
     device = devices[0] if given is None else first_device(given)
@@ -70,14 +103,9 @@ def choose_layout(
         options.remat,
     )
 
-    # 2. Choose the mesh, and complete the parts of the task that depend on it.
-    mesh = mesh or _choose_mesh(task, costs, trainer_arrays, attention.memory_advice(fusion.value))
-    task = with_optimizer_paths(
-        task.with_notes(*describe_loss(task)), mesh.value.shape.get(WORKERS, 1)
-    )
-    task = task.with_notes(
-        *precision_notes, *_describe_dtype_costs(costs, mesh.value), *ragged_notes
-    )
+    # 2. Choose the mesh.
+    mesh = mesh or _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value))
+    notes = [*precision_notes, *_describe_dtype_costs(costs, mesh.value), *ragged_notes]
 
     # 3. Choose the sharding of the weights and of the sequence dimension.
     specs = _choose_specs(task, mesh.value)
@@ -97,19 +125,7 @@ def choose_layout(
         remat=Decision(NO_REMAT, get_decision_source(options.remat != "auto")),
         pieces=Decision(1, "jdml"),
     )
-
-    # 4. Choose FSDP's collectives and the pipeline stages.
-    plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
-    built = build_step(task, with_stages(task, plan))
-
-    # 5. Decide whether the workers can share a loss, and can skip communication between rounds.
-    if (reason := _find_per_worker_reason(built)) is not None:
-        task = task.replace(per_worker_reason=reason)
-        costs = TaskCosts(costs.task.replace(per_worker_reason=reason), devices, options.remat)
-    if (task := with_local_steps(task, built)) is not built.task:
-        built = build_step(task, built.plan)  # This reuses the traces from above.
-    stages = dataclasses.replace(built.plan.stages, effects=describe_pipeline(built))
-    return built.with_explanations(stages=stages), costs
+    return task, plan, costs, notes
 
 
 def _find_per_worker_reason(built: BuiltStep) -> PerWorkerLossReason | None:
@@ -122,9 +138,9 @@ def _find_per_worker_reason(built: BuiltStep) -> PerWorkerLossReason | None:
     return PerWorkerLossReason.CALLS_PIPELINE if wraps_pipeline else None
 
 
-def _resolve_user_mesh(task: Task) -> Decision[Mesh]:
-    options = task.options
-    mesh = resolve_mesh(options.mesh, options.devices)
+def resolve_user_mesh(options: TrainerOptions) -> Decision[Mesh]:
+    """Returns the mesh for a ``mesh=`` argument that leaves no size open."""
+    mesh = resolve_mesh(options.mesh, options.devices, options.caller)
     idle = len(options.devices or jax.devices()) - mesh.size
     may_be_unintended = idle > 0 and not isinstance(options.mesh, Mesh)
     reason = f"this leaves {counted(idle, 'device')} idle" if may_be_unintended else ""
@@ -132,19 +148,15 @@ def _resolve_user_mesh(task: Task) -> Decision[Mesh]:
 
 
 def _choose_mesh(
-    task: Task, costs: TaskCosts, trainer_arrays: PyTree, advice: str
+    task: LossTask, costs: TaskCosts, step_arrays: PyTree, advice: str
 ) -> Decision[Mesh]:
     options = task.options
     if task.has_custom_pipeline:
         raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
-    budget = compute_available_budget(options, costs.devices, trainer_arrays)
-    allows_stages = options.fsdp_codec is None and options.specs is None and not task.scales_loss
-    # Only the built step shows whether the workers' weights differ, but building it needs the mesh.
-    # Predict the answer from the optimizer's description.
-    if task.workers_share_loss and costs.exchanges_weights():
-        per_worker_task = costs.task.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
-        costs = TaskCosts(per_worker_task, costs.devices, options.remat)
-    mesh, reason = plan_mesh(costs, budget, advice, allows_stages, find_unestimated_operation(task))
+    budget = compute_available_budget(options, costs.devices, step_arrays)
+    if (searched := costs.task.for_mesh_search(len(costs.devices))) is not costs.task:
+        costs = TaskCosts(searched, costs.devices, options.remat)
+    mesh, reason = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
     planned = Decision(mesh, "jdml", reason)
     return planned if options.mesh else codec.mesh_for_codec(task, planned)
 
@@ -159,7 +171,7 @@ def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
     )
 
 
-def _choose_specs(task: Task, mesh: Mesh) -> Decision[PyTree]:
+def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
     """Returns a spec per parameter, taken from ``specs=`` or ``rules=``, or else inferred."""
     options = task.options
     specs: Any
@@ -178,7 +190,7 @@ def _choose_specs(task: Task, mesh: Mesh) -> Decision[PyTree]:
     )
 
 
-def _infer_param_specs(task: Task, mesh: Mesh) -> PyTree:
+def _infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
     if task.options.fsdp_codec is not None and mesh.shape.get("fsdp", 1) > 1:
         return codec.specs_for_codec(task, mesh)
     if mesh.shape.get("expert", 1) > 1 or task.has_custom_pipeline:

@@ -1,6 +1,6 @@
 """Chooses a step's memory policy: its micro-batches, rematerialization and chunking.
 
-This module connects a Trainer's task to the generic search in ``jdml.plan.search.memory``. If the
+This module connects a task to the generic search in ``jdml.plan.search.memory``. If the
 estimated memory is far below the budget, the estimate is trusted. Otherwise candidate steps are
 compiled and measured. The search aims for ``budget.usable``, and fails only above ``budget.limit``.
 """
@@ -16,7 +16,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import MemoryBudget, count_other_array_bytes
-from jdml.plan.compiler.program import count_device_bytes, measure_memory
+from jdml.plan.compiler.program import measure_memory
 from jdml.plan.layout import Layout
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import MemorySearchOptions, search_memory
@@ -24,13 +24,13 @@ from jdml.plan.step_plan import MemoryPolicy, StepMemory
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.plan.traced.unknown_memory import find_unknown_operation
 from jdml.runtime.wording import format_bytes
+from jdml.sharding.host_arrays import spans_all_processes
 from jdml.train.step.frozen import filter_trainable
-from jdml.train.step.offload import HOST
-from jdml.trainer.compilation.step import BuiltStep
+from jdml.trainer.compilation.planned_step import PlannedStep
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.planning.costs import TaskCosts
 from jdml.trainer.planning.memory_errors import make_step_too_large_error
-from jdml.trainer.task.task import Task
+from jdml.trainer.task.loss_task import LossTask
 
 _NEGLIGIBLE_SHARE = 0.01
 """Other arrays are not counted if they take less than this share of a device's memory."""
@@ -53,17 +53,17 @@ _BASIS_BY_VERDICT: dict[str, Literal["estimate", "compiler", "too large"]] = {
 def compute_available_budget(
     options: TrainerOptions,
     devices: Sequence[Any],
-    trainer_arrays: PyTree,
+    step_arrays: PyTree,
     log: Callable[[str], None] | None = None,
 ) -> MemoryBudget:
-    """Returns the budget minus the device memory of arrays other than ``trainer_arrays``.
+    """Returns the budget minus the device memory of arrays other than ``step_arrays``.
 
     Only ``usable`` shrinks. ``limit`` is unchanged, so no step is rejected because of arrays that
     the program may still free.
     """
     budget = options.budget(devices)
     negligible = _NEGLIGIBLE_SHARE * budget.usable
-    other_bytes = count_other_array_bytes(devices, jax.tree.leaves(trainer_arrays), negligible)
+    other_bytes = count_other_array_bytes(devices, jax.tree.leaves(step_arrays), negligible)
     if other_bytes and log is not None:
         log(
             f"other arrays of this program take {format_bytes(other_bytes)} of the "
@@ -72,7 +72,7 @@ def compute_available_budget(
     return budget._replace(usable=max(budget.usable - other_bytes, negligible))
 
 
-def find_unestimated_operation(task: Task) -> str:
+def find_unestimated_operation(task: LossTask) -> str:
     """Returns the name and source line of an operation without a memory estimate, or ``""``."""
     if not task.checks_memory:
         return ""
@@ -90,8 +90,8 @@ class MemoryChoice(NamedTuple):
 
 
 def choose_memory(
-    baseline: BuiltStep,
-    build: Callable[[MemoryPolicy], BuiltStep],
+    baseline: PlannedStep,
+    build: Callable[[MemoryPolicy], PlannedStep],
     costs: TaskCosts,
     layout: Layout,
     budget: MemoryBudget,
@@ -117,9 +117,7 @@ def choose_memory(
     """
     task = baseline.task
     unestimated_op = find_unestimated_operation(baseline.task)
-    state = jax.tree.leaves((baseline.abstract, baseline.step.frozen_shapes))
-    state_bytes = count_device_bytes([x for x in state if x.sharding.memory_kind != HOST])
-    known_bytes = state_bytes, count_device_bytes(baseline.abstract.params)
+    known_bytes = baseline.count_known_bytes()
 
     @functools.cache
     def get_memory_costs(num_chunks: int) -> TracedMemoryCosts:
@@ -141,7 +139,9 @@ def choose_memory(
         and not any(_usable_chunk_counts(costs, layout))
     )
     rules = dataclasses.replace(
-        _SEARCH_RULES, trusted_fraction=math.inf if skips_measuring else trusted_share
+        _SEARCH_RULES,
+        trusted_fraction=math.inf if skips_measuring else trusted_share,
+        checks_default=not task.has_complete_estimate,
     )
     if unestimated_op:
         log(f"only the compiler knows the memory of the {unestimated_op}")
@@ -151,7 +151,9 @@ def choose_memory(
         log_once(_describe_compilation(policy, may_recompute=len(unchunked.remat_levels) > 1))
         built = build(policy)
         built.check_hosts()
-        return measure_memory(built.lower, built.mesh, budget.limit, built.step.placer.is_active)
+        return measure_memory(
+            built.lower, built.mesh, budget.limit, spans_all_processes(built.mesh)
+        )
 
     # The search gets one cost model per number of chunks (`policy.pieces`), built on demand.
     cost_models = map(get_memory_costs, itertools.chain([1], _usable_chunk_counts(costs, layout)))
@@ -190,7 +192,7 @@ def _usable_chunk_counts(costs: TaskCosts, layout: Layout) -> Iterator[int]:
             yield num_chunks
 
 
-def _trusted_share(task: Task, is_user_policy: bool) -> float:
+def _trusted_share(task: LossTask, is_user_policy: bool) -> float:
     """Returns the fraction of the budget up to which an estimate needs no measurement."""
     if is_user_policy:
         return _TRUSTED_SHARE_WITH_USER_REMAT

@@ -17,11 +17,16 @@ from jdml.plan.traced.costs import TracedCostModel
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.runtime.wording import format_bytes
 from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.task.loss_task import LossTask
+
+
+class StepTooLargeError(ValueError):
+    """No plan fits in the memory of the devices."""
 
 
 def make_no_mesh_error(
     costs: TaskCosts, layouts: Sequence[Layout], limit: float, advice: str
-) -> ValueError:
+) -> StepTooLargeError:
     """Returns the error for a step that fits none of ``layouts``, even with chunking.
 
     ``limit`` is the memory per device in bytes, and ``advice`` is appended to the message.
@@ -39,9 +44,11 @@ def make_no_mesh_error(
     try:  # make_plan is called only for its error, which lists sizes and remedies.
         make_plan(case, only=layouts if costs.task.options.mesh else ())
     except ValueError as error:
-        return ValueError(f"{error}{_why_not_accumulated(model, smallest)}{advice}")
-    return ValueError(
-        f"Trainer: the step fits no mesh with {format_bytes(limit)} per device{advice}."
+        return StepTooLargeError(
+            f"{error}{_why_not_accumulated(costs.task, model, smallest)}{advice}"
+        )
+    return StepTooLargeError(
+        f"{costs.task.caller}: the step fits no mesh with {format_bytes(limit)} per device{advice}."
     )
 
 
@@ -51,7 +58,7 @@ def make_step_too_large_error(
     result: MemoryResult[MemoryPolicy],
     budget: MemoryBudget,
     advice: str,
-) -> ValueError:
+) -> StepTooLargeError:
     """Returns the error for a step that exceeds the budget under every memory policy.
 
     Args:
@@ -62,13 +69,13 @@ def make_step_too_large_error(
       advice: Text to append to the message.
     """
     layout, case = memory_costs.layout, memory_costs.case(result.policy.accumulate)
-    start = f"Trainer: with {_describe_policy(result.policy, case.blocks.count)}"
+    start = f"{costs.task.caller}: with {_describe_policy(result.policy, case.blocks.count)}"
     if result.policy.remat != memory_costs.remat_levels[-1]:
         start += " (more recomputation takes more memory)"
     if math.isinf(result.size):
         # The compiler gave no size. It may have run out of another kind of memory, such as a
         # kernel's, so no remedy is known.
-        return ValueError(
+        return StepTooLargeError(
             f"{start}, the compiler rejects a step on {layout}: {result.compiler_error}"
         )
     size = format_bytes(result.size) if result.is_measured else f"about {format_bytes(result.size)}"
@@ -79,9 +86,11 @@ def make_step_too_large_error(
         advice += ". If the devices have more memory, give it as memory="
     if layout.stage > 1:
         advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
-    advice = _why_not_accumulated(costs.model, layout) + costs.chunk_choices.advice + advice
+    advice = (
+        _why_not_accumulated(costs.task, costs.model, layout) + costs.chunk_choices.advice + advice
+    )
     quoted = f" The compiler says: {result.compiler_error}" if result.compiler_error else ""
-    return ValueError(
+    return StepTooLargeError(
         f"{start}, a step on {layout} needs {size} on a device, which may use "
         f"{format_bytes(budget.limit)}. What would help: "
         f"{_suggest_remedies(memory_costs, result, budget.limit)}. "
@@ -120,10 +129,10 @@ def _suggest_remedies(
     return suggest_remedies(case, case.predict(layout), result.size if result.is_measured else None)
 
 
-def _why_not_accumulated(model: TracedCostModel, layout: Layout) -> str:
+def _why_not_accumulated(task: LossTask, model: TracedCostModel, layout: Layout) -> str:
     if (obstacle := model.explain_inexact_split(layout)) is None:
         return ""
-    return (
-        f". Micro-batches would change the result, because {obstacle}; so the Trainer takes them "
-        "only if you give accumulate= a number"
-    )
+    problem = f". Micro-batches would change the result, because {obstacle}"
+    if not task.options.allows_inexact_accumulation:
+        return problem
+    return f"{problem}; so the Trainer takes them only if you give accumulate= a number"

@@ -14,6 +14,7 @@ from jdml.plan.layout import Layout
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.runtime.wording import format_bytes
 from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
+from jdml.trainer.compilation.planned_step import PlannedStep, PlannedStepT
 from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.planning import attention
 from jdml.trainer.planning.costs import TaskCosts
@@ -41,13 +42,13 @@ def build_from_saved_plan(baseline: BuiltStep, saved: StepPlan) -> BuiltStep | N
 
 
 def build_within_budget(
-    baseline: BuiltStep,
+    baseline: PlannedStepT,
     costs: TaskCosts,
     layout: Layout,
     budget: MemoryBudget,
     log: Callable[[str], None],
     must_fit: bool,
-) -> BuiltStep:
+) -> PlannedStepT:
     """Returns the fastest step that fits, or else the smallest one.
 
     The search may compile a few candidates. Training reuses the chosen one's executable.
@@ -62,13 +63,9 @@ def build_within_budget(
     """
 
     @functools.cache
-    def build(policy: MemoryPolicy) -> BuiltStep:
+    def build(policy: MemoryPolicy) -> PlannedStepT:
         is_baseline = policy == baseline.plan.policy
-        return (
-            baseline
-            if is_baseline
-            else build_step(baseline.task, baseline.plan.with_policy(policy))
-        )
+        return baseline if is_baseline else baseline.rebuild(baseline.plan.with_policy(policy))
 
     advice = attention.memory_advice(baseline.plan.attention.value)
     choice = choose_memory(baseline, build, costs, layout, budget, log, advice, must_fit)
@@ -88,12 +85,12 @@ def _describe_memory_use(choice: MemoryChoice, budget: MemoryBudget) -> str:
     return f"a step needs {about}{size} of the {usable} on a device"
 
 
-def _describe_accumulation(built: BuiltStep) -> tuple[str, ...]:
+def _describe_accumulation(built: PlannedStep) -> tuple[str, ...]:
     """Describes the step's gradient accumulation, if any, and whether it is exact."""
     if (count := built.plan.accumulate.value) == 1:
         return ()
     built.lower()  # the step reuses this trace
-    line, report = f"the gradients of {count} micro-batches are", built.step.cut
+    line, report = f"the gradients of {count} micro-batches are", built.get_split_report()
     if report is None:
         return (f"{line} accumulated",)
     if not report.is_exact:

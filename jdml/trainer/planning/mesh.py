@@ -1,4 +1,4 @@
-"""Creates the mesh of a ``Trainer``, from the user's axis sizes or by searching for the best ones.
+"""Creates the mesh of a step, from the user's axis sizes or by searching for the best ones.
 
 :func:`resolve_mesh` handles a fully specified ``mesh=``. :func:`plan_mesh` chooses the open sizes
 with a cost model. The cost model describes a mesh as a ``Layout``: axis sizes and pipeline
@@ -25,7 +25,6 @@ from jdml.plan.traced.costs import TIME_TOLERANCE
 from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import make_mesh
-from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.trainer.planning.costs import TaskCosts
 from jdml.trainer.planning.memory_errors import make_no_mesh_error
 
@@ -42,19 +41,21 @@ _REASONS: dict[MeshGoal, str] = {
 }
 
 
-def resolve_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
+def resolve_mesh(mesh: Any, devices: Sequence[Any] | None, caller: str = "Trainer") -> Mesh:
     """Validates the ``mesh`` argument, a ``Mesh`` or a dict of axis sizes, and returns a mesh."""
     if isinstance(mesh, Mesh):
         if devices is not None:
-            raise ValueError("Trainer: a Mesh has its devices; leave out devices=, or give sizes.")
-        _check_axes(mesh.shape)
+            raise ValueError(
+                f"{caller}: a Mesh has its devices; leave out devices=, or give sizes."
+            )
+        _check_axes(mesh.shape, caller)
         return mesh
     if not isinstance(mesh, Mapping):
-        refuse("Trainer", "mesh", mesh, "sizes such as {'data': 2, 'fsdp': 4}, a Mesh, or None")
-    _check_axes(mesh)
+        refuse(caller, "mesh", mesh, "sizes such as {'data': 2, 'fsdp': 4}, a Mesh, or None")
+    _check_axes(mesh, caller)
     sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES}
     if not all(is_int(size) and (size > 0 or size == -1) for size in sizes.values()):
-        refuse("Trainer", "mesh", mesh, "positive sizes, -1 for all remaining devices, or 'auto'")
+        refuse(caller, "mesh", mesh, "positive sizes, -1 for all remaining devices, or 'auto'")
     used, devices = math.prod(sizes.values()), list(devices or jax.devices())
     # Every process needs devices, so only a single-process job can leave some unused.
     if -1 not in sizes.values() and used <= len(devices) and jax.process_count() == 1:
@@ -67,23 +68,23 @@ def resolve_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
     )
 
 
-def _check_axes(sizes: Mapping[str, Any]) -> None:
+def _check_axes(sizes: Mapping[str, Any], caller: str) -> None:
     for axis in sizes:
         if axis not in _ALL_AXES:
             raise ValueError(
-                f"Trainer: the mesh has the axis {axis!r}, which a Trainer cannot use. Its axes "
+                f"{caller}: the mesh has the axis {axis!r}, which the planner cannot use. Its axes "
                 f"are {', '.join(map(repr, _ALL_AXES))}."
             )
 
 
-def _fixed_sizes(mesh: Any) -> dict[str, int]:
+def get_fixed_sizes(mesh: Any, caller: str) -> dict[str, int]:
     """Returns the axis sizes that the search must keep; an omitted axis is fixed to 1."""
     if mesh is None:
         return {}
-    _check_axes(mesh)
+    _check_axes(mesh, caller)
     sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES if mesh.get(axis) not in ("auto", -1)}
     if not all(is_int(size) and size > 0 for size in sizes.values()):
-        refuse("Trainer", "mesh", mesh, "positive sizes, or 'auto' for a size that is planned")
+        refuse(caller, "mesh", mesh, "positive sizes, or 'auto' for a size that is planned")
     return sizes
 
 
@@ -119,7 +120,6 @@ def plan_mesh(
     costs: TaskCosts,
     budget: MemoryBudget,
     advice: str = "",
-    allows_stages: bool = True,
     unknown: str = "",
 ) -> tuple[Mesh, str]:
     """Returns the best mesh according to the cost model, and a sentence that justifies it.
@@ -130,24 +130,21 @@ def plan_mesh(
       costs: The task, its devices and its cost models.
       budget: The memory per device.
       advice: Text to append to the error if no mesh fits.
-      allows_stages: Whether to consider pipeline parallelism.
       unknown: An operation without a memory estimate, if any, which the sentence then mentions.
 
     Raises:
       ValueError: no mesh fits.
     """
     task, devices = costs.task, costs.devices
-    fixed = _fixed_sizes(task.options.mesh)
+    fixed = get_fixed_sizes(task.options.mesh, task.caller)
     if len(devices) == 1 and math.prod(fixed.values()) == 1:
         return build_mesh(dict.fromkeys(AXES, 1), devices), ""
-    allows_stages &= task.options.privacy is None and task.auto_shards_activations
-    allows_stages &= not get_fp8_scales(task.model_state) and fixed.get("stage") != 1
     baseline = TracedMeshCosts(
         costs.model,
         budget.limit,
         is_allowed=lambda x: _with_experts(x, fixed).has_sizes(fixed),
         accumulates=False,
-        allows_stages=allows_stages,
+        allows_stages=task.allows_stages and fixed.get("stage") != 1,
     )
     layouts = baseline.layouts()
     # If no layout without a pipeline is allowed, fall back to pipelines, provided they are exact.
@@ -155,8 +152,9 @@ def plan_mesh(
         (layouts := baseline.pipeline_layouts()) and baseline.has_exact_pipelines
     ):
         raise ValueError(
-            f"Trainer: the planner knows no mesh of {len(devices)} devices that has the sizes of "
-            f"mesh={task.options.mesh} and suits this model and batch. Change them, or give all."
+            f"{task.caller}: the planner knows no mesh of {len(devices)} devices that has the "
+            f"sizes of mesh={task.options.mesh} and suits this model and batch. Change them, or "
+            "give all."
         )
     goal = _choose_goal(costs)
     preference = MeshPreference(goal, tolerance=TIME_TOLERANCE, max_flops_ratio=_MAX_WORK_RATIO)

@@ -1,4 +1,4 @@
-"""Validates sequence (context) parallelism for a Trainer whose mesh has a ``seq`` axis.
+"""Validates sequence (context) parallelism for a step whose mesh has a ``seq`` axis.
 
 jdml can shard the sequence dimension of an unmodified model if all of its attention is jdml's fused
 attention, or can be rewritten to it. ``choose_layout`` uses this module to check that, and to
@@ -22,12 +22,12 @@ from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.kernel_exchange import is_sequence_sharded
 from jdml.sharding.platforms import first_device
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.task.task import Task
+from jdml.trainer.task.loss_task import LossTask
 
 _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
 
 
-def _shards_sequence(task: Task, mesh: Mesh) -> bool:
+def _shards_sequence(task: LossTask, mesh: Mesh) -> bool:
     """Checks whether the mesh has a ``seq`` axis that the user's sharding rules do not handle."""
     rules = task.options.rules
     has_rule = rules is not None and any(
@@ -36,7 +36,7 @@ def _shards_sequence(task: Task, mesh: Mesh) -> bool:
     return mesh.shape.get(SEQ, 1) > 1 and not has_rule
 
 
-def choose_sequence(task: Task, mesh: Mesh, specs: PyTree) -> Decision[bool]:
+def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]:
     """Decides whether jdml shards the sequence dimension, with messages on the effects.
 
     Raises:
@@ -47,18 +47,21 @@ def choose_sequence(task: Task, mesh: Mesh, specs: PyTree) -> Decision[bool]:
         return Decision(False, get_decision_source(not task.options.plans_mesh))
     num_shards, flat_specs = mesh.shape[SEQ], jax.tree.leaves(specs)
     if not task.options.constrain_activations:
-        raise_sequence_error(mesh, "constrain_activations=False forbids that; leave it out")
+        raise_sequence_error(task, mesh, "constrain_activations=False forbids that; leave it out")
     if any(SEQ in entry_to_axes(entry) for spec in flat_specs for entry in spec):
-        raise_sequence_error(mesh, "the specs shard a weight over it; shard weights over 'fsdp'")
+        raise_sequence_error(
+            task, mesh, "the specs shard a weight over it; shard weights over 'fsdp'"
+        )
     device = first_device(mesh)
     fused = fuse_attention(task.loss, device=device)
     graph = trace_loss(fused, task.params, task.batch, **task.loss_keywords)
     positions = SequenceDims(graph, num_shards)
     if not positions.max_length or positions.find_unfused_attention():
         unfused = explain_traced_attention(task.jaxpr, task.params, 0, device).kept
-        raise_sequence_error(mesh, _describe_unshardable_attention(positions, unfused))
+        raise_sequence_error(task, mesh, _describe_unshardable_attention(positions, unfused))
     if positions.max_length % num_shards:
         raise_sequence_error(
+            task,
             mesh,
             f"it does not divide the length {positions.max_length:,} of the attention at "
             f"{positions.max_length_line}; use "
@@ -73,9 +76,11 @@ def choose_sequence(task: Task, mesh: Mesh, specs: PyTree) -> Decision[bool]:
     return Decision(True, get_decision_source(not task.options.plans_mesh), effects=effects)
 
 
-def raise_sequence_error(mesh: Mesh, reason: str) -> NoReturn:
+def raise_sequence_error(task: LossTask, mesh: Mesh, reason: str) -> NoReturn:
     """Raises the ``ValueError`` for a task whose sequence dimension cannot be sharded."""
-    raise ValueError(f"Trainer: {SEQ}={mesh.shape[SEQ]} is to split the positions, but {reason}.")
+    raise ValueError(
+        f"{task.caller}: {SEQ}={mesh.shape[SEQ]} is to split the positions, but {reason}."
+    )
 
 
 def _describe_unshardable_attention(positions: SequenceDims, unfused: tuple[Site, ...]) -> str:

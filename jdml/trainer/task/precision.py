@@ -11,13 +11,13 @@ from jdml.rewrite.precision import Float32Reason, plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_dtype, source_line, walk_equations
-from jdml.trainer.task.task import Task
+from jdml.trainer.task.loss_task import LossTask
 
 _MIN_REPORTED_SHARE = 0.25
 """A costly dtype is reported if it accounts for at least this fraction of the matmul FLOPs."""
 
 
-def describe_precision(task: Task) -> list[str]:
+def describe_precision(task: LossTask) -> list[str]:
     """Returns messages on which operations run in 16 bits, and which stay in float32.
 
     Warns if ``precision`` has no effect, or if the model uses float16 without a loss scale.
@@ -40,8 +40,8 @@ def describe_precision(task: Task) -> list[str]:
     if task.options.precision is None:
         if half_matmuls and not task.scales_loss:
             warn_once_per_job(
-                f"Trainer: the matmul at {source_line(half_matmuls[0])} is in float16, in which "
-                "small gradients become 0. Pass precision='float16', which adds a "
+                f"{task.caller}: the matmul at {source_line(half_matmuls[0])} is in float16, in "
+                "which small gradients become 0. Pass precision='float16', which adds a "
                 "dynamic_loss_scale."
             )
         return []
@@ -56,13 +56,15 @@ def describe_precision(task: Task) -> list[str]:
     if not half_matmuls and float32_sites.keys() - {Float32Reason.USER_DEFINED}:
         # Only warn, even for float16: an existing run of such a model must be able to resume with
         # its loss scale.
-        message = f"Trainer: precision={wanted!r} changes no matmul: {'; '.join(float32_lines)}."
+        message = (
+            f"{task.caller}: precision={wanted!r} changes no matmul: {'; '.join(float32_lines)}."
+        )
         warn_once_per_job(message)
         return []
     if not half_matmuls:
         message = (
-            f"Trainer: precision={wanted!r} changes nothing, because no matmul or convolution with "
-            "weights has float32 and JAX's default precision. Leave it out."
+            f"{task.caller}: precision={wanted!r} changes nothing, because no matmul or "
+            "convolution with weights has float32 and JAX's default precision. Leave it out."
         )
         if wanted == "float16":
             raise ValueError(message)

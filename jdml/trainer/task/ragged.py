@@ -1,4 +1,4 @@
-"""Replaces ``jax.lax.ragged_dot`` in a Trainer's loss with grouped matmuls.
+"""Replaces ``jax.lax.ragged_dot`` in a planned loss with grouped matmuls.
 
 Except on TPUs, ``ragged_dot`` multiplies every row with the kernels of all groups, which wastes
 most of the work in a mixture of experts. The planner therefore applies
@@ -7,27 +7,20 @@ stay dense, and a message gives the reason.
 """
 
 import dataclasses
-from typing import Any, NamedTuple
+from typing import Any
 
 from jdml._checks import abridged
 from jdml.rewrite import group_ragged_dots
 from jdml.rewrite.ragged.group import find_ragged_dots
-from jdml.trainer.task.task import Task
+from jdml.trainer.task.loss_task import LossTaskT
 
 _INSIDE_CUSTOM_PIPELINE = (
     "it is inside your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"
 )
 
 
-class GroupedMatmulResult(NamedTuple):
-    """The rewritten task, and messages on which calls were replaced."""
-
-    task: Task
-    messages: tuple[str, ...] = ()
-
-
-def apply_grouped_matmuls(task: Task, device: Any) -> GroupedMatmulResult:
-    """Rewrites the loss for this kind of device; keeps the task if nothing can be replaced."""
+def apply_grouped_matmuls(task: LossTaskT, device: Any) -> tuple[LossTaskT, list[str]]:
+    """Rewrites the loss for this kind of device; returns the task, and messages on each call."""
     sites = [] if device.platform == "tpu" else list(dict.fromkeys(find_ragged_dots(task.jaxpr)))
     if sites and task.has_custom_pipeline:
         sites = [x._replace(obstacle=_INSIDE_CUSTOM_PIPELINE) for x in sites]
@@ -40,4 +33,4 @@ def apply_grouped_matmuls(task: Task, device: Any) -> GroupedMatmulResult:
     if grouped := list(dict.fromkeys(x.line for x in sites if not x.obstacle)):
         lines.insert(0, f"grouped matmuls replace the ragged_dot at {abridged(grouped, 3)}")
         task = dataclasses.replace(task, loss=group_ragged_dots(task.loss, device=device))
-    return GroupedMatmulResult(task, tuple(lines))
+    return task, lines

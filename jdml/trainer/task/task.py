@@ -9,26 +9,26 @@ If the Optax chain communicates over the ``data`` axis, the positions on that ax
 """
 
 import dataclasses
-import functools
-import weakref
-from collections.abc import Hashable, MutableMapping
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Self
 
 import jax
 import optax
-from jax.extend.core import ClosedJaxpr
+from jax.sharding import AbstractMesh, AxisType
 
 from jdml._behavior import TrainerBehavior
 from jdml._typing import PyTree
+from jdml.aggregate.description import PlacedMethod, find_methods
 from jdml.partition.pipeline import Pipeline
-from jdml.sharding.samples import batch_size_gcd
-from jdml.tracing.primitives import get_named_axes
-from jdml.tracing.walk import walk_equations
 from jdml.train.saving.record import Json
+from jdml.train.state import WorkerRegion
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.options import TrainerOptions
+from jdml.train.step.frozen import filter_trainable
+from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.train.step.offload import HOST
 from jdml.trainer.task.effects import LossEffects
-from jdml.trainer.task.loss import ModelLoss, PureLoss
+from jdml.trainer.task.loss import ModelLoss
+from jdml.trainer.task.loss_task import LossTask
 from jdml.trainer.task.masks import MaskChoice
 from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
@@ -43,13 +43,11 @@ def get_run_behavior(record: Json) -> TrainerBehavior:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class Task:
+class Task(LossTask):
     """A loss, the shapes of its arguments, and its optimizer.
 
     Attributes:
       model_loss: The user's loss as a pure function. It also rebuilds the model from arrays.
-      loss: ``model_loss`` with mixed precision and device-specific kernels, but no other rewrites.
-      params, model_state, batch: The shapes of the loss's arguments; the batch is global.
       initial_state: The shapes of the model's state as the user creates it.
       effects: The side effects of the loss on the model.
       frozen: The paths of the parameters that the optimizer does not change.
@@ -57,58 +55,31 @@ class Task:
       trained: The parameters in the training state, including frozen ones that the loss overwrites.
       masks: The calling convention of the user's Optax chain.
       optimizer: The user's chain, adapted to the tree of ``trained``.
-      has_workers: Whether the chain communicates between workers.
       per_worker_reason: Why each worker computes a separate loss; None if there is one global loss.
-      scales_loss: Whether the chain has a loss scale.
       is_batch_placed: Whether the example batch, and so each later batch, is already on a mesh.
       custom_pipeline: The user's loss, if it is itself a ``Pipeline``.
-      options: The user's options, with ``frozen`` narrowed to the parameters not in ``trained``.
       behavior: The flags of the release that started the run.
-      whole_batch: Whether micro-batches reproduce the result of the global batch where possible.
       has_rounds: Whether several workers have separate weights and exchange only in some steps.
       has_auto_local_steps: Whether ``local_steps="auto"`` has turned local steps on.
       sync_reason: Why ``local_steps="auto"`` has left them off, if the workers have rounds.
       is_for_example: False if the task is for a batch whose shapes differ from the example batch.
-      notes: Messages on behavior that might surprise the user.
     """
 
     model_loss: ModelLoss
-    loss: PureLoss
-    params: PyTree
-    model_state: PyTree
-    batch: PyTree
     initial_state: PyTree
     effects: LossEffects
     frozen: frozenset[str]
     optimized: PyTree
-    trained: PyTree
     masks: MaskChoice
     optimizer: optax.GradientTransformation
-    has_workers: bool
     per_worker_reason: PerWorkerLossReason | None
-    scales_loss: bool
     is_batch_placed: bool
     custom_pipeline: Pipeline | None
-    options: TrainerOptions
     behavior: TrainerBehavior = dataclasses.field(default_factory=TrainerBehavior.latest)
-    whole_batch: bool = True
     has_rounds: bool = False
     has_auto_local_steps: bool = False
     sync_reason: SyncReason | None = None
     is_for_example: bool = True
-    notes: tuple[str, ...] = ()
-    # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
-    _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
-        default_factory=weakref.WeakKeyDictionary, repr=False
-    )
-
-    def replace(self, **changes: Any) -> "Task":
-        """Returns a copy with the given fields changed."""
-        return dataclasses.replace(self, **changes)
-
-    def with_notes(self, *lines: str) -> "Task":
-        """Returns a copy with these messages appended to :attr:`notes`."""
-        return self.replace(notes=(*self.notes, *lines))
 
     @property
     def loss_per_worker(self) -> bool:
@@ -126,37 +97,9 @@ class Task:
         return self.has_auto_local_steps or self.options.asks_for_local_steps
 
     @property
-    def loss_axes(self) -> list[str]:
-        """The axes that the loss may name in collectives."""
-        return [WORKERS] if self.loss_per_worker else []
-
-    @property
     def average(self) -> MovingAverage | None:
         """The moving average that the model's state holds, if any."""
         return self.model_loss.average
-
-    @property
-    def accumulate(self) -> int:
-        """The number of micro-batches that the user requested, or 1 for ``"auto"``."""
-        given = self.options.accumulate
-        return 1 if given == "auto" else given
-
-    @property
-    def may_accumulate(self) -> bool:
-        """Whether ``accumulate="auto"``, and no option rules out exact gradient accumulation."""
-        options = self.options
-        splits_loss = options.loss_per_part or options.privacy is not None
-        return options.accumulate == "auto" and not splits_loss
-
-    @property
-    def checks_memory(self) -> bool:
-        """Whether the step's memory is planned, which is impossible for a user-defined pipeline."""
-        return self.options.limits_memory and not self.has_custom_pipeline
-
-    @functools.cached_property
-    def has_custom_pipeline(self) -> bool:
-        """Whether the user's loss communicates over the ``stage`` axis itself."""
-        return any("stage" in get_named_axes(equation) for equation in walk_equations(self.jaxpr))
 
     @property
     def stage_layers(self) -> list[int]:
@@ -167,32 +110,53 @@ class Task:
         return list(self.custom_pipeline.division.layers) if self.custom_pipeline else []
 
     @property
-    def auto_shards_activations(self) -> bool:
-        """Whether jdml shards the activations, which planning ``seq`` or ``stage`` requires."""
-        return self.options.rules is None and self.options.constrain_activations
+    def allows_stages(self) -> bool:
+        options = self.options
+        has_conflict = any(
+            x is not None for x in (options.fsdp_codec, options.specs, options.privacy)
+        )
+        has_scales = self.scales_loss or get_fp8_scales(self.model_state)
+        return self.auto_shards_activations and not (has_conflict or has_scales)
 
     @property
-    def sample_dims(self) -> PyTree:
-        """The batch dimension of each leaf of the batch."""
-        return self.options.sample_dims
+    def has_complete_estimate(self) -> bool:
+        return True
 
-    @property
-    def batch_size(self) -> int:
-        """The global batch size; if the leaves differ in it, their greatest common divisor."""
-        return batch_size_gcd(self.batch, self.sample_dims)
+    def for_mesh_search(self, num_devices: int) -> Self:
+        """Predicts from the optimizer's description whether the workers' weights will differ.
 
-    @property
-    def loss_keywords(self) -> dict[str, Any]:
-        """The keyword arguments that ``infer_specs`` and ``explain_specs`` need for this loss."""
-        return {"model_state": self.model_state, "sample_dims": self.sample_dims}
+        Only the built step shows this for certain, but building it needs the mesh.
+        """
+        if not self.workers_share_loss:
+            return self
+        methods: list[PlacedMethod] = []
+        self._eval_shape_on_worker(
+            lambda params: methods.extend(find_methods(self.optimizer.init, params)), num_devices
+        )
+        if any(x.description.exchanges == "weights" for x in methods):
+            return self.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
+        return self
 
-    @property
-    def jaxpr(self) -> ClosedJaxpr:
-        """The cached jaxpr of ``loss``, traced with ``loss_axes`` bound to size 1."""
-        leaves, structure = jax.tree.flatten(self.batch)
-        traces = self._traces.setdefault(self.loss, {})
-        if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:
-            trace = jax.make_jaxpr(self.loss, axis_env=[(axis, 1) for axis in self.loss_axes])
-            key = jax.eval_shape(jax.random.key, 0)
-            traces[shapes] = trace(self.params, self.model_state, self.batch, key)
-        return traces[shapes]
+    def count_optimizer_bytes(self, num_workers: int) -> float:
+        """Returns the device memory of one worker's optimizer state and moving average."""
+        trained = filter_trainable(self.trained)
+        size: float = sum(_leaf_bytes(self._eval_shape_on_worker(self.optimizer.init, num_workers)))
+        # Offloaded state is moved to the devices for one weight at a time.
+        if self.options.optimizer_memory == HOST:
+            size *= max(_leaf_bytes(trained)) / sum(_leaf_bytes(trained))
+        return size + (sum(_leaf_bytes(self.model_state["average"])) if self.average else 0)
+
+    def _eval_shape_on_worker(self, init: Callable[[PyTree], PyTree], num_workers: int) -> PyTree:
+        """Returns the shapes of ``init(params)`` on one of ``num_workers``; ``()`` if it raises."""
+        trained = filter_trainable(self.trained)
+        mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
+        region = WorkerRegion(mesh, WORKERS if self.has_workers else ())
+        try:
+            with jax.set_mesh(None):
+                return region.trace(init, (trained,), (jax.tree.map(lambda _: False, trained),))[0]
+        except ValueError:  # The optimizer needs another number of workers; the step reports that.
+            return ()
+
+
+def _leaf_bytes(tree: PyTree) -> list[int]:
+    return [x.size * x.dtype.itemsize for x in jax.tree.leaves(tree)]

@@ -10,18 +10,22 @@ If no exact split exists, the ``CutReport`` gives the reason, and ``WorkerLoss``
 averaging or raises an error.
 """
 
+import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.partition.accumulation.flow import BatchFlow
+from jdml.partition.accumulation.loops import ShardedCall, run_split_loss
 from jdml.partition.accumulation.split import CutReport, LossSplit, find_cheapest_split
+from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.train.step.frozen import FrozenSelector, split_frozen
-from jdml.train.step.loss.gradients import DifferentiatedLoss, GradientResult, LossWeights
+from jdml.train.step.loss.gradients import DifferentiatedLoss, LossWeights
 
 
 def plan_accumulation(
@@ -63,13 +67,13 @@ def plan_accumulation(
 
 
 def trace_and_split_gradients(
-    gradients: Callable[..., GradientResult],
+    gradients: Callable[..., Sequence[PyTree]],
     arguments: Sequence[PyTree],
     sample_dims: Sequence[int | None],
     count: int,
     axis_names: Sequence[str] = (),
 ) -> tuple[TracedCall, LossSplit]:
-    """Traces ``gradients(weights, batch, key, scale)``, and splits it into micro-batches."""
+    """Traces ``gradients(weights, batch, *others)``, and splits it into micro-batches."""
     traced, weights = trace_call(gradients, *arguments, axis_names=axis_names), arguments[0]
     # Count the jaxpr's outputs that belong to the first result, the gradients.
     marker = object()
@@ -78,4 +82,24 @@ def trace_and_split_gradients(
     num_gradients = sum(x is marker for x in gradient_leaves)
     return traced, find_cheapest_split(
         BatchFlow(traced.jaxpr, num_weights, sample_dims, count, num_gradients)
+    )
+
+
+def run_split_gradients(
+    split: LossSplit,
+    arguments: list[Any],
+    activations: ActivationPass,
+    specs: Sequence[PartitionSpec],
+) -> list[Any]:
+    """Evaluates a split with constrained activations; ``specs`` has one entry per weight."""
+
+    def make_call(activations: ActivationPass) -> ShardedCall:
+        return lambda function, weights, samples, dims: activations.call(
+            function, weights, samples, specs=specs, sample_dims=dims
+        )
+
+    # The pass remembers the expected communication of its last call, which must be the per-example
+    # body. Code outside the loop, such as the loss's epilogue, therefore uses a copy.
+    return run_split_loss(
+        split, arguments, make_call(activations), make_call(copy.copy(activations))
     )

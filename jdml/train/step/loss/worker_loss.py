@@ -14,7 +14,6 @@ outside in:
 """
 
 import contextlib
-import copy
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator
@@ -25,7 +24,6 @@ import jax.numpy as jnp
 
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
-from jdml.partition.accumulation.loops import ShardedCall, run_split_loss
 from jdml.partition.accumulation.split import CutReport, LossSplit
 from jdml.partition.pipeline.intra_stage_sharding import IntraStageLayout
 from jdml.partition.pipeline.staged_loss import StagedLoss
@@ -46,7 +44,7 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import unwrap_lookahead
 from jdml.train.step.layout import StateLayout
 from jdml.train.step.loss.batch import join_micro_batches
-from jdml.train.step.loss.exact_accumulation import trace_and_split_gradients
+from jdml.train.step.loss.exact_accumulation import run_split_gradients, trace_and_split_gradients
 from jdml.train.step.loss.explicit_loss import call_explicit_loss
 from jdml.train.step.loss.gradients import (
     DifferentiatedLoss,
@@ -322,19 +320,8 @@ class WorkerLoss:
 
     def _run_split(self, split: LossSplit, arguments: list[Any]) -> list[Any]:
         """Evaluates a split loss, with sharding constraints on its activations."""
-
-        def make_call(activations: ActivationPass) -> ShardedCall:
-            return lambda function, weights, samples, dims: activations.call(
-                function, weights, samples, specs=jax.tree.leaves(self._specs), sample_dims=dims
-            )
-
-        # The pass remembers the expected communication of its last call, which must be the
-        # per-example body. Code outside the loop, such as the loss's epilogue, therefore uses a
-        # copy.
-        call_outside_loop = make_call(copy.copy(self.activations))
-        run = functools.partial(
-            run_split_loss, split, arguments, make_call(self.activations), call_outside_loop
-        )
+        specs = jax.tree.leaves(self._specs)
+        run = functools.partial(run_split_gradients, split, arguments, self.activations, specs)
         return run() if self.config.rules is None else call_in_mesh(run, self.config.mesh)
 
     def place_pipeline(self, pipeline: StagedLoss) -> StagedLoss:

@@ -1,0 +1,152 @@
+"""The input of the planner: a pure loss, the shapes of its arguments, and the user's options.
+
+The Trainer's ``Task`` extends this with the model and the optimizer. ``jdml.jit`` extends it for
+each loss that a custom training step differentiates.
+"""
+
+import abc
+import dataclasses
+import functools
+import weakref
+from collections.abc import Hashable, MutableMapping
+from typing import Any, Self, TypeVar
+
+import jax
+from jax.extend.core import ClosedJaxpr
+
+from jdml._typing import PyTree
+from jdml.sharding.samples import batch_size_gcd
+from jdml.tracing.primitives import get_named_axes
+from jdml.tracing.walk import walk_equations
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.options import TrainerOptions
+from jdml.trainer.task.loss import PureLoss
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class LossTask(abc.ABC):
+    """A loss to plan.
+
+    Attributes:
+      loss: The pure loss with mixed precision and device-specific kernels, but no other rewrites.
+      params, model_state, batch: The shapes of the loss's arguments; the batch is global.
+      trained: The parameters in the training state, with None for the others.
+      has_workers: Whether jdml, and not the compiler, communicates over the ``data`` axis.
+      scales_loss: Whether the step has a loss scale.
+      options: The user's options, with ``frozen`` narrowed to the parameters not in ``trained``.
+      whole_batch: Whether micro-batches reproduce the result of the global batch where possible.
+      notes: Messages on behavior that might surprise the user.
+    """
+
+    loss: PureLoss
+    params: PyTree
+    model_state: PyTree
+    batch: PyTree
+    trained: PyTree
+    has_workers: bool
+    scales_loss: bool
+    options: TrainerOptions
+    whole_batch: bool = True
+    notes: tuple[str, ...] = ()
+    # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
+    _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
+        default_factory=weakref.WeakKeyDictionary, repr=False
+    )
+
+    def replace(self, **changes: Any) -> Self:
+        """Returns a copy with the given fields changed."""
+        return dataclasses.replace(self, **changes)
+
+    def with_notes(self, *lines: str) -> Self:
+        """Returns a copy with these messages appended to :attr:`notes`."""
+        return self.replace(notes=(*self.notes, *lines))
+
+    @abc.abstractmethod
+    def count_optimizer_bytes(self, num_workers: int) -> float:
+        """Returns the device memory of one worker's state, apart from the loss's arguments."""
+
+    def for_mesh_search(self, num_devices: int) -> Self:
+        """Returns the task whose costs the mesh search should compare."""
+        return self
+
+    @property
+    def caller(self) -> str:
+        """The name that prefixes errors and warnings."""
+        return self.options.caller
+
+    @property
+    def allows_stages(self) -> bool:
+        """Whether the mesh search may choose a pipeline."""
+        return False
+
+    @property
+    def has_complete_estimate(self) -> bool:
+        """Whether the cost model covers the whole step, so that a low estimate needs no check."""
+        return False
+
+    @property
+    def loss_per_worker(self) -> bool:
+        """Whether each worker computes a separate loss on its shard of the batch."""
+        return False
+
+    @property
+    def loss_axes(self) -> list[str]:
+        """The axes that the loss may name in collectives."""
+        return [WORKERS] if self.loss_per_worker else []
+
+    @property
+    def accumulate(self) -> int:
+        """The number of micro-batches that the user requested, or 1 for ``"auto"``."""
+        given = self.options.accumulate
+        return 1 if given == "auto" else given
+
+    @property
+    def may_accumulate(self) -> bool:
+        """Whether ``accumulate="auto"``, and no option rules out exact gradient accumulation."""
+        options = self.options
+        splits_loss = options.loss_per_part or options.privacy is not None
+        return options.accumulate == "auto" and not splits_loss
+
+    @property
+    def checks_memory(self) -> bool:
+        """Whether the step's memory is planned, which is impossible for a user-defined pipeline."""
+        return self.options.limits_memory and not self.has_custom_pipeline
+
+    @functools.cached_property
+    def has_custom_pipeline(self) -> bool:
+        """Whether the user's loss communicates over the ``stage`` axis itself."""
+        return any("stage" in get_named_axes(equation) for equation in walk_equations(self.jaxpr))
+
+    @property
+    def auto_shards_activations(self) -> bool:
+        """Whether jdml shards the activations, which planning ``seq`` or ``stage`` requires."""
+        return self.options.rules is None and self.options.constrain_activations
+
+    @property
+    def sample_dims(self) -> PyTree:
+        """The batch dimension of each leaf of the batch."""
+        return self.options.sample_dims
+
+    @property
+    def batch_size(self) -> int:
+        """The global batch size; if the leaves differ in it, their greatest common divisor."""
+        return batch_size_gcd(self.batch, self.sample_dims)
+
+    @property
+    def loss_keywords(self) -> dict[str, Any]:
+        """The keyword arguments that ``infer_specs`` and ``explain_specs`` need for this loss."""
+        return {"model_state": self.model_state, "sample_dims": self.sample_dims}
+
+    @property
+    def jaxpr(self) -> ClosedJaxpr:
+        """The cached jaxpr of ``loss``, traced with ``loss_axes`` bound to size 1."""
+        leaves, structure = jax.tree.flatten(self.batch)
+        traces = self._traces.setdefault(self.loss, {})
+        if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:
+            trace = jax.make_jaxpr(self.loss, axis_env=[(axis, 1) for axis in self.loss_axes])
+            key = jax.eval_shape(jax.random.key, 0)
+            traces[shapes] = trace(self.params, self.model_state, self.batch, key)
+        return traces[shapes]
+
+
+LossTaskT = TypeVar("LossTaskT", bound=LossTask)
