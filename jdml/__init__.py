@@ -1,6 +1,7 @@
 """Distributed machine learning in JAX.
 
-:class:`Trainer` runs a single-device program on all devices. The subpackages hold its parts. Four
+:class:`Trainer` runs a single-device program on all devices, and :func:`jit` does so for a custom
+training step. The subpackages hold their parts. Four
 follow the modules of distributed machine learning: ``partition`` (partitioning of data and models),
 ``optimize`` (optimization on one worker), ``communicate`` (communication) and ``aggregate``
 (aggregation). ``sharding`` places arrays on devices and does not depend on these four. ``models``
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from jdml import aggregate as aggregate
     from jdml import choose as choose
     from jdml import communicate as communicate
+    from jdml import custom_step as custom_step
     from jdml import estimators as estimators
     from jdml import islands as islands
     from jdml import models as models
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from jdml import text as text
     from jdml import train as train
     from jdml import trainer as trainer
+    from jdml.custom_step import grad, jit, value_and_grad
     from jdml.sharding import initialize, make_mesh
     from jdml.train import with_count
     from jdml.trainer import Trainer, load
@@ -42,18 +45,31 @@ _old_paths.install()
 _compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
 
 __version__ = "0.6.0"
-__all__ = ["Trainer", "load", "with_count", "make_mesh", "initialize"]
+__all__ = [
+    "Trainer",
+    "load",
+    "jit",
+    "value_and_grad",
+    "grad",
+    "with_count",
+    "make_mesh",
+    "initialize",
+]
 
 _PACKAGE_OF = {
     "Trainer": "trainer",
     "load": "trainer",
+    "jit": "custom_step",
+    "value_and_grad": "custom_step",
+    "grad": "custom_step",
     "with_count": "train",
     "make_mesh": "sharding",
     "initialize": "sharding",
 }
 _PACKAGES = (
-    *("aggregate", "choose", "communicate", "estimators", "islands", "models", "optimize"),
-    *("partition", "plan", "rewrite", "sharding", "testing", "text", "train", "trainer"),
+    *("aggregate", "choose", "communicate", "custom_step", "estimators", "islands", "models"),
+    *("optimize", "partition", "plan", "rewrite", "sharding", "testing", "text", "train"),
+    "trainer",
 )
 
 if not TYPE_CHECKING:  # a type checker would otherwise accept any name

@@ -22,3 +22,10 @@ def is_only_staged(x: Any) -> bool:
     from jax.interpreters.partial_eval import DynamicJaxprTracer
 
     return isinstance(x, DynamicJaxprTracer)
+
+
+def is_outside_of_traces() -> bool:
+    """Whether no JAX transformation is tracing the caller."""
+    from jax._src import core
+
+    return core.trace_state_clean()

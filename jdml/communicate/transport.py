@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.communicate.wire import claim_equal, mark_varying
+from jdml.communicate.wire import claim_equal, mark_varying, varies
 from jdml.sharding.platforms import platform
 
 Axis = str | tuple[str, ...]
@@ -151,7 +151,9 @@ def gather_rows(rows: jax.Array, axis: Axis) -> jax.Array:
     rows = mark_varying(rows, axis)
 
     def by_jax(rows: jax.Array) -> jax.Array:
-        return jax.lax.all_gather(rows, axis, tiled=True, to="invarying")
+        # Outside shard_map the rows have no varying type that the gather could remove.
+        to = "invarying" if varies(rows, axis) else "varying"
+        return jax.lax.all_gather(rows, axis, tiled=True, to=to)
 
     # Gloo's all-gather is a ring, so workers send to each other only if there are exactly two.
     if jax.lax.axis_size(axis) != 2 or not worth_duplex(rows):

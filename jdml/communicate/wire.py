@@ -19,6 +19,7 @@ from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
+from jdml.sharding.constrain import manual_axes
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import path_str
 from jdml.sharding.region import varying_axes as varying_axes
@@ -191,9 +192,11 @@ def map_over_other_axes(
 
 def mark_varying(tree: PyTree, axis: str | tuple[str, ...]) -> PyTree:
     """Marks every leaf as varying over the workers in JAX's types; the values do not change."""
+    # Types cannot name an axis that is bound in another way, as by vmap.
+    axes = [a for a in entry_to_axes(axis) if a in manual_axes()]
 
     def mark(x: jax.Array) -> jax.Array:
-        missing = tuple(a for a in entry_to_axes(axis) if a not in varying_axes(x))
+        missing = tuple(a for a in axes if a not in varying_axes(x))
         return jax.lax.pcast(x, missing, to="varying") if missing else x
 
     return jax.tree.map(mark, tree)

@@ -46,7 +46,7 @@ def with_rewritten_jaxpr(
             copies = nnx.merge(graphdef, state, copy=True)
             traced_leaves = {**dict(enumerate(leaves)), **arrays, **copies}
             args, kwargs = jax.tree.unflatten(structure, traced_leaves.values())
-            return function(*args, **kwargs), _find_changed_variables(state, nnx.state(copies))
+            return function(*args, **kwargs), find_changed_variables(state, nnx.state(copies))
 
         call = trace_call(pure, arrays, state, trace_all_leaves=True)
         # The jaxpr's inputs are the leaves of `arrays`, then those of `state`. Both are keyed by
@@ -77,7 +77,7 @@ def _is_array(x: Any) -> bool:
     return isinstance(x, jax.Array | np.ndarray)
 
 
-def _find_changed_variables(before: nnx.State, after: nnx.State) -> nnx.State:
+def find_changed_variables(before: nnx.State, after: nnx.State) -> nnx.State:
     """Returns the variables in ``after`` that are new or were assigned different arrays."""
 
     def get_array_ids(variable: Var) -> list[int]:

@@ -114,15 +114,16 @@ class CallArguments(NamedTuple):
         variables, args = jax.tree.map(to_shape, (self.variables, self.args))
         return self._replace(variables=variables, args=args)
 
-    def check_not_deleted(self) -> None:
+    def check_not_deleted(self, caller: str = "jit_step") -> None:
         """Raises ``ValueError`` if an array was donated; unlike JAX's error, it names the array."""
         if any(map(is_deleted, jax.tree.leaves((self.variables, self.args)))):
             named = {name: self.modules.get(i, self.args[i]) for i, name in enumerate(self.names)}
             leaves = leaves_with_paths({name: as_pytree(x) for name, x in named.items()})
             path = next(path for path, x in leaves if is_deleted(x))
+            options = "donate=False and no" if caller == "jit_step" else "no"
             raise ValueError(
-                f"jit_step: the array {path!r} was deleted, because an earlier step reused its "
-                "memory. Keep a copy (jax.tree.map(jnp.copy, ...)), or pass donate=False and no "
+                f"{caller}: the array {path!r} was deleted, because an earlier step reused its "
+                f"memory. Keep a copy (jax.tree.map(jnp.copy, ...)), or pass {options} "
                 "donate_argnums."
             )
 
@@ -140,7 +141,9 @@ def _is_selected(
     return any(selector in selectors for selector in (name, *positions))
 
 
-def check_donated(function: Callable[..., Any], selectors: Collection[int | str]) -> None:
+def check_donated(
+    function: Callable[..., Any], selectors: Collection[int | str], caller: str = "jit_step"
+) -> None:
     """Raises an error if a donated position or name is not a parameter of ``function``."""
     if not selectors:
         return
@@ -154,7 +157,7 @@ def check_donated(function: Callable[..., Any], selectors: Collection[int | str]
             is_known = -count <= selector < count or inspect.Parameter.VAR_POSITIONAL in kinds
         if not is_known:
             option = "donate_argnames" if isinstance(selector, str) else "donate_argnums"
-            refuse("jit_step", option, selector, f"one of the arguments ({', '.join(parameters)})")
+            refuse(caller, option, selector, f"one of the arguments ({', '.join(parameters)})")
 
 
 def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:

@@ -19,7 +19,6 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.errors import Failure, unbound_axis
 from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
@@ -59,9 +58,8 @@ from jdml.sharding.jit_arguments import (
     find_unsafe_to_donate,
     get_argument_sample_dims,
     parameter_positions,
-    unwrap_static,
-    wrap_static,
 )
+from jdml.sharding.jit_function import PureStep
 from jdml.sharding.paths import as_pytree, broadcast_specs, holds_modules, leaves_with_paths
 from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.samples import sample_spec
@@ -110,7 +108,7 @@ class JitProgram:
     1. ``_pure`` converts ``(state, data)`` to arguments, and separates the new state again.
     2. ``_trace`` tries Auto mesh axes, and falls back to Explicit axes.
     3. ``_call_with_pass`` adds sharding constraints and XLA workarounds.
-    4. ``_call`` rebuilds NNX objects, and records the output structure for ``assemble_result``.
+    4. ``_call`` activates the rules, and its ``PureStep`` rebuilds the NNX objects.
 
     Attributes:
       is_explicit: whether the arguments came with Explicit axes, or the function needs them.
@@ -118,13 +116,12 @@ class JitProgram:
     """
 
     def __init__(self, settings: JitSettings, call: CallArguments, is_explicit: bool) -> None:
-        self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
-        self._settings, self._names, self._keywords = settings, call.names, call.keywords
+        self._settings, self._graphdef, self._names = settings, call.graphdef, call.names
+        self._pure_step = PureStep("jit_step", settings.function, call)
         # The NNX graph of the non-state outputs, if they contain modules. Tracing sets it.
         self._result_graph: Any = None
         self._activation_pass: ActivationPass | None = None
-        # These flags limit the checks in ``run`` and the warning in ``_call`` to the first time.
-        self._was_called = self._was_traced = False
+        self._was_called = False
         self.jitted: Any = None
         self.is_explicit = is_explicit
         self._specs = jax.tree.map(explicit.get_array_spec, (call.variables, call.args))
@@ -317,10 +314,7 @@ class JitProgram:
         outputs = list(others)
         for position, value in sorted(zip(self._returned.values(), returned, strict=True)):
             outputs.insert(position, value)
-        outputs = unwrap_static(outputs)
-        for position, index in self._returned_modules.items():
-            outputs[position] = call.modules[index]
-        return outputs[0] if self._has_single_output else tuple(outputs)
+        return self._pure_step.assemble_result(call, outputs)
 
     def _pure(self, state: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
         """Computes ``(new state, other outputs)``; this is the function that is jitted."""
@@ -380,76 +374,9 @@ class JitProgram:
         return rewrite(call, weights, batch, specs=self._weight_specs, sample_dims=self._batch_dims)
 
     def _call(self, *arrays: PyTree) -> tuple[PyTree, Any]:
-        """Rebuilds the NNX objects, calls the function, and returns ``(variables, outputs)``."""
-        # Unwrapping also copies the containers, which a trace that fails may have changed.
-        variables, args = unwrap_static(arrays)
-        modules = nnx.merge(self._graphdef, variables) if self._graphdef is not None else ()
-        by_index = dict(zip(self._module_indices, modules, strict=True))
-        outputs = self._call_function([by_index.get(i, x) for i, x in enumerate(args)])
-        self._has_single_output = type(outputs) is not tuple
-        outputs = (outputs,) if self._has_single_output else outputs
-        # As under nnx.jit, an argument that is returned is the caller's object, and not a copy.
-        index_by_id = {id(x): index for index, x in by_index.items()}
-        # This dict maps output positions to argument indices.
-        self._returned_modules = {
-            position: index_by_id[id(x)]
-            for position, x in enumerate(outputs)
-            if id(x) in index_by_id
-        }
-        outputs = tuple(None if id(x) in index_by_id else wrap_static(x) for x in outputs)
-        if not self._was_traced:
-            _warn_of_lost_updates(self._names, arrays[1], args, (outputs, modules))
-            self._was_traced = True
-        if self._graphdef is None:
-            return (), outputs
-        after = nnx.state(modules)
-        before = {path for path, _ in leaves_with_paths(variables)}
-        changed = before ^ {path for path, _ in leaves_with_paths(after)}
-        if changed:
-            raise ValueError(
-                f"jit_step: the function adds or removes variables of its arguments "
-                f"({', '.join(sorted(changed)[:4])}); pop them before it returns, or add them first"
-            )
-        return after, outputs
-
-    def _call_function(self, args: list[Any]) -> Any:
-        """Calls the user's function under the sharding rules, and explains two common errors."""
-        num_positional = len(args) - len(self._keywords)
-        kwargs = dict(zip(self._keywords, args[num_positional:], strict=True))
-        try:
-            with use_rules(self._settings.mesh, self._settings.rules):
-                return self._settings.function(*args[:num_positional], **kwargs)
-        except NameError as error:
-            if (axis := unbound_axis(error)) is None:
-                raise
-            raise ValueError(
-                f"jit_step: the function has a collective over the axis {axis!r}, as under pmap, "
-                "but here it gets the whole batch, so its means and sums are complete. Remove its "
-                "pmean and psum, the axis_name of its layers, and pmap's device dim from the state "
-                "(replicate), the batch (shard) and the keys."
-            ) from error
-        except ValueError as error:
-            if not Failure.TRACED_STATIC_ARGUMENT.matches(error):
-                raise
-            raise ValueError(
-                "jit_step: the function has a jit with static arguments, but got them traced. "
-                "Pass its static_argnums or static_argnames to jit_step too."
-            ) from error
-
-
-def _warn_of_lost_updates(names: Sequence[str], old: PyTree, new: PyTree, results: PyTree) -> None:
-    """Warns if a bare NNX variable, as in an ``nnx.State``, is updated but not returned."""
-    known = set(map(id, jax.tree.leaves((old, results))))
-    named = dict(zip(names, new, strict=True))
-    for path, x in leaves_with_paths(named, is_leaf=lambda x: isinstance(x, nnx.Variable)):
-        if isinstance(x, nnx.Variable) and not known.issuperset(map(id, jax.tree.leaves(x))):
-            log_once_per_job(
-                _log,
-                "jit_step: the function changes %r in place, and the change is lost. Return the "
-                "argument, or pass its module.",
-                path,
-            )
-            return
+        """Calls the function under the sharding rules, and returns ``(variables, outputs)``."""
+        with use_rules(self._settings.mesh, self._settings.rules):
+            return self._pure_step(*arrays)
 
 
 def _flag_batch_sharded(

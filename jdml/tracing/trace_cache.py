@@ -118,13 +118,13 @@ class CachedTrace:
     def _is_self_contained(self) -> bool:
         """Whether the trace is also valid under ``grad`` and for arguments on a mesh."""
         return not any(
-            _has_user_derivative(x) or _has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
+            has_user_derivative(x) or _has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
         )
 
 
 def _digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:
     """Returns digests of user-defined derivative rules, which may read values outside the jaxpr."""
-    rules = (trace_custom_derivative(x) for x in walk_equations(jaxpr) if _has_user_derivative(x))
+    rules = (trace_custom_derivative(x) for x in walk_equations(jaxpr) if has_user_derivative(x))
     return [fingerprint(x) for rule in rules if rule for x in (rule.forward, rule.backward)]
 
 
@@ -154,7 +154,7 @@ def _make_cache_key(arguments: PyTree) -> Hashable:
     return tracing_context(), get_logical_axis_rules(), *map(get_type, leaves), structure
 
 
-def _has_user_derivative(equation: JaxprEqn) -> bool:
+def has_user_derivative(equation: JaxprEqn) -> bool:
     """Checks whether the equation has a custom derivative that is not defined by JAX itself.
 
     Such a rule is Python code that runs only under ``grad``. It may close over tracers of the

@@ -161,8 +161,20 @@ def explain_specs(
       ValueError: ``compiled`` shards a parameter differently from ``specs``.
     """
     mesh = as_any_mesh("explain_specs", mesh)
-    # Infer specs even if some are given, so that the table can point out differences.
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
+    return explain_graph(graph, params, mesh, specs, compiled, min_size)
+
+
+def explain_graph(
+    graph: DataflowGraph,
+    params: PyTree,
+    mesh: AnyMesh,
+    specs: PyTree,
+    compiled: Any = None,
+    min_size: int = MIN_SIZE,
+) -> Explanation:
+    """Runs :func:`explain_specs` on a traced function whose weights are ``params``."""
+    # Infer specs even if some are given, so that the table can point out differences.
     choice, params = choose_weight_sharding(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]
     placement = ArrayPlacement(graph, given, mesh.shape, ["fsdp"], mesh.shape.get("data", 1))

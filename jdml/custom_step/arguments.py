@@ -1,0 +1,130 @@
+"""Flattens the arguments of a step, and traces the step as a function of those arrays.
+
+The other modules refer to an array of the arguments by its index in this flat list of *leaves*.
+"""
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from flax import nnx
+from jax.extend.core import ClosedJaxpr
+from jax.sharding import Mesh
+
+from jdml._internals.errors import Failure
+from jdml._typing import PyTree
+from jdml.custom_step.gradient_call import is_recording
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.sharding.constrain import call_in_mesh, no_mesh, use_rules
+from jdml.sharding.jit_arguments import CallArguments, parameter_positions
+from jdml.sharding.jit_function import PureStep
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.samples import resolve_sample_dims
+
+
+def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
+    """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
+    leaves, structure = jax.tree.flatten((call.variables, call.args))
+    return leaves, (call.graphdef, *call.modules, call.keywords, structure)
+
+
+def to_abstract(x: Any) -> jax.ShapeDtypeStruct:
+    """Returns the type of an array or a number, without its sharding."""
+    aval = jax.typeof(x)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+
+
+class StepTrace(NamedTuple):
+    """A step's jaxpr, from the leaves to the flattened ``results``: ``(variables, outputs)``."""
+
+    jaxpr: ClosedJaxpr
+    results: PyTree
+
+
+@dataclasses.dataclass(frozen=True)
+class LeafInfo:
+    """The place of a leaf in the call.
+
+    Attributes:
+      argument: The index of its argument.
+      path: Its path, which starts with the argument's name.
+      is_nnx_param: Whether it is the value of an ``nnx.Param``.
+      is_donated: Whether the user has donated its argument.
+    """
+
+    argument: int
+    path: str
+    is_nnx_param: bool
+    is_donated: bool
+
+
+class FlatStep:
+    """The user's step as a function of leaves, for one structure of arguments. It holds no arrays.
+
+    Attributes:
+      pure: The step as a function of NNX variables and other arguments.
+      structure: The pytree structure of ``(variables, args)``.
+      infos: The place of each leaf.
+      num_variables: The number of leading leaves that belong to NNX objects.
+      given_dims: Leaf index → batch dim or None, for the leaves that ``sample_dims`` covers.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], options: JitOptions, call: CallArguments
+    ) -> None:
+        self.options, self.pure = options, PureStep(CALLER, function, call)
+        self.structure: Any = jax.tree.structure((call.variables, call.args))
+        self.num_variables = len(jax.tree.leaves(call.variables))
+        self.infos: list[LeafInfo] = []
+        self.given_dims: dict[int, int | None] = {}
+        donated = call.select_indices(options.donated, parameter_positions(function))
+        trees = call.select_by_name(range(len(call.args)))
+        if unknown := [name for name in options.argument_dims if name not in trees]:
+            raise ValueError(
+                f"{CALLER}: sample_dims names {unknown[0]!r}, but the arguments are {list(trees)}. "
+                "Its keys are names of arguments, as in {'batch': {'frames': 1, 'priors': None}}."
+            )
+        for index in dict.fromkeys([*call.modules, *range(len(call.args))]):
+            name = call.names[index]
+            if name in options.argument_dims:
+                dims = resolve_sample_dims(CALLER, trees[name], options.argument_dims[name])
+                self.given_dims.update(enumerate(dims, len(self.infos)))
+            nodes = jax.tree.leaves(trees[name], is_leaf=lambda x: isinstance(x, nnx.Param))
+            is_param = [isinstance(x, nnx.Param) for x in nodes for _ in jax.tree.leaves(x)]
+            paths = [path for path, _ in leaves_with_paths({name: trees[name]})]
+            self.infos += [
+                LeafInfo(index, *x, index in donated) for x in zip(paths, is_param, strict=True)
+            ]
+
+    def trace(
+        self, leaves: Sequence[Any], mesh: Mesh | None, axes: Mapping[str, int] | None = None
+    ) -> StepTrace:
+        """Traces the step, with a gradient call for each ``jdml.value_and_grad``.
+
+        Args:
+          leaves: Arrays or their types.
+          mesh: The mesh for the model's own sharding constraints, if it is known.
+          axes: The sizes of further axes that the step may use in collectives.
+        """
+        rules = self.options.rules
+        context: contextlib.AbstractContextManager[None]
+        context = no_mesh() if mesh is None or rules is None else use_rules(mesh, rules)
+
+        def step(*leaves: Any) -> PyTree:
+            arrays = self.structure.unflatten(leaves)
+            return self.pure(*arrays) if mesh is None else call_in_mesh(self.pure, mesh, *arrays)
+
+        trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
+        try:
+            with context, is_recording(True):
+                return StepTrace(*trace(*leaves))
+        except (ValueError, NotImplementedError) as error:
+            if not Failure.NEEDS_EXPLICIT_AXES.matches(error):
+                raise
+            raise ValueError(
+                f"{CALLER}: the step needs Explicit mesh axes, as out_sharding= of an operation "
+                "and reshard do, but the planner uses Auto axes. Replace these with "
+                "jax.lax.with_sharding_constraint, or use jdml.sharding.jit_step."
+            ) from error

@@ -1,0 +1,122 @@
+"""Rejects or reports the options of ``jdml.jit`` that cannot take effect in a given step."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from jax.sharding import Mesh
+
+from jdml._checks import abridged
+from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.tasks import make_site_task
+from jdml.plan.step_plan import Decision
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
+from jdml.sharding.divisibility import count_shards
+from jdml.tracing.primitives import OpKind, get_named_axes
+from jdml.tracing.walk import walk_equations
+from jdml.train.step.assembly import WORKERS, get_batch_axes
+from jdml.train.step.loss.exact_accumulation import plan_accumulation
+
+
+def check_loss_options(analysis: StepAnalysis) -> None:
+    """Raises ``ValueError`` for an option that needs a planned loss, if the step has none."""
+    names = analysis.step.options.loss_options
+    names = [x for x in names if analysis.is_training or x != "precision"]
+    if names and not analysis.sites:
+        raise ValueError(
+            f"{CALLER}: {names[0]}= applies to a loss on a batch that jdml.value_and_grad or "
+            "jdml.grad differentiates, outside of vmap, shard_map and other gradients, but the "
+            f"step has none. Use one of these two functions, or leave out {names[0]}=."
+        )
+    if names and (lines := analysis.plain_gradient_lines):
+        warn_once_per_job(
+            f"{CALLER}: {names[0]}= does not apply to the gradient of {abridged(lines, 2)}, which "
+            "JAX computes directly."
+        )
+
+
+def check_accumulation(
+    analysis: StepAnalysis, options: JitOptions, mesh: Decision[Mesh] | None, is_first: bool
+) -> JitOptions:
+    """Validates a given ``accumulate``, and returns the options with which to plan.
+
+    Micro-batches do not change the result, so a later batch that they do not divide, such as the
+    last of an epoch, gets its number from the planner.
+    """
+    if options.accumulate == "auto" or options.accumulate == 1:
+        return options
+    count, task = options.accumulate, make_site_task(analysis, analysis.sites[0], options)
+    num_shards = count_shards(get_batch_axes(mesh.value), mesh.value) if mesh else 1
+    if task.batch_size % (count * num_shards):
+        if not is_first:
+            return dataclasses.replace(options, accumulate="auto")
+        devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
+        raise ValueError(
+            f"{CALLER}: the loss at {task.site.line} has {task.batch_size} examples, which do not "
+            f"form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
+        )
+    arguments = task.loss, task.params, task.model_state, task.batch, task.sample_dims
+    report = plan_accumulation(*arguments, count, task.loss_axes, task.options.frozen)
+    if not report.is_exact:
+        raise ValueError(
+            f"{CALLER}: accumulate={count} would change the result of the loss at "
+            f"{task.site.line}, because {report.reason}. Leave it out, or use smaller batches with "
+            "optax.MultiSteps."
+        )
+    return options
+
+
+def warn_about_layout(signature: ProgramSignature) -> None:
+    """Warns if the codec is unused, if devices repeat work, or if workers never communicate."""
+    analysis, mesh = signature.layout.analysis, signature.mesh.value
+    if analysis.step.options.codec is not None and mesh.shape.get(WORKERS, 1) == 1:
+        warn_once_per_job(
+            f"{CALLER}: codec= is unused, because it compresses the all-reduce over {WORKERS!r}, "
+            f"and the mesh is {dict(mesh.shape)}."
+        )
+    num_shards = count_shards(get_batch_axes(mesh), mesh)
+    sizes = [signature.types[i].shape[dim] for i, dim in signature.batch_dims.items()]
+    if analysis.is_training and sizes and all(size % num_shards for size in sizes):
+        warn_once_per_job(
+            f"{CALLER}: {num_shards} devices cannot share a batch of {sizes[0]}. The result is "
+            f"right, but they repeat each other's work; use a multiple of {num_shards} examples."
+        )
+    collectives = (x.equations[-1] for x in analysis.graph.nodes if x.kind is OpKind.COLLECTIVE)
+    is_silent = not any(WORKERS in get_named_axes(x) for x in collectives)
+    if signature.workers and mesh.shape[WORKERS] > 1 and analysis.is_training and is_silent:
+        warn_once_per_job(
+            f"{CALLER}: the workers never communicate, so each trains a separate model. Put a "
+            "method of jdml.aggregate in the Optax chain, or leave out workers=."
+        )
+
+
+def warn_of_unused_axes(program: CustomProgram) -> None:
+    """Warns about an axis of the user's mesh over which nothing is sharded."""
+    mesh, signature = program.mesh, program.signature
+    if signature.layout.analysis.step.options.mesh is None:
+        return
+    if unused := find_non_sharding_axes(mesh, get_batch_axes(mesh), signature.abstract_leaves):
+        for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
+            warn_once_per_job(
+                f"{CALLER}: nothing is sharded over the mesh axis {axis!r}, so its "
+                f"{mesh.shape[axis]} devices do the same work. Give them to {WORKERS!r} or 'fsdp'."
+            )
+
+
+def check_init_arguments(
+    function: Callable[..., Any], state: Sequence[Any], rest: Sequence[Any], kwargs: dict[str, Any]
+) -> None:
+    """Raises ``ValueError`` unless the created state and the examples form a call of the step."""
+    signature = inspect.signature(function)
+    try:
+        signature.bind(*state, *rest, **kwargs)
+    except TypeError as error:
+        raise ValueError(
+            f"{CALLER}: the step takes ({', '.join(signature.parameters)}), but create() returned "
+            f"{len(state)} of them, and {len(rest) + len(kwargs)} more were passed: {error}. "
+            "Return a tuple of the leading arguments, and pass an example of each other one."
+        ) from None

@@ -1,0 +1,117 @@
+"""A primitive that postpones the differentiation of a loss until the step has been planned::
+
+    *grads, loss, *aux = jdml_gradient[loss=TracedLoss](*params, *closed_over)
+
+The loss is not a nested jaxpr, so the passes that rewrite the rest of the step do not enter it. If
+the call is transformed, as by ``vmap`` or a second ``grad``, it becomes JAX's ordinary gradient.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
+from jax.interpreters import ad, batching, mlir
+
+from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.walk import rewrite_jaxpr, walk_equations
+
+FlatFunction = Callable[..., list[Any]]
+"""A function from arrays to a list of arrays."""
+
+is_recording = jax.make_user_context(False)
+"""Whether ``jdml.value_and_grad`` emits gradient calls. JAX includes it in its cache keys."""
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class TracedLoss:
+    """A loss, with the arrays that it closes over turned into arguments.
+
+    Attributes:
+      jaxpr: Maps ``(*params, *closed_over)`` to ``(loss, *aux)``.
+      num_params: The number of leading arguments that are differentiated.
+    """
+
+    jaxpr: ClosedJaxpr
+    num_params: int
+
+    def __repr__(self) -> str:
+        return f"TracedLoss(num_params={self.num_params})"
+
+    def evaluate(self, *operands: Any) -> list[Any]:
+        """Returns ``[loss, *aux]``."""
+        return [jnp.asarray(x) for x in jaxpr_as_fun(self.jaxpr)(*operands)]
+
+    def differentiate(self, *operands: Any) -> list[Any]:
+        """Returns ``[*grads, loss, *aux]``, without any rewrite."""
+
+        def loss(params: Sequence[Any]) -> tuple[jax.Array, list[Any]]:
+            outputs = self.evaluate(*params, *operands[self.num_params :])
+            return outputs[0], outputs
+
+        grads, outputs = jax.grad(loss, has_aux=True)(operands[: self.num_params])
+        return [*grads, *outputs]
+
+
+def find_gradient_calls(jaxpr: ClosedJaxpr) -> list[JaxprEqn]:
+    """Returns the gradient calls in program order, including those in loops and nested calls."""
+    return [x for x in walk_equations(jaxpr) if x.primitive is gradient_p]
+
+
+def replace_gradient_calls(
+    jaxpr: ClosedJaxpr, get_function: Callable[[TracedLoss], FlatFunction | None]
+) -> ClosedJaxpr:
+    """Replaces each gradient call with a ``jit`` of ``get_function(loss)``, unless that is None."""
+
+    @functools.cache  # A jitted function that is called twice has its equations listed twice.
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        function = equation.primitive is gradient_p and get_function(equation.params["loss"])
+        if not function:
+            return [equation]
+
+        def gradient(*operands: Any) -> list[Any]:
+            # The replacement must define each result itself, instead of forwarding an operand.
+            given = set(map(id, operands))
+            return [jnp.copy(x) if id(x) in given else x for x in function(*operands)]
+
+        return trace_replacement(jax.jit(gradient), equation)
+
+    return rewrite_jaxpr(jaxpr, replace)
+
+
+def _differentiate(*operands: Any, loss: TracedLoss) -> list[Any]:
+    return loss.differentiate(*operands)
+
+
+def _abstract_eval(*operands: Any, loss: TracedLoss) -> tuple[list[Any], Any]:
+    return [*operands[: loss.num_params], *loss.jaxpr.out_avals], loss.jaxpr.effects
+
+
+def _batching_rule(
+    axis: Any, operands: Sequence[Any], dims: Sequence[int | None], *, loss: TracedLoss
+) -> tuple[list[Any], list[int]]:
+    mapped = jax.vmap(loss.differentiate, tuple(dims), axis_name=axis.name, axis_size=axis.size)
+    results = mapped(*operands)
+    return results, [0] * len(results)
+
+
+def _jvp_rule(primals: Sequence[Any], tangents: Sequence[Any], *, loss: TracedLoss) -> Any:
+    # Operands without a tangent stay constants: a zero times an infinite derivative would be NaN.
+    active = {i: x for i, x in enumerate(tangents) if not isinstance(x, ad.Zero)}
+
+    def function(inputs: dict[int, Any]) -> list[Any]:
+        return loss.differentiate(*(inputs.get(i, x) for i, x in enumerate(primals)))
+
+    return jax.jvp(function, ({i: primals[i] for i in active},), (active,))
+
+
+gradient_p = Primitive("jdml_gradient")
+gradient_p.multiple_results = True
+gradient_p.def_impl(_differentiate)
+gradient_p.def_effectful_abstract_eval(_abstract_eval)
+mlir.register_lowering(gradient_p, mlir.lower_fun(_differentiate))
+batching.fancy_primitive_batchers[gradient_p] = _batching_rule
+ad.primitive_jvps[gradient_p] = _jvp_rule

@@ -1,0 +1,183 @@
+"""The first phase of planning a custom step: its mesh, its specs, and the kernels of its losses.
+
+The loss that needs the most memory chooses the mesh, with the Trainer's planner. Nothing is
+compiled. With workers, this module plans a single worker on that worker's devices.
+"""
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml.custom_step.analysis import DimsKey, StepAnalysis
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.specs import choose_specs, get_mesh_sharding
+from jdml.custom_step.tasks import (
+    SiteTask,
+    list_copied_leaves,
+    list_resident_leaves,
+    make_site_task,
+)
+from jdml.plan.layout import AXES as ALL_AXES
+from jdml.plan.step_plan import Decision, StepPlan
+from jdml.sharding.explicit import with_auto_axes
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.layout import choose_sharding, resolve_user_mesh
+from jdml.trainer.planning.memory_errors import StepTooLargeError
+from jdml.trainer.planning.mesh import get_fixed_sizes, resolve_mesh
+
+_MAX_REPLICATED_SHARE = 1 / 3
+"""A step without a planned loss replicates its state up to this share of a device's memory."""
+
+
+class PlannedLoss(NamedTuple):
+    """A loss with its cost models, and its plan without memory savings."""
+
+    task: SiteTask
+    plan: StepPlan
+    costs: TaskCosts
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class StepLayout:
+    """The placement of a step's arrays.
+
+    Attributes:
+      analysis: The roles of the leaves.
+      mesh: The mesh.
+      specs: The spec of each leaf.
+      losses: The planned losses, starting with the one that needs the most memory.
+      notes: Messages on precision, kernels and annotations.
+    """
+
+    analysis: StepAnalysis
+    mesh: Decision[Mesh]
+    specs: list[P]
+    losses: list[PlannedLoss]
+    notes: list[str]
+
+
+def find_given_mesh(options: JitOptions) -> Decision[Mesh] | None:
+    """Returns the mesh from ``mesh=`` or ``jax.set_mesh``; None if it has to be chosen."""
+    if not options.plans_mesh:
+        decision = resolve_user_mesh(options)
+    elif options.mesh is None and options.devices is None and not jax.sharding.get_mesh().empty:
+        mesh = resolve_mesh(jax.sharding.get_mesh(), None, CALLER)
+        decision = Decision(mesh, "user", "the mesh of jax.set_mesh")
+    else:
+        _check_supported_axes(get_fixed_sizes(options.mesh, CALLER), options)
+        return None
+    _check_supported_axes(decision.value.shape, options)
+    return dataclasses.replace(decision, value=with_auto_axes(decision.value))
+
+
+def find_state_mesh(analysis: StepAnalysis, leaves: Sequence[Any]) -> Decision[Mesh] | None:
+    """Returns the mesh on which the state is, unless the step is free to choose another.
+
+    A training step is free if its state is replicated, for example by an earlier evaluation.
+    """
+    options = analysis.step.options
+    if options.mesh is not None or options.devices is not None:
+        return None
+    others = (x for i, x in enumerate(leaves) if i not in analysis.batch_dims)
+    shardings = list(filter(None, map(get_mesh_sharding, others)))
+    meshes: list[Any] = [x.mesh for x in shardings if not x.is_fully_replicated]
+    if not analysis.is_training:
+        meshes += [x.mesh for x in shardings if set(x.mesh.axis_names) <= set(ALL_AXES)]
+    if not meshes:
+        return None
+    return Decision(resolve_mesh(meshes[0], None, CALLER), "user", "the state is already on it")
+
+
+def choose_step_layout(
+    analysis: StepAnalysis,
+    options: JitOptions,
+    mesh: Decision[Mesh] | None,
+    leaves: Sequence[Any],
+    shardings: Sequence[NamedSharding | None],
+) -> StepLayout:
+    """Plans each loss, and extends the specs of their weights to all leaves.
+
+    Args:
+      analysis: The roles of the leaves.
+      options: The planner's options.
+      mesh: The mesh, unless it is to be chosen.
+      leaves: The step's arrays, which are not deducted from the memory budget.
+      shardings: The current sharding of each leaf that is on a mesh.
+
+    Raises:
+      StepTooLargeError: the step fits no mesh.
+    """
+    losses, notes = [], []
+    by_key: dict[DimsKey, P] = {}
+    for site in analysis.sites:
+        try:
+            task, plan, costs, lines = choose_sharding(
+                make_site_task(analysis, site, options), leaves, mesh
+            )
+        except StepTooLargeError as error:
+            raise with_donation_advice(error, analysis) from None
+        mesh = plan.mesh
+        losses.append(PlannedLoss(task, plan, costs))
+        notes += lines
+        # The spec from a larger loss wins.
+        by_key = dict(zip(site.weights.values(), plan.specs.value, strict=True)) | by_key
+    mesh = mesh or _choose_mesh_by_size(analysis, options)
+    specs, unused = choose_specs(analysis, mesh.value, shardings, by_key)
+    by_key |= {
+        analysis.get_dims_key(analysis.leaves[i]): specs[i] for i in sorted(analysis.weights)
+    }
+
+    def with_final_specs(loss: PlannedLoss) -> PlannedLoss:
+        final = [by_key[key] for key in loss.task.site.weights.values()]
+        decision = dataclasses.replace(loss.plan.specs, value=final)
+        return loss._replace(plan=dataclasses.replace(loss.plan, specs=decision))
+
+    return StepLayout(analysis, mesh, specs, list(map(with_final_specs, losses)), notes + unused)
+
+
+def describe_donation(analysis: StepAnalysis) -> str:
+    """Returns advice on the state that is not donated, or ``""`` if there is none."""
+    infos = analysis.step.infos
+    copied = {
+        infos[i].argument for i in list_copied_leaves(analysis) if analysis.leaves[i].size > 2
+    }
+    positions = tuple(sorted(copied | {x.argument for x in infos if x.is_donated}))
+    return f"donate_argnums={positions} saves a second copy of the state" if copied else ""
+
+
+def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
+    """Extends an out-of-memory error, if donating the state would help."""
+    advice = describe_donation(analysis)
+    return StepTooLargeError(f"{str(error).rstrip('.')}. {advice}.") if advice else error
+
+
+def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decision[Mesh]:
+    """Chooses data parallelism or FSDP, for a step that has no loss for the cost model."""
+    devices = options.devices or jax.devices()
+    fixed = get_fixed_sizes(options.mesh, CALLER)
+    size = sum(analysis.leaves[i].num_bytes for i in list_resident_leaves(analysis))
+    size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "model"))
+    is_small = size <= _MAX_REPLICATED_SHARE * options.budget(devices).usable
+    preferred = (WORKERS, "fsdp", "model") if is_small else ("fsdp", "model", WORKERS)
+    axis = next(x for x in (*preferred, *ALL_AXES) if x not in fixed)
+    reason = "the state is small enough to replicate" if axis == WORKERS and is_small else ""
+    return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)
+
+
+def _check_supported_axes(sizes: Any, options: JitOptions) -> None:
+    if sizes.get("stage", 1) > 1:
+        raise ValueError(
+            f"{CALLER}: the axis 'stage' needs a pipeline, which only jdml.Trainer builds. Use the "
+            "Trainer, or give these devices to 'fsdp' or 'model'."
+        )
+    if sizes.get("expert", 1) > 1 and options.rules is None:
+        raise ValueError(
+            f"{CALLER}: the specs for the axis 'expert' are not inferred. Pass rules=, such as "
+            "presets.expert_parallel()."
+        )

@@ -1,0 +1,146 @@
+"""The second phase of planning a custom step: makes it fit in the memory of the devices.
+
+The Trainer's search proposes policies (micro-batches, remat and chunking) from the cost model of
+the largest loss. Each policy applies to all losses, and is measured by compiling the user's whole
+step.
+"""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh
+
+from jdml.custom_step.layout import with_donation_advice
+from jdml.custom_step.options import CALLER
+from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.tasks import list_resident_leaves
+from jdml.partition.accumulation.split import CutReport
+from jdml.plan.chips.device_memory import MemoryBudget
+from jdml.plan.compiler.program import count_device_bytes, measure_memory
+from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.runtime.wording import format_bytes
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.host_arrays import spans_all_processes
+from jdml.trainer.compilation.planned_step import PlannedStep
+from jdml.trainer.plan_messages import describe_memory
+from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.memory import compute_available_budget
+from jdml.trainer.planning.memory_errors import StepTooLargeError
+from jdml.trainer.planning.memory_plan import build_within_budget
+from jdml.trainer.planning.mesh import format_mesh, plan_to_layout
+
+
+class FittedProgram(NamedTuple):
+    """A program that fits, with its memory policy and the messages that describe both."""
+
+    program: CustomProgram
+    policy: MemoryPolicy
+    lines: list[str]
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Candidate(PlannedStep):
+    """The whole step under one memory policy. ``task`` and ``plan`` describe its largest loss."""
+
+    program: CustomProgram
+
+    @property
+    def mesh(self) -> Mesh:
+        return self.program.mesh
+
+    def rebuild(self, plan: StepPlan) -> "_Candidate":
+        return _Candidate(self.task, plan, CustomProgram(self.program.signature, plan.policy))
+
+    def lower(self) -> jax.stages.Lowered:
+        return self.program.lower()
+
+    def check_hosts(self) -> None:
+        self.program.check_hosts()
+
+    def count_known_bytes(self) -> tuple[int, int]:
+        gradient_bytes = sum(
+            x.size * x.dtype.itemsize // count_shards(jax.tree.leaves(tuple(spec)), self.mesh)
+            for x, spec in zip(self.task.trained, self.plan.specs.value, strict=True)
+            if x is not None
+        )
+        return _count_state_bytes(self.program.signature), gradient_bytes
+
+    def get_split_report(self) -> CutReport | None:
+        report = self.program.gradients[0].split_report
+        return report if report and report.is_exact else None
+
+
+def check_state_fits(signature: ProgramSignature) -> None:
+    """Raises ``StepTooLargeError`` if the state alone exceeds a device, before it is created."""
+    analysis, mesh = signature.layout.analysis, signature.mesh.value
+    size, limit = (
+        _count_state_bytes(signature),
+        analysis.step.options.budget([*mesh.devices.flat]).limit,
+    )
+    if size > limit:
+        error = StepTooLargeError(
+            f"{CALLER}: on {format_mesh(mesh)}, the state takes {format_bytes(size)} of a device, "
+            f"which may use {format_bytes(limit)}. Give more devices to 'fsdp', or leave out mesh=."
+        )
+        raise with_donation_advice(error, analysis)
+
+
+def _count_state_bytes(signature: ProgramSignature) -> int:
+    """Returns the bytes per device of the state and the weights, with undonated copies."""
+    resident = list_resident_leaves(signature.layout.analysis)
+    return count_device_bytes([signature.abstract_leaves[i] for i in resident])
+
+
+def fit_in_memory(
+    signature: ProgramSignature, leaves: Sequence[Any], log: Callable[[str], None]
+) -> FittedProgram:
+    """Returns the fastest program that fits. ``leaves`` are not deducted from the budget.
+
+    Raises:
+      StepTooLargeError: the step does not fit under any policy that the user's options allow.
+    """
+    layout, options = signature.layout, signature.layout.analysis.step.options
+    policy = layout.losses[0].plan.policy if layout.losses else MemoryPolicy()
+    program = CustomProgram(signature, policy)
+    if not options.limits_memory:
+        program.check_hosts()
+        return FittedProgram(program, policy, ["the memory is not checked"])
+    budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
+    try:
+        return _search(program, budget, log) if layout.losses else _measure(program, budget)
+    except StepTooLargeError as error:
+        raise with_donation_advice(error, layout.analysis) from None
+
+
+def _search(
+    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+) -> FittedProgram:
+    task, plan, costs = baseline.signature.layout.losses[0]
+    layout = plan_to_layout(plan)
+    # `layout.samples` counts the shards of the batch. If it is replicated, they are left out.
+    if task.batch_size % layout.samples:
+        devices = costs.devices[: len(costs.devices) // layout.samples]
+        costs = TaskCosts(costs.task, devices, task.options.remat)
+        layout = dataclasses.replace(layout, data=1, fsdp=1)
+    built = build_within_budget(_Candidate(task, plan, baseline), costs, layout, budget, log, True)
+    return FittedProgram(built.program, built.plan.policy, describe_memory(built.plan))
+
+
+def _measure(program: CustomProgram, budget: MemoryBudget) -> FittedProgram:
+    """Checks the memory of a step that has no loss to rewrite."""
+    mesh = program.mesh
+    program.check_hosts()
+    measured = measure_memory(program.lower, mesh, budget.limit, spans_all_processes(mesh))
+    size = format_bytes(measured.size)
+    if measured.size > budget.limit:
+        remedy = "Use a smaller batch, or a mesh that shards the weights further"
+        if program.signature.layout.analysis.plain_gradient_lines:
+            remedy = "Differentiate with jdml.value_and_grad, so that jdml can make it fit"
+        raise StepTooLargeError(
+            f"{CALLER}: a step needs {size} on a device, which may use "
+            f"{format_bytes(budget.limit)}. {remedy}."
+        )
+    line = f"a step needs {size} of the {format_bytes(budget.usable)} on a device"
+    return FittedProgram(program, MemoryPolicy(), [line])

@@ -1,0 +1,104 @@
+"""Describes the plan of a custom step, in log messages and in the report of ``explain``."""
+
+import collections
+
+import jax
+
+from jdml._checks import abridged
+from jdml.custom_step.layout import describe_donation
+from jdml.custom_step.memory import FittedProgram
+from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.tasks import list_copied_leaves
+from jdml.plan.compiler.program import count_device_bytes
+from jdml.runtime.wording import counted, format_bytes, without_defaults
+from jdml.sharding import Explanation
+from jdml.sharding.auto.explain import explain_graph
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.explain import Report, describe_compiler_options
+from jdml.trainer.plan_messages import describe_attention, describe_mesh, describe_rewrites
+
+_NOTABLE_BYTES = 1e8
+"""Avoidable copies are logged if they take at least this much memory on a device."""
+
+
+def describe_layout(signature: ProgramSignature) -> list[str]:
+    """Returns the messages of the first phase of planning."""
+    layout, analysis = signature.layout, signature.layout.analysis
+    lines = [describe_mesh(signature.mesh)]
+    if signature.workers:
+        workers = counted(signature.mesh.value.shape[WORKERS], "worker")
+        lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
+    lines += layout.notes
+    if plain := analysis.plain_gradient_lines:
+        lines.append(
+            f"JAX differentiates {abridged(plain, 2)} directly, so that code is sharded, but gets "
+            "no fused attention, rematerialization or gradient accumulation; these need "
+            "jdml.value_and_grad, outside of vmap and of other gradients"
+        )
+    copied = count_device_bytes(
+        [signature.abstract_leaves[i] for i in list_copied_leaves(analysis)]
+    )
+    if copied >= _NOTABLE_BYTES:
+        lines.append(f"{describe_donation(analysis)}, {format_bytes(copied)} on a device")
+    jaxprs = [analysis.trace.jaxpr, *(site.loss.jaxpr for site in analysis.sites)]
+    constants = {id(x): getattr(x, "nbytes", 0) for jaxpr in jaxprs for x in jaxpr.consts}
+    if (size := sum(constants.values())) >= _NOTABLE_BYTES:
+        lines.append(
+            f"the step reads {format_bytes(size)} of global or closed-over arrays, which jdml "
+            "cannot shard; pass them as arguments"
+        )
+    return list(dict.fromkeys(lines))
+
+
+def describe_program(fitted: FittedProgram) -> list[str]:
+    """Returns the messages of the second phase: rewrites, memory and the codec."""
+    program = fitted.program
+    codec = program.signature.layout.analysis.step.options.codec
+    lines = [line for x in program.gradients for line in describe_rewrites(x.plan)] + fitted.lines
+    _ = program.traced  # Tracing fills in the reports of the gradients.
+    for gradient in program.gradients:
+        loss, report = f"the loss at {gradient.task.site.line}", gradient.split_report
+        if report and not report.is_exact:
+            lines.append(f"{loss} runs on the whole batch, because {report.reason}")
+        if gradient.uses_codec:
+            lines.append(f"the all-reduce over {WORKERS!r} uses {without_defaults(codec)}")
+        if gradient.exact_share >= 0.01:
+            lines.append(
+                f"{gradient.exact_share:.0%} of the gradient of {loss} is also summed without the "
+                "codec, because it is not provably a sum over the examples"
+            )
+    return list(dict.fromkeys(lines))
+
+
+def explain(fitted: FittedProgram) -> Report:
+    """Returns the report of ``CustomStep.explain``."""
+    program, signature = fitted.program, fitted.program.signature
+    lines = describe_layout(signature)
+    lines += [] if signature.workers else [_describe_batch(signature)]
+    for task, plan, _ in signature.layout.losses:
+        trained, total = (
+            sum(x.size for x in jax.tree.leaves(x)) for x in (task.trained, task.params)
+        )
+        lines.append(f"the loss at {task.site.line} trains {trained:,} of its {total:,} weights")
+        # The fused sites come first, and `describe_program` lists them.
+        lines += describe_attention(plan)[len(plan.attention.value.report.replaced) :]
+    lines += describe_program(fitted)
+    lines += describe_compiler_options(program.compiler_options, program.mesh)
+    return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature))
+
+
+def _describe_batch(signature: ProgramSignature) -> str:
+    infos = signature.layout.analysis.step.infos
+    names = [
+        f"dim {dim} of {infos[i].path}" if dim else infos[i].path
+        for i, dim in sorted(signature.batch_dims.items())
+    ]
+    return f"the examples are in {abridged(names, 8)}" if names else "no argument has examples"
+
+
+def _explain_weights(signature: ProgramSignature) -> Explanation:
+    """Returns the table of specs, for the weights of all networks in the step."""
+    layout = signature.layout
+    analysis, weights = layout.analysis, sorted(layout.analysis.weights)
+    specs = collections.OrderedDict((analysis.step.infos[i].path, layout.specs[i]) for i in weights)
+    return explain_graph(analysis.build_marked_graph(weights), specs, layout.mesh.value, specs)

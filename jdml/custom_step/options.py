@@ -1,0 +1,76 @@
+"""The validated arguments of ``jdml.jit``."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import get_args
+
+from jdml._checks import check_choice, refuse
+from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.collectives.all_reduce import check_exchange
+from jdml.communicate.compression import keeps_errors
+from jdml.sharding import Rules
+from jdml.sharding.host_batches import HostBatch
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.options import TrainerOptions
+
+CALLER = "jdml.jit"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class JitOptions(TrainerOptions):
+    """The planner's options, and those that only :func:`jdml.jit` has.
+
+    ``static`` and ``donated`` hold positions and names of arguments. ``argument_dims`` is the
+    user's ``sample_dims``; the inherited field of that name describes the batch of one loss.
+    """
+
+    codec: Codec | None
+    workers: str | None
+    argument_dims: Mapping[str, object]
+    static: frozenset[int | str]
+    donated: frozenset[int | str]
+
+    def __post_init__(self) -> None:
+        if self.precision not in (None, "bfloat16"):
+            hint = "float16 needs a loss scale, which only the Trainer adds"
+            refuse(CALLER, "precision", self.precision, "'bfloat16' or None", hint)
+        super().__post_init__()
+        check_choice(CALLER, "workers", self.workers, (None, WORKERS))
+        check_choice(CALLER, "host_batch", self.host_batch, get_args(HostBatch))
+        if not isinstance(self.argument_dims, Mapping):
+            expected = "a dict by the names of the arguments, such as {'batch': 0}"
+            refuse(CALLER, "sample_dims", self.argument_dims, expected)
+        if not isinstance(self.rules, Rules | None):
+            refuse(CALLER, "rules", self.rules, "a jdml.sharding.Rules")
+        check_exchange(CALLER, WORKERS, self.codec, None)
+        in_chain = f"put mean_gradients({WORKERS!r}, codec) first in the Optax chain"
+        if self.codec is not None and self.workers:
+            raise ValueError(
+                f"{CALLER}: with workers=, the optimizer does all communication. Leave out codec=, "
+                f"and pass the codec to your method, or {in_chain}."
+            )
+        if isinstance(self.codec, Reducer) or keeps_errors(self.codec):
+            raise ValueError(
+                f"{CALLER}: this codec keeps state for each worker, which codec= cannot hold. Pass "
+                f"workers={WORKERS!r} instead, and {in_chain}."
+            )
+
+    @property
+    def caller(self) -> str:
+        return CALLER
+
+    @property
+    def allows_inexact_accumulation(self) -> bool:
+        return False
+
+    @property
+    def loss_options(self) -> list[str]:
+        """The names of the given options that act on the losses of ``jdml.value_and_grad``."""
+        is_given = {
+            "codec": self.codec is not None,
+            "accumulate": self.accumulate not in ("auto", 1),
+            "remat": self.remat not in ("auto", "none"),
+            "precision": self.precision is not None,
+        }
+        return [name for name in is_given if is_given[name]]

@@ -1,0 +1,205 @@
+"""Plans a step for one call: traces it at the right shapes, and chooses its layout.
+
+The step is traced more than once if a process passes only its share of the batch, or if workers
+divide it, because only a trace shows which arguments are the batch.
+"""
+
+import dataclasses
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import jax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._checks import abridged
+from jdml.aggregate.description import providing_wire
+from jdml.communicate import Wire
+from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.arguments import FlatStep, to_abstract
+from jdml.custom_step.checks import check_accumulation, check_loss_options
+from jdml.custom_step.layout import choose_step_layout, find_state_mesh
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.specs import get_mesh_sharding
+from jdml.custom_step.workers import WorkerMapping, get_mesh_of_one_worker
+from jdml.plan.step_plan import Decision
+from jdml.sharding.host_batches import global_shapes
+from jdml.sharding.jit_arguments import is_unbatched
+from jdml.sharding.samples import split_batch_shapes
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.planning.mesh import resolve_mesh
+
+Types = list[jax.ShapeDtypeStruct]
+
+
+def plan_step(
+    step: FlatStep,
+    leaves: Sequence[Any],
+    given: Decision[Mesh] | None,
+    previous: Decision[Mesh] | None,
+) -> ProgramSignature:
+    """Plans a step without workers. Every process must call this.
+
+    Args:
+      step: The step.
+      leaves: Its arguments in this process, as arrays or types.
+      given: The user's mesh, if any.
+      previous: The mesh of the step's last plan, if any.
+    """
+    types, options = list(map(to_abstract, leaves)), step.options
+    known_dims = step.given_dims
+    if _spans_processes(options, given):
+        dims = _find_batch_dims(step, types, given, {})
+        types = _with_global_batch(step, types, leaves, dims)
+        known_dims = {i: dims.get(i) for i in range(len(leaves))}
+    analysis = _analyze(step, types, given, {}, known_dims)
+    check_loss_options(analysis)
+    mesh = given or find_state_mesh(analysis, leaves) or previous
+    options = check_accumulation(analysis, options, mesh, is_first=previous is None)
+    shardings = list(map(get_mesh_sharding, leaves))
+    layout = choose_step_layout(analysis, options, mesh, leaves, shardings)
+    return ProgramSignature(layout, types, None, given is not None or options.rules is not None)
+
+
+def plan_workers(
+    step: FlatStep,
+    leaves: Sequence[Any],
+    stacked: Collection[int],
+    num_workers: int,
+    mesh: Decision[Mesh] | None,
+    is_first: bool,
+) -> ProgramSignature:
+    """Plans the step of one worker, and maps it over all. Every process must call this.
+
+    Args:
+      step: The step.
+      leaves: Its arguments in this process, as arrays or types.
+      stacked: The indices of the leaves with a worker dim.
+      num_workers: The size of that dim.
+      mesh: The mesh, or None to choose the axes within a worker.
+      is_first: Whether this is the step's first plan.
+    """
+    types, options, axes = list(map(to_abstract, leaves)), step.options, {WORKERS: num_workers}
+    one = mesh and dataclasses.replace(mesh, value=get_mesh_of_one_worker(mesh.value))
+    given = one if one and one.chosen_by == "user" else None
+
+    def unstack(types: Types) -> Types:
+        return [x.update(shape=x.shape[1:]) if i in stacked else x for i, x in enumerate(types)]
+
+    dims = _find_batch_dims(step, unstack(types), given, axes, stacked)
+    if _spans_processes(options, mesh):
+        types = _with_global_batch(step, types, leaves, dims)
+    _check_worker_batch(step, types, dims, stacked, num_workers)
+    shards = [
+        split_batch_shapes(x, dims[i], num_workers) if i in dims else x
+        for i, x in enumerate(unstack(types))
+    ]
+    known_dims = {i: dims.get(i) for i in range(len(leaves)) if i not in stacked}
+    analysis = _analyze(step, shards, given, axes, known_dims)
+    check_loss_options(analysis)
+    options = check_accumulation(analysis, options, one, is_first)
+
+    def get_worker_sharding(index: int) -> NamedSharding | None:
+        sharding = get_mesh_sharding(leaves[index])
+        if not (mesh and one and sharding and sharding.mesh == mesh.value and index in stacked):
+            return None
+        return NamedSharding(one.value, P(*sharding.spec[1:]))
+
+    devices = list(mesh.value.devices.flat if mesh else options.devices or jax.devices())
+    shardings = list(map(get_worker_sharding, range(len(leaves))))
+    options = _for_one_worker(options, devices, num_workers)
+    layout = choose_step_layout(analysis, options, one, leaves, shardings)
+    if mesh is None:
+        sizes = {**layout.mesh.value.shape, **axes}
+        mesh = Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "the most workers that fit")
+    workers = WorkerMapping(mesh, layout, stacked, dims)
+    workers.find_shared_results()  # Raises before anything is created.
+    return ProgramSignature(layout, types, workers, given is not None or options.rules is not None)
+
+
+class IndivisibleBatchError(ValueError):
+    """The workers cannot get equal shards of the batch."""
+
+
+def _analyze(
+    step: FlatStep,
+    types: Types,
+    mesh: Decision[Mesh] | None,
+    axes: Mapping[str, int],
+    known_dims: dict[int, int | None],
+) -> StepAnalysis:
+    with providing_wire(lambda _: Wire(jax.random.key(0))):
+        trace = step.trace(types, mesh.value if mesh else None, axes)
+    return StepAnalysis(step, trace, known_dims)
+
+
+def _find_batch_dims(
+    step: FlatStep,
+    types: Types,
+    mesh: Decision[Mesh] | None,
+    axes: Mapping[str, int],
+    state: Collection[int] = (),
+) -> dict[int, int]:
+    """Returns leaf index → batch dim, for a batch whose size is not yet the one that is traced."""
+    try:
+        dims: Mapping[int, int | None] = _analyze(
+            step, types, mesh, axes, step.given_dims
+        ).batch_dims
+    except (TypeError, ValueError, AssertionError) as error:
+        # The step may have its batch size in the code. Any other error recurs in the next trace.
+        if not step.given_dims:
+            error.add_note(
+                f"{CALLER} traced the step with the arrays as they were passed, to find the batch. "
+                "If the step needs another batch size, name the batch with sample_dims=."
+            )
+            raise
+        dims = step.given_dims
+    return {i: dim for i, dim in dims.items() if dim is not None and i not in state}
+
+
+def _spans_processes(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
+    devices = mesh.value.devices.flat if mesh else options.devices or jax.devices()
+    return jax.process_count() > 1 and len({x.process_index for x in devices}) > 1
+
+
+def _with_global_batch(
+    step: FlatStep, types: Types, leaves: Sequence[Any], dims: Mapping[int, int]
+) -> Types:
+    """Returns the types of the leaves after the batches of all processes have been joined."""
+    paths = {i: step.infos[i].path for i in dims}
+    batch, sample_dims = ({paths[i]: x[i] for i in dims} for x in (leaves, dims))
+    shapes = global_shapes(batch, step.options.host_batch, sample_dims)
+    return [shapes[paths[i]] if i in dims else x for i, x in enumerate(types)]
+
+
+def _check_worker_batch(
+    step: FlatStep, types: Types, dims: Mapping[int, int], stacked: Collection[int], count: int
+) -> None:
+    for i, dim in dims.items():
+        if types[i].shape[dim] % count:
+            raise IndivisibleBatchError(
+                f"{CALLER}: {step.infos[i].path} has {types[i].shape[dim]} examples, which {count} "
+                f"workers cannot share; pass a multiple of {count}."
+            )
+    others = [i for i in range(len(types)) if i not in stacked and i not in step.given_dims]
+    if not dims and (paths := [step.infos[i].path for i in others if not is_unbatched(types[i])]):
+        raise ValueError(
+            f"{CALLER}: the step does not show which of {abridged(paths, 4)} is the batch that the "
+            "workers divide. Name it, as in sample_dims={'batch': 0, 'table': None}."
+        )
+
+
+def _for_one_worker(options: JitOptions, devices: Sequence[Any], num_workers: int) -> JitOptions:
+    """Returns the options with which the planner sees the devices of the first worker."""
+    if not options.limits_memory:
+        return options
+    sizes: Any = options.mesh if isinstance(options.mesh, Mapping) else {"model": "auto"}
+    sizes = {"fsdp": "auto", **sizes} if options.mesh is None else sizes
+    return dataclasses.replace(
+        options,
+        # A size of "auto" keeps the search on, even if only the number of workers was open.
+        mesh={**sizes, WORKERS: 1, "stage": "auto"},
+        devices=devices[: len(devices) // num_workers],
+        memory=options.budget(devices).usable,  # Only some processes own those devices.
+    )

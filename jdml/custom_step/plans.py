@@ -1,0 +1,186 @@
+"""Caches the plans of a custom step by its arguments, and logs each new decision once."""
+
+import collections
+import contextlib
+import math
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+from rich.console import Console
+
+from jdml.custom_step import checks, messages
+from jdml.custom_step.arguments import FlatStep, flatten_call
+from jdml.custom_step.creation import PlannedState, TracedState
+from jdml.custom_step.layout import find_given_mesh
+from jdml.custom_step.memory import FittedProgram, fit_in_memory
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.planner import IndivisibleBatchError, plan_step, plan_workers
+from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.runner import StepRunner
+from jdml.plan.step_plan import Decision, MemoryPolicy
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.hosts import initialize
+from jdml.sharding.jit_arguments import CallArguments, parameter_positions
+from jdml.train.running.settings import MonitorSettings, default_console
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.planning.memory_errors import StepTooLargeError
+from jdml.trainer.planning.mesh import get_fixed_sizes
+
+
+class StepPlans:
+    """The plans of one step. Every process must make the same calls.
+
+    Attributes:
+      mesh: The mesh of the newest plan.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], options: JitOptions, console: Console | None
+    ) -> None:
+        self._function, self._options, self._console = function, options, console
+        self._parameters = parameter_positions(function)
+        self.mesh: Decision[Mesh] | None = None
+        # Arguments of equal types have several runners if their state was sharded in several ways.
+        self._runners: dict[Hashable, list[StepRunner]] = collections.defaultdict(list)
+        self._newest: StepRunner | None = None
+        # With workers, the shape of each array of the state that `plan_state` has traced, by path.
+        self._stacked_shapes: dict[str, tuple[int, ...]] = {}
+        self._logged: set[str] = set()
+        self._policies: set[MemoryPolicy] = set()
+
+    def parse(self, args: Sequence[Any], kwargs: dict[str, Any]) -> CallArguments:
+        """Splits the NNX objects and the static values off the arguments of a call."""
+        return CallArguments.from_call(tuple(args), kwargs, self._parameters, self._options.static)
+
+    def find_runner(
+        self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
+    ) -> tuple[StepRunner, list[int]]:
+        """Returns the runner for a call, planned if necessary, and the leaves that it must move."""
+        runners = self._runners[structure, *map(_get_type, leaves)]
+        for runner in runners:
+            if runner.may_move(leaves, misplaced := runner.find_misplaced(leaves)):
+                return runner, misplaced
+        self._newest = runner = StepRunner(self._plan(call, leaves), leaves)
+        runners.insert(0, runner)
+        return runner, runner.find_misplaced(leaves)
+
+    def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
+        """Plans the memory of a runner's program, unless that has been done."""
+        if runner.fitted is None:
+            with collecting_rarely():
+                fitted = fit_in_memory(runner.signature, leaves, self._log)
+                if not self._policies:
+                    checks.warn_of_unused_axes(fitted.program)
+                is_training = runner.signature.layout.analysis.is_training
+                if is_training and fitted.policy not in self._policies:
+                    self._log(*messages.describe_program(fitted))
+            self._policies.add(fitted.policy)
+            runner.fitted = fitted
+        return runner.fitted
+
+    def fit_newest(self) -> FittedProgram:
+        """Returns the program of the newest plan."""
+        if self._newest is None:
+            raise ValueError(
+                f"{CALLER}: the step has no plan yet. Call it first, or pass its arguments to "
+                "explain."
+            )
+        # Without the arguments, the step's arrays cannot be told from the others.
+        return self.fit(self._newest, jax.live_arrays())
+
+    @collecting_rarely()
+    def plan_state(
+        self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
+    ) -> PlannedState:
+        """Plans the step for the result of ``create``; with workers, for the most that fit."""
+        initialize()
+        mesh = find_given_mesh(self._options) or self.mesh
+        *others, last = self._list_worker_counts(mesh)
+        for num_workers in others:
+            with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
+                return self._plan_state(create, rest, kwargs, num_workers, mesh)
+        return self._plan_state(create, rest, kwargs, last, mesh)
+
+    def _plan_state(
+        self,
+        create: Callable[[], Any],
+        rest: Sequence[Any],
+        kwargs: dict[str, Any],
+        num_workers: int | None,
+        mesh: Decision[Mesh] | None,
+    ) -> PlannedState:
+        traced = TracedState(create, num_workers)
+        state = traced.rebuild(traced.types)
+        checks.check_init_arguments(self._function, state, rest, kwargs)
+        call = self.parse((*state, *rest), kwargs)
+        step, (leaves, structure) = (
+            FlatStep(self._function, self._options, call),
+            flatten_call(call),
+        )
+        indices = [i for i, x in enumerate(step.infos) if x.argument < len(state)]
+        if num_workers is None:
+            signature = plan_step(step, leaves, find_given_mesh(self._options), self.mesh)
+        else:
+            signature = plan_workers(step, leaves, set(indices), num_workers, mesh, not self.mesh)
+            self._stacked_shapes = {step.infos[i].path: leaves[i].shape for i in indices}
+        self._adopt(signature)
+        self._log(*(line for x in traced.methods for line in x.description.notes))
+        self._newest = StepRunner(signature, leaves)
+        self._runners[structure, *map(_get_type, leaves)].insert(0, self._newest)
+        return PlannedState(traced, signature, indices)
+
+    def _list_worker_counts(self, mesh: Decision[Mesh] | None) -> Sequence[int | None]:
+        """Returns the numbers of workers to try, largest first; ``[None]`` without workers."""
+        options = self._options
+        if not options.workers:
+            return [None]
+        fixed = dict(mesh.value.shape) if mesh else get_fixed_sizes(options.mesh, CALLER)
+        if mesh or WORKERS in fixed:
+            return [fixed.get(WORKERS, 1)]
+        most = max(len(options.devices or jax.devices()) // math.prod(fixed.values()), 1)
+        has_open_axis = not {"fsdp", "model"} <= fixed.keys()
+        return [n for n in range(most, 0, -1) if most % n == 0] if has_open_axis else [most]
+
+    @collecting_rarely()
+    def _plan(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
+        initialize()
+        step = FlatStep(self._function, self._options, call)
+        if not self._options.workers:
+            return self._adopt(plan_step(step, leaves, find_given_mesh(self._options), self.mesh))
+        shapes = self._stacked_shapes
+        stacked = {i for i, x in enumerate(step.infos) if shapes.get(x.path) == np.shape(leaves[i])}
+        if self.mesh is None or len(stacked) < len(shapes):
+            raise ValueError(
+                f"{CALLER}: with workers=, each worker needs its own copy of the state. Create it "
+                "with state = step.init(create, batch), and pass that state, not its consensus."
+            )
+        count = self.mesh.value.shape[WORKERS]
+        return self._adopt(plan_workers(step, leaves, stacked, count, self.mesh, is_first=False))
+
+    def _adopt(self, signature: ProgramSignature) -> ProgramSignature:
+        """Reports a new plan, and remembers its mesh."""
+        if self.mesh is None:
+            checks.warn_about_layout(signature)
+        mesh_line, *lines = messages.describe_layout(signature)
+        # An evaluation has nothing to say about the mesh that the training step has chosen.
+        is_chosen = signature.layout.analysis.is_training or signature.mesh.chosen_by == "jdml"
+        if self.mesh is None or self.mesh.value != signature.mesh.value:
+            self.mesh, lines = signature.mesh, [mesh_line, *lines] if is_chosen else lines
+        self._log(*lines)
+        return signature
+
+    def _log(self, *lines: str) -> None:
+        monitor = MonitorSettings(name="jdml", console=self._console or default_console())
+        for line in lines:
+            if line not in self._logged:
+                self._logged.add(line)
+                monitor.log(line)
+
+
+def _get_type(x: Any) -> Hashable:
+    """Returns the shape and the dtype of a leaf as JAX sees them; it runs in every call."""
+    aval = jax.typeof(x)
+    return aval.shape, aval.dtype

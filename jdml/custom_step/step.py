@@ -1,0 +1,281 @@
+"""``jdml.jit`` and the step that it returns."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal
+
+import jax
+from flax import nnx
+from jax.sharding import Mesh
+from rich.console import Console
+
+from jdml._checks import refuse
+from jdml._internals.tracing import is_outside_of_traces
+from jdml._typing import PyTree
+from jdml.communicate.codecs import Codec
+from jdml.custom_step import messages
+from jdml.custom_step.arguments import flatten_call
+from jdml.custom_step.consensus import WorkerConsensus
+from jdml.custom_step.creation import PlannedState
+from jdml.custom_step.gradient_call import is_recording
+from jdml.custom_step.memory import FittedProgram, check_state_fits
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.plans import StepPlans
+from jdml.plan.traced.case import Remat
+from jdml.sharding import Rules, explicit
+from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.jit_arguments import check_donated
+from jdml.train.saving.checkpointer import Checkpointer, Restored
+from jdml.trainer.explain import Report
+from jdml.trainer.options import MeshSizes, get_dtype_name
+
+
+def jit(
+    fun: Callable[..., Any] | None = None,
+    mesh: MeshSizes | Mesh | None = None,
+    *,
+    devices: Sequence[Any] | None = None,
+    memory: float | None = None,
+    remat: Remat = "auto",
+    accumulate: int | Literal["auto"] = "auto",
+    precision: Literal["bfloat16"] | None = None,
+    fuse_attention: bool = True,
+    codec: Codec | None = None,
+    workers: Literal["data"] | None = None,
+    rules: Rules | None = None,
+    sample_dims: Mapping[str, PyTree] | None = None,
+    host_batch: HostBatch = "auto",
+    static_argnums: int | Sequence[int] = (),
+    static_argnames: str | Sequence[str] = (),
+    donate_argnums: int | Sequence[int] = (),
+    donate_argnames: str | Sequence[str] = (),
+    compiler_options: dict[str, Any] | None = None,
+    console: Console | None = None,
+) -> Any:
+    """Compiles a single-device step for all devices, within their memory and with the same result.
+
+    It replaces ``jax.jit``, ``nnx.jit`` and ``eqx.filter_jit``, also as a decorator with or without
+    options. The first call plans the mesh and shards the state. Each loss that the step
+    differentiates with :func:`jdml.value_and_grad` gets fused attention, and as much
+    rematerialization and gradient accumulation as the step needs to fit.
+
+    Examples:
+      >>> import jax, jdml, numpy as np
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> @jdml.jit(mesh={"fsdp": 8})
+      ... def train_step(w, x):
+      ...     return w - 0.1 * jdml.grad(lambda w: ((x @ w - x) ** 2).mean())(w)
+      >>> w = train_step(np.zeros((256, 256)), np.ones((512, 256)))  # doctest: +ELLIPSIS
+      jdml: mesh fsdp=8 on 8 devices (cpu)
+      ...
+      >>> w.addressable_data(0).size / w.size
+      0.125
+
+    Args:
+      fun: A training, evaluation or sampling step. NNX objects among its arguments change in place.
+        Leaves that are neither arrays nor numbers, such as strings and functions, are static.
+      mesh: The sizes of the axes ``data``, ``fsdp``, ``model`` and ``seq`` as for the Trainer, or a
+        ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the state, or else is planned.
+      devices: The devices to use, by default all. For ``lower`` they need not be attached.
+      memory: The bytes that a step may use on a device; ``math.inf`` turns the check off.
+      remat: ``"auto"`` recomputes as little as fits; or ``"none"``, ``"dots"`` or ``"full"``.
+      accumulate: The number of micro-batches of each loss. They give the whole batch's result.
+      precision: ``"bfloat16"`` for the matmuls and convolutions of the losses, or for all of those
+        in a step without a gradient.
+      fuse_attention: Whether attention that provably stays the same is computed without its scores.
+      codec: Compresses the all-reduce of gradients over ``data``, such as ``int8()``. The step
+        still gets the whole batch's loss and ordinary gradients.
+      workers: ``"data"`` runs the step once per position on that axis, each on its shard of the
+        batch, for an optimizer with a method of :mod:`jdml.aggregate`. The state comes from
+        :meth:`CustomStep.init`. It and the results have a leading worker dim, as under ``pmap``.
+      rules: Sharding rules for a model with logical axis names, instead of inferred specs.
+      sample_dims: The batch dim of the leaves of an argument, or None for a leaf without one, as in
+        ``{"batch": {"frames": 1, "priors": None}}``. By default it is found in the traced step.
+      host_batch: What each of several processes passes as the batch, as for the Trainer.
+      static_argnums, static_argnames: As for ``jax.jit``.
+      donate_argnums, donate_argnames: As for ``jax.jit``. Without them, the old and the new state
+        are in memory together. Arrays that the step does not update stay valid.
+      compiler_options: XLA options, which override the Trainer's defaults.
+      console: Prints the plan; ``rich.console.Console(quiet=True)`` prints nothing.
+
+    Returns:
+      A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
+    """
+    options = JitOptions(
+        mesh=mesh,
+        devices=devices,
+        memory=memory,
+        remat=remat,
+        accumulate=accumulate,
+        precision=get_dtype_name(precision),
+        fuse_attention=fuse_attention,
+        codec=codec,
+        workers=workers,
+        rules=rules,
+        sample_dims=0,
+        argument_dims={} if sample_dims is None else sample_dims,
+        host_batch=host_batch,
+        static=frozenset(jax.tree.leaves((static_argnums, static_argnames))),
+        donated=frozenset(jax.tree.leaves((donate_argnums, donate_argnames))),
+        compiler_options=compiler_options,
+    )
+    decorate = functools.partial(CustomStep, options=options, console=console)
+    return decorate if fun is None else decorate(fun)
+
+
+class CustomStep:
+    """The result of :func:`jdml.jit`: a function with the arguments and the results of the step.
+
+    Each new combination of shapes is planned and compiled once. In a job with several processes,
+    all must call the step and its methods in the same order.
+    """
+
+    def __init__(
+        self, fun: Callable[..., Any], options: JitOptions, console: Console | None
+    ) -> None:
+        if not callable(fun):
+            refuse(CALLER, "fun", fun, "the step's function", "pass a mesh as mesh=")
+        check_donated(fun, options.donated, CALLER)
+        functools.update_wrapper(self, fun, updated=())
+        self._function, self._options = fun, options
+        self._plans = StepPlans(fun, options, console)
+        self._consensus: WorkerConsensus | None = None
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
+        return self if instance is None else functools.partial(self, instance)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if not is_outside_of_traces():
+            return self._call_in_trace(args, kwargs)
+        call = self._plans.parse(args, kwargs)
+        leaves, structure = flatten_call(call)
+        try:
+            with _on_auto_axes():
+                runner, misplaced = self._plans.find_runner(call, leaves, structure)
+                if runner.spans_processes:
+                    leaves = runner.make_global(leaves)
+                    misplaced = runner.find_misplaced(leaves)
+                    # The processes' batches may begin to differ, which enlarges the global one.
+                    if not runner.takes_batch(leaves):
+                        runner, misplaced = self._plans.find_runner(call, leaves, structure)
+                self._plans.fit(runner, leaves)
+                results = runner.run(runner.place(leaves, misplaced))
+        except (RuntimeError, ValueError):
+            call.check_not_deleted(CALLER)
+            raise
+        variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
+        if call.modules:
+            nnx.update(tuple(call.modules.values()), variables)
+        return runner.signature.layout.analysis.step.pure.assemble_result(call, outputs)
+
+    @property
+    def mesh(self) -> Mesh | None:
+        """The mesh of the step, or None until it has been planned."""
+        return None if self._plans.mesh is None else self._plans.mesh.value
+
+    def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
+        """Plans and lowers the step, without moving or changing the arguments.
+
+        Any array may be a ``jax.ShapeDtypeStruct``. Checking the memory compiles the step.
+        """
+        with _on_auto_axes():
+            return self._fit(args, kwargs).program.lower()
+
+    def explain(self, *args: Any, **kwargs: Any) -> Report:
+        """Returns the plan and its reasons for these arguments, or else the newest plan."""
+        with _on_auto_axes():
+            fitted = self._fit(args, kwargs) if args or kwargs else self._plans.fit_newest()
+            return messages.explain(fitted)
+
+    def init(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
+        """Creates the state already sharded, so that no device or host holds all of it.
+
+        Args:
+          create: Returns a tuple of the step's leading arguments, or only the first. It is traced,
+            like a function under ``jax.jit``. With ``workers``, it returns one worker's state.
+          *rest, **kwargs: Examples of the step's other arguments; shapes suffice.
+
+        Returns:
+          The result of ``create`` on the mesh. With ``workers``, each array has a leading worker
+            dim.
+        """
+        return self._create(self._plan_state(create, rest, kwargs))
+
+    def abstract_state(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
+        """Returns the result of :meth:`init` as shapes with shardings, such as for ``lower``."""
+        planned = self._plan_state(create, rest, kwargs)
+        return planned.assemble(planned.abstract_leaves)
+
+    def restore(
+        self, checkpointer: Checkpointer, create: Callable[[], Any], *rest: Any, **kwargs: Any
+    ) -> Restored:
+        """Reads the newest checkpoint directly into shards, or calls :meth:`init` if there is none.
+
+        The checkpoint may come from another mesh, and from another number of workers.
+
+        Returns:
+          ``(state, data, step)``, as ``Checkpointer.restore`` does; the step is 0 for a new state.
+        """
+        if not isinstance(checkpointer, Checkpointer):
+            refuse("restore", "checkpointer", checkpointer, "a jdml.train.Checkpointer(folder)")
+        planned = self._plan_state(create, rest, kwargs)
+        if checkpointer.latest_step() is None:
+            return checkpointer.restore(self._create(planned), missing_ok=True)
+        return checkpointer.restore(planned.assemble(planned.abstract_leaves))
+
+    def consensus(self, state: Any) -> Any:
+        """Returns a state from :meth:`init` without its worker dim, for evaluation or export.
+
+        The parameters are the method's result, such as ADMM's consensus variable, or else the
+        workers' mean. Other floating-point arrays are averaged, and the rest come from worker 0.
+        Without ``workers``, the state is returned as it is.
+        """
+        if not self._options.workers:
+            return state
+        if self._consensus is None:
+            raise ValueError(f"{CALLER}: consensus takes a state from init, so call that first.")
+        with _on_auto_axes():
+            return self._consensus(state)
+
+    def _fit(self, args: Sequence[Any], kwargs: dict[str, Any]) -> FittedProgram:
+        call = self._plans.parse(args, kwargs)
+        leaves, structure = flatten_call(call)
+        return self._plans.fit(self._plans.find_runner(call, leaves, structure)[0], leaves)
+
+    def _plan_state(
+        self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
+    ) -> PlannedState:
+        # Modules can be called too, but they have leaves of their own.
+        if not callable(create) or not jax.tree_util.all_leaves([create]):
+            raise ValueError(
+                f"{CALLER}: create is a {type(create).__name__}; expected a function without "
+                "arguments that returns the state, such as lambda: (model, optimizer)."
+            )
+        with _on_auto_axes():
+            planned = self._plans.plan_state(create, rest, kwargs)
+        self._consensus = WorkerConsensus(planned) if self._options.workers else None
+        return planned
+
+    def _create(self, planned: PlannedState) -> Any:
+        check_state_fits(planned.signature)
+        return planned.assemble(planned.create())
+
+    def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Inlines the step into an enclosing ``jdml.jit``, whose plan then applies."""
+        options = self._options
+        if not is_recording.value or options.loss_options or options.mesh or options.workers:
+            raise ValueError(
+                f"{CALLER}: the step was called inside a JAX transformation, such as jit or scan, "
+                f"but it plans a whole program. Apply {CALLER} and its options only to the "
+                "outermost function; jdml.value_and_grad works anywhere below it."
+            )
+        return self._function(*args, **kwargs)
+
+
+def _on_auto_axes() -> contextlib.AbstractContextManager[Any]:
+    """Returns a context in which the mesh of ``jax.set_mesh``, if there is one, has Auto axes."""
+    if not explicit.is_explicit_mesh_set():
+        return contextlib.nullcontext()
+    return jax.set_mesh(explicit.with_auto_axes(jax.sharding.get_mesh()))

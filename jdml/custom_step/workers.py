@@ -1,0 +1,200 @@
+"""Runs a step once per worker, for ``jdml.jit(workers="data")``.
+
+A *worker* is one position on the ``data`` axis, and may span several devices. As under ``pmap``,
+each runs the whole step on its shard of the batch, and the state and the results have a leading
+*worker dim*. Only the *methods* in the Optax chain, such as ADMM, communicate between workers.
+"""
+
+import contextlib
+import dataclasses
+import itertools
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.aggregate.description import providing_wire
+from jdml.communicate import Wire
+from jdml.communicate.wire import OneMessage
+from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.layout import StepLayout
+from jdml.custom_step.options import CALLER
+from jdml.plan.step_plan import Decision
+from jdml.sharding.constrain import manual_axes, remove_spec_axes
+from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import platform
+from jdml.sharding.samples import sample_spec
+from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.origins import find_dependent_results
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.walk import get_shape, rewrite_jaxpr
+from jdml.train.step.assembly import WORKERS
+
+_DRAWS = ("random_bits", "random_gamma", "random_poisson")
+"""The primitives that draw numbers from the keys in their first operand."""
+
+
+def get_mesh_of_one_worker(mesh: Mesh) -> Mesh:
+    """Returns the first worker's devices, as a mesh on which ``data`` has size 1."""
+    if WORKERS not in mesh.shape:
+        raise ValueError(
+            f"{CALLER}: workers={WORKERS!r}, but the mesh has the axes {mesh.axis_names}; add it."
+        )
+    devices = mesh.devices.take([0], axis=mesh.axis_names.index(WORKERS))
+    return Mesh(devices, mesh.axis_names, axis_types=mesh.axis_types)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class WorkerMapping:
+    """The map of one worker's planned step over all workers.
+
+    Attributes:
+      mesh: The mesh of all workers.
+      layout: The plan of one worker.
+      stacked: The indices of the leaves with a worker dim.
+      split_dims: Leaf index → the batch dim that is divided among the workers.
+    """
+
+    mesh: Decision[Mesh]
+    layout: StepLayout
+    stacked: Collection[int]
+    split_dims: Mapping[int, int]
+
+    def get_sharding(self, index: int) -> NamedSharding:
+        """Returns the sharding of a leaf for all workers."""
+        spec = remove_spec_axes(self.layout.specs[index], frozenset({WORKERS}))
+        if index in self.stacked:
+            spec = P(WORKERS, *spec)
+        elif (dim := self.split_dims.get(index)) is not None:
+            spec = sample_spec(dim, (WORKERS, *entry_to_axes(spec[dim] if spec else None)))
+        return NamedSharding(self.mesh.value, spec)
+
+    def find_shared_results(self) -> set[int]:
+        """Returns the results without a worker dim: new values of shared arguments, such as a key.
+
+        Raises:
+          ValueError: the workers update an NNX object that has no worker dim.
+        """
+        analysis = self.layout.analysis
+        varies = [i in self.stacked or i in self.split_dims for i in range(len(analysis.leaves))]
+        result_varies = find_dependent_results(analysis.trace.jaxpr, varies)
+        shared = {j for i, j in analysis.successors.items() if not (varies[i] or result_varies[j])}
+        for i in range(analysis.step.num_variables):
+            if i not in self.stacked and i not in shared:
+                raise ValueError(
+                    f"{CALLER}: each worker changes {analysis.step.infos[i].path!r}, so each needs "
+                    "a copy. Return that argument from the function that you pass to init."
+                )
+        return shared
+
+    def run(
+        self, step: Callable[[list[Any]], dict[int, Any]], leaves: list[Any], results: Sequence[int]
+    ) -> dict[int, Any]:
+        """Calls ``step`` on every worker. It maps the leaves to the ``results``, by their index."""
+        mesh, shared = self.mesh.value, self.find_shared_results()
+        # See `WorkerRegion._prevent_fusion`.
+        barrier = jax.lax.optimization_barrier if platform(mesh) == "cpu" else lambda x: x
+
+        def on_worker(*leaves: Any) -> dict[int, Any]:
+            own = [barrier(x[0]) if i in self.stacked else x for i, x in enumerate(leaves)]
+            outputs = step(own).items()
+            return {j: x if j in shared else barrier(jnp.asarray(x))[None] for j, x in outputs}
+
+        dims = {**self.split_dims, **dict.fromkeys(self.stacked, 0)}
+        # Callbacks and kernels need every axis to be manual, and sharding constraints the opposite.
+        is_all_manual = (
+            mesh.size == mesh.shape[WORKERS] and not self.layout.analysis.graph.constraints
+        )
+        return jax.shard_map(
+            on_worker,
+            mesh=mesh,
+            in_specs=tuple(sample_spec(dims.get(i), WORKERS) for i in range(len(leaves))),
+            out_specs={j: P() if j in shared else P(WORKERS) for j in results},
+            axis_names=set(mesh.axis_names) if is_all_manual else {WORKERS},
+            check_vma=False,  # Otherwise every loop of the model would have to declare what varies.
+        )(*leaves)
+
+    def connect_methods(self, leaves: Sequence[Any]) -> contextlib.AbstractContextManager[None]:
+        """Returns a context that gives each method the specs of its arrays, and a random key."""
+        other_axes = tuple(x for x in self.mesh.value.axis_names if x not in manual_axes())
+        counters = [leaves[i] for i in _find_step_counters(self.layout.analysis, self.split_dims)]
+        call_numbers = itertools.count()
+
+        def make_wire(updates: PyTree) -> Wire:
+            specs = tuple(
+                (path, self._find_spec(path, x)) for path, x in leaves_with_paths(updates)
+            )
+            key = jax.random.key(next(call_numbers))
+            for counter in counters:
+                key = jax.random.fold_in(key, counter)
+            return Wire(
+                key if counters else None,
+                other_axes,
+                specs,
+                one_message=OneMessage(),
+                unchecked_axes=(WORKERS,),
+            )
+
+        return providing_wire(make_wire)
+
+    def _find_spec(self, path: str, update: jax.Array) -> P:
+        """Returns the spec of an update's weight; a wrong one only costs bytes."""
+        analysis = self.layout.analysis
+
+        def count_common_suffix(index: int) -> int:
+            keys = (reversed(x.split("/")) for x in (analysis.step.infos[index].path, path))
+            return sum(itertools.takewhile(bool, map(str.__eq__, *keys)))
+
+        candidates = [
+            i for i in sorted(analysis.weights) if analysis.leaves[i].shape == update.shape
+        ]
+        if not candidates:
+            return P()
+        spec = self.layout.specs[max(candidates, key=count_common_suffix)]
+        return remove_spec_axes(spec, frozenset({WORKERS}))
+
+
+def find_per_example_draws(analysis: StepAnalysis) -> set[tuple[int, ...]]:
+    """Returns the shapes of the random arrays that have a batch dim, and no weight's shape."""
+    draws = [x.results[0] for x in analysis.graph.nodes if x.name in _DRAWS]
+    pairs = zip(draws, analysis.find_batch_dims(draws), strict=True)
+    shapes = {x.shape for x, dim in pairs if dim is not None}
+    return shapes - {analysis.leaves[i].shape for i in analysis.weights}
+
+
+def with_independent_draws(
+    jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...]] | None = None
+) -> ClosedJaxpr:
+    """Folds the worker's index into the keys of all draws, or of those with these shapes.
+
+    The workers then use different dropout masks and noise, although they store the same keys.
+    """
+
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        is_draw = get_primitive_name(equation) in _DRAWS
+        if not is_draw or (shapes is not None and get_shape(equation.outvars[0]) not in shapes):
+            return [equation]
+
+        def draw(keys: jax.Array, *others: Any) -> jax.Array:
+            index = jax.lax.axis_index(WORKERS)
+            fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, index))
+            return equation.primitive.bind(fold_in(keys), *others, **equation.params)
+
+        return trace_replacement(draw, equation)
+
+    return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_op_kind(x) is OpKind.SHARD_MAP)
+
+
+def _find_step_counters(analysis: StepAnalysis, batch: Collection[int]) -> list[int]:
+    """Returns the integer scalars that a step changes independently of the workers' data."""
+    is_counter = [not x.shape and jnp.issubdtype(x.dtype, jnp.integer) for x in analysis.leaves]
+    is_data = [i in batch or i in analysis.weights for i in range(len(is_counter))]
+    from_data = find_dependent_results(analysis.trace.jaxpr, is_data)
+    pairs = sorted(analysis.successors.items())
+    return [i for i, j in pairs if is_counter[i] and not (from_data[j] or j in analysis.forwarded)]
