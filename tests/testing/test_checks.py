@@ -108,7 +108,7 @@ def rules_of_the_page(*replacement):
 @pytest.mark.parametrize(
     ("claim", "message"),
     [
-        ("period=2", r"in the steps \[2, 4, 6, 8, 10, 12\], but does in \[4, 8, 12\]"),
+        ("period=2", r"in the steps \[2, 4, 6, 8, 10, 12\] .*, but does in \[4, 8, 12\]"),
         ("result='steps'", "'steps', must have the tree of the parameters"),
     ],
 )
