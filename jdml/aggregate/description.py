@@ -131,20 +131,29 @@ def result_trees(methods: Iterable[PlacedMethod]) -> list[str]:
 
 
 class MethodInit(NamedTuple):
-    """A call of a method's ``init``, with its argument and its result."""
+    """A call of a method's ``init``, with its argument, its result and the method itself."""
 
     description: MethodDescription
     params: PyTree
+    state: Any
+    method: optax.GradientTransformationExtraArgs
+
+
+class MethodUpdate(NamedTuple):
+    """The leading arguments of a call of a method's ``update``."""
+
+    updates: PyTree
     state: Any
 
 
 class _Listener(NamedTuple):
     on_init: Callable[[MethodInit], None] | None = None
-    make_wire: Callable[[PyTree], Wire] | None = None
+    make_wire: Callable[[MethodUpdate], Wire] | None = None
     instead_of_update: Callable[[MethodDescription, PyTree], PyTree] | None = None
 
 
 _listener: ContextVar[_Listener | None] = ContextVar("listener", default=None)
+_updated: ContextVar[list[MethodDescription] | None] = ContextVar("updated", default=None)
 
 
 @contextlib.contextmanager
@@ -180,14 +189,16 @@ def described(
                 f"state, a {type(state).__name__}, has no such field."
             )
         if (listener := _listener.get()) and listener.on_init:
-            listener.on_init(MethodInit(description, params, state))
+            listener.on_init(MethodInit(description, params, state, inner))
         return state
 
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[Any, Any]:
+        if (updated := _updated.get()) is not None:
+            updated.append(description)
         if (listener := _listener.get()) and listener.instead_of_update:
             return listener.instead_of_update(description, updates), state
         if listener and listener.make_wire and extra.get("wire") is None:
-            extra["wire"] = listener.make_wire(updates)
+            extra["wire"] = listener.make_wire(MethodUpdate(updates, state))
         is_in_jdml_step = extra.get("wire") is not None
         with (
             _explain_unbound_axis(description.name, "update"),
@@ -227,8 +238,10 @@ def standing_in(
     return _listening(_Listener(instead_of_update=stand_in))
 
 
-def providing_wire(make_wire: Callable[[PyTree], Wire]) -> contextlib.AbstractContextManager[None]:
-    """Returns a context that passes ``wire=make_wire(updates)`` to methods that get no wire.
+def providing_wire(
+    make_wire: Callable[[MethodUpdate], Wire],
+) -> contextlib.AbstractContextManager[None]:
+    """Returns a context that passes ``wire=make_wire(call)`` to methods that get no wire.
 
     ``jdml.jit`` needs this, because the user's step calls ``update`` itself.
     """
@@ -241,6 +254,17 @@ def recording_inits() -> Iterator[list[MethodInit]]:
     calls: list[MethodInit] = []
     with _listening(_Listener(on_init=calls.append)):
         yield calls
+
+
+@contextlib.contextmanager
+def recording_updates() -> Iterator[list[MethodDescription]]:
+    """Yields a list that collects the methods whose ``update``, or its stub, is called."""
+    methods: list[MethodDescription] = []
+    token = _updated.set(methods)
+    try:
+        yield methods
+    finally:
+        _updated.reset(token)
 
 
 def find_methods(init: Callable[[PyTree], PyTree], params: PyTree) -> tuple[PlacedMethod, ...]:

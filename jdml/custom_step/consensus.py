@@ -8,6 +8,7 @@ import numpy as np
 from jdml.custom_step.creation import PlannedState, flatten_state
 from jdml.custom_step.options import CALLER
 from jdml.sharding.explicit import convert_axis_types
+from jdml.train.saving.conversion import apply_worker_weights
 from jdml.train.step.consensus import mean_over_dim_0
 
 
@@ -15,18 +16,24 @@ class WorkerConsensus:
     """A function that removes the worker dim from a state; see ``CustomStep.consensus``."""
 
     def __init__(self, planned: PlannedState) -> None:
-        analysis = planned.signature.layout.analysis
-        trained = analysis.params or analysis.weights
-        # Maps a parameter to the array with its result. A moving average may have started as the
-        # same array as the parameter, and is not replaced.
-        sources = {
-            i: result
-            for result, copies in planned.traced.results
-            for i in [x for x in copies if planned.indices[x] in trained] or copies[:1]
-        }
+        state, indices = planned.describe_workers()
+        # These map a parameter's index to that of its trained value, and of the workers' weights.
+        results: dict[int, int] = {}
+        weights: dict[int, int] = {}
+        for method in state.methods:
+            results |= {indices[x]: indices[z] for x, z in method.find_results().items()}
+            for weight in method.to_saved().field_paths(method.init.description.model_weight):
+                weights |= {indices[x]: indices[weight] for x in method.params if x}
+
+        def average(leaves: list[jax.Array], i: int) -> jax.Array:
+            x = leaves[results.get(i, i)]
+            x = apply_worker_weights(x, leaves[weights[i]]) if i in weights else x
+            mean = mean_over_dim_0(x)
+            return mean if mean.dtype == leaves[i].dtype else mean.astype(leaves[i].dtype)
+
         self._shapes = [x.shape for x in planned.abstract_leaves]
         self._average = jax.jit(
-            lambda leaves: [mean_over_dim_0(leaves[sources.get(i, i)]) for i in range(len(leaves))],
+            lambda leaves: [average(leaves, i) for i in range(len(leaves))],
             out_shardings=planned.get_unstacked_shardings(),
         )
 

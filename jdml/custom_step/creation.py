@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.arguments import to_abstract
+from jdml.custom_step.method_checks import check_methods
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
@@ -20,7 +21,9 @@ from jdml.sharding.explicit import restore_axis_types
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, local_autotuning_options, sync_across_hosts
 from jdml.sharding.jit_arguments import CallArguments, unwrap_static
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import check_no_tracers
+from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.train.state import strip_weak_type
 from jdml.train.step.assembly import WORKERS
 
@@ -58,9 +61,10 @@ class TracedState:
       constants: The other arrays that ``create`` reads.
       rebuild: Builds the tuple of arguments from its arrays.
       is_tuple: Whether ``create`` has returned a tuple.
-      methods: The methods in its optimizers, with the paths of their states.
-      results: For each array in which a method keeps its trained model, the index of that array and
-        the indices of the arrays with which it was initialized.
+      methods: The methods in its optimizers, with the paths of their states in that tuple.
+      inits: For each method, the call of its ``init``, with types in place of arrays.
+      param_indices: For each method and each of its parameters, the indices of the arrays of the
+        state that start as that parameter.
     """
 
     def __init__(self, create: Callable[[], Any], num_workers: int | None) -> None:
@@ -70,9 +74,11 @@ class TracedState:
             with no_mesh(), recording_inits() as inits:
                 created = create()
             self.is_tuple = type(created) is tuple
-            leaves, self.rebuild = flatten_state(created if self.is_tuple else (created,))
-            self.methods = locate_methods(inits, created)
-            self.results = _find_results(inits, leaves)
+            state = created if self.is_tuple else (created,)
+            leaves, self.rebuild = flatten_state(state)
+            self.methods = locate_methods(inits, state)
+            self.inits = list(map(_without_arrays, inits))
+            self.param_indices = [_find_params(x, leaves) for x in inits]
             self.existing = {
                 i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)
             }
@@ -145,28 +151,56 @@ class PlannedState(NamedTuple):
         return [named[path] for path in paths]
 
     def assemble(self, leaves: Sequence[Any]) -> Any:
-        """Returns what the user's function returns, with these arrays."""
-        state = self.traced.rebuild(restore_axis_types(leaves, self.signature.mesh.value))
+        """Returns what the user's function returns, with these arrays.
+
+        With workers, it also checks the methods, and describes the state for checkpoints.
+        """
+        leaves = restore_axis_types(leaves, self.signature.mesh.value)
+        if self.signature.workers:
+            check_methods(self.signature, self.traced.methods)
+            description, indices = self.describe_workers()
+            named = {path: leaves[i] for path, i in indices.items()}
+            register_worker_state(self.signature, description, named)
+        state = self.traced.rebuild(leaves)
         return state if self.traced.is_tuple else state[0]
 
+    def describe_workers(self) -> tuple[WorkerState, dict[str, int]]:
+        """Returns the description of a state with workers, and the array index for each path."""
+        traced, analysis = self.traced, self.signature.layout.analysis
+        index_of = {id(x): i for i, x in enumerate(traced.types)}
+        # Unlike the step's leaves, these have a tied NNX variable at each of its paths.
+        named = leaves_with_paths(traced.rebuild(traced.types))
+        types = {path: x for path, x in named if id(x) in index_of}
+        paths = {index_of[id(x)]: path for path, x in reversed(types.items())}
+        trained = analysis.params or analysis.weights
 
-def _find_results(inits: Sequence[MethodInit], leaves: list[Any]) -> list[tuple[int, list[int]]]:
-    """Finds the parameters and the results of methods among the leaves, by their identity."""
+        def find_path(copies: list[int]) -> str | None:
+            # A moving average may have started as the same array as the parameter.
+            copies = [i for i in copies if self.indices[i] in trained] or copies
+            return paths[copies[0]] if copies else None
+
+        calls = zip(traced.inits, traced.methods, traced.param_indices, strict=True)
+        methods = [WorkerMethod(x, y.path, list(map(find_path, params))) for x, y, params in calls]
+        names = {str(x.argument): x.path.partition("/")[0] for x in analysis.step.infos}
+        state = WorkerState(self.signature.mesh.value, WORKERS, types, methods).move(names)
+        return state, {path: index_of[id(x)] for path, x in state.types.items()}
+
+
+def _without_arrays(init: MethodInit) -> MethodInit:
+    params, state = jax.tree.map(to_abstract, (init.params, init.state))
+    return init._replace(params=params, state=state)
+
+
+def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:
+    """Finds each parameter of a method among the leaves, by its identity."""
     indices: dict[int, list[int]] = {}
     for i, x in enumerate(leaves):
         indices.setdefault(id(x), []).append(i)
-    results = []
-    for description, params, state in (x for x in inits if x.description.result):
-        trees = params, getattr(state, description.result or "")
-        pairs = [
-            (indices.get(id(x)), indices.get(id(z)))
-            for x, z in zip(*map(jax.tree.leaves, trees), strict=True)
-        ]
-        results += [(result[-1], copies) for copies, result in pairs if copies and result]
-        if not all(map(all, pairs)):
-            warn_once_per_job(
-                f"{CALLER}: the state does not contain the arrays with which {description.name} "
-                "was initialized, so consensus() returns the workers' mean, and not its "
-                f"{description.result!r}. Pass the same parameters to the optimizer's init."
-            )
-    return results
+    found = [indices.get(id(x), []) for x in jax.tree.leaves(init.params)]
+    if (init.description.result or init.description.model_weight) and not all(found):
+        warn_once_per_job(
+            f"{CALLER}: the state does not contain the arrays with which {init.description.name} "
+            "was initialized, so consensus() returns the workers' plain mean, and not the method's "
+            "result. Pass the same parameters to the optimizer's init."
+        )
+    return found

@@ -7,6 +7,7 @@ each runs the whole step on its shard of the batch, and the state and the result
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -18,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import providing_wire
+from jdml.aggregate.description import MethodUpdate, providing_wire
 from jdml.communicate import Wire
 from jdml.communicate.wire import OneMessage
 from jdml.custom_step.analysis import StepAnalysis
@@ -123,23 +124,18 @@ class WorkerMapping:
     def connect_methods(self, leaves: Sequence[Any]) -> contextlib.AbstractContextManager[None]:
         """Returns a context that gives each method the specs of its arrays, and a random key."""
         other_axes = tuple(x for x in self.mesh.value.axis_names if x not in manual_axes())
-        counters = [leaves[i] for i in _find_step_counters(self.layout.analysis, self.split_dims)]
-        call_numbers = itertools.count()
+        analysis, call_numbers = self.layout.analysis, itertools.count()
+        counters = [leaves[i] for i in _find_step_counters(analysis, self.split_dims)]
+        if any(x.is_in_loop for x in analysis.sites):  # They would not count the iterations.
+            counters = []
 
-        def make_wire(updates: PyTree) -> Wire:
-            specs = tuple(
-                (path, self._find_spec(path, x)) for path, x in leaves_with_paths(updates)
-            )
-            key = jax.random.key(next(call_numbers))
-            for counter in counters:
-                key = jax.random.fold_in(key, counter)
-            return Wire(
-                key if counters else None,
-                other_axes,
-                specs,
-                one_message=OneMessage(),
-                unchecked_axes=(WORKERS,),
-            )
+        def make_wire(call: MethodUpdate) -> Wire:
+            updates = leaves_with_paths(call.updates)
+            specs = tuple((path, self._find_spec(path, x)) for path, x in updates)
+            # The key must change in every update, and be equal on all workers.
+            seeds = _get_method_counters(call.state) or counters or [_hash_updates(call.updates)]
+            key = functools.reduce(jax.random.fold_in, seeds, jax.random.key(next(call_numbers)))
+            return Wire(key, other_axes, specs, one_message=OneMessage(), unchecked_axes=(WORKERS,))
 
         return providing_wire(make_wire)
 
@@ -189,6 +185,22 @@ def with_independent_draws(
         return trace_replacement(draw, equation)
 
     return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_op_kind(x) is OpKind.SHARD_MAP)
+
+
+def _get_method_counters(state: Any) -> list[jax.Array]:
+    """Returns the fields in which a method counts its own updates."""
+    fields = (getattr(state, name, None) for name in ("steps", "rounds"))
+    return [x for x in fields if isinstance(x, jax.Array) and not x.shape]
+
+
+def _hash_updates(updates: PyTree) -> jax.Array:
+    """Returns a uint32 that depends on all workers' updates, for a state without any counter.
+
+    It costs an all-reduce of four bytes, which is removed unless the method uses its key.
+    """
+    sums = [jnp.abs(x).sum(dtype=jnp.float32) for x in jax.tree.leaves(updates)]
+    bits = jax.lax.bitcast_convert_type(jnp.array(sums, jnp.float32), jnp.uint32)
+    return jax.lax.psum(bits.sum(dtype=jnp.uint32), WORKERS)
 
 
 def _find_step_counters(analysis: StepAnalysis, batch: Collection[int]) -> list[int]:

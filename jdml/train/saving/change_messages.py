@@ -36,7 +36,7 @@ def describe_worker_changes(
     residuals = {path for path in redistributed.keys() - sliced if path in conversion.residuals}
     averaged = [redistributed[path] for path in redistributed.keys() - sliced - residuals]
     # The parameters may come from the former method's result instead.
-    models = "models and " if any(is_below(x.path, ["params"]) for x in averaged) else ""
+    models = "models and " if any(is_below(x.path, conversion.params) for x in averaged) else ""
     mean = f"the mean of the former workers' {models}optimizer states"
     effects = {
         f"each resumes from {mean if saved_workers > 1 else 'the saved state'}": averaged,
@@ -96,10 +96,15 @@ def describe_method_changes(match: StateMatch) -> Iterator[str]:
             yield f"the run resumes with {pair.current.name}"
 
 
-def _describe_pair(pair: MethodPair, match: StateMatch) -> Iterator[str]:
-    assert pair.saved is not None
+def describe_settings(pair: MethodPair) -> Iterator[str]:
+    """Yields a phrase such as "rho from 0.5 to 2" for each changed setting of a method."""
     for name, (before, now) in pair.changed_settings.items():
         yield f"{name} from {_format_setting(before, now)} to {_format_setting(now, before)}"
+
+
+def _describe_pair(pair: MethodPair, match: StateMatch) -> Iterator[str]:
+    assert pair.saved is not None
+    yield from describe_settings(pair)
     if new := fields_below(pair.current.path, match.initial) - _METRIC_FIELDS:
         yield f"initialized in its state: {quoted(sorted(new), 8)}"
     if lost := fields_below(pair.saved.path, match.unused) - _METRIC_FIELDS:

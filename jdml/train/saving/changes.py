@@ -14,7 +14,7 @@ import jax.numpy as jnp
 
 from jdml._checks import quoted
 from jdml._typing import PyTree
-from jdml.aggregate.description import Resume
+from jdml.aggregate.description import MethodDescription, Resume
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import drop_paths, leaves_with_paths
@@ -169,14 +169,9 @@ class ScriptChanges:
         )
 
         def convert(before: PyTree, params: PyTree) -> Arrays:
-            assert description.convert is not None
             if has_changed:  # an offloaded state stays on the host unless there is work to do
                 before = fetch_eagerly(before)
-            after = description.convert(before, resume._replace(params=params))
-            _check_converted(description.name, before, after)
-            pairs = zip(leaves_with_paths(before), jax.tree.leaves(after), strict=True)
-            # Copied, because no two leaves of a donated state may share a buffer.
-            return {path: jnp.copy(new) for (path, old), new in pairs if new is not old}
+            return run_converter(description, before, resume._replace(params=params))
 
         mesh = self._inputs.step.mesh
         changed = call_on_auto_axes(
@@ -184,6 +179,16 @@ class ScriptChanges:
         )
         # A state that is a single array has the path "<root>".
         return self._place({f"{prefix}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
+
+
+def run_converter(description: MethodDescription, before: PyTree, resume: Resume) -> Arrays:
+    """Calls a method's ``convert``, and returns the changed leaves by their paths in its state."""
+    assert description.convert is not None
+    after = description.convert(before, resume)
+    _check_converted(description.name, before, after)
+    pairs = zip(leaves_with_paths(before), jax.tree.leaves(after), strict=True)
+    # Copied, because no two leaves of a donated state may share a buffer.
+    return {path: jnp.copy(new) for (path, old), new in pairs if new is not old}
 
 
 def _check_converted(name: str, before: PyTree, after: PyTree) -> None:

@@ -39,6 +39,7 @@ from jdml.train.saving.digest import digests_to_save
 from jdml.train.saving.inputs import PreparedStep, ScriptInputs, get_train_step
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
+from jdml.train.saving.worker_states import WorkerState, find_worker_state
 
 _log = logging.getLogger(__name__)
 
@@ -154,6 +155,8 @@ class Checkpointer:
         self._claimed = False
         # The run's inputs that `track` has recorded.
         self._inputs: ScriptInputs | None = None
+        # The state of `jdml.jit(workers=)` in the tree that was last saved or restored.
+        self._worker_state: WorkerState | None = None
         self.damaged: set[int] = set()
         self.restored_with: dict[int, ResidualPolicy] = {}
         self.about_model: dict[str, Any] = {}
@@ -249,7 +252,8 @@ class Checkpointer:
         Args:
           step: Number of the step; greater than that of every saved checkpoint.
           state: Any pytree of ``jax.Array`` leaves, which may be typed random keys. It may hold NNX
-            objects, as ``(model, optimizer)`` does.
+            objects, as ``(model, optimizer)`` does. Functions and the other static leaves of
+            Equinox modules are not saved; :meth:`restore` takes them from its argument.
           data: A small value that JSON can represent, such as ``state()`` of the training data.
           metrics: Numbers to store with the checkpoint. They must include ``best_metric`` if set.
           wait: Whether to return only when the checkpoint is on disk.
@@ -271,7 +275,7 @@ class Checkpointer:
             )
         set_status(f"saving step {step}", rare=True)
         self._wait_for_folder()
-        arrays = leaves.by_path(state)
+        arrays = leaves.by_path(leaves.remove_leaves(state, leaves.find_static_paths(state)))
         leaves.check_savable(arrays)
         data = _round_trip_json(data)
         metric_values = {str(k): float(x) for k, x in (metrics or {}).items()}
@@ -321,6 +325,8 @@ class Checkpointer:
         if self._inputs is not None:
             metadata["inputs"] = self._inputs.as_json()
             metadata["methods"] = method_records.as_json(self._inputs)
+        elif worker_state := self._find_worker_state(state):
+            metadata |= worker_state.as_json()
         metadata |= self.about_model
         self._saving, self.has_failed = step, False
         try:
@@ -415,6 +421,9 @@ class Checkpointer:
         of a distributed training method is matched field by field, so its codec and other settings
         may change.
 
+        A state from ``jdml.jit(workers="data")`` is also converted to another number of workers and
+        to new settings of its methods, but it must have the saved leaves.
+
         A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
         otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
         values, so the saved values are used.
@@ -459,10 +468,14 @@ class Checkpointer:
         if step is None:
             self._find_broken()
         steps = self.steps()
+        inputs: ScriptInputs | WorkerState | None = self._find_worker_state(abstract_state)
         if missing_ok and not steps:
             return Restored(target.initial_state(), None, 0)
         shapes = target.shapes()
-        abstract_state = with_shardings(shapes)
+        if static := leaves.find_static_paths(shapes):
+            # jax.jit turns a module's Python numbers into arrays, which are saved.
+            static -= set(reading.newest_record(self.folder).get("leaves", ()))
+        abstract_state = with_shardings(leaves.remove_leaves(shapes, static))
         if abstract_state is not None:
             leaves.check_shardings(leaves.by_path(abstract_state))
         if not steps or (step is not None and step not in steps):
@@ -470,7 +483,6 @@ class Checkpointer:
             if steps:
                 message = f"no checkpoint of step {step}; there are {steps}"
             raise FileNotFoundError(errno.ENOENT, message, str(self.folder))
-        inputs = None
         if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
             inputs = self._inputs
@@ -488,6 +500,7 @@ class Checkpointer:
             try:
                 metadata = self._read_and_check_record(candidate)
                 state = reading.read_step(self.folder, candidate, metadata, *read_args)
+                state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
                 self.restored_with[candidate] = residual
                 return Restored(with_shared_variables(state, shapes), metadata["data"], candidate)
             except reading.DamagedCheckpoint as reason:
@@ -509,6 +522,11 @@ class Checkpointer:
           OSError, ValueError: the record cannot be read, or is damaged.
         """
         return reading.read_record(self.folder, step)
+
+    def _find_worker_state(self, tree: PyTree) -> WorkerState | None:
+        found = find_worker_state(tree, self._worker_state)
+        self._worker_state = found or self._worker_state
+        return found
 
     def _wait_for_folder(self) -> None:
         """Waits for this process's pending saves to the folder, including other checkpointers'.

@@ -23,7 +23,7 @@ from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import drop_paths
 from jdml.train.saving import leaves, record
 from jdml.train.saving.residuals import ResidualPolicy, redistribute
-from jdml.train.saving.worker_layouts import LeafSource, guess_source
+from jdml.train.saving.worker_layouts import LeafSource, guess_source, is_below
 from jdml.train.step.consensus import mean_over_dim_0
 
 
@@ -42,6 +42,7 @@ class RestorePlan:
       residuals: The paths of the wanted leaves that are residuals.
       policy: The policy for restoring residuals.
       model_weight: The path of the saved per-worker weights for averaging the models, if any.
+      params: The paths of the saved parameters, or of subtrees that consist of them.
     """
 
     saved: record.Json
@@ -50,6 +51,7 @@ class RestorePlan:
     residuals: Collection[str]
     policy: ResidualPolicy
     model_weight: str | None = None
+    params: Collection[str] = ("params",)
 
     def leaves_to_read(self) -> dict[str, Any]:
         """Returns the abstract leaves to read, by their paths in the checkpoint."""
@@ -61,7 +63,10 @@ class RestorePlan:
                 x = _make_abstract_leaf(info, _make_read_sharding(x, source, info["shape"]))
             requested.setdefault(source.path, x)
             if weight := self._get_weight_path(path):
-                worker_sharding = NamedSharding(x.sharding.mesh, PartitionSpec(x.sharding.spec[0]))
+                worker_sharding = x.sharding
+                if isinstance(worker_sharding, NamedSharding):
+                    spec = PartitionSpec(x.sharding.spec[0])
+                    worker_sharding = NamedSharding(x.sharding.mesh, spec)
                 requested[weight] = _make_abstract_leaf(self.saved[weight], worker_sharding)
         return requested
 
@@ -98,7 +103,7 @@ class RestorePlan:
         """Returns the path of the workers' weights for averaging this leaf; None if unweighted."""
         source = self.sources[path]
         is_averaged = source.is_redistributed and source.saved.workers is not None
-        return self.model_weight if is_averaged and source.path.startswith("params") else None
+        return self.model_weight if is_averaged and is_below(source.path, self.params) else None
 
     def _convert_leaf(self, path: str, read: Mapping[str, jax.Array]) -> jax.Array:
         """Computes one wanted leaf from the arrays that were read.
@@ -117,13 +122,9 @@ class RestorePlan:
             return x.reshape(like.shape).astype(like.dtype)
         # Combine the saved workers' values into one array, then distribute it to the new workers.
         if weight := self._get_weight_path(path):
-            x = _apply_worker_weights(x, read[weight])
+            x = apply_worker_weights(x, read[weight])
         if saved.workers:
-            x = (
-                mean_over_dim_0(x)
-                if saved.sliced_dim is None
-                else _join_slices(x, saved.sliced_dim)
-            )
+            x = _average(x) if saved.sliced_dim is None else _join_slices(x, saved.sliced_dim)
         x = (
             jnp.broadcast_to(x, like.shape)
             if target.sliced_dim is None
@@ -202,7 +203,14 @@ def check_no_mismatch(
     )
 
 
-def _apply_worker_weights(x: jax.Array, weight: jax.Array) -> jax.Array:
+def _average(x: jax.Array) -> jax.Array:
+    """Averages over the workers. A scalar that they share, such as a setting, is not rounded."""
+    if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.floating):
+        return jnp.where((x == x[0]).all(), x[0], mean_over_dim_0(x))
+    return mean_over_dim_0(x)
+
+
+def apply_worker_weights(x: jax.Array, weight: jax.Array) -> jax.Array:
     """Scales the workers' values so that their plain mean equals the weighted mean."""
     if not jnp.issubdtype(x.dtype, jnp.floating):
         return x

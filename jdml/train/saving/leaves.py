@@ -1,6 +1,7 @@
 """Flattens a state to ``{path: leaf}``, and validates its leaves before a save or a restore."""
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
@@ -8,7 +9,7 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_key
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.paths import leaves_with_paths, path_str
 
 
 def by_path(tree: PyTree) -> dict[str, Any]:
@@ -28,6 +29,33 @@ def by_path(tree: PyTree) -> dict[str, Any]:
     if not named:
         raise ValueError("the state has no leaves; there is nothing to save or restore.")
     return named
+
+
+def find_static_paths(tree: PyTree) -> set[str]:
+    """Returns the paths of the leaves that belong to the program, and are therefore not saved.
+
+    These are functions, and the leaves of Equinox modules that are not arrays.
+    """
+    module = getattr(sys.modules.get("equinox"), "Module", ())
+    nodes = jax.tree.leaves_with_path(tree, is_leaf=lambda x: isinstance(x, module))
+    return {
+        path_str((*prefix, *path))
+        for prefix, node in nodes
+        for path, x in jax.tree.leaves_with_path(node)
+        if callable(x) or (isinstance(node, module) and not hasattr(x, "shape"))
+    }
+
+
+def remove_leaves(tree: PyTree, paths: Collection[str]) -> PyTree:
+    """Returns the tree with None in place of the leaves at these paths."""
+    if not paths:
+        return tree
+    return jax.tree.map_with_path(lambda path, x: None if path_str(path) in paths else x, tree)
+
+
+def replace_leaves(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
+    """Returns the tree with new leaves at the given paths."""
+    return jax.tree.map_with_path(lambda path, x: named.get(path_str(path), x), tree)
 
 
 def get_leaf_infos(named: Mapping[str, Any]) -> dict[str, Any]:

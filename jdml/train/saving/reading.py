@@ -27,6 +27,8 @@ from jdml.train.saving import folder as folders
 from jdml.train.saving.changes import ScriptChanges
 from jdml.train.saving.digest import digests_by_path
 from jdml.train.saving.inputs import ScriptInputs
+from jdml.train.saving.worker_changes import WorkerChanges, has_worker_state
+from jdml.train.saving.worker_states import WorkerState
 
 
 class DamagedCheckpoint(Exception):
@@ -54,13 +56,13 @@ def read_step(
     policy: residuals.ResidualPolicy,
     only: str | Sequence[str] | None,
     per_worker: frozenset[str],
-    inputs: ScriptInputs | None,
+    inputs: ScriptInputs | WorkerState | None,
     log: Callable[[str], None],
 ) -> PyTree:
     """Returns the state saved at ``step``; see ``Checkpointer.restore`` for the arguments.
 
-    ``inputs`` are given if ``abstract_state`` is a complete training state. If ``abstract_state``
-    is None, the result is a flat dict from paths to arrays.
+    ``inputs`` are given if ``abstract_state`` is a complete training state, or has a state of
+    ``jdml.jit(workers=)``. If it is None, the result is a flat dict from paths to arrays.
 
     Raises:
       DamagedCheckpoint: in every process, if one of them cannot read the arrays as they were saved.
@@ -71,12 +73,18 @@ def read_step(
         metadata = metadata | {"leaves": filter_leaves(metadata["leaves"], only)}
     is_flat = abstract_state is None
     wanted = leaves.to_abstract(metadata["leaves"]) if is_flat else leaves.by_path(abstract_state)
+
+    def plan_tree(metadata: record.Json) -> conversion.RestorePlan:
+        return _plan_plain_tree(metadata, abstract_state, wanted, policy, per_worker, name)
+
+    changes: ScriptChanges | WorkerChanges | None = None
     try:
-        changes = None if inputs is None else ScriptChanges(metadata, wanted, inputs, policy)
-        if changes is None:
-            plan = _plan_plain_tree(metadata, abstract_state, wanted, policy, per_worker, name)
-        else:
-            plan = changes.conversion
+        if isinstance(inputs, ScriptInputs):
+            changes = ScriptChanges(metadata, wanted, inputs, policy)
+        elif inputs or (has_worker_state(metadata) and not is_flat):
+            residual_paths = residuals.residual_paths(abstract_state)
+            changes = WorkerChanges(metadata, wanted, inputs, residual_paths, plan_tree)
+        plan = changes.conversion if changes else plan_tree(metadata)
     except conversion.CheckpointMismatch as reason:
         raise ValueError(f"the {name} {reason}") from None
     path = folders.arrays_path(folder, step)

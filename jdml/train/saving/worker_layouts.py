@@ -81,7 +81,7 @@ class LeafMatcher:
         dtypes = {info["dtype"], str(self._wanted[path].dtype)}
         may_cast = saved_path.startswith("opt_state") and all("float" in name for name in dtypes)
         target, full_shape = self._get_target_layout(path)
-        saved = _infer_layout(
+        saved = infer_layout(
             tuple(info["shape"]), full_shape, is_below(saved_path, self._saved_slices)
         )
         if saved is None or (len(dtypes) > 1 and not may_cast):
@@ -114,12 +114,12 @@ class LeafMatcher:
             return WorkerLayout(), shape
         if is_below(path, self._slices) and (parameter := self.split_param_path(path)[1]):
             full_shape = self._get_target_layout(parameter)[1]
-            if layout := _infer_layout(shape, full_shape, may_be_sliced=True):
+            if layout := infer_layout(shape, full_shape, may_be_sliced=True):
                 return layout, full_shape
         return WorkerLayout(shape[0]), shape[1:]
 
 
-def _infer_layout(shape: Shape, full_shape: Shape, may_be_sliced: bool) -> WorkerLayout | None:
+def infer_layout(shape: Shape, full_shape: Shape, may_be_sliced: bool) -> WorkerLayout | None:
     """Returns the layout that stores the logical ``full_shape`` as ``shape``, or None."""
     if shape == full_shape:
         return WorkerLayout()

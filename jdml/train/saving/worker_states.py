@@ -1,0 +1,203 @@
+"""Recognizes the state of ``jdml.jit(workers=)`` in a tree that a user saves or restores.
+
+That state consists of the user's own objects, with a leading *worker dim* on every array, so it
+cannot carry a description. The step therefore registers a :class:`WorkerState`, and a
+``Checkpointer`` looks for its parts by their mesh, paths and types. The user may put the parts into
+other containers, add entries, or leave some out.
+"""
+
+import dataclasses
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh, NamedSharding
+
+from jdml._typing import PyTree
+from jdml.aggregate.description import MethodInit, PlacedMethod, result_trees
+from jdml.sharding.explicit import with_auto_axes
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.saving import method_records
+from jdml.train.saving.record import Json
+from jdml.train.saving.worker_layouts import is_below
+from jdml.train.state import TrainState
+
+
+class WorkerMethod(NamedTuple):
+    """A distributed training method in the state.
+
+    Attributes:
+      init: The call of its ``init`` on one worker, with types in place of arrays.
+      path: The path of its state, or None if the tree lacks it.
+      params: The path of each leaf of ``init.params``, or None if the tree lacks it.
+    """
+
+    init: MethodInit
+    path: str | None
+    params: list[str | None]
+
+    @property
+    def placed(self) -> PlacedMethod:
+        """The method's description, with the path of its state."""
+        return PlacedMethod(self.init.description, self.path)
+
+    def to_saved(self) -> method_records.SavedMethod:
+        """Returns the method in the form that checkpoints store."""
+        root = "opt_state"
+        saved = method_records.to_saved_method(self.placed._replace(path=root), self.init.state)
+        return saved._replace(path=self.path and self.path + (saved.path or "").removeprefix(root))
+
+    def find_results(self) -> dict[str, str]:
+        """Maps each parameter's path to that of its trained value, if the method stores one."""
+        names = [name for name, _ in leaves_with_paths(self.init.params)]
+        return {
+            path: join_paths(tree, name)
+            for tree in result_trees([self.placed])
+            for path, name in zip(self.params, names, strict=True)
+            if path
+        }
+
+
+@dataclasses.dataclass(frozen=True)
+class WorkerState:
+    """The description of a state whose arrays all have a worker dim.
+
+    Attributes:
+      mesh: The mesh of its arrays.
+      axis: The mesh axis of the workers.
+      types: The type of each array, by path.
+      methods: The methods in its optimizers.
+    """
+
+    mesh: Mesh
+    axis: str
+    types: Mapping[str, jax.ShapeDtypeStruct]
+    methods: list[WorkerMethod]
+
+    @property
+    def num_workers(self) -> int:
+        """The size of the worker dim."""
+        return int(self.mesh.shape[self.axis])
+
+    def accepts(self, path: str, x: Any) -> bool:
+        """Checks whether ``x`` has the mesh and the type of the array at ``path``."""
+        sharding, like = getattr(x, "sharding", None), self.types[path]
+        return (
+            isinstance(sharding, NamedSharding)
+            and (x.shape, x.dtype) == (like.shape, like.dtype)
+            and isinstance(sharding.mesh, Mesh)
+            and with_auto_axes(sharding.mesh) == self.mesh
+            and sharding.shard_shape(x.shape)[0] == 1
+        )
+
+    def move(self, prefixes: Mapping[str, str]) -> "WorkerState":
+        """Returns the description of only these subtrees, each at its new path."""
+
+        def rename(path: str | None) -> str | None:
+            if path is None:
+                return None
+            old = next((x for x in prefixes if is_below(path, [x])), None)
+            return None if old is None else join_paths(prefixes[old], path[len(old) + 1 :])
+
+        types = {new: x for path, x in self.types.items() if (new := rename(path))}
+        methods = [
+            WorkerMethod(x.init, rename(x.path), list(map(rename, x.params))) for x in self.methods
+        ]
+        return WorkerState(self.mesh, self.axis, types, methods)
+
+    def as_json(self) -> Json:
+        """Returns entries for a checkpoint's record; see ``inputs`` and ``method_records``."""
+        params = {path: path for x in self.methods for path in x.params if path}
+        for method in self.methods:
+            params |= method.find_results()
+        return {
+            "inputs": {
+                "per_worker": list(self.types),
+                "results": result_trees(x.placed for x in self.methods),
+            },
+            "methods": {
+                "format": method_records.FORMAT,
+                "workers": self.num_workers,
+                "described": [x.to_saved()._asdict() for x in self.methods],
+                "params": params,
+            },
+        }
+
+
+class _Registration(NamedTuple):
+    """A description, and for each path a reference to the leaf that the user has received."""
+
+    state: WorkerState
+    leaves: dict[str, Callable[[], Any]]
+
+
+_registry: weakref.WeakKeyDictionary[Any, _Registration] = weakref.WeakKeyDictionary()
+
+
+def register_worker_state(owner: Any, state: WorkerState, leaves: Mapping[str, Any]) -> None:
+    """Makes a state known while ``owner`` exists. Its paths start with the names of its parts."""
+
+    def refer_to(x: Any) -> Callable[[], Any]:
+        return weakref.ref(x) if isinstance(x, jax.Array) else lambda: x
+
+    _registry[owner] = _Registration(state, {path: refer_to(x) for path, x in leaves.items()})
+
+
+def find_worker_state(tree: PyTree, previous: WorkerState | None) -> WorkerState | None:
+    """Returns the description of the registered state in ``tree``, with the paths of that tree.
+
+    Several steps may have states of equal types. The step that has returned these very leaves is
+    preferred, then the caller's ``previous`` result, and then the newest step.
+    """
+    if not _registry or isinstance(tree, TrainState):
+        return None
+    named = dict(leaves_with_paths(tree))
+    ids, known = set(map(id, named.values())), list(_registry.values())[::-1]
+    sources = [x for x in known if any(id(get()) in ids for get in x.leaves.values())]
+    found = [x.state.move(_locate_parts(x, named)) for x in sources or known]
+    if previous and not sources and all(previous.accepts(x, named.get(x)) for x in previous.types):
+        found.insert(0, previous)
+    return max((x for x in found if x.types), key=lambda x: len(x.types), default=None)
+
+
+def join_paths(*paths: str) -> str:
+    """Joins paths, of which any may be that of a tree's root."""
+    return "/".join(x for x in paths if x not in ("", "<root>")) or "<root>"
+
+
+def _locate_parts(registration: _Registration, named: Mapping[str, Any]) -> dict[str, str]:
+    """Maps each part of a state, or else each of its fields, to its path among these leaves."""
+    state, available = registration.state, dict(named)
+    prefixes: dict[str, str] = {}
+
+    def locate(part: str, paths: list[str]) -> None:
+        suffixes = {path: path[len(part) + 1 :] for path in paths}
+        first = suffixes[paths[0]]
+        candidates = [
+            prefix
+            for prefix in (x.removesuffix(first).rstrip("/") for x in available)
+            if all(
+                state.accepts(path, available.get(join_paths(prefix, suffix)))
+                for path, suffix in suffixes.items()
+            )
+        ]
+
+        def rank(prefix: str) -> tuple[bool, bool, int]:
+            """Tells apart subtrees of equal types, such as a model and its moving average."""
+            is_other = named[join_paths(prefix, first)] is not registration.leaves[paths[0]]()
+            return is_other, prefix.split("/")[-1] != part.split("/")[-1], prefix.count("/")
+
+        if candidates:
+            prefixes[part] = min(candidates, key=rank)
+            for suffix in suffixes.values():
+                del available[join_paths(prefixes[part], suffix)]
+
+    for depth in (1, 2):
+        parts: dict[str, list[str]] = {}
+        for path in (x for x in state.types if not is_below(x, prefixes)):
+            parts.setdefault("/".join(path.split("/")[:depth]), []).append(path)
+        # An optimizer's state comes first, because it has subtrees that look like the model.
+        for part in sorted(parts, key=lambda x: -len(parts[x])):
+            locate(part, parts[part])
+    return prefixes
