@@ -21,6 +21,7 @@ from jdml.sharding.divisibility import entry_to_axes, fit_spec
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.optimizer import zero_specs
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.state_specs import extend_specs_to_copies
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState, stack_shapes
 from jdml.train.step import validate
@@ -174,7 +175,7 @@ def _get_model_state_specs(
     A leaf that is already sharded keeps its spec. Otherwise, a leaf that mirrors a parameter, such
     as its moving average, gets that parameter's spec.
     """
-    mirrored = optimizer_specs(model_state, params, param_specs)
+    mirrored = extend_specs_to_copies(model_state, params, param_specs)
     # Drop the worker axes, because each worker holds the full model state, and unknown axes,
     # because the state may come from another mesh.
     usable = set(config.mesh.axis_names) - set(entry_to_axes(config.workers))
