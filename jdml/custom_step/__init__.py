@@ -8,10 +8,11 @@ Reading order:
 
 1. ``gradients`` and ``gradient_call`` record the losses.
 2. ``arguments`` flattens a call, and traces the step.
-3. ``batch_detection`` and ``analysis`` find the batch, the weights and the state in that trace.
+3. ``dim_sources``, ``batch_detection`` and ``analysis`` find its batch, weights and state.
 4. ``planner`` chooses the mesh and the shardings, through ``tasks``, ``layout`` and ``specs``.
 5. ``sharded_gradient`` and ``program`` build the jitted program, and ``memory`` makes it fit.
-6. ``workers`` runs the step once per worker, for methods such as ADMM; ``consensus`` joins them.
+6. ``workers`` runs the step once per worker, for methods such as ADMM, which ``method_checks``
+   validates. ``consensus`` joins the workers' states.
 7. ``plans`` caches the plans, ``runner`` calls a program, and ``creation`` creates its state.
 8. ``step`` is the public interface. ``options`` and ``checks`` validate its arguments, and
    ``messages`` describes the plan.

@@ -99,13 +99,14 @@ class StepAnalysis:
         nnx_params = {i for i, info in enumerate(step.infos) if info.is_nnx_param}
         known_weights = [*differentiated, *(self.leaves[i] for i in self.params | nnx_params)]
         self._detection = BatchDetection(graph, known_weights)
-        dims = dict(enumerate(self._detection.find_dims(self.leaves))) | known_dims
+        weights = self._find_weights() | self.params | nnx_params
+        dims = self._find_leaf_dims(weights) | known_dims
         self.batch_dims = {i: dim for i, dim in dims.items() if dim is not None}
         # The roots of the batch dims, which tell a loss about dims that only the user has named.
         self._batch_roots = {
             graph.find_root(self.leaves[i].dims[dim]) for i, dim in self.batch_dims.items()
         }
-        self.weights = (self._find_weights() | self.params | nnx_params) - self.batch_dims.keys()
+        self.weights = weights - self.batch_dims.keys()
         self.successors = self._match_results()
         self.calls = list(map(functools.cache(self._make_site), self._equations))
 
@@ -187,6 +188,22 @@ class StepAnalysis:
             stack += new
         return {i for i, x in enumerate(self.leaves) if x in reached and is_float(x)}
 
+    def _find_leaf_dims(self, weights: set[int]) -> dict[int, int | None]:
+        """Returns the batch dim of each leaf. Beside weights, a matching size does not suffice."""
+        dims = dict(enumerate(map(self._detection.find_dim, self.leaves)))
+        infos = self.step.infos
+        with_batch = {infos[i].argument for i, dim in dims.items() if dim is not None}
+        models = {
+            infos[i].argument for i in weights if self._is_kernel(self.leaves[i])
+        } - with_batch
+        others = [i for i in dims if infos[i].argument not in models]
+        by_size = self._detection.find_dims([self.leaves[i] for i in others])
+        return dims | dict(zip(others, by_size, strict=True))
+
+    def _is_kernel(self, array: GraphArray) -> bool:
+        groups = self.graph.get_dim_groups().get_groups(array)
+        return len(groups) > 1 and self._detection.weight_groups.issuperset(groups)
+
     def _find_weights(self) -> set[int]:
         """Returns the leaves that the forward passes use as weights, biases or embeddings."""
         graph, contractions = self.graph, self._detection.contractions
@@ -231,8 +248,7 @@ class StepAnalysis:
     def _make_site(self, call: JaxprEqn) -> LossSite | None:
         """Classifies the operands of a gradient call.
 
-        Returns None for a loss without examples, for the gradient with respect to examples, and
-        inside the user's ``shard_map``, which the graph does not enter.
+        Returns None for a loss without examples, and for a gradient with respect to examples.
         """
         loss, operands = call.params["loss"], self._get_operands(call)
         contractions = [x for x in self._detection.contractions if _is_inside(x.node, call)]

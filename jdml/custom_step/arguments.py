@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
-from jdml.custom_step.gradient_call import is_recording
+from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.sharding.constrain import call_in_mesh, no_mesh, use_rules
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
@@ -118,7 +118,7 @@ class FlatStep:
 
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
-            with context, is_recording(True):
+            with context, recording(True):
                 return StepTrace(*trace(*leaves))
         except (ValueError, NotImplementedError) as error:
             if not Failure.NEEDS_EXPLICIT_AXES.matches(error):

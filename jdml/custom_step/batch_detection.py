@@ -1,14 +1,14 @@
 """Finds the batch dims of a step's arguments from its dataflow graph.
 
-The batch dim is the one that passes through the model's *contractions* (matmuls, convolutions and
-embedding lookups) without being summed over::
+The batch dim is the one that passes through the model's *contractions* (matmuls and
+convolutions) without being summed over::
 
     h = x @ w1   # [batch, d] @ [d, f]
     y = h @ w2   # [batch, f] @ [f, e]: only batch is a free dim of both
 
-That identifies the activation of each contraction. Its first free dim is followed back to the
-arguments, through reshapes, slices, concatenations and shuffles. A dim that a scan runs over is
-skipped, so a stack of batches or a time-major sequence is sharded along its second dim.
+That identifies the activation of each contraction. Of its free dims, the one that leads an argument
+is the batch dim, and :mod:`.dim_sources` follows it back to all arguments. A dim that a scan runs
+over is skipped, so a stack of batches or a time-major sequence is sharded along its second dim.
 
 A wrong answer only costs communication, unless the batch is divided among workers or processes.
 ``sample_dims=`` overrides it.
@@ -16,17 +16,15 @@ A wrong answer only costs communication, unless the batch is divided among worke
 
 import collections
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from jdml.custom_step.dim_sources import DimSources
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
-from jdml.tracing.primitives import OpKind
 from jdml.tracing.walk import get_name_stack
-
-_RESIZING_PRIMITIVES = ("concatenate", "slice", "split", "dynamic_slice", "pad", "tile", "rev")
 
 
 class BatchContraction(NamedTuple):
@@ -69,17 +67,11 @@ class BatchDetection:
     def __init__(self, graph: DataflowGraph, params: Iterable[GraphArray]) -> None:
         self._graph, self._groups = graph, graph.get_dim_groups()
         self.weight_groups = {group for x in params for group in self._groups.get_groups(x)}
-        self._scanned = set(map(graph.find_root, graph.unshardable_dims))
+        self._sources = DimSources(graph)
         # The groups that an activation has besides its batch dim, such as positions and channels.
         self._feature_groups: set[DimId] = set()
         self.contractions = self._choose_consistent(list(self._find_candidates()))
-        # Both map a root to the roots from which it was computed.
-        self._sources: dict[DimId, set[DimId]] = collections.defaultdict(set)
-        self._gathered_from: dict[DimId, set[DimId]] = collections.defaultdict(set)
-        for node in graph.nodes:
-            self._add_sources(node)
         self._roots = self._follow_to_arguments()
-        self._indexed = set().union(*self._gathered_from.values())
 
     def find_dim(self, array: GraphArray) -> int | None:
         """Returns the position of the dim of ``array`` that becomes a contraction's batch dim."""
@@ -105,13 +97,14 @@ class BatchDetection:
         return [leading[i] if open_sizes.get(i) in sizes else dim for i, dim in enumerate(dims)]
 
     def _is_batch_root(self, root: DimId) -> bool:
-        return root in self._roots and root not in self._scanned
+        return root in self._roots and root not in self._sources.scanned
 
     def _find_unexplained_dim(self, array: GraphArray) -> int | None:
         """Returns the first dim that is not scanned, unless it is known not to index examples."""
-        roots = list(map(self._graph.find_root, array.dims))
-        position = next((i for i, x in enumerate(roots) if x not in self._scanned), None)
-        if position is None or is_key_like(array) or roots[position] in self._indexed:
+        position = self._sources.find_leading_dim(array)
+        if position is None or is_key_like(array):
+            return None
+        if self._graph.find_root(array.dims[position]) in self._sources.indexed:
             return None
         group = self._groups.get_groups(array)[position]
         return None if group in self.weight_groups or group in self._feature_groups else position
@@ -120,13 +113,15 @@ class BatchDetection:
         """Yields each contraction, with the operand that has the best-scoring free dim."""
         graph, group_of = self._graph, self._groups.group_by_dim
         nodes = {x.results[0]: x for x in graph.nodes if x.results}
-        ops = [x for x in graph.matmuls if not is_in_backward_pass(nodes[x.result])]
-        # A group gains for each contraction that keeps it, and loses if it is summed over.
+        # Lookups are left out, because a table may be a dataset as well as an embedding.
+        ops = [x for x in graph.matmuls if x.kind != "lookup"]
+        ops = [x for x in ops if not is_in_backward_pass(nodes[x.result])]
+        # A group gains for each contraction that keeps it, and loses more if it is summed over.
         scores: collections.Counter[DimId] = collections.Counter()
         for op in ops:
             kept = self._groups.get_groups(op.result)
             for group in {group_of[dim] for x in op.operands.values() for dim in x.dims}:
-                scores[group] += 1 if group in kept else -1
+                scores[group] += 1 if group in kept else -2
         # A single matmul is symmetric. The later argument wins then, because weights come first.
         first_argument: dict[DimId, int] = {}
         for index, argument in enumerate(graph.scope.arguments):
@@ -136,34 +131,34 @@ class BatchDetection:
         def rank(candidate: BatchContraction) -> tuple[float, float]:
             group = group_of[candidate.dim]
             if graph.sizes[candidate.dim] == 1:  # never joined, so it has no score
-                return (math.inf if candidate.dim == candidate.activation.dims[0] else 0), 0
+                return math.inf, 0
             return scores[group], first_argument.get(group, math.inf)
 
         for op in ops:
             candidates = [
                 BatchContraction(op, nodes[op.result], x, dim)
-                for x in _get_possible_activations(op)
-                if (dim := self._find_first_free_dim(op, x)) is not None
+                for x in (op.operands.values() if op.kind == "dot" else [op.operands[0]])
+                if (dim := self._choose_free_dim(op, x)) is not None
             ]
             if candidates and rank(best := max(candidates, key=rank))[0] > 0:
                 yield best
 
-    def _find_first_free_dim(self, op: MatmulOp, operand: GraphArray) -> DimId | None:
-        """Returns the operand's first dim that the result has, and the other operand lacks."""
+    def _choose_free_dim(self, op: MatmulOp, operand: GraphArray) -> DimId | None:
+        """Chooses among the operand's dims that the result has, and the other operand lacks."""
         find_root = self._graph.find_root
-        others = [dim for x in op.operands.values() if x is not operand for dim in x.dims]
-        free = set(map(find_root, op.result.dims)) - set(map(find_root, others)) - self._scanned
-        for position, dim in enumerate(operand.dims):
-            is_single_example = position == 0 and operand.shape[:1] == op.result.shape[:1] == (1,)
-            is_weight_dim = self._groups.group_by_dim[dim] in self.weight_groups
-            if (find_root(dim) in free or is_single_example) and not is_weight_dim:
-                return dim
-        return None
+        others = {
+            find_root(dim) for x in op.operands.values() if x is not operand for dim in x.dims
+        }
+        free = set(map(find_root, op.result.dims)) - others - self._sources.scanned
+        if operand.shape[:1] == op.result.shape[:1] == (1,):  # a single example
+            free.add(find_root(operand.dims[0]))
+        dims = [x for x in operand.dims if find_root(x) in free and not self._is_weight_dim(x)]
+        return self._sources.choose_dim(dims) if dims else None
 
     def _choose_consistent(self, candidates: list[BatchContraction]) -> list[BatchContraction]:
         """Drops the candidates whose dim has another role in a more important contraction.
 
-        For example, the first free dim of attention or of a position embedding is the sequence.
+        For example, the free dim of attention is the sequence.
         """
         get_groups, group_of = self._groups.get_groups, self._groups.group_by_dim
         by_group: dict[DimId, list[BatchContraction]] = collections.defaultdict(list)
@@ -189,71 +184,21 @@ class BatchDetection:
                 batch_groups.add(group)
                 self._feature_groups |= set(get_groups(candidate.activation)) - batch_groups
                 # The other operand may hold examples too, as in the logits of a contrastive loss.
-                if weight_groups.isdisjoint(x for x in by_group if len(by_group[x]) > 1):
+                if weight_groups.isdisjoint(by_group):
                     self.weight_groups |= weight_groups - batch_groups
         return chosen
-
-    def _add_sources(self, node: GraphNode) -> None:
-        """Records the dims that an operation turns into dims of another size."""
-        find_root = self._graph.find_root
-        if node.name == "reshape":
-            for position, dim in enumerate(node.results[0].dims):
-                roots = map(find_root, _find_reshaped_dims(node, position))
-                self._sources[find_root(dim)].update(
-                    [x for x in roots if x not in self._scanned][:1]
-                )
-        elif node.name in _RESIZING_PRIMITIVES:
-            for operand, result in ((x, y) for x in node.operands for y in node.results):
-                for source, dim in zip(operand.dims, result.dims, strict=False):
-                    self._sources[find_root(dim)].add(find_root(source))
-        elif node.kind is OpKind.GATHER:
-            table, indices = node.operands
-            for position in node.params["dimension_numbers"].start_index_map[:1]:
-                for dim in indices.dims[:-1]:
-                    self._gathered_from[find_root(dim)].add(find_root(table.dims[position]))
 
     def _follow_to_arguments(self) -> set[DimId]:
         """Returns the roots from which the contractions' batch dims were computed."""
         graph = self._graph
         of_arguments = {graph.find_root(dim) for x in graph.scope.arguments for dim in x.dims}
         starts = {graph.find_root(x.dim) for x in self.contractions}
-        roots = self._follow(starts, [self._sources])
+        roots = self._sources.follow(starts, with_gathers=False, skip=self._is_weight_dim)
         # A gather usually reads a table, such as a noise schedule. It draws or shuffles the
         # examples only if they come from no argument in another way.
         if roots.isdisjoint(of_arguments) and any(graph.sizes[x] > 1 for x in roots):
-            return self._follow(starts, [self._sources, self._gathered_from])
+            return self._sources.follow(starts, with_gathers=True, skip=self._is_weight_dim)
         return roots
-
-    def _follow(
-        self, starts: Collection[DimId], edges: Sequence[dict[DimId, set[DimId]]]
-    ) -> set[DimId]:
-        reached, stack = set(starts), list(starts)
-        while stack:
-            root = stack.pop()
-            for source in (x for by_root in edges for x in by_root.get(root, ())):
-                if source not in reached and not self._is_weight_dim(source):
-                    reached.add(source)
-                    stack.append(source)
-        return reached
 
     def _is_weight_dim(self, dim: DimId) -> bool:
         return self._groups.group_by_dim[dim] in self.weight_groups
-
-
-def _get_possible_activations(op: MatmulOp) -> list[GraphArray]:
-    """Returns both operands of a matmul, or the input of a convolution.
-
-    A lookup has none, because its table may be a dataset as well as an embedding.
-    """
-    operands = list(op.operands.values())
-    return {"dot": operands, "convolution": operands[:1], "lookup": []}[op.kind]
-
-
-def _find_reshaped_dims(node: GraphNode, position: int) -> Iterator[DimId]:
-    """Yields the dims of a reshape's operand that overlap the result's dim at ``position``."""
-    operand, shape = node.operands[0], node.results[0].shape
-    start, end = math.prod(shape[:position]), math.prod(shape[: position + 1])
-    for i, dim in enumerate(operand.dims):
-        first, last = math.prod(operand.shape[:i]), math.prod(operand.shape[: i + 1])
-        if max(first, start) < min(last, end) or i == position == 0:
-            yield dim

@@ -6,6 +6,7 @@ The loss is not a nested jaxpr, so the passes that rewrite the rest of the step 
 the call is transformed, as by ``vmap`` or a second ``grad``, it becomes JAX's ordinary gradient.
 """
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
@@ -16,14 +17,25 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
+from jdml.sharding.constrain import manual_axes
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 
 FlatFunction = Callable[..., list[Any]]
 """A function from arrays to a list of arrays."""
 
-is_recording = jax.make_user_context(False)
-"""Whether ``jdml.value_and_grad`` emits gradient calls. JAX includes it in its cache keys."""
+# The manual axes around the step that is being recorded, or None. It is part of JAX's cache keys.
+_recorded_axes = jax.make_user_context(None)
+
+
+def recording(is_on: bool) -> contextlib.AbstractContextManager[None]:
+    """Returns a context that turns the recording of gradient calls on or off."""
+    return _recorded_axes(manual_axes() if is_on else None)
+
+
+def is_recording() -> bool:
+    """Checks whether to emit gradient calls; never in a ``shard_map`` of the user's."""
+    return bool(_recorded_axes.value == manual_axes())
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

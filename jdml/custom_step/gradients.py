@@ -12,7 +12,7 @@ from jax.extend.core import ClosedJaxpr
 
 from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
-from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording
+from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording, recording
 from jdml.rewrite.calls import find_changed_variables
 from jdml.sharding.paths import holds_modules
 from jdml.tracing.call import replace_leaves, trace_call
@@ -56,9 +56,9 @@ def value_and_grad(
     @functools.wraps(fun)
     def call(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
         loss = _PureLoss(fun, args, kwargs, selectors, has_aux)
-        result = _record_gradient(loss) if is_recording.value else None
+        result = _record_gradient(loss) if is_recording() else None
         if result is None:
-            with is_recording(False):
+            with recording(False):
                 result = jax.value_and_grad(loss, has_aux=True, allow_int=allow_int)(loss.params)
         (value, (aux, changed)), grads = result
         nnx.update(loss.nodes, changed)
@@ -189,7 +189,7 @@ def _record_gradient(loss: _PureLoss) -> tuple[Any, PyTree] | None:
     params, structure = jax.tree.flatten(loss.params)
     if not params or not all(is_only_staged(x) and is_float(x) for x in params):
         return None
-    with is_recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
+    with recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
         traced = trace_call(loss, loss.params)
     jaxpr = traced.jaxpr
     value = traced.rebuild(jaxpr.out_avals)[0]

@@ -29,6 +29,11 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
     lines += layout.notes
+    if analysis.step.pure.sets_attributes:
+        lines.append(
+            "the step sets attributes of a module, as train() and eval() do; unlike under nnx.jit, "
+            "they hold only until it returns"
+        )
     if plain := analysis.plain_gradient_lines:
         lines.append(
             f"JAX differentiates {abridged(plain, 2)} directly, so that code is sharded, but gets "

@@ -71,12 +71,12 @@ class StepPlans:
         """Plans the memory of a runner's program, unless that has been done."""
         if runner.fitted is None:
             with collecting_rarely():
-                fitted = fit_in_memory(runner.signature, leaves, self._log)
+                fitted = fit_in_memory(runner.signature, leaves, self.log)
                 if not self._policies:
                     checks.warn_of_unused_axes(fitted.program)
                 is_training = runner.signature.layout.analysis.is_training
                 if is_training and fitted.policy not in self._policies:
-                    self._log(*messages.describe_program(fitted))
+                    self.log(*messages.describe_program(fitted))
             self._policies.add(fitted.policy)
             runner.fitted = fitted
         return runner.fitted
@@ -127,7 +127,7 @@ class StepPlans:
             signature = plan_workers(step, leaves, set(indices), num_workers, mesh, not self.mesh)
             self._stacked_shapes = {step.infos[i].path: leaves[i].shape for i in indices}
         self._adopt(signature)
-        self._log(*(line for x in traced.methods for line in x.description.notes))
+        self.log(*(line for x in traced.methods for line in x.description.notes))
         self._newest = StepRunner(signature, leaves)
         self._runners[structure, *map(_get_type, leaves)].insert(0, self._newest)
         return PlannedState(traced, signature, indices)
@@ -169,10 +169,11 @@ class StepPlans:
         is_chosen = signature.layout.analysis.is_training or signature.mesh.chosen_by == "jdml"
         if self.mesh is None or self.mesh.value != signature.mesh.value:
             self.mesh, lines = signature.mesh, [mesh_line, *lines] if is_chosen else lines
-        self._log(*lines)
+        self.log(*lines)
         return signature
 
-    def _log(self, *lines: str) -> None:
+    def log(self, *lines: str) -> None:
+        """Prints the messages that have not been printed yet."""
         monitor = MonitorSettings(name="jdml", console=self._console or default_console())
         for line in lines:
             if line not in self._logged:

@@ -1,6 +1,7 @@
 """Runs a planned step: places the leaves of each call, and rebuilds the user's results."""
 
 import collections
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -40,6 +41,9 @@ class StepRunner:
         self._batch_dims = signature.batch_dims
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
         self._has_run = False
+        # Leaf index → (the caller's array, its copy on the mesh), for weights that are only read.
+        self._moved: dict[int, tuple[weakref.ref[jax.Array], jax.Array]] = {}
+        self._read_only = analysis.weights - analysis.successors.keys()
         # Simulated CPU devices can deadlock if several steps with collectives are queued.
         self._limits_queue = platform(mesh) == "cpu" and mesh.size > 1
         self._last_result: jax.Array | None = None
@@ -77,7 +81,8 @@ class StepRunner:
             for indices in (self._state, self._data)
         )
         # Global arrays that a step has returned already agree.
-        if not (self._has_run and all(map(is_global, state.values()))):
+        is_known = (is_global(leaves[i]) or self._was_moved(i, leaves[i]) for i in self._state)
+        if not (self._has_run and all(is_known)):
             state = sync_across_hosts(CALLER, state, self.signature.mesh.value)
         result.update(zip(self._state, state.values(), strict=True))
         result.update(zip(self._data, self._placer(data).values(), strict=True))
@@ -95,8 +100,20 @@ class StepRunner:
             for i, x in zip(signature.donated, copies, strict=True):
                 leaves[i] = x
         for i in indices:
-            leaves[i] = put_local_shards(leaves[i], signature.shardings[i])
+            leaves[i] = self._move(i, leaves[i])
         return leaves
+
+    def _move(self, index: int, x: Any) -> jax.Array:
+        """Places one leaf. The copy of a read-only weight is reused as long as that exists."""
+        if self._was_moved(index, x):
+            return self._moved[index][1]
+        placed = put_local_shards(x, self.signature.shardings[index])
+        if index in self._read_only and isinstance(x, jax.Array) and placed is not x:
+            self._moved[index] = weakref.ref(x, lambda _: self._moved.pop(index, None)), placed
+        return placed
+
+    def _was_moved(self, index: int, x: Any) -> bool:
+        return index in self._moved and self._moved[index][0]() is x
 
     def run(self, leaves: Sequence[Any]) -> tuple[Any, Any]:
         """Calls the program on placed leaves, and returns ``(NNX variables, outputs)``."""

@@ -25,7 +25,7 @@ from jdml.custom_step.plans import StepPlans
 from jdml.plan.traced.case import Remat
 from jdml.sharding import Rules, explicit
 from jdml.sharding.host_batches import HostBatch
-from jdml.sharding.jit_arguments import check_donated
+from jdml.sharding.jit_arguments import check_donated, is_deleted
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.trainer.explain import Report
 from jdml.trainer.options import MeshSizes, get_dtype_name
@@ -151,20 +151,18 @@ class CustomStep:
             return self._call_in_trace(args, kwargs)
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
-        try:
-            with _on_auto_axes():
-                runner, misplaced = self._plans.find_runner(call, leaves, structure)
-                if runner.spans_processes:
-                    leaves = runner.make_global(leaves)
-                    misplaced = runner.find_misplaced(leaves)
-                    # The processes' batches may begin to differ, which enlarges the global one.
-                    if not runner.takes_batch(leaves):
-                        runner, misplaced = self._plans.find_runner(call, leaves, structure)
-                self._plans.fit(runner, leaves)
-                results = runner.run(runner.place(leaves, misplaced))
-        except (RuntimeError, ValueError):
+        if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
             call.check_not_deleted(CALLER)
-            raise
+        with _on_auto_axes():
+            runner, misplaced = self._plans.find_runner(call, leaves, structure)
+            if runner.spans_processes:
+                leaves = runner.make_global(leaves)
+                misplaced = runner.find_misplaced(leaves)
+                # The processes' batches may begin to differ, which enlarges the global one.
+                if not runner.takes_batch(leaves):
+                    runner, misplaced = self._plans.find_runner(call, leaves, structure)
+            self._plans.fit(runner, leaves)
+            results = runner.run(runner.place(leaves, misplaced))
         variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
         if call.modules:
             nnx.update(tuple(call.modules.values()), variables)
@@ -223,7 +221,7 @@ class CustomStep:
         planned = self._plan_state(create, rest, kwargs)
         if checkpointer.latest_step() is None:
             return checkpointer.restore(self._create(planned), missing_ok=True)
-        return checkpointer.restore(planned.assemble(planned.abstract_leaves))
+        return checkpointer.restore(planned.assemble(planned.abstract_leaves), say=self._plans.log)
 
     def consensus(self, state: Any) -> Any:
         """Returns a state from :meth:`init` without its worker dim, for evaluation or export.
@@ -265,7 +263,7 @@ class CustomStep:
     def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Inlines the step into an enclosing ``jdml.jit``, whose plan then applies."""
         options = self._options
-        if not is_recording.value or options.loss_options or options.mesh or options.workers:
+        if not is_recording() or options.loss_options or options.mesh or options.workers:
             raise ValueError(
                 f"{CALLER}: the step was called inside a JAX transformation, such as jit or scan, "
                 f"but it plans a whole program. Apply {CALLER} and its options only to the "

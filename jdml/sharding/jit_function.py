@@ -26,19 +26,24 @@ class PureStep:
       caller: The name that prefixes messages.
       function: The user's step.
       call: A call with the structure of the arguments. Its arrays are not retained.
+
+    Attributes:
+      sets_attributes: Whether a trace has changed a module's static attributes, which is not kept.
     """
 
     def __init__(self, caller: str, function: Callable[..., Any], call: CallArguments) -> None:
         self._caller, self._function = caller, function
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
         self._names, self._keywords = call.names, call.keywords
-        self._was_traced = False
+        self._was_traced = self.sets_attributes = False
 
     def __call__(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         # Unwrapping also copies the containers, which a trace that fails may have changed.
         variables, args = unwrap_static(arrays)
         modules = nnx.merge(self._graphdef, variables) if self._graphdef is not None else ()
         by_index = dict(zip(self._module_indices, modules, strict=True))
+        # These are listed first, because Equinox forbids flattening a `State` that has been used.
+        bare_variables = _find_variables(dict(zip(self._names, args, strict=True)))
         outputs = self._call_function([by_index.get(i, x) for i, x in enumerate(args)])
         self._has_single_output = type(outputs) is not tuple
         outputs = (outputs,) if self._has_single_output else outputs
@@ -52,11 +57,12 @@ class PureStep:
         }
         outputs = tuple(None if id(x) in index_by_id else wrap_static(x) for x in outputs)
         if not self._was_traced:
-            self._warn_of_lost_updates(arrays[1], args, (outputs, modules))
+            self._warn_of_lost_updates(arrays[1], bare_variables, (outputs, modules))
             self._was_traced = True
         if self._graphdef is None:
             return (), outputs
-        after = nnx.state(modules)
+        graphdef, after = nnx.split(modules)
+        self.sets_attributes = graphdef != self._graphdef
         before = {path for path, _ in leaves_with_paths(variables)}
         changed = before ^ {path for path, _ in leaves_with_paths(after)}
         if changed:
@@ -96,12 +102,13 @@ class PureStep:
                 f"traced. Pass its static_argnums or static_argnames to {self._caller} too."
             ) from error
 
-    def _warn_of_lost_updates(self, old: PyTree, new: PyTree, results: PyTree) -> None:
+    def _warn_of_lost_updates(
+        self, old: PyTree, variables: dict[str, Any], results: PyTree
+    ) -> None:
         """Warns if a bare NNX variable, as in an ``nnx.State``, is updated but not returned."""
         known = set(map(id, jax.tree.leaves((old, results))))
-        named = dict(zip(self._names, new, strict=True))
-        for path, x in leaves_with_paths(named, is_leaf=lambda x: isinstance(x, nnx.Variable)):
-            if isinstance(x, nnx.Variable) and not known.issuperset(map(id, jax.tree.leaves(x))):
+        for path, x in variables.items():
+            if not known.issuperset(map(id, jax.tree.leaves(x))):
                 log_once_per_job(
                     _log,
                     "%s: the function changes %r in place, and the change is lost. Return the "
@@ -110,3 +117,8 @@ class PureStep:
                     path,
                 )
                 return
+
+
+def _find_variables(tree: PyTree) -> dict[str, Any]:
+    nodes = leaves_with_paths(tree, is_leaf=lambda x: isinstance(x, nnx.Variable))
+    return {path: x for path, x in nodes if isinstance(x, nnx.Variable)}

@@ -247,7 +247,7 @@ def recurrent(value_and_grad, tx=SGD):
         (loss, carry), grads = value_and_grad(loss_fn, has_aux=True)(params)
         return *update(params, opt_state, grads, tx), carry, loss
 
-    return Program(create, step, (normal(8, BATCH, 8),))
+    return Program(create, step, (normal(4, BATCH, 8),))
 
 
 PROGRAMS = {

@@ -1,0 +1,65 @@
+"""Custom steps in two real processes, each with its own examples and two devices."""
+
+import subprocess
+import sys
+
+import pytest
+
+import jdml
+from jdml.train import Checkpointer
+from tests.custom_step.programs import actor_critic, assert_close, run, run_on_one_device
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
+
+PROGRAM = """
+import sys
+import jax
+jax.config.update("jax_num_cpu_devices", 2)
+import jdml, optax
+me = jdml.initialize().process_id
+from jdml.aggregate import mean_gradients
+from jdml.communicate.codecs import int8
+from jdml.sharding import to_host
+from jdml.train import Checkpointer
+from tests.custom_step.programs import *
+
+own = lambda data: jax.tree.map(lambda x: x[16 * me : 16 * me + 16], data)
+program, expected = actor_critic(jdml.value_and_grad), run_on_one_device(actor_critic)
+step = jdml.jit(program.step, {"fsdp": 4}, donate_argnums=(0, 1, 2))
+with Checkpointer(sys.argv[1]) as saver:
+    state = step.restore(saver, program.create, *own(program.data)).state
+    results = run(step, state, own(program.data))
+    assert_close(to_host(results), expected)
+    saver.save(2, results[:-1])
+predicted = jdml.jit(mlp)(results[0][1], own(program.data[0]))
+assert_close([to_host(predicted)], [mlp(expected[0][1], program.data[0])])
+
+# The state is on the hosts, the mesh is planned, and the batches differ only from the second on.
+step = jdml.jit(program.step, codec=int8())
+step(*program.create(), *jax.tree.map(lambda x: x[:16], program.data))
+assert_close(to_host(run(step, program.create(), own(program.data))), expected, 3e-2)
+
+program = actor_critic(jdml.value_and_grad, optax.chain(mean_gradients("data"), SGD))
+for mesh in ({"data": 2, "fsdp": 2}, None):
+    step = jdml.jit(program.step, mesh, workers="data")
+    *state, _ = step(*step.init(program.create, *own(program.data)), *own(program.data))
+    assert_close(to_host(step.consensus(tuple(state))[0]), run_on_one_device(actor_critic, 1)[0])
+"""
+
+
+@pytest.mark.slow
+def test_two_processes_give_one_devices_result_and_resume_in_one(tmp_path):
+    (script := tmp_path / "program.py").write_text(PROGRAM)
+    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED]
+    done = subprocess.run(
+        [*command, script, tmp_path / "run"],
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    program = actor_critic(jdml.value_and_grad)
+    step = jdml.jit(program.step)
+    with Checkpointer(tmp_path / "run") as saver:
+        state = step.restore(saver, program.create, *program.data).state
+    assert_close(run(step, state, program.data, 1), run_on_one_device(actor_critic, 3))
