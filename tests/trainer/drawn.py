@@ -5,6 +5,9 @@ Inputs are ``[rows, length, WIDTH]``.
 """
 
 import functools
+import itertools
+import os
+import random
 import re
 
 import equinox as eqx
@@ -15,14 +18,16 @@ import numpy as np
 import optax
 from flax import nnx
 
+from tests.trainer.programs import arrays_of
+
 WIDTH, DEPTH = 8, 2
 LAYERS = ("dropout", "batch_norm", "convolution", "attention", "recurrent")
 
 
 def batch_at(number, rows=16, length=4):
-    random = np.random.default_rng(number)
-    x, y = random.normal(size=(2, rows, length, WIDTH)).astype(np.float32)
-    return {"x": x, "y": y, "mask": np.arange(length) < random.integers(0, 5, (rows, 1))}
+    rng = np.random.default_rng(number)
+    x, y = rng.normal(size=(2, rows, length, WIDTH)).astype(np.float32)
+    return {"x": x, "y": y, "mask": np.arange(length) < rng.integers(0, 5, (rows, 1))}
 
 
 def key_at(number):
@@ -107,7 +112,22 @@ def with_frozen(tx):
     return optax.chain(zero, tx, zero)
 
 
-class Nnx:
+class Program:
+    """A subclass has a framework's own ``jit`` and ``value_and_grad``, its state and its step."""
+
+    def run_plain(self, tx, batches):
+        """Returns the loss and metrics of each step, and the last ``(model, optimizer state)``."""
+        step = self.jit(self.make_step(tx, self.value_and_grad))
+        return self.run(step, self.create_state(tx), batches)
+
+    def alone(self, tx, batches):
+        results, (model, _) = self.run_plain(tx, batches)
+        return results, model
+
+
+class Nnx(Program):
+    jit, value_and_grad = staticmethod(nnx.jit), staticmethod(nnx.value_and_grad)
+
     class Net(nnx.Module):
         def __init__(self, layer):
             rngs = nnx.Rngs(0)
@@ -135,32 +155,45 @@ class Nnx:
             x += block(x)
         return self.loss(model.head(x), batch)
 
-    def alone(self, tx, batches):
-        @nnx.jit
+    def create_state(self, tx):
+        model = self.create()
+        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+    def inputs_at(self, number, batch):
+        return (batch,)
+
+    def make_step(self, tx, value_and_grad):
         def step(model, optimizer, batch):
-            results, gradients = nnx.value_and_grad(self.loss_fn, has_aux=True)(model, batch)
+            results, gradients = value_and_grad(self.loss_fn, has_aux=True)(model, batch)
             optimizer.update(model, gradients)
             return results
 
-        model = self.create()
-        optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
-        return [step(model, optimizer, batch) for batch in batches], model
+        return step
+
+    def run(self, step, state, batches):
+        return [step(*state, batch) for batch in batches], state
 
 
-class Functional:
+class Functional(Program):
     """The loop of Linen and Equinox; ``split`` gives what is trained and a way to put it back."""
 
-    def alone(self, tx, batches):
-        @eqx.filter_jit
+    jit, value_and_grad = staticmethod(eqx.filter_jit), staticmethod(eqx.filter_value_and_grad)
+
+    def create_state(self, tx):
+        model = self.create()
+        return model, tx.init(self.split(model)[0])
+
+    def inputs_at(self, number, batch):
+        return batch, key_at(number)
+
+    def make_step(self, tx, value_and_grad):
         def step(model, opt_state, batch, key):
             def objective(params):
                 loss, metrics, new = self.loss_fn(join(params), batch, key)
                 return loss, (metrics, new)
 
             params, join = self.split(model)
-            (loss, (metrics, new)), gradients = eqx.filter_value_and_grad(objective, has_aux=True)(
-                params
-            )
+            (loss, (metrics, new)), gradients = value_and_grad(objective, has_aux=True)(params)
             updates, opt_state = tx.update(gradients, opt_state, params)
             return (
                 self.split(new)[1](optax.apply_updates(params, updates)),
@@ -168,12 +201,14 @@ class Functional:
                 (loss, metrics),
             )
 
-        model, results = self.create(), []
-        opt_state = tx.init(self.split(model)[0])
+        return step
+
+    def run(self, step, state, batches):
+        results = []
         for number, batch in enumerate(batches):
-            model, opt_state, result = step(model, opt_state, batch, key_at(number))
+            *state, result = step(*state, *self.inputs_at(number, batch))
             results.append(result)
-        return results, model
+        return results, tuple(state)
 
 
 class Linen(Functional):
@@ -268,3 +303,34 @@ class Equinox(Functional):
 
 
 FRAMEWORKS = {"nnx": Nnx, "linen": Linen, "equinox": Equinox}
+
+# With these, a feature is documented to differ from one device.
+DIFFERING = {
+    "accumulate": {"batch_norm"},
+    "stages": {"batch_norm", "contrastive"},
+    "parameter_server": {"sam", "multi_steps"},  # it refuses these
+}
+
+
+SEED = os.environ.get("JDML_SEED", "0")
+
+
+def drawn_programs(seed, *features):
+    """Greedily takes the program with the most pairs that no earlier one has."""
+    everything = itertools.product(FRAMEWORKS, *features)
+    programs = [x for x in everything if all(DIFFERING.get(y, set()).isdisjoint(x) for y in x)]
+    random.Random(seed).shuffle(programs)
+    pairs = {x: set(itertools.combinations(x, 2)) for x in programs}
+    missing = set().union(*pairs.values())
+    while missing:
+        yield (best := max(programs, key=lambda x: len(pairs[x] & missing)))
+        missing.difference_update(pairs[best])
+
+
+def update_error(model, expected, initial):
+    """Returns the distance between two trained models, relative to the length of the update."""
+    found, wanted, before = (
+        np.concatenate([x.ravel() for x in arrays_of(tree) if x.dtype == np.float32])
+        for tree in (model, expected, initial)
+    )
+    return np.linalg.norm(found - wanted) / np.linalg.norm(wanted - before)

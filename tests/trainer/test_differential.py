@@ -3,10 +3,6 @@
 Every two features that work together meet in some program. ``JDML_SEED=1`` draws other programs.
 """
 
-import itertools
-import os
-import random
-
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -24,11 +20,14 @@ from tests.trainer.drawn import (
     LAYERS,
     LOSSES,
     OPTIMIZERS,
+    SEED,
     SGD,
     batch_at,
+    drawn_programs,
+    update_error,
     with_frozen,
 )
-from tests.trainer.programs import arrays_of, assert_same
+from tests.trainer.programs import assert_same
 
 OPTIONS = {
     "tensor": {"mesh": {"fsdp": 2, "model": 2}, "remat": "full"},
@@ -56,28 +55,6 @@ ROUNDING = {
     "int8_server": (parameter_server(SGD, "data", int8(), int8()), {}, 0.02),
     "bfloat16": (optax.chain(mean_gradients("data"), SGD), {"precision": "bfloat16"}, 0.05),
 }
-
-# With these, a feature is documented to differ from one device.
-DIFFERING = {
-    "accumulate": {"batch_norm"},
-    "stages": {"batch_norm", "contrastive"},
-    "parameter_server": {"sam", "multi_steps"},  # it refuses these
-}
-
-
-SEED = os.environ.get("JDML_SEED", "0")
-
-
-def drawn_programs(seed, *features):
-    """Greedily takes the program with the most pairs that no earlier one has."""
-    everything = itertools.product(FRAMEWORKS, *features)
-    programs = [x for x in everything if all(DIFFERING.get(y, set()).isdisjoint(x) for y in x)]
-    random.Random(seed).shuffle(programs)
-    pairs = {x: set(itertools.combinations(x, 2)) for x in programs}
-    missing = set().union(*pairs.values())
-    while missing:
-        yield (best := max(programs, key=lambda x: len(pairs[x] & missing)))
-        missing.difference_update(pairs[best])
 
 
 @pytest.mark.slow
@@ -144,9 +121,7 @@ def test_the_first_update_of_workers_differs_only_by_rounding(
     tx, more, bound = ROUNDING[rounding]
     trainer = trainer_of(program, batch, tx, on_two_workers(OPTIONS[options]) | more)
     assert_same_steps(trainer, [batch], results, rtol=bound if more else 1e-4)
-    before, wanted, found = map(weights_of, (program.create(), expected, trainer.model))
-    error = np.linalg.norm(found - wanted) / np.linalg.norm(wanted - before)
-    assert 1e-4 < error < bound
+    assert 1e-4 < update_error(trainer.model, expected, program.create()) < bound
 
 
 def trainer_of(program, batch, tx, options):
@@ -171,10 +146,6 @@ def with_workers(workers, tx, options):
 
 def on_two_workers(options):
     return options | {"mesh": {"data": 2} | options["mesh"]}
-
-
-def weights_of(model):
-    return np.concatenate([x.ravel() for x in arrays_of(model) if x.dtype == np.float32])
 
 
 def root_of_mean(outputs, batch):
