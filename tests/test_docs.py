@@ -48,9 +48,6 @@ def run_block(block, names):
         if language == "python":
             # The tests already have eight devices, and the number can be set only once.
             exec(re.sub(r"jax\.config\.update.*", "", code), names)
-        elif language == "diff":  # tests/experiments/test_own_loop.py compares and runs the files
-            assert code.startswith("--- plain.py\n+++ sharded.py\n"), "no test covers this diff"
-            return None
         elif language == "yaml":
             yaml.safe_load(code)
             # Later commands read the file under the name that the sentence before gives it.

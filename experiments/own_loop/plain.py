@@ -1,4 +1,4 @@
-"""Trains a small decoder with a loop of its own, as Flax's examples do."""
+"""Trains a small decoder with a custom training loop, as Flax's examples do."""
 
 import jax
 import optax

@@ -1,13 +1,12 @@
-"""Trains a small decoder with a loop of its own, as Flax's examples do."""
+"""Trains a small decoder with a custom training loop, as Flax's examples do."""
 
 import jax
 import optax
 import tyro
 from flax import nnx
 
+import jdml
 from experiments.own_loop.model import Decoder, get_batch
-from jdml.sharding import infer_specs, jit_step
-from jdml.train import Checkpointer
 
 
 def create() -> tuple[Decoder, nnx.Optimizer]:
@@ -23,17 +22,15 @@ def loss_fn(model: Decoder, batch: jax.Array) -> jax.Array:
 
 
 def train_step(model: Decoder, optimizer: nnx.Optimizer, batch: jax.Array) -> jax.Array:
-    loss, grads = nnx.value_and_grad(loss_fn)(model, batch)
+    loss, grads = jdml.value_and_grad(loss_fn)(model, batch)
     optimizer.update(model, grads)
     return loss
 
 
-def main(num_steps: int, mesh: dict[str, int], folder: str) -> None:
-    shapes, _ = nnx.eval_shape(create)
-    specs = infer_specs(lambda model, batch, key: loss_fn(model, batch), shapes, get_batch(0), mesh)
-    saver = Checkpointer(folder)
-    (model, optimizer), _, done = saver.restore(create, mesh=mesh, specs=specs, missing_ok=True)
-    train = jit_step(train_step, mesh, specs, donate_argnums=(0, 1))
+def main(num_steps: int, folder: str, mesh: dict[str, int] | None = None) -> None:
+    train = jdml.jit(train_step, mesh, donate_argnums=(0, 1))
+    saver = jdml.train.Checkpointer(folder)
+    (model, optimizer), _, done = train.restore(saver, create, get_batch(0))
     weights = jax.tree.leaves(nnx.state(model, nnx.Param))
     print(f"a device holds {sum(x.addressable_data(0).nbytes for x in weights)} bytes of weights")
     for step in range(done + 1, num_steps + 1):
