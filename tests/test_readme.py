@@ -77,7 +77,8 @@ def test_both_sides_of_its_diff_give_the_same_losses(capsys):
     for side, other in ("-+", "+-"):
         lines = [line[1:] for line in DIFF.splitlines() if not line.startswith(other)]
         model = run_program("\n".join([definitions, *lines]))["model"]
-        losses[side] = [float(line) for line in capsys.readouterr().out.splitlines()]
+        printed = capsys.readouterr().out.splitlines()
+        losses[side] = [float(line) for line in printed if not line.startswith("jdml:")]
     assert losses["-"][-1] < losses["-"][0] / 2
     # Sums in another order differ by 1e-7, which the steps of Adam magnify.
     np.testing.assert_allclose(losses["+"], losses["-"], rtol=1e-4)

@@ -10,15 +10,15 @@ from links import target_of, with_links
 from public import ROOT, anchors, docstring_of, origin, packages
 
 # Classes that a function returns; their constructors are not shown.
-RETURNED = {"TrainStep", "Init", "Pipeline", "DistillEnsemble"}
+RETURNED = {"TrainStep", "Init", "Pipeline", "DistillEnsemble", "CustomStep"}
 # The table that begins the reference.
 FIRST_CALLS = {
     "train a model on all devices": "Trainer",
     "load weights into a model": "load",
     "compress the gradients": "aggregate.mean_gradients communicate.codecs.int8",
     "exchange less often": "aggregate.average_params aggregate.consensus_admm",
-    "shard a loop of your own": "sharding.infer_specs sharding.jit_step",
-    "save and resume that loop": "train.Checkpointer",
+    "run your own training step on all devices": "jit value_and_grad grad",
+    "create, save and restore its state": "custom_step.CustomStep train.Checkpointer",
 }
 
 
