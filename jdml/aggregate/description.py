@@ -24,6 +24,9 @@ from jdml.communicate.summed_gradients import allow_invariant_inputs
 from jdml.communicate.wire import Wire
 from jdml.sharding.paths import path_str
 
+METHOD_SCOPE = "jdml.method"
+"""The named scope of each method's ``update`` inside :func:`providing_wire`."""
+
 
 class Resume(NamedTuple):
     """Information about a restored checkpoint, passed to :attr:`MethodDescription.convert`.
@@ -197,12 +200,14 @@ def described(
             updated.append(description)
         if (listener := _listener.get()) and listener.instead_of_update:
             return listener.instead_of_update(description, updates), state
-        if listener and listener.make_wire and extra.get("wire") is None:
-            extra["wire"] = listener.make_wire(MethodUpdate(updates, state))
+        make_wire = listener.make_wire if listener else None
+        if make_wire and extra.get("wire") is None:
+            extra["wire"] = make_wire(MethodUpdate(updates, state))
         is_in_jdml_step = extra.get("wire") is not None
         with (
             _explain_unbound_axis(description.name, "update"),
             allow_invariant_inputs() if is_in_jdml_step else contextlib.nullcontext(),
+            jax.named_scope(METHOD_SCOPE) if make_wire else contextlib.nullcontext(),
         ):
             return inner.update(updates, state, params, **extra)
 

@@ -18,7 +18,12 @@ import jax
 from jax.extend.core import JaxprEqn, Literal
 
 from jdml.custom_step.arguments import FlatStep, StepTrace
-from jdml.custom_step.batch_detection import BatchDetection, is_in_backward_pass, is_key_like
+from jdml.custom_step.batch_detection import (
+    BatchDetection,
+    is_in_backward_pass,
+    is_in_method,
+    is_key_like,
+)
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -118,9 +123,9 @@ class StepAnalysis:
 
     @functools.cached_property
     def outer_contractions(self) -> list[GraphNode]:
-        """The matmuls, convolutions and attention kernels outside of gradient calls."""
+        """The matmuls, convolutions and attention kernels outside of gradient calls and methods."""
         kinds = OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL
-        nodes = (x for x in self.graph.nodes if x.kind in kinds)
+        nodes = (x for x in self.graph.nodes if x.kind in kinds and not is_in_method(x))
         return [x for x in nodes if not any(_is_inside(x, call) for call in self._equations)]
 
     @functools.cached_property
@@ -209,6 +214,8 @@ class StepAnalysis:
         graph, contractions = self.graph, self._detection.contractions
         operands = [x for contraction in contractions for x in contraction.weights]
         kernels = graph.find_dependencies(x for x in operands if self._has_weight_dim(x))
+        tables = (x.operands.get(0) for x in graph.matmuls if x.kind == "lookup")
+        kernels |= {x for x in tables if x is not None and is_float(x)}
         used = graph.find_dependencies(x.activation for x in contractions)
         return {
             i

@@ -24,10 +24,17 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 
 
+@dataclasses.dataclass(frozen=True)
+class _Unhashed:
+    """A part of a cache key that is only compared, because hashing it in every call is slow."""
+
+    value: Any = dataclasses.field(hash=False)
+
+
 def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
     """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
     leaves, structure = jax.tree.flatten((call.variables, call.args))
-    return leaves, (call.graphdef, *call.modules, call.keywords, structure)
+    return leaves, (_Unhashed(call.graphdef), *call.modules, call.keywords, structure)
 
 
 def to_abstract(x: Any) -> jax.ShapeDtypeStruct:
@@ -81,6 +88,11 @@ class FlatStep:
         self.given_dims: dict[int, int | None] = {}
         donated = call.select_indices(options.donated, parameter_positions(function))
         trees = call.select_by_name(range(len(call.args)))
+        if refs := [path for path, x in leaves_with_paths(trees) if isinstance(x, jax.Ref)]:
+            raise ValueError(
+                f"{CALLER}: {refs[0]} is a jax.Ref, which cannot be moved to a planned layout. "
+                "Pass an array and return its new value, or use jdml.sharding.jit_step."
+            )
         if unknown := [name for name in options.argument_dims if name not in trees]:
             raise ValueError(
                 f"{CALLER}: sample_dims names {unknown[0]!r}, but the arguments are {list(trees)}. "

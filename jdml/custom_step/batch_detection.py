@@ -22,6 +22,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.dim_sources import DimSources
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
 from jdml.tracing.walk import get_name_stack
@@ -44,6 +45,11 @@ class BatchContraction(NamedTuple):
 def is_in_backward_pass(node: GraphNode) -> bool:
     """Checks whether JAX has generated an operation by transposing another."""
     return any("transpose(" in get_name_stack(x) for x in node.equations)
+
+
+def is_in_method(node: GraphNode) -> bool:
+    """Checks whether an operation belongs to a method of ``jdml.aggregate``, such as PowerSGD."""
+    return any(METHOD_SCOPE in get_name_stack(x) for x in node.equations)
 
 
 def is_key_like(x: GraphArray) -> bool:
@@ -116,6 +122,7 @@ class BatchDetection:
         # Lookups are left out, because a table may be a dataset as well as an embedding.
         ops = [x for x in graph.matmuls if x.kind != "lookup"]
         ops = [x for x in ops if not is_in_backward_pass(nodes[x.result])]
+        ops = [x for x in ops if not is_in_method(nodes[x.result])]
         # A group gains for each contraction that keeps it, and loses more if it is summed over.
         scores: collections.Counter[DimId] = collections.Counter()
         for op in ops:
@@ -198,7 +205,7 @@ class BatchDetection:
         # examples only if they come from no argument in another way.
         if roots.isdisjoint(of_arguments) and any(graph.sizes[x] > 1 for x in roots):
             return self._sources.follow(starts, with_gathers=True, skip=self._is_weight_dim)
-        return roots
+        return roots | (self._sources.find_gathered(roots) & self._sources.leading)
 
     def _is_weight_dim(self, dim: DimId) -> bool:
         return self._groups.group_by_dim[dim] in self.weight_groups

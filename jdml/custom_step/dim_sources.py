@@ -63,6 +63,10 @@ class DimSources:
             stack += new
         return reached
 
+    def find_gathered(self, roots: Collection[DimId]) -> set[DimId]:
+        """Returns the roots of the indices that select from ``roots``, such as a graph's edges."""
+        return {x for x, tables in self._gathered_from.items() if not tables.isdisjoint(roots)}
+
     def _visit(self, node: GraphNode) -> None:
         find_root = self._graph.find_root
         if node.name == "reshape":

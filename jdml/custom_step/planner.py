@@ -170,12 +170,27 @@ def _with_global_batch(
     paths = {i: step.infos[i].path for i in dims}
     batch, sample_dims = ({paths[i]: x[i] for i in dims} for x in (leaves, dims))
     shapes = global_shapes(batch, step.options.host_batch, sample_dims)
+    if any(shapes[paths[i]].shape != types[i].shape for i in dims):
+        _check_unambiguous(step, types, dims, "that the processes join")
     return [shapes[paths[i]] if i in dims else x for i, x in enumerate(types)]
+
+
+def _check_unambiguous(step: FlatStep, types: Types, dims: Mapping[int, int], use: str) -> None:
+    """Raises ``ValueError`` if inferred batch dims differ in size, since one may be a table's."""
+    inferred = (i for i in dims if i not in step.given_dims)
+    paths = {types[i].shape[dims[i]]: step.infos[i].path for i in inferred}
+    if len(paths) > 1:
+        sizes = abridged([f"{path} has {size}" for size, path in paths.items()], 3)
+        raise ValueError(
+            f"{CALLER}: the batch {use} is ambiguous, because its sizes differ ({sizes}). Specify "
+            "which arrays hold examples, as in sample_dims={'batch': 0, 'table': None}."
+        )
 
 
 def _check_worker_batch(
     step: FlatStep, types: Types, dims: Mapping[int, int], stacked: Collection[int], count: int
 ) -> None:
+    _check_unambiguous(step, types, dims, "that the workers divide")
     for i, dim in dims.items():
         if types[i].shape[dim] % count:
             raise IndivisibleBatchError(

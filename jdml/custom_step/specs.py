@@ -8,6 +8,7 @@
 6. the spec of a weight of the same shape, for a copy that this step does not update.
 """
 
+import collections
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -111,6 +112,9 @@ def _read_annotations(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P],
     if step.options.rules is not None:
         return _apply_rules(analysis, shapes, mesh), []
     annotated = named_leaves(step.structure.unflatten(shapes))
+    shapes_by_module = collections.defaultdict(list)
+    for leaf in annotated:
+        shapes_by_module[leaf.module].append(leaf.value.shape)
     trivial_axes = frozenset(axis for axis, size in mesh.shape.items() if size == 1)
     specs, unused = {}, set()
     for i, leaf in enumerate(annotated):
@@ -118,8 +122,7 @@ def _read_annotations(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P],
         if not leaf.names or (i not in analysis.weights and len(leaf.names) != leaf.value.ndim):
             continue
         path, shape = step.infos[i].path, leaf.value.shape
-        module = [x.value.shape for x in annotated if x.module == leaf.module]
-        names = align_names(path, shape, leaf.names, leaf.origin, module)
+        names = align_names(path, shape, leaf.names, leaf.origin, shapes_by_module[leaf.module])
         spec = _resolve_logical_names(names)
         named = {axis for entry in spec for axis in entry_to_axes(entry)}
         unknown = named - set(mesh.shape)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import jax
-from flax import nnx
 from jax.sharding import Mesh
 from rich.console import Console
 
@@ -165,7 +164,7 @@ class CustomStep:
             results = runner.run(runner.place(leaves, misplaced))
         variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
         if call.modules:
-            nnx.update(tuple(call.modules.values()), variables)
+            call.update_modules(variables)
         return runner.signature.layout.analysis.step.pure.assemble_result(call, outputs)
 
     @property

@@ -114,6 +114,22 @@ class CallArguments(NamedTuple):
         variables, args = jax.tree.map(to_shape, (self.variables, self.args))
         return self._replace(variables=variables, args=args)
 
+    def update_modules(self, variables: PyTree) -> None:
+        """Works like ``nnx.update`` on the NNX objects, but usually without traversing them again.
+
+        It relies on ``nnx.split`` returning the objects' own variables, and not copies.
+        """
+        pending = [(self.variables.raw_mapping, variables.raw_mapping)]
+        while pending:
+            old, new = pending.pop()
+            if isinstance(old, dict) and old.keys() == new.keys():
+                pending += [(x, new[key]) for key, x in old.items()]
+            elif isinstance(old, nnx.Variable) and type(new) is type(old):
+                old.update_from_state(new)
+            else:  # An array outside of a variable can only be replaced through its module.
+                nnx.update(tuple(self.modules.values()), variables)
+                return
+
     def check_not_deleted(self, caller: str = "jit_step") -> None:
         """Raises ``ValueError`` if an array was donated; unlike JAX's error, it names the array."""
         if any(map(is_deleted, jax.tree.leaves((self.variables, self.args)))):

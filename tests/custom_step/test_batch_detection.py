@@ -5,8 +5,10 @@ import jax.numpy as jnp
 import pytest
 
 import jdml
+from benchmarks.zoo import ZOO
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, flatten_call
+from jdml.sharding.samples import resolve_sample_dims
 from tests.custom_step.programs import mlp
 
 
@@ -63,20 +65,55 @@ CASES = {
 }
 
 
+def find_dims(loss_fn, kind, params, data):
+    """Returns the batch dim of each leaf, in a step with this kind of gradient."""
+
+    def step(params, data):
+        if kind == "forward":
+            return loss_fn(params, data)
+        grads = (jdml if kind == "jdml" else jax).grad(loss_fn)(params, data)
+        return jax.tree.map(jnp.subtract, params, grads)
+
+    jitted = jdml.jit(step)
+    call = jitted._plans.parse((params, data), {})
+    flat, leaves = FlatStep(step, jitted._options, call), flatten_call(call)[0]
+    dims = StepAnalysis(flat, flat.trace(leaves, None), {}).batch_dims
+    return [dims.get(i) for i in range(len(leaves))]
+
+
+KINDS = ["jdml", "jax", "forward"]
+
+
 @pytest.mark.quick("attention-jdml", "table-forward")
-@pytest.mark.parametrize("kind", ["jdml", "jax", "forward"])
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", CASES)
 def test_the_batch_dims_are_found(name, kind):
     model, data, expected = CASES[name]
+    dims = find_dims(lambda w, data: jnp.sum(model(w, *data) ** 2), kind, [X] * 3, data)
+    assert dims == [None] * 3 + expected
 
-    def step(w, data):
-        loss_fn = lambda w: jnp.sum(model(w, *data) ** 2)  # noqa: E731
-        if kind == "forward":
-            return loss_fn(w)
-        return jax.tree.map(jnp.subtract, w, (jdml if kind == "jdml" else jax).grad(loss_fn)(w))
 
-    jitted = jdml.jit(step)
-    call = jitted._plans.parse(([X] * 3, data), {})
-    flat = FlatStep(step, jitted._options, call)
-    dims = StepAnalysis(flat, flat.trace(flatten_call(call)[0], None), {}).batch_dims
-    assert [dims.get(i) for i in range(3 + len(data))] == [None] * 3 + expected
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("name", ZOO)
+def test_the_batches_of_the_zoo_are_found(name, kind):
+    model = ZOO[name]()
+    params = jax.eval_shape(model.create)
+    dims = find_dims(
+        lambda *xs: model.loss_fn(*xs, jax.random.key(0))[0], kind, params, model.batch
+    )
+    expected = resolve_sample_dims("zoo", model.batch, model.sample_dims)
+    assert dims == [None] * len(jax.tree.leaves(params)) + expected
+
+
+@pytest.mark.slow
+def test_workers_ask_if_a_table_could_be_part_of_the_batch():
+    def step(w, x, schedule):
+        order = jax.random.permutation(jax.random.key(0), len(x))
+        return mlp(w, x[order] * schedule[order, None])
+
+    arguments = lambda: [jnp.ones((8, 8))] * 2, X, floats(16)
+    with pytest.raises(ValueError, match=r"x has 8, schedule has 16.*sample_dims"):
+        jdml.jit(step, {"data": 2}, workers="data").abstract_state(*arguments)
+    named = jdml.jit(step, {"data": 2}, workers="data", sample_dims={"schedule": None})
+    assert named.abstract_state(*arguments)[0].shape == (2, 8, 8)
