@@ -166,20 +166,27 @@ def on_shards(
     specs = tuple(jax.tree_util.tree_map_with_path(spec_of, tree) for tree in trees)
     extra_specs = [PartitionSpec()] * len(extras)
     out_specs = (specs[0],) * num_outputs + (PartitionSpec(),) * num_whole
-    return map_over_other_axes(exchange, wire, (*specs, *extra_specs), out_specs)(*trees, *extras)
+    mapped = map_over_other_axes(exchange, wire, (*specs, *extra_specs), out_specs, len(extras))
+    return mapped(*trees, *extras)
 
 
 def map_over_other_axes(
-    function: Callable[..., PyTree], wire: Wire, in_specs: PyTree, out_specs: PyTree
+    function: Callable[..., PyTree],
+    wire: Wire,
+    in_specs: PyTree,
+    out_specs: PyTree,
+    num_shared: int = 0,
 ) -> Callable[..., PyTree]:
     """Returns ``function`` in a nested ``shard_map`` that makes the remaining axes manual.
 
     JAX's types are always checked inside, because codecs use them to keep replicated leaves apart
-    from shards. Around it they may not mention ``wire.unchecked_axes``.
+    from shards. Around it they may not mention ``wire.unchecked_axes``. The last ``num_shared``
+    arguments, such as a key or a round's number, stay invariant over those axes.
     """
 
     def with_worker_types(*args: PyTree) -> PyTree:
-        results = function(*mark_varying(args, wire.unchecked_axes))
+        count = len(args) - num_shared
+        results = function(*mark_varying(args[:count], wire.unchecked_axes), *args[count:])
         return jax.tree.map(lambda x: claim_equal(x, wire.unchecked_axes), results)
 
     return jax.shard_map(

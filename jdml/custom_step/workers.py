@@ -19,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodUpdate, providing_wire
+from jdml.aggregate.description import METHOD_SCOPE, MethodUpdate, providing_wire
 from jdml.communicate import Wire
 from jdml.communicate.wire import OneMessage
 from jdml.custom_step.analysis import StepAnalysis
@@ -27,7 +27,7 @@ from jdml.custom_step.layout import StepLayout
 from jdml.custom_step.options import CALLER
 from jdml.plan.step_plan import Decision
 from jdml.sharding.constrain import manual_axes, remove_spec_axes
-from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.samples import sample_spec
@@ -71,7 +71,7 @@ class WorkerMapping:
         """Returns the sharding of a leaf for all workers."""
         spec = remove_spec_axes(self.layout.specs[index], frozenset({WORKERS}))
         if index in self.stacked:
-            spec = P(WORKERS, *spec)
+            spec = P(WORKERS, *self._slice_specs.get(index, spec))
         elif (dim := self.split_dims.get(index)) is not None:
             spec = sample_spec(dim, (WORKERS, *entry_to_axes(spec[dim] if spec else None)))
         return NamedSharding(self.mesh.value, spec)
@@ -131,7 +131,7 @@ class WorkerMapping:
 
         def make_wire(call: MethodUpdate) -> Wire:
             updates = leaves_with_paths(call.updates)
-            specs = tuple((path, self._find_spec(path, x)) for path, x in updates)
+            specs = tuple((path, self._find_spec(path, [x.shape])) for path, x in updates)
             # The key must change in every update, and be equal on all workers.
             seeds = _get_method_counters(call.state) or counters or [_hash_updates(call.updates)]
             key = functools.reduce(jax.random.fold_in, seeds, jax.random.key(next(call_numbers)))
@@ -139,17 +139,35 @@ class WorkerMapping:
 
         return providing_wire(make_wire)
 
-    def _find_spec(self, path: str, update: jax.Array) -> P:
-        """Returns the spec of an update's weight; a wrong one only costs bytes."""
+    @functools.cached_property
+    def _slice_specs(self) -> dict[int, P]:
+        """Leaf index → its weight's spec, for a worker's slice as in ``parameter_server``."""
+        analysis, mesh = self.layout.analysis, self.mesh.value
+        weight_keys = {analysis.get_dims_key(analysis.leaves[i]) for i in analysis.weights}
+        count, specs = mesh.shape[WORKERS], {}
+        for i in set(self.stacked) - analysis.batch_dims.keys():
+            if analysis.get_dims_key(analysis.leaves[i]) in weight_keys:
+                continue
+            shape = analysis.leaves[i].shape
+            wholes = [(*shape[:d], n * count, *shape[d + 1 :]) for d, n in enumerate(shape)]
+            spec = self._find_spec(analysis.step.infos[i].path, [shape, *wholes])
+            sizes = zip(shape, spec, strict=False)
+            if any(spec) and all(n % count_shards(axes, mesh) == 0 for n, axes in sizes):
+                specs[i] = spec
+        return specs
+
+    def _find_spec(self, path: str, shapes: Collection[tuple[int, ...]]) -> P:
+        """Returns the spec of the weight with one of these shapes and the most similar path.
+
+        A wrong match only costs bytes.
+        """
         analysis = self.layout.analysis
 
         def count_common_suffix(index: int) -> int:
             keys = (reversed(x.split("/")) for x in (analysis.step.infos[index].path, path))
             return sum(itertools.takewhile(bool, map(str.__eq__, *keys)))
 
-        candidates = [
-            i for i in sorted(analysis.weights) if analysis.leaves[i].shape == update.shape
-        ]
+        candidates = [i for i in sorted(analysis.weights) if analysis.leaves[i].shape in shapes]
         if not candidates:
             return P()
         spec = self.layout.specs[max(candidates, key=count_common_suffix)]
@@ -170,10 +188,15 @@ def with_independent_draws(
     """Folds the worker's index into the keys of all draws, or of those with these shapes.
 
     The workers then use different dropout masks and noise, although they store the same keys.
+    Draws inside a method, such as PowerSGD's, must be equal on all workers, and are not changed.
     """
 
+    def is_skipped(equation: JaxprEqn) -> bool:
+        is_in_method = METHOD_SCOPE in str(equation.source_info.name_stack)
+        return is_in_method or get_op_kind(equation) is OpKind.SHARD_MAP
+
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-        is_draw = get_primitive_name(equation) in _DRAWS
+        is_draw = get_primitive_name(equation) in _DRAWS and not is_skipped(equation)
         if not is_draw or (shapes is not None and get_shape(equation.outvars[0]) not in shapes):
             return [equation]
 
@@ -184,7 +207,7 @@ def with_independent_draws(
 
         return trace_replacement(draw, equation)
 
-    return rewrite_jaxpr(jaxpr, replace, skip=lambda x: get_op_kind(x) is OpKind.SHARD_MAP)
+    return rewrite_jaxpr(jaxpr, replace, skip=is_skipped)
 
 
 def _get_method_counters(state: Any) -> list[jax.Array]:

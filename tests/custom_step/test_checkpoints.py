@@ -6,6 +6,7 @@ import optax
 import pytest
 from flax import nnx
 
+import jdml
 from jdml import aggregate
 from jdml.train import Checkpointer
 from tests.aggregate.methods import METHODS, admm, synchronous
@@ -179,6 +180,31 @@ def test_a_model_without_workers_gets_the_result_of_the_method(saver):
     model, line = restore(saver, (nnx.eval_shape(programs.NnxModel),))
     assert "result" in line
     assert_weights(model, [z[0] for z in matrices(optimizer.opt_state.z)], 0)
+
+
+def test_tied_weights_and_an_automatic_rho_on_an_explicit_mesh(saver):
+    def start_run(every):
+        tx = aggregate.consensus_admm(SGD, "data", every=every)
+
+        def create():
+            model = programs.NnxModel()
+            model.tied = model.first
+            return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+        step = jdml.jit(programs.with_nnx(tx)[1], workers="data")
+        return step, step.restore(saver, create, make_batch(0)).state
+
+    with jax.set_mesh(jax.make_mesh((4,), ("data",))):
+        step, state = start_run(2)
+        saver.save(3, train(step, state, range(3)))
+        rho, z = np.asarray(state[1].opt_state.rho[...])[0], matrices(step.consensus(state))[:2]
+    with jax.set_mesh(jax.make_mesh((2,), ("data",))):
+        step, (model, optimizer) = start_run(4)
+        assert model.tied is model.first
+        assert rho > 0
+        np.testing.assert_array_equal(optimizer.opt_state.rho[...], [rho / 2] * 2)
+        assert_weights(step.consensus((model, optimizer)), z, 1e-7)
+        step(model, optimizer, make_batch(3))
 
 
 def test_another_optimizer_is_refused(saver):

@@ -162,8 +162,10 @@ class WorkerChanges:
         shared = {path: arrays[path] for path, varies in by_path if path and not varies}
         values = arrays | _take_first_worker(shared)
         params, state = jax.tree.unflatten(structure, [x and values[x] for x, _ in by_path])
+        saved_workers, num_workers = self._counts
         resume = Resume(
-            *(self._counts if pair.saved else self._counts[1:] * 2),
+            saved_workers if pair.saved else num_workers,
+            num_workers,
             pair.saved.settings if pair.saved else None,
             fields_below(pair.current.path, self._wanted.keys() - self._saved.keys()),
             params,
