@@ -1,4 +1,4 @@
-"""The memory of Llama 3 8B on eight H100s, in a Trainer and under ``jax.jit``; needs no GPU.
+"""The memory of Llama 3 8B on eight H100s, with jdml and under ``jax.jit``; needs no GPU.
 
     make install-gpu
     .venv-3.13-gpu/bin/python -m benchmarks.memory --rows scan-default scan-hand_dots
@@ -24,6 +24,7 @@ os.environ["JAX_PLATFORMS"] = "cpu"
 import jax
 import optax
 import tyro
+from flax import nnx
 from rich.console import Console
 from rich.table import Table
 
@@ -53,13 +54,21 @@ TRAINERS: dict[str, dict[str, Any]] = {
     "mixed": {"remat": "full", "precision": "bfloat16"},
 }
 """All options that the Trainer of each way gets, apart from its devices."""
-WAYS = ("jit", "hand_none", "hand_dots", "hand_full", *TRAINERS)
+CUSTOM_STEPS = {"custom": (0, 1), "custom_undonated": ()}
+"""The ``donate_argnums`` of each way that uses ``jdml.jit``."""
+WAYS = ("jit", "hand_none", "hand_dots", "hand_full", *TRAINERS, *CUSTOM_STEPS)
 FORMS: tuple[Form, ...] = ("scan", "loop")
 ROWS = {f"{form}-{way}": (form, way) for form in FORMS for way in WAYS}
 
 
+def train_step(model: Llama, optimizer: nnx.Optimizer, batch: Any) -> jax.Array:
+    loss, grads = jdml.value_and_grad(padded_cross_entropy)(model, batch)
+    optimizer.update(model, grads)
+    return loss
+
+
 def lower(row: str, layers: int | None) -> jax.stages.Lowered:
-    """The lowered step of a row; a Trainer prints what it chooses."""
+    """The lowered step of a row; jdml prints what it chooses."""
     (form, way), devices = ROWS[row], gpu_devices("h100", NUM_GPUS)
     shape = LlamaShape(dtype="float32" if way in ("float32", "mixed") else "bfloat16")
     create = functools.partial(Llama, layers or 32, form, shape)
@@ -67,6 +76,11 @@ def lower(row: str, layers: int | None) -> jax.stages.Lowered:
         return jdml.Trainer(
             create, padded_cross_entropy, OPTIMIZER, BATCH, devices=devices, **TRAINERS[way]
         ).lower()
+    if way in CUSTOM_STEPS:
+        model = nnx.eval_shape(create)
+        optimizer = nnx.eval_shape(lambda: nnx.Optimizer(create(), OPTIMIZER, wrt=nnx.Param))
+        step = jdml.jit(train_step, devices=devices, donate_argnums=CUSTOM_STEPS[way])
+        return step.lower(model, optimizer, BATCH)
     mesh = jax.sharding.Mesh(devices, "fsdp")
     if way == "jit":
         return lower_with_jit(create, padded_cross_entropy, OPTIMIZER, BATCH, mesh)
@@ -98,7 +112,8 @@ def main(
         under ``jax.jit``. ``hand_none``, ``hand_dots`` and ``hand_full`` are edited by hand, and
         recompute nothing, all but matmuls, and everything. ``default`` is a Trainer without
         options, and ``full`` has ``remat="full"``. ``float32`` and ``mixed`` are ``full`` with a
-        model in float32, without and with ``precision``.
+        model in float32, without and with ``precision``. ``custom`` is a custom training step under
+        ``jdml.jit`` that donates its state, and ``custom_undonated`` does not donate it.
       layers: The number of layers, for a quicker run that is not kept; by default 32.
       picture: Draws the scanned rows to this file (.png).
     """

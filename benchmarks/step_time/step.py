@@ -30,15 +30,19 @@ from jdml.train import make_step
 NUM_DEVICES = 8
 
 
-def in_turns(contenders: dict[str, Callable[[], Any]], rounds: int) -> dict[str, list[float]]:
+def in_turns(
+    contenders: dict[str, Callable[[], Any]],
+    rounds: int,
+    clock: Callable[[], float] = time.perf_counter,
+) -> dict[str, list[float]]:
     """Seconds of each program; they alternate for ``rounds`` rounds."""
     times: dict[str, list[float]] = {name: [] for name in contenders}
     for number in range(rounds + 2):
         for name, run in contenders.items():
-            start = time.perf_counter()
+            start = clock()
             jax.block_until_ready(run())
             if number >= 2:  # the first two are for warm-up
-                times[name].append(time.perf_counter() - start)
+                times[name].append(clock() - start)
     return times
 
 
