@@ -1,4 +1,4 @@
-"""A ``Trainer`` of a small transformer, whose step is lowered for TPUs."""
+"""A small transformer, and a ``Trainer`` of it whose step is lowered for TPUs."""
 
 import jax
 from flax import nnx
@@ -8,6 +8,7 @@ import jdml
 from tests.tpu.lowering import kernels
 
 WIDTH, LAYERS, SEQ = 256, 2, 1280
+BATCH = jax.ShapeDtypeStruct((8, SEQ, WIDTH), "bfloat16")
 
 
 class Block(nnx.Module):
@@ -21,17 +22,18 @@ class Block(nnx.Module):
         return x + self.down(nnx.gelu(self.up(x)))
 
 
+def create_model():
+    rngs = nnx.Rngs(0)
+    return nnx.Sequential(*(Block(rngs) for _ in range(LAYERS)))
+
+
+def loss_fn(model, x):
+    return (model(x).astype("float32") ** 2).mean()
+
+
 def lower(optimizer, **options):
-    def create():
-        rngs = nnx.Rngs(0)
-        return nnx.Sequential(*(Block(rngs) for _ in range(LAYERS)))
-
-    def loss_fn(model, x):
-        return (model(x).astype("float32") ** 2).mean()
-
-    batch = jax.ShapeDtypeStruct((8, SEQ, WIDTH), "bfloat16")
     quiet = Console(quiet=True)
-    return jdml.Trainer(create, loss_fn, optimizer, batch, console=quiet, **options).lower()
+    return jdml.Trainer(create_model, loss_fn, optimizer, BATCH, console=quiet, **options).lower()
 
 
 def assert_rewritten(lowered, expected_kernels):

@@ -1,0 +1,55 @@
+"""A step under ``jdml.jit`` lowers for TPUs with fused attention, a codec and workers."""
+
+import optax
+import pytest
+from flax import nnx
+
+import jdml
+from jdml.aggregate import consensus_admm
+from jdml.communicate.codecs import int8
+from jdml.plan.memory import MeasuredMemory
+from tests.tpu.lowering import SPLASH
+from tests.tpu.transformer import BATCH, assert_rewritten, create_model, loss_fn
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("tpus", ["v6e"], indirect=True)]
+SGD = optax.sgd(0.1)
+
+
+@pytest.fixture(autouse=True)
+def every_step_fits(monkeypatch):
+    """``jdml.jit`` compiles a step to measure its memory, which would need libtpu."""
+    measure = "jdml.trainer.planning.memory.measure_memory"
+    monkeypatch.setattr(measure, lambda *_, **__: MeasuredMemory(1e6))
+
+
+def lower(tx, **options):
+    def create():
+        model = create_model()
+        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+    @jdml.jit(remat="full", **options)
+    def train_step(model, optimizer, x):
+        loss, grads = jdml.value_and_grad(loss_fn)(model, x)
+        optimizer.update(model, grads)
+        return loss
+
+    return train_step.lower(*train_step.abstract_state(create, BATCH), BATCH)
+
+
+def test_recomputed_blocks_with_fused_attention(tpus):
+    assert_rewritten(lower(SGD, mesh={"data": 2, "fsdp": 2, "model": 2}), SPLASH)
+
+
+@pytest.mark.parametrize("mesh", [{"data": 8}, {"data": 2, "fsdp": 4}], ids=["data", "fsdp"])
+def test_int8_uses_its_kernel_and_gathers_bytes(tpus, mesh):
+    lowered = lower(SGD, mesh=mesh, codec=int8())
+    assert_rewritten(lowered, {*SPLASH, "encode_blocks"})
+    lines = lowered.as_text().splitlines()
+    assert {"xui8>" in line for line in lines if "stablehlo.all_gather" in line} == {True}
+
+
+def test_workers_with_admm_and_fsdp(tpus):
+    tx = consensus_admm(SGD, "data", every=8)
+    lowered = lower(tx, mesh={"data": 2, "fsdp": 4}, workers="data")
+    assert_rewritten(lowered, SPLASH)
+    assert "stablehlo.all_reduce" in lowered.as_text()
