@@ -34,7 +34,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode
 from jdml.tracing.primitives import OpKind
 from jdml.tracing.trace import build_graph, mark_arguments
-from jdml.tracing.walk import describe_location, is_float
+from jdml.tracing.walk import describe_location, get_frames, is_float, is_user_file
 
 DimsKey = tuple[DimId | None, ...]
 """The representative of each dim of an array among the dims joined with it; None for size 1."""
@@ -50,7 +50,7 @@ class LossSite:
       weights: Position → dims key, for the differentiated operands and then the frozen weights.
       batch: Position → batch dim, for the operands with examples.
       batch_size: The number of examples, even if the loss draws all of them itself.
-      footprint: The bytes of the weights and of the contractions' results, to compare losses.
+      weight_bytes, activation_bytes: Rough sizes, which only serve to rank the losses.
       is_in_loop: Whether a call of the step may differentiate the loss several times.
     """
 
@@ -59,7 +59,8 @@ class LossSite:
     weights: dict[int, DimsKey]
     batch: dict[int, int]
     batch_size: int
-    footprint: int
+    weight_bytes: int
+    activation_bytes: int
     is_in_loop: bool
 
     @property
@@ -83,6 +84,7 @@ class StepAnalysis:
       params, weights: The indices of the leaves with these roles.
       batch_dims: Leaf index → batch dim, for the leaves of the batch.
       forwarded: Result index → leaf index, for the results that are unchanged leaves.
+      reused: The entries of ``forwarded`` for which the caller may get the leaf and not a copy.
       successors: Leaf index → the index of the result with its new value.
       calls: The site of each gradient call in program order; None if there is nothing to plan.
     """
@@ -98,6 +100,7 @@ class StepAnalysis:
             for j, x in enumerate(jaxpr.outvars)
             if not isinstance(x, Literal) and x in index_of
         }
+        self.reused = self._find_reused_leaves()
         self._equations = find_gradient_calls(trace.jaxpr)
         differentiated = self._find_trained_arrays()
         self.params = self._find_params(differentiated)
@@ -117,9 +120,9 @@ class StepAnalysis:
 
     @property
     def sites(self) -> list[LossSite]:
-        """The distinct losses to plan, starting with the one that needs the most memory."""
+        """The distinct losses to plan, starting with the one that reads the most weights."""
         distinct = dict.fromkeys(x for x in self.calls if x is not None)
-        return sorted(distinct, key=lambda x: -x.footprint)
+        return sorted(distinct, key=lambda x: (-x.weight_bytes, -x.activation_bytes))
 
     @functools.cached_property
     def outer_contractions(self) -> list[GraphNode]:
@@ -130,15 +133,33 @@ class StepAnalysis:
 
     @functools.cached_property
     def plain_gradient_lines(self) -> list[str]:
-        """The source lines of contractions that JAX has already differentiated."""
-        return list(
-            dict.fromkeys(x.line for x in self.outer_contractions if is_in_backward_pass(x))
-        )
+        """The source lines at which JAX has differentiated contractions directly."""
+        backward = filter(is_in_backward_pass, self.outer_contractions)
+        return list(dict.fromkeys(map(_locate_differentiation, backward)))
+
+    @property
+    def unplanned_lines(self) -> list[str]:
+        """The source lines of the gradient calls that have matmuls, but no site."""
+        calls = [x for x, site in zip(self._equations, self.calls, strict=True) if site is None]
+        nodes = [x for x in self.graph.nodes if x.kind in (OpKind.MATMUL, OpKind.CONVOLUTION)]
+        return [describe_location(x) for x in calls if any(_is_inside(node, x) for node in nodes)]
 
     @property
     def is_training(self) -> bool:
         """Whether the step computes a gradient, unlike an evaluation or a sampler."""
         return bool(self.calls or self.plain_gradient_lines)
+
+    def is_small(self, index: int) -> bool:
+        """Checks whether a leaf is a scalar or a single PRNG key."""
+        return self.leaves[index].size <= 2
+
+    def find_crossed_batches(self) -> list[int]:
+        """Returns leaves whose inferred batch dims meet in one array, as in pairwise distances."""
+        get_groups = self.graph.get_dim_groups().get_groups
+        inferred = (x for x in self.batch_dims.items() if x[0] not in self.step.given_dims)
+        leaves = {get_groups(self.leaves[i])[dim]: i for i, dim in inferred}
+        met = ({leaves[x] for x in get_groups(array) if x in leaves} for array in self.graph.arrays)
+        return next((sorted(x) for x in met if len(x) > 1), [])
 
     def get_dims_key(self, array: GraphArray) -> DimsKey:
         """Returns a key that is equal for arrays whose dims are joined."""
@@ -162,6 +183,17 @@ class StepAnalysis:
         batch = {leaves[i]: leaves[i].dims[dim] for i, dim in self.batch_dims.items()}
         mark_arguments(graph, [leaves[i] for i in weights], batch)
         return graph
+
+    def _find_reused_leaves(self) -> dict[int, int]:
+        """Selects unchanged NNX variables, and each donated leaf once.
+
+        Any other result is a copy, which must survive when a later step donates the original.
+        """
+        reused = {i: j for j, i in self.forwarded.items() if i == j < self.step.num_variables}
+        for j, i in self.forwarded.items():
+            if self.step.infos[i].is_donated:
+                reused.setdefault(i, j)
+        return {j: i for i, j in reused.items()}
 
     def _get_operands(self, call: JaxprEqn) -> dict[int, GraphArray]:
         """Returns position → array for the operands that the graph has; it omits constants."""
@@ -269,18 +301,21 @@ class StepAnalysis:
         batch = {i: dim for i, dim in dims.items() if dim is not None and i not in params}
         sizes = [operands[i].shape[dim] for i, dim in batch.items()]
         sizes = sizes or [self.graph.sizes[x.dim] for x in contractions]
-        if not sizes:
+        if not sizes or not all(sizes):
             return None
         weights = {
             i: self.get_dims_key(x)
             for i, x in operands.items()
             if i in params or (i not in batch and self._is_frozen_weight(x))
         }
-        footprint = sum(operands[i].num_bytes for i in weights)
-        footprint += sum(x.op.result.num_bytes * x.op.repeats for x in contractions)
+        weight_bytes = sum(operands[i].num_bytes for i in weights)
+        results = (x for node in self.graph.nodes if _is_inside(node, call) for x in node.results)
+        sized = [x.num_bytes for x in results if self._detection.find_dim(x) is not None]
+        repeats = max((x.op.repeats for x in contractions), default=1)
+        footprint = weight_bytes, sum(sized) * repeats
         is_in_loop = call not in self.trace.jaxpr.eqns
         line = describe_location(call)
-        return LossSite(loss, line, weights, batch, min(sizes), footprint, is_in_loop)
+        return LossSite(loss, line, weights, batch, min(sizes), *footprint, is_in_loop)
 
     def _is_frozen_weight(self, array: GraphArray) -> bool:
         is_weight = self._has_weight_dim(array) or array in self._weight_arrays
@@ -289,6 +324,18 @@ class StepAnalysis:
     @functools.cached_property
     def _weight_arrays(self) -> set[GraphArray]:
         return {self.leaves[i] for i in self.weights}
+
+
+def _locate_differentiation(node: GraphNode) -> str:
+    """Returns the line of the ``jax.grad`` or ``jax.vjp`` around an operation, or else its own."""
+    for equation in node.equations:
+        caller = ""
+        for frame in reversed(get_frames(equation)):  # from the outermost
+            if is_user_file(frame.file_name):
+                caller = f"{frame.file_name}:{frame.line_num}"
+            elif caller and frame.function_name in ("vjp", "_vjp"):
+                return caller
+    return node.line
 
 
 def _is_inside(node: GraphNode, call: JaxprEqn) -> bool:

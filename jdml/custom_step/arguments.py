@@ -5,10 +5,12 @@ The other modules refer to an array of the arguments by its index in this flat l
 
 import contextlib
 import dataclasses
+import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from flax import nnx
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
@@ -20,6 +22,7 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.sharding.constrain import call_in_mesh, no_mesh, use_rules
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
 from jdml.sharding.jit_function import PureStep
+from jdml.sharding.jit_leaves import is_static
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 
@@ -34,7 +37,8 @@ class _Unhashed:
 def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
     """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
     leaves, structure = jax.tree.flatten((call.variables, call.args))
-    return leaves, (_Unhashed(call.graphdef), *call.modules, call.keywords, structure)
+    context = jax.sharding.get_abstract_mesh()
+    return leaves, (_Unhashed(call.graphdef), context, *call.modules, call.keywords, structure)
 
 
 def to_abstract(x: Any) -> jax.ShapeDtypeStruct:
@@ -87,25 +91,17 @@ class FlatStep:
         self.infos: list[LeafInfo] = []
         self.given_dims: dict[int, int | None] = {}
         donated = call.select_indices(options.donated, parameter_positions(function))
-        trees = call.select_by_name(range(len(call.args)))
-        if refs := [path for path, x in leaves_with_paths(trees) if isinstance(x, jax.Ref)]:
-            raise ValueError(
-                f"{CALLER}: {refs[0]} is a jax.Ref, which cannot be moved to a planned layout. "
-                "Pass an array and return its new value, or use jdml.sharding.jit_step."
-            )
-        if unknown := [name for name in options.argument_dims if name not in trees]:
-            raise ValueError(
-                f"{CALLER}: sample_dims names {unknown[0]!r}, but the arguments are {list(trees)}. "
-                "Its keys are names of arguments, as in {'batch': {'frames': 1, 'priors': None}}."
-            )
-        for index in dict.fromkeys([*call.modules, *range(len(call.args))]):
+        check_arguments(call, options)
+        # An argument such as (model, key) has leaves in both parts.
+        parts = [(index, call.variables.get(n)) for n, index in enumerate(call.modules)]
+        for index, tree in (*parts, *enumerate(call.args)):
             name = call.names[index]
-            if name in options.argument_dims:
-                dims = resolve_sample_dims(CALLER, trees[name], options.argument_dims[name])
+            if name in options.argument_dims and jax.tree.leaves(tree):
+                dims = resolve_sample_dims(CALLER, tree, options.argument_dims[name])
                 self.given_dims.update(enumerate(dims, len(self.infos)))
-            nodes = jax.tree.leaves(trees[name], is_leaf=lambda x: isinstance(x, nnx.Param))
+            nodes = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, nnx.Param))
             is_param = [isinstance(x, nnx.Param) for x in nodes for _ in jax.tree.leaves(x)]
-            paths = [path for path, _ in leaves_with_paths({name: trees[name]})]
+            paths = [path for path, _ in leaves_with_paths({name: tree})]
             self.infos += [
                 LeafInfo(index, *x, index in donated) for x in zip(paths, is_param, strict=True)
             ]
@@ -132,6 +128,14 @@ class FlatStep:
         try:
             with context, recording(True):
                 return StepTrace(*trace(*leaves))
+        except TypeError as error:  # JAX names the arguments of `step` that it has traced.
+            if indices := re.findall(r"leaves\[(\d+)\]", str(error)):
+                error.add_note(
+                    f"{CALLER}: leaves[{indices[0]}] is {self.infos[int(indices[0])].path}. Python "
+                    "numbers and bools are traced, as by jax.jit, unless static_argnames lists "
+                    "them."
+                )
+            raise
         except (ValueError, NotImplementedError) as error:
             if not Failure.NEEDS_EXPLICIT_AXES.matches(error):
                 raise
@@ -140,3 +144,32 @@ class FlatStep:
                 "and reshard do, but the planner uses Auto axes. Replace these with "
                 "jax.lax.with_sharding_constraint, or use jdml.sharding.jit_step."
             ) from error
+
+
+def check_arguments(call: CallArguments, options: JitOptions) -> None:
+    """Raises ``ValueError`` for an argument that the step cannot take, and names it."""
+    if unknown := [name for name in options.argument_dims if name not in call.names]:
+        raise ValueError(
+            f"{CALLER}: sample_dims names {unknown[0]!r}, but the arguments are "
+            f"{list(call.names)}. "
+            "Its keys are names of arguments, as in {'batch': {'frames': 1, 'priors': None}}."
+        )
+    args = dict(zip(call.names, call.args, strict=True))
+    for tree in (call.select_by_name(call.modules), args):
+        for path, x in leaves_with_paths(tree, is_leaf=is_static):
+            if isinstance(x, jax.Ref):
+                raise ValueError(
+                    f"{CALLER}: {path} is a jax.Ref, which cannot be moved to a planned layout. "
+                    "Pass an array and return its new value, or use jdml.sharding.jit_step."
+                )
+            if isinstance(x, np.ndarray) and x.dtype.kind in "OSUMm":
+                raise ValueError(
+                    f"{CALLER}: {path} has the dtype {x.dtype}, but JAX takes only numbers; remove "
+                    "it."
+                ) from None
+            if is_static(x) and not isinstance(x.value, Hashable):
+                raise ValueError(
+                    f"{CALLER}: {path} is static, but a {type(x.value).__name__} can change "
+                    "without the step being traced again. Pass a hashable value, such as a frozen "
+                    "dataclass."
+                )

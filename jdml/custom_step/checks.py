@@ -2,15 +2,18 @@
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+import jax
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.tasks import make_site_task
 from jdml.plan.step_plan import Decision
 from jdml.runtime.warn import warn_once_per_job
@@ -20,13 +23,20 @@ from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.train.step.loss.exact_accumulation import plan_accumulation
+from jdml.trainer.arguments import check_keywords
 
 
-def check_loss_options(analysis: StepAnalysis) -> None:
-    """Raises ``ValueError`` for an option that needs a planned loss, if the step has none."""
+def check_loss_options(analysis: StepAnalysis, is_first: bool) -> None:
+    """Raises ``ValueError`` for an option that needs a planned loss, if the step has none.
+
+    A call without any gradient only warns, because a static flag may select an evaluation.
+    """
     names = analysis.step.options.loss_options
     names = [x for x in names if analysis.is_training or x != "precision"]
-    if names and not analysis.sites:
+    if names and not analysis.is_training:
+        if is_first:
+            warn_once_per_job(f"{CALLER}: {names[0]}= is unused in a call without a gradient.")
+    elif names and not analysis.sites:
         raise ValueError(
             f"{CALLER}: {names[0]}= applies to a loss on a batch that jdml.value_and_grad or "
             "jdml.grad differentiates, outside of vmap, shard_map and other gradients, but the "
@@ -34,7 +44,7 @@ def check_loss_options(analysis: StepAnalysis) -> None:
         )
     if names and (lines := analysis.plain_gradient_lines):
         warn_once_per_job(
-            f"{CALLER}: {names[0]}= does not apply to the gradient of {abridged(lines, 2)}, which "
+            f"{CALLER}: {names[0]}= does not apply to the gradient at {abridged(lines, 2)}, which "
             "JAX computes directly."
         )
 
@@ -47,7 +57,7 @@ def check_accumulation(
     Micro-batches do not change the result, so a later batch that they do not divide, such as the
     last of an epoch, gets its number from the planner.
     """
-    if options.accumulate == "auto" or options.accumulate == 1:
+    if options.accumulate == "auto" or options.accumulate == 1 or not analysis.sites:
         return options
     count, task = options.accumulate, make_site_task(analysis, analysis.sites[0], options)
     num_shards = count_shards(get_batch_axes(mesh.value), mesh.value) if mesh else 1
@@ -70,6 +80,19 @@ def check_accumulation(
     return options
 
 
+def describe_repeated_work(signature: ProgramSignature) -> str:
+    """Returns a message if the devices cannot share the batch, and otherwise ``""``."""
+    mesh = signature.mesh.value
+    num_shards = count_shards(get_batch_axes(mesh), mesh)
+    sizes = [signature.types[i].shape[dim] for i, dim in signature.batch_dims.items()]
+    if not sizes or any(size % num_shards == 0 for size in sizes):
+        return ""
+    return (
+        f"{num_shards} devices cannot share a batch of {sizes[0]}. The result is right, but they "
+        f"repeat each other's work; a multiple of {num_shards} examples avoids that"
+    )
+
+
 def warn_about_layout(signature: ProgramSignature) -> None:
     """Warns if the codec is unused, if devices repeat work, or if workers never communicate."""
     analysis, mesh = signature.layout.analysis, signature.mesh.value
@@ -78,19 +101,45 @@ def warn_about_layout(signature: ProgramSignature) -> None:
             f"{CALLER}: codec= is unused, because it compresses the all-reduce over {WORKERS!r}, "
             f"and the mesh is {dict(mesh.shape)}."
         )
-    num_shards = count_shards(get_batch_axes(mesh), mesh)
-    sizes = [signature.types[i].shape[dim] for i, dim in signature.batch_dims.items()]
-    if analysis.is_training and sizes and all(size % num_shards for size in sizes):
-        warn_once_per_job(
-            f"{CALLER}: {num_shards} devices cannot share a batch of {sizes[0]}. The result is "
-            f"right, but they repeat each other's work; use a multiple of {num_shards} examples."
-        )
+    if repeated := describe_repeated_work(signature):
+        warn_once_per_job(f"{CALLER}: {repeated}.")
     collectives = (x.equations[-1] for x in analysis.graph.nodes if x.kind is OpKind.COLLECTIVE)
     is_silent = not any(WORKERS in get_named_axes(x) for x in collectives)
-    if signature.workers and mesh.shape[WORKERS] > 1 and analysis.is_training and is_silent:
+    if signature.workers and mesh.shape[WORKERS] > 1 and is_silent:
         warn_once_per_job(
             f"{CALLER}: the workers never communicate, so each trains a separate model. Put a "
             "method of jdml.aggregate in the Optax chain, or leave out workers=."
+        )
+
+
+def find_worker_results(leaves: Sequence[Any]) -> set[int]:
+    """Returns the leaves that have one entry per position on ``data``, as results of workers do."""
+    shardings = {i: x for i, x in enumerate(map(get_mesh_sharding, leaves)) if x is not None}
+    return {
+        i
+        for i, x in shardings.items()
+        if x.spec[:1] == (WORKERS,) and leaves[i].shape[0] == x.mesh.shape[WORKERS] > 1
+    }
+
+
+def warn_of_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
+    """Warns if the first argument of a step without workers looks like a state with workers."""
+    first = {i for i, x in enumerate(step.infos) if x.argument == 0} - step.given_dims.keys()
+    if first and len(first) < len(leaves) and first <= find_worker_results(leaves):
+        warn_once_per_job(
+            f"{CALLER}: {step.infos[min(first)].path} seems to have a worker dim, but this step "
+            "has no workers=. To evaluate, pass the result of the training step's "
+            "consensus(state)."
+        )
+
+
+def check_no_worker_dim(step: FlatStep, suspects: Collection[int]) -> None:
+    """Raises ``ValueError`` for leaves with a worker dim that the step would not remove."""
+    if suspects:
+        raise ValueError(
+            f"{CALLER}: {step.infos[min(suspects)].path} has a worker dim, but is not part of the "
+            "state. Return everything that the workers update from the function that you pass to "
+            "init."
         )
 
 
@@ -105,6 +154,36 @@ def warn_of_unused_axes(program: CustomProgram) -> None:
                 f"{CALLER}: nothing is sharded over the mesh axis {axis!r}, so its "
                 f"{mesh.shape[axis]} devices do the same work. Give them to {WORKERS!r} or 'fsdp'."
             )
+
+
+def check_create(create: Any) -> None:
+    """Raises ``ValueError`` unless ``create`` is a function without required arguments."""
+    # Modules can be called too, but they have leaves of their own.
+    problem = f"is a {type(create).__name__}"
+    if callable(create) and jax.tree_util.all_leaves([create]):
+        try:
+            inspect.signature(create).bind()
+            return
+        except TypeError as error:
+            problem = f"is {error}"
+    raise ValueError(
+        f"{CALLER}: create {problem}; expected a function without arguments that returns the "
+        "state, such as lambda: create(key), or lambda: (model, optimizer)."
+    )
+
+
+def check_keywords_of_jit(unknown: Collection[str], known: Collection[str]) -> None:
+    """Raises ``TypeError`` for an unknown option, with advice for those of ``jax.jit``."""
+    shardings = "leave it out, because jdml chooses shardings, and arrays on a mesh keep theirs"
+    advice = {
+        "in_shardings": shardings,
+        "out_shardings": shardings,
+        "donate": "pass donate_argnums=",
+        "axis_name": "leave it and the step's pmean out, because the step gets the whole batch",
+    }
+    for name in advice.keys() & unknown:
+        raise TypeError(f"{CALLER} has no option {name}=; {advice[name]}.")
+    check_keywords(CALLER, unknown, known)
 
 
 def check_init_arguments(

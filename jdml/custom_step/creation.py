@@ -1,5 +1,6 @@
 """Creates the state of a custom step in shards."""
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -7,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from flax.errors import TraceContextError
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -20,7 +22,7 @@ from jdml.sharding.constrain import no_mesh
 from jdml.sharding.explicit import restore_axis_types
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, local_autotuning_options, sync_across_hosts
-from jdml.sharding.jit_arguments import CallArguments, unwrap_static
+from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import check_no_tracers
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
@@ -33,17 +35,15 @@ def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[[Sequence[A
 
     The arrays are in the order that they have among the leaves of a call.
     """
-    call = CallArguments.from_call(tuple(state), {}, {}, ())
+    call = CallArguments.from_call(tuple(state), {}, {}, (), by_node=True)
     check_no_tracers(call.graphdef)
     leaves, structure = jax.tree.flatten((call.variables, call.args))
     graphdef, positions = call.graphdef, list(call.modules)
 
     def rebuild(leaves: Sequence[Any]) -> tuple[Any, ...]:
-        variables, args = unwrap_static(jax.tree.unflatten(structure, leaves))
-        modules = (
-            dict(zip(positions, nnx.merge(graphdef, variables), strict=True)) if positions else {}
-        )
-        return tuple(modules.get(i, x) for i, x in enumerate(args))
+        variables, args = jax.tree.unflatten(structure, leaves)
+        modules = nnx.merge(graphdef, variables) if positions else ()
+        return tuple(join_arguments(dict(zip(positions, modules, strict=True)), args))
 
     return leaves, rebuild
 
@@ -75,6 +75,7 @@ class TracedState:
                 created = create()
             self.is_tuple = type(created) is tuple
             state = created if self.is_tuple else (created,)
+            _restore_eager_sharding(state)
             leaves, self.rebuild = flatten_state(state)
             self.methods = locate_methods(inits, state)
             self.inits = list(map(_without_arrays, inits))
@@ -184,6 +185,19 @@ class PlannedState(NamedTuple):
         names = {str(x.argument): x.path.partition("/")[0] for x in analysis.step.infos}
         state = WorkerState(self.signature.mesh.value, WORKERS, types, methods).move(names)
         return state, {path: index_of[id(x)] for path, x in state.types.items()}
+
+
+def _restore_eager_sharding(state: Sequence[Any]) -> None:
+    """Undoes the effect of ``no_mesh`` on NNX's metadata, which is part of the pytree structure.
+
+    Annotated variables keep it, because with eager sharding their copies would need a mesh.
+    """
+    for x in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, nnx.Variable)):
+        metadata = x.get_metadata() if isinstance(x, nnx.Variable) else {}
+        if metadata.get("eager_sharding") is False and "out_sharding" not in metadata:
+            # A variable from outside the trace cannot be changed, and keeps its setting.
+            with contextlib.suppress(TraceContextError):
+                x.set_metadata(eager_sharding=nnx.using_eager_sharding())
 
 
 def _without_arrays(init: MethodInit) -> MethodInit:

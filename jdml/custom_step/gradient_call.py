@@ -24,18 +24,26 @@ from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 FlatFunction = Callable[..., list[Any]]
 """A function from arrays to a list of arrays."""
 
-# The manual axes around the step that is being recorded, or None. It is part of JAX's cache keys.
+# The manual axes around the step that is being recorded, False inside one of its losses, or None
+# outside of any step. It is part of JAX's cache keys.
 _recorded_axes = jax.make_user_context(None)
 
 
 def recording(is_on: bool) -> contextlib.AbstractContextManager[None]:
     """Returns a context that turns the recording of gradient calls on or off."""
-    return _recorded_axes(manual_axes() if is_on else None)
+    if is_on:
+        return _recorded_axes(manual_axes())
+    return _recorded_axes(False if is_in_step() else None)
 
 
 def is_recording() -> bool:
     """Checks whether to emit gradient calls; never in a ``shard_map`` of the user's."""
     return bool(_recorded_axes.value == manual_axes())
+
+
+def is_in_step() -> bool:
+    """Checks whether ``jdml.jit`` is tracing the caller."""
+    return _recorded_axes.value is not None
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

@@ -14,6 +14,15 @@ from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording, recording
 from jdml.rewrite.calls import find_changed_variables
+from jdml.sharding.jit_leaves import (
+    find_changed_attributes,
+    hide_nodes,
+    is_node,
+    list_attributes,
+    list_nodes,
+    restore_leaves,
+    set_attributes,
+)
 from jdml.sharding.paths import holds_modules
 from jdml.tracing.call import replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
@@ -62,6 +71,7 @@ def value_and_grad(
                 result = jax.value_and_grad(loss, has_aux=True, allow_int=allow_int)(loss.params)
         (value, (aux, changed)), grads = result
         nnx.update(loss.nodes, changed)
+        set_attributes(loss.nodes, loss.new_attributes)
         grads = tuple(grads) if isinstance(argnums, Sequence) else grads[0]
         return ((value, aux) if has_aux else value), grads
 
@@ -91,6 +101,7 @@ class _PureLoss:
     Attributes:
       params: For each differentiated argument, a pytree with the structure of its gradient.
       nodes: The NNX objects among the arguments.
+      new_attributes: The plain attributes that the last call has set on its copies of them.
     """
 
     def __init__(
@@ -110,12 +121,13 @@ class _PureLoss:
                 f"{len(args)} positional arguments; pass the differentiated ones by position."
             )
         self._positions = [i % len(args) for i in positions]
+        seen: set[int] = set()
         self.params = [
-            _select_params(args[i], getattr(selector, "filter", nnx.Param))
+            _select_params(args[i], getattr(selector, "filter", nnx.Param), seen)
             for i, selector in zip(self._positions, selectors, strict=True)
         ]
         self.nodes = {
-            position: [x for x in jax.tree.leaves(value, is_leaf=_is_node) if _is_node(x)]
+            position: list_nodes(value)
             for position, value in enumerate(self._values)
             if holds_modules(value) or isinstance(value, nnx.Variable)
         }
@@ -124,12 +136,11 @@ class _PureLoss:
         # NNX lets only the trace that created a variable change it, so the loss gets copies.
         copies, values = nnx.merge(*nnx.split(self.nodes), copy=True), list(self._values)
         for position, nodes in copies.items():
-            leaves, structure = jax.tree.flatten(values[position], is_leaf=_is_node)
-            is_node = list(map(_is_node, leaves))
-            values[position] = jax.tree.unflatten(structure, replace_leaves(leaves, is_node, nodes))
+            slots = hide_nodes(values[position], self.nodes[position])
+            values[position] = restore_leaves(slots, nodes)
         for position, tree in zip(self._positions, params, strict=True):
             values[position] = _insert_params(values[position], tree, position in copies)
-        before = jax.tree.map(lambda x: x, nnx.state(copies))
+        before, attributes = jax.tree.map(lambda x: x, nnx.state(copies)), list_attributes(copies)
         num_positional = len(values) - len(self._keywords)
         kwargs = dict(zip(self._keywords, values[num_positional:], strict=True))
         result = self._fun(*values[:num_positional], **kwargs)
@@ -139,12 +150,9 @@ class _PureLoss:
                 f"jdml.value_and_grad: with has_aux={self._has_aux}, the function must return "
                 f"{expected}. Change has_aux, or what it returns."
             )
+        self.new_attributes = find_changed_attributes(attributes, copies)
         value, aux = result if self._has_aux else (result, None)
         return value, (aux, find_changed_variables(before, nnx.state(copies)))
-
-
-def _is_node(x: Any) -> bool:
-    return isinstance(x, nnx.Pytree | nnx.Variable)
 
 
 def _is_equinox_module(x: Any) -> bool:
@@ -152,17 +160,24 @@ def _is_equinox_module(x: Any) -> bool:
 
 
 def _is_model(x: Any) -> bool:
-    return _is_node(x) or _is_equinox_module(x)
+    return is_node(x) or _is_equinox_module(x)
 
 
-def _select_params(argument: PyTree, nnx_filter: Any) -> PyTree:
-    """Replaces each NNX or Equinox module in an argument with the part that gets a gradient."""
+def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
+    """Replaces each NNX or Equinox module in an argument with the part that gets a gradient.
+
+    ``seen`` collects the ids of the selected variables; a shared one belongs to its first module.
+    """
 
     def select(x: Any) -> PyTree:
         if _is_equinox_module(x):
             equinox = sys.modules["equinox"]
             return equinox.filter(x, equinox.is_inexact_array)
-        return nnx.state(x, nnx_filter) if isinstance(x, nnx.Pytree) else x
+        if not isinstance(x, nnx.Pytree):
+            return x
+        state = nnx.state(x, nnx.All(nnx_filter, lambda _, variable: id(variable) not in seen))
+        seen.update(map(id, list_nodes(state)))
+        return state
 
     return jax.tree.map(select, argument, is_leaf=_is_model)
 
@@ -173,7 +188,7 @@ def _insert_params(argument: PyTree, params: PyTree, has_copied_nodes: bool) -> 
     def insert(x: Any, selected: PyTree) -> Any:
         if _is_equinox_module(x):
             return sys.modules["equinox"].combine(selected, x)
-        if has_copied_nodes and _is_node(x):
+        if has_copied_nodes and is_node(x):
             nnx.update(x, selected)
             return x
         return selected

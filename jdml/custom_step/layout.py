@@ -1,6 +1,6 @@
 """The first phase of planning a custom step: its mesh, its specs, and the kernels of its losses.
 
-The loss that needs the most memory chooses the mesh, with the Trainer's planner. Nothing is
+The loss that reads the most weights chooses the mesh, with the Trainer's planner. Nothing is
 compiled. With workers, this module plans a single worker on that worker's devices.
 """
 
@@ -44,14 +44,14 @@ class PlannedLoss(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class StepLayout:
+class CustomStepLayout:
     """The placement of a step's arrays.
 
     Attributes:
       analysis: The roles of the leaves.
       mesh: The mesh.
       specs: The spec of each leaf.
-      losses: The planned losses, starting with the one that needs the most memory.
+      losses: The planned losses, in the order of ``analysis.sites``.
       notes: Messages on precision, kernels and annotations.
     """
 
@@ -100,7 +100,7 @@ def choose_step_layout(
     mesh: Decision[Mesh] | None,
     leaves: Sequence[Any],
     shardings: Sequence[NamedSharding | None],
-) -> StepLayout:
+) -> CustomStepLayout:
     """Plans each loss, and extends the specs of their weights to all leaves.
 
     Args:
@@ -138,15 +138,15 @@ def choose_step_layout(
         decision = dataclasses.replace(loss.plan.specs, value=final)
         return loss._replace(plan=dataclasses.replace(loss.plan, specs=decision))
 
-    return StepLayout(analysis, mesh, specs, list(map(with_final_specs, losses)), notes + unused)
+    return CustomStepLayout(
+        analysis, mesh, specs, list(map(with_final_specs, losses)), notes + unused
+    )
 
 
 def describe_donation(analysis: StepAnalysis) -> str:
     """Returns advice on the state that is not donated, or ``""`` if there is none."""
     infos = analysis.step.infos
-    copied = {
-        infos[i].argument for i in list_copied_leaves(analysis) if analysis.leaves[i].size > 2
-    }
+    copied = {infos[i].argument for i in list_copied_leaves(analysis) if not analysis.is_small(i)}
     positions = tuple(sorted(copied | {x.argument for x in infos if x.is_donated}))
     return f"donate_argnums={positions} saves a second copy of the state" if copied else ""
 

@@ -1,18 +1,19 @@
 """The second phase of planning a custom step: makes it fit in the memory of the devices.
 
 The Trainer's search proposes policies (micro-batches, remat and chunking) from the cost model of
-the largest loss. Each policy applies to all losses, and is measured by compiling the user's whole
-step.
+one loss: that with the most activations, and then the others if none fits. Each policy applies to
+all losses, and is measured by compiling the user's whole step.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Mesh
 
-from jdml.custom_step.layout import with_donation_advice
+from jdml.custom_step.layout import PlannedLoss, with_donation_advice
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.tasks import list_resident_leaves
@@ -42,7 +43,7 @@ class FittedProgram(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _Candidate(PlannedStep):
-    """The whole step under one memory policy. ``task`` and ``plan`` describe its largest loss."""
+    """The whole step under one memory policy. ``task`` and ``plan`` describe one of its losses."""
 
     program: CustomProgram
 
@@ -68,7 +69,7 @@ class _Candidate(PlannedStep):
         return _count_state_bytes(self.program.signature), gradient_bytes
 
     def get_split_report(self) -> CutReport | None:
-        report = self.program.gradients[0].split_report
+        report = next(x.split_report for x in self.program.gradients if x.task is self.task)
         return report if report and report.is_exact else None
 
 
@@ -108,16 +109,26 @@ def fit_in_memory(
         program.check_hosts()
         return FittedProgram(program, policy, ["the memory is not checked"])
     budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
-    try:
-        return _search(program, budget, log) if layout.losses else _measure(program, budget)
-    except StepTooLargeError as error:
-        raise with_donation_advice(error, layout.analysis) from None
+    losses = sorted(layout.losses, key=lambda x: -x.task.site.activation_bytes)
+    errors = []
+    searches = [functools.partial(_search, program, x, budget, log) for x in losses]
+    for search in searches or [functools.partial(_measure, program, budget)]:
+        try:
+            return search()
+        except StepTooLargeError as error:
+            errors.append(error)
+    if losses and (outer := layout.analysis.outer_contractions):
+        errors[0] = StepTooLargeError(
+            f"{errors[0]} Code outside of the losses, as at {outer[0].line}, runs on the whole "
+            "batch; move a teacher's or target's forward pass into the loss."
+        )
+    raise with_donation_advice(errors[0], layout.analysis)
 
 
 def _search(
-    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+    baseline: CustomProgram, loss: PlannedLoss, budget: MemoryBudget, log: Callable[[str], None]
 ) -> FittedProgram:
-    task, plan, costs = baseline.signature.layout.losses[0]
+    task, plan, costs = loss
     layout = plan_to_layout(plan)
     # `layout.samples` counts the shards of the batch. If it is replicated, they are left out.
     if task.batch_size % layout.samples:

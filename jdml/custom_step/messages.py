@@ -3,6 +3,7 @@
 import collections
 
 import jax
+from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml.custom_step.layout import describe_donation
@@ -13,7 +14,8 @@ from jdml.plan.compiler.program import count_device_bytes
 from jdml.runtime.wording import counted, format_bytes, without_defaults
 from jdml.sharding import Explanation
 from jdml.sharding.auto.explain import explain_graph
-from jdml.train.step.assembly import WORKERS
+from jdml.sharding.divisibility import count_shards
+from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.trainer.explain import Report, describe_compiler_options
 from jdml.trainer.plan_messages import describe_attention, describe_mesh, describe_rewrites
 
@@ -29,16 +31,17 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
     lines += layout.notes
-    if analysis.step.pure.sets_attributes:
+    if unplanned := analysis.unplanned_lines:
         lines.append(
-            "the step sets attributes of a module, as train() and eval() do; unlike under nnx.jit, "
-            "they hold only until it returns"
+            f"the loss at {abridged(unplanned, 2)} has no batch, or is differentiated with respect "
+            "to its examples, so it gets no rematerialization, gradient accumulation, precision "
+            "or codec"
         )
     if plain := analysis.plain_gradient_lines:
         lines.append(
-            f"JAX differentiates {abridged(plain, 2)} directly, so that code is sharded, but gets "
-            "no fused attention, rematerialization or gradient accumulation; these need "
-            "jdml.value_and_grad, outside of vmap and of other gradients"
+            f"the gradient at {abridged(plain, 2)} is sharded, but gets no fused attention, "
+            "rematerialization or gradient accumulation; these need jdml.value_and_grad, outside "
+            "of vmap and of other gradients"
         )
     copied = count_device_bytes(
         [signature.abstract_leaves[i] for i in list_copied_leaves(analysis)]
@@ -84,12 +87,27 @@ def explain(fitted: FittedProgram) -> Report:
         trained, total = (
             sum(x.size for x in jax.tree.leaves(x)) for x in (task.trained, task.params)
         )
-        lines.append(f"the loss at {task.site.line} trains {trained:,} of its {total:,} weights")
+        shards = counted(_count_batch_shards(task.batch_size, plan.mesh.value), "shard")
+        lines.append(
+            f"the loss at {task.site.line} trains {trained:,} of its {total:,} weights, on "
+            f"{task.site.batch_size:,} examples in {shards}"
+        )
         # The fused sites come first, and `describe_program` lists them.
         lines += describe_attention(plan)[len(plan.attention.value.report.replaced) :]
+    if signature.layout.losses:
+        lines.append(
+            "moments, averages and targets are sharded like their weights, and not listed"
+            if signature.layout.analysis.params
+            else "the step creates its own weights, so only its losses are planned and sharded"
+        )
     lines += describe_program(fitted)
     lines += describe_compiler_options(program.compiler_options, program.mesh)
     return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature))
+
+
+def _count_batch_shards(batch_size: int, mesh: Mesh) -> int:
+    count = count_shards(get_batch_axes(mesh), mesh)
+    return 1 if batch_size % count else count
 
 
 def _describe_batch(signature: ProgramSignature) -> str:
@@ -102,8 +120,13 @@ def _describe_batch(signature: ProgramSignature) -> str:
 
 
 def _explain_weights(signature: ProgramSignature) -> Explanation:
-    """Returns the table of specs, for the weights of all networks in the step."""
+    """Returns the table of specs, for the weights of all networks, but not their copies."""
     layout = signature.layout
-    analysis, weights = layout.analysis, sorted(layout.analysis.weights)
+    analysis = layout.analysis
+    keys = list(map(analysis.get_dims_key, analysis.leaves))
+    of_params = {keys[i] for i in analysis.params}
+    weights = [
+        i for i in sorted(analysis.weights) if i in analysis.params or keys[i] not in of_params
+    ]
     specs = collections.OrderedDict((analysis.step.infos[i].path, layout.specs[i]) for i in weights)
     return explain_graph(analysis.build_marked_graph(weights), specs, layout.mesh.value, specs)

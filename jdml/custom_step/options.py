@@ -33,7 +33,8 @@ class JitOptions(TrainerOptions):
 
     def __post_init__(self) -> None:
         if self.precision not in (None, "bfloat16"):
-            hint = "float16 needs a loss scale, which only the Trainer adds"
+            is_half = self.precision == "float16"
+            hint = "it needs a loss scale, which only the Trainer adds" if is_half else ""
             refuse(CALLER, "precision", self.precision, "'bfloat16' or None", hint)
         super().__post_init__()
         check_choice(CALLER, "workers", self.workers, (None, WORKERS))
@@ -63,6 +64,20 @@ class JitOptions(TrainerOptions):
     @property
     def allows_inexact_accumulation(self) -> bool:
         return False
+
+    @property
+    def has_plan_options(self) -> bool:
+        """Whether any option is given, except for static and donated arguments."""
+        given = (
+            self.mesh,
+            self.devices,
+            self.memory,
+            self.workers,
+            self.rules,
+            self.compiler_options,
+        )
+        defaults = self.fuse_attention and self.host_batch == "auto" and not self.argument_dims
+        return bool(self.loss_options) or any(x is not None for x in given) or not defaults
 
     @property
     def loss_options(self) -> list[str]:

@@ -17,7 +17,12 @@ from jdml.aggregate.description import providing_wire
 from jdml.communicate import Wire
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, to_abstract
-from jdml.custom_step.checks import check_accumulation, check_loss_options
+from jdml.custom_step.checks import (
+    check_accumulation,
+    check_loss_options,
+    check_no_worker_dim,
+    find_worker_results,
+)
 from jdml.custom_step.layout import choose_step_layout, find_state_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import ProgramSignature
@@ -45,16 +50,16 @@ def plan_step(
       step: The step.
       leaves: Its arguments in this process, as arrays or types.
       given: The user's mesh, if any.
-      previous: The mesh of the step's last plan, if any.
+      previous: The mesh of the step's last plan for training, if any.
     """
     types, options = list(map(to_abstract, leaves)), step.options
     known_dims = step.given_dims
     if _spans_processes(options, given):
-        dims = _find_batch_dims(step, types, given, {})
-        types = _with_global_batch(step, types, leaves, dims)
+        dims, crossed = _find_batch_dims(step, types, given, {})
+        types = _with_global_batch(step, types, leaves, dims, crossed)
         known_dims = {i: dims.get(i) for i in range(len(leaves))}
     analysis = _analyze(step, types, given, {}, known_dims)
-    check_loss_options(analysis)
+    check_loss_options(analysis, is_first=previous is None)
     mesh = given or find_state_mesh(analysis, leaves) or previous
     options = check_accumulation(analysis, options, mesh, is_first=previous is None)
     shardings = list(map(get_mesh_sharding, leaves))
@@ -87,9 +92,11 @@ def plan_workers(
     def unstack(types: Types) -> Types:
         return [x.update(shape=x.shape[1:]) if i in stacked else x for i, x in enumerate(types)]
 
-    dims = _find_batch_dims(step, unstack(types), given, axes, stacked)
+    dims, crossed = _find_batch_dims(step, unstack(types), given, axes, stacked)
+    check_no_worker_dim(step, find_worker_results(leaves) - {*stacked, *dims, *step.given_dims})
+    _check_unambiguous(step, types, dims, crossed, "that the workers divide")
     if _spans_processes(options, mesh):
-        types = _with_global_batch(step, types, leaves, dims)
+        types = _with_global_batch(step, types, leaves, dims, crossed)
     _check_worker_batch(step, types, dims, stacked, num_workers)
     shards = [
         split_batch_shapes(x, dims[i], num_workers) if i in dims else x
@@ -97,7 +104,7 @@ def plan_workers(
     ]
     known_dims = {i: dims.get(i) for i in range(len(leaves)) if i not in stacked}
     analysis = _analyze(step, shards, given, axes, known_dims)
-    check_loss_options(analysis)
+    check_loss_options(analysis, is_first)
     options = check_accumulation(analysis, options, one, is_first)
 
     def get_worker_sharding(index: int) -> NamedSharding | None:
@@ -140,12 +147,16 @@ def _find_batch_dims(
     mesh: Decision[Mesh] | None,
     axes: Mapping[str, int],
     state: Collection[int] = (),
-) -> dict[int, int]:
-    """Returns leaf index → batch dim, for a batch whose size is not yet the one that is traced."""
+) -> tuple[dict[int, int], list[int]]:
+    """Analyzes a step whose batch does not have its final size yet.
+
+    Returns:
+      Leaf index → batch dim, and the result of ``StepAnalysis.find_crossed_batches``.
+    """
+    dims: Mapping[int, int | None]
     try:
-        dims: Mapping[int, int | None] = _analyze(
-            step, types, mesh, axes, step.given_dims
-        ).batch_dims
+        analysis = _analyze(step, types, mesh, axes, step.given_dims)
+        dims, crossed = analysis.batch_dims, analysis.find_crossed_batches()
     except (TypeError, ValueError, AssertionError) as error:
         # The step may have its batch size in the code. Any other error recurs in the next trace.
         if not step.given_dims:
@@ -154,8 +165,8 @@ def _find_batch_dims(
                 "If the step needs another batch size, name the batch with sample_dims=."
             )
             raise
-        dims = step.given_dims
-    return {i: dim for i, dim in dims.items() if dim is not None and i not in state}
+        dims, crossed = step.given_dims, []
+    return {i: dim for i, dim in dims.items() if dim is not None and i not in state}, crossed
 
 
 def _spans_processes(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
@@ -164,33 +175,36 @@ def _spans_processes(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
 
 
 def _with_global_batch(
-    step: FlatStep, types: Types, leaves: Sequence[Any], dims: Mapping[int, int]
+    step: FlatStep, types: Types, leaves: Sequence[Any], dims: Mapping[int, int], crossed: list[int]
 ) -> Types:
     """Returns the types of the leaves after the batches of all processes have been joined."""
     paths = {i: step.infos[i].path for i in dims}
     batch, sample_dims = ({paths[i]: x[i] for i in dims} for x in (leaves, dims))
     shapes = global_shapes(batch, step.options.host_batch, sample_dims)
     if any(shapes[paths[i]].shape != types[i].shape for i in dims):
-        _check_unambiguous(step, types, dims, "that the processes join")
+        _check_unambiguous(step, types, dims, crossed, "that the processes join")
     return [shapes[paths[i]] if i in dims else x for i, x in enumerate(types)]
 
 
-def _check_unambiguous(step: FlatStep, types: Types, dims: Mapping[int, int], use: str) -> None:
-    """Raises ``ValueError`` if inferred batch dims differ in size, since one may be a table's."""
+def _check_unambiguous(
+    step: FlatStep, types: Types, dims: Mapping[int, int], crossed: list[int], use: str
+) -> None:
+    """Raises ``ValueError`` if an array with an inferred batch dim may be a shared table."""
     inferred = (i for i in dims if i not in step.given_dims)
     paths = {types[i].shape[dims[i]]: step.infos[i].path for i in inferred}
-    if len(paths) > 1:
-        sizes = abridged([f"{path} has {size}" for size, path in paths.items()], 3)
+    sizes = abridged([f"{path} has {size}" for size, path in paths.items()], 3)
+    names = " and ".join(step.infos[i].path for i in crossed)
+    reason = f"the step pairs all rows of {names}" if crossed else f"its sizes differ ({sizes})"
+    if crossed or len(paths) > 1:
         raise ValueError(
-            f"{CALLER}: the batch {use} is ambiguous, because its sizes differ ({sizes}). Specify "
-            "which arrays hold examples, as in sample_dims={'batch': 0, 'table': None}."
+            f"{CALLER}: the batch {use} is ambiguous, because {reason}. Specify which arrays hold "
+            "examples, as in sample_dims={'batch': 0, 'table': None}."
         )
 
 
 def _check_worker_batch(
     step: FlatStep, types: Types, dims: Mapping[int, int], stacked: Collection[int], count: int
 ) -> None:
-    _check_unambiguous(step, types, dims, "that the workers divide")
     for i, dim in dims.items():
         if types[i].shape[dim] % count:
             raise IndivisibleBatchError(

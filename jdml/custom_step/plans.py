@@ -2,6 +2,8 @@
 
 import collections
 import contextlib
+import dataclasses
+import itertools
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
@@ -12,7 +14,7 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml.custom_step import checks, messages
-from jdml.custom_step.arguments import FlatStep, flatten_call
+from jdml.custom_step.arguments import FlatStep, check_arguments, flatten_call
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.layout import find_given_mesh
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
@@ -29,6 +31,9 @@ from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.memory_errors import StepTooLargeError
 from jdml.trainer.planning.mesh import get_fixed_sizes
 
+_MANY_PLANS = 5
+"""The number of plans at which a message points out the recompilations."""
+
 
 class StepPlans:
     """The plans of one step. Every process must make the same calls.
@@ -43,6 +48,8 @@ class StepPlans:
         self._function, self._options, self._console = function, options, console
         self._parameters = parameter_positions(function)
         self.mesh: Decision[Mesh] | None = None
+        # Later plans keep this mesh. That of an evaluation may be too small for training.
+        self._training_mesh: Decision[Mesh] | None = None
         # Arguments of equal types have several runners if their state was sharded in several ways.
         self._runners: dict[Hashable, list[StepRunner]] = collections.defaultdict(list)
         self._newest: StepRunner | None = None
@@ -53,18 +60,25 @@ class StepPlans:
 
     def parse(self, args: Sequence[Any], kwargs: dict[str, Any]) -> CallArguments:
         """Splits the NNX objects and the static values off the arguments of a call."""
-        return CallArguments.from_call(tuple(args), kwargs, self._parameters, self._options.static)
+        return CallArguments.from_call(
+            tuple(args), kwargs, self._parameters, self._options.static, by_node=True
+        )
 
     def find_runner(
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
     ) -> tuple[StepRunner, list[int]]:
         """Returns the runner for a call, planned if necessary, and the leaves that it must move."""
-        runners = self._runners[structure, *map(_get_type, leaves)]
+        runners = self._get_runners(call, leaves, structure)
         for runner in runners:
             if runner.may_move(leaves, misplaced := runner.find_misplaced(leaves)):
                 return runner, misplaced
         self._newest = runner = StepRunner(self._plan(call, leaves), leaves)
         runners.insert(0, runner)
+        if len(self._runners) == _MANY_PLANS:
+            self.log(
+                f"the step has been compiled for {_MANY_PLANS} kinds of arguments; each new shape "
+                "and each new static value, such as a string in the batch, compiles it again"
+            )
         return runner, runner.find_misplaced(leaves)
 
     def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
@@ -77,7 +91,7 @@ class StepPlans:
                 is_training = runner.signature.layout.analysis.is_training
                 if is_training and fitted.policy not in self._policies:
                     self.log(*messages.describe_program(fitted))
-            self._policies.add(fitted.policy)
+                    self._policies.add(fitted.policy)
             runner.fitted = fitted
         return runner.fitted
 
@@ -116,20 +130,18 @@ class StepPlans:
         state = traced.rebuild(traced.types)
         checks.check_init_arguments(self._function, state, rest, kwargs)
         call = self.parse((*state, *rest), kwargs)
-        step, (leaves, structure) = (
-            FlatStep(self._function, self._options, call),
-            flatten_call(call),
-        )
+        step = self._make_step(call)
+        leaves, structure = flatten_call(call)
         indices = [i for i, x in enumerate(step.infos) if x.argument < len(state)]
         if num_workers is None:
-            signature = plan_step(step, leaves, find_given_mesh(self._options), self.mesh)
+            signature = plan_step(step, leaves, find_given_mesh(self._options), self._training_mesh)
         else:
             signature = plan_workers(step, leaves, set(indices), num_workers, mesh, not self.mesh)
             self._stacked_shapes = {step.infos[i].path: leaves[i].shape for i in indices}
         self._adopt(signature)
         self.log(*(line for x in traced.methods for line in x.description.notes))
         self._newest = StepRunner(signature, leaves)
-        self._runners[structure, *map(_get_type, leaves)].insert(0, self._newest)
+        self._get_runners(call, leaves, structure).insert(0, self._newest)
         return PlannedState(traced, signature, indices)
 
     def _list_worker_counts(self, mesh: Decision[Mesh] | None) -> Sequence[int | None]:
@@ -147,23 +159,47 @@ class StepPlans:
     @collecting_rarely()
     def _plan(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
         initialize()
-        step = FlatStep(self._function, self._options, call)
+        step = self._make_step(call)
         if not self._options.workers:
-            return self._adopt(plan_step(step, leaves, find_given_mesh(self._options), self.mesh))
+            checks.warn_of_worker_state(step, leaves)
+            given = find_given_mesh(self._options)
+            return self._adopt(plan_step(step, leaves, given, self._training_mesh))
         shapes = self._stacked_shapes
         stacked = {i for i, x in enumerate(step.infos) if shapes.get(x.path) == np.shape(leaves[i])}
         if self.mesh is None or len(stacked) < len(shapes):
             raise ValueError(
                 f"{CALLER}: with workers=, each worker needs its own copy of the state. Create it "
-                "with state = step.init(create, batch), and pass that state, not its consensus."
+                "with state = step.init(create, batch), and pass that state, not its consensus. "
+                "If another step has created it, call this step's abstract_state(create, batch) "
+                "first."
             )
         count = self.mesh.value.shape[WORKERS]
         return self._adopt(plan_workers(step, leaves, stacked, count, self.mesh, is_first=False))
 
+    def _get_runners(
+        self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
+    ) -> list[StepRunner]:
+        try:
+            return self._runners[structure, *map(_get_type, leaves)]
+        except TypeError:
+            check_arguments(call, self._options)
+            raise
+
+    def _make_step(self, call: CallArguments) -> FlatStep:
+        """Returns the step for a call. Once batches have been local, they are so for all shapes."""
+        options, runners = self._options, itertools.chain(*self._runners.values())
+        if any(x.has_local_batches for x in runners):
+            options = dataclasses.replace(options, host_batch="local")
+        return FlatStep(self._function, options, call)
+
     def _adopt(self, signature: ProgramSignature) -> ProgramSignature:
         """Reports a new plan, and remembers its mesh."""
-        if self.mesh is None:
-            checks.warn_about_layout(signature)
+        if signature.layout.analysis.is_training:
+            if self._training_mesh is None:
+                checks.warn_about_layout(signature)
+            elif repeated := checks.describe_repeated_work(signature):
+                self.log(repeated)
+            self._training_mesh = signature.mesh
         mesh_line, *lines = messages.describe_layout(signature)
         # An evaluation has nothing to say about the mesh that the training step has chosen.
         is_chosen = signature.layout.analysis.is_training or signature.mesh.chosen_by == "jdml"

@@ -24,7 +24,7 @@ from jdml.custom_step.gradient_call import (
     find_gradient_calls,
     replace_gradient_calls,
 )
-from jdml.custom_step.layout import StepLayout
+from jdml.custom_step.layout import CustomStepLayout
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.sharded_gradient import ShardedGradient
 from jdml.custom_step.tasks import list_updated_leaves
@@ -56,7 +56,7 @@ class ProgramSignature:
       sets_mesh: Whether the model is traced with a current mesh, for its own constraints.
     """
 
-    layout: StepLayout
+    layout: CustomStepLayout
     types: Sequence[jax.ShapeDtypeStruct]
     workers: WorkerMapping | None
     sets_mesh: bool
@@ -97,13 +97,13 @@ class ProgramSignature:
 
     @functools.cached_property
     def result_shardings(self) -> dict[int, NamedSharding | None]:
-        """Result index → sharding, or None if XLA chooses. Unchanged leaves are not returned."""
+        """Result index → sharding, or None if XLA chooses. Reused leaves are not returned."""
         analysis = self.layout.analysis
         of_state = {
             j: self.shardings[i] for i, j in analysis.successors.items() if self._keeps_type(i)
         }
         results = range(len(analysis.graph.results))
-        return {j: of_state.get(j) for j in results if j not in analysis.forwarded}
+        return {j: of_state.get(j) for j in results if j not in analysis.reused}
 
     def group_leaves(self, leaves: Sequence[Any]) -> tuple[list[Any], list[Any]]:
         """Returns the program's two arguments: the donated leaves, and the others."""
@@ -195,7 +195,7 @@ class CustomProgram:
         planned = self._match_losses(jaxpr)
         jaxpr = replace_gradient_calls(jaxpr, lambda x: None if x in planned else x.differentiate)
         if workers:
-            jaxpr = with_independent_draws(jaxpr, find_per_example_draws(analysis))
+            jaxpr = with_independent_draws(jaxpr, find_per_example_draws(analysis, in_loss=False))
         traced = trace_call(functools.partial(self._evaluate_on_mesh, jaxpr), leaves)
         jaxpr = replace_gradient_calls(traced.jaxpr, planned.get)
         results = traced.rebuild(evaluate(jaxpr, traced.inputs))
@@ -217,14 +217,12 @@ class CustomProgram:
         by_site = {x.task.site: x for x in self.gradients}
         planned: dict[TracedLoss, FlatFunction] = {}
         for call, site in zip(find_gradient_calls(jaxpr), self._analysis.calls, strict=True):
-            loss = call.params["loss"]
+            loss = rewritten = call.params["loss"]
+            if self.signature.workers:
+                shapes = find_per_example_draws(self._analysis, in_loss=True)
+                rewritten = TracedLoss(with_independent_draws(loss.jaxpr, shapes), loss.num_params)
             if site is not None:
-                forward = (
-                    with_independent_draws(loss.jaxpr) if self.signature.workers else loss.jaxpr
-                )
-                planned[loss] = functools.partial(
-                    by_site[site], TracedLoss(forward, loss.num_params)
-                )
+                planned[loss] = functools.partial(by_site[site], rewritten)
         return planned
 
     def _evaluate_on_mesh(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:

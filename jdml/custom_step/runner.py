@@ -46,10 +46,12 @@ class StepRunner:
         self._read_only = analysis.weights - analysis.successors.keys()
         # Simulated CPU devices can deadlock if several steps with collectives are queued.
         self._limits_queue = platform(mesh) == "cpu" and mesh.size > 1
+        sizes = [analysis.graph.results[j].size for j in signature.result_shardings]
+        self._smallest_result = min(range(len(sizes)), key=lambda i: (sizes[i], -i), default=0)
         self._last_result: jax.Array | None = None
         # Each process may pass its own data, but must have the same state.
         infos = analysis.step.infos
-        updated = {i for i in analysis.successors if analysis.leaves[i].size > 2}
+        updated = {i for i in analysis.successors if not analysis.is_small(i)}
         models = {infos[i].argument for i in (analysis.weights | updated) - self._batch_dims.keys()}
         self._data = [
             i for i, x in enumerate(infos) if i in self._batch_dims or x.argument not in models
@@ -58,6 +60,11 @@ class StepRunner:
         dims = list(map(self._batch_dims.get, self._data))
         host_batch = analysis.step.options.host_batch
         self._placer = BatchPlacer(CALLER, mesh, get_batch_axes(mesh), host_batch, lambda _: dims)
+
+    @property
+    def has_local_batches(self) -> bool:
+        """Whether the processes have been seen to pass different examples."""
+        return self._placer.is_local
 
     def find_misplaced(self, leaves: Sequence[Any]) -> list[int]:
         """Returns the indices of the leaves that do not have the program's shardings."""
@@ -128,7 +135,7 @@ class StepRunner:
             self._last_result.block_until_ready()
         computed = program.jitted(*signature.group_leaves(leaves))
         if self._limits_queue and computed:
-            self._last_result = computed[-1]
+            self._last_result = computed[self._smallest_result]
         results = dict(zip(signature.result_shardings, computed, strict=True))
-        results.update((j, leaves[i]) for j, i in self._analysis.forwarded.items())
+        results.update((j, leaves[i]) for j, i in self._analysis.reused.items())
         return self._result_structure.unflatten([results[j] for j in range(len(results))])

@@ -12,7 +12,7 @@ whole batch.
 """
 
 import functools
-import math
+import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -104,9 +104,7 @@ class ShardedGradient:
         if self.uses_codec:
             result = call_for_partial_gradients(function, (weights, shared), batch, axes, mesh)
             (outputs,), sizes = result.others, [x.size for x in result.partials]
-            self.exact_share = sum(map(math.prod, zip(sizes, result.is_exact, strict=True))) / sum(
-                sizes
-            )
+            self.exact_share = sum(itertools.compress(sizes, result.is_exact)) / sum(sizes)
             grads = self._all_reduce(result.partials, outputs[0])
         elif axes:
             grads, outputs = call_with_deferred_reductions(

@@ -2,8 +2,10 @@
 
 import contextlib
 import functools
+import inspect
+import types
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, Never
 
 import jax
 from jax.sharding import Mesh
@@ -13,11 +15,11 @@ from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
-from jdml.custom_step import messages
+from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.consensus import WorkerConsensus
 from jdml.custom_step.creation import PlannedState
-from jdml.custom_step.gradient_call import is_recording
+from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.memory import FittedProgram, check_state_fits
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
@@ -25,6 +27,7 @@ from jdml.plan.traced.case import Remat
 from jdml.sharding import Rules, explicit
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import check_donated, is_deleted
+from jdml.sharding.jit_leaves import set_attributes
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.trainer.explain import Report
 from jdml.trainer.options import MeshSizes, get_dtype_name
@@ -51,6 +54,7 @@ def jit(
     donate_argnames: str | Sequence[str] = (),
     compiler_options: dict[str, Any] | None = None,
     console: Console | None = None,
+    **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
 
@@ -77,7 +81,8 @@ def jit(
       mesh: The sizes of the axes ``data``, ``fsdp``, ``model`` and ``seq`` as for the Trainer, or a
         ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the state, or else is planned.
       devices: The devices to use, by default all. For ``lower`` they need not be attached.
-      memory: The bytes that a step may use on a device; ``math.inf`` turns the check off.
+      memory: The bytes that a step may use on a device. ``math.inf`` turns planning off, and so
+        needs ``mesh`` and excludes rematerialization.
       remat: ``"auto"`` recomputes as little as fits; or ``"none"``, ``"dots"`` or ``"full"``.
       accumulate: The number of micro-batches of each loss. They give the whole batch's result.
       precision: ``"bfloat16"`` for the matmuls and convolutions of the losses, or for all of those
@@ -101,6 +106,7 @@ def jit(
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
     """
+    checks.check_keywords_of_jit(unknown, inspect.signature(jit).parameters)
     options = JitOptions(
         mesh=mesh,
         devices=devices,
@@ -143,11 +149,13 @@ class CustomStep:
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
-        return self if instance is None else functools.partial(self, instance)
+        return self if instance is None else types.MethodType(self, instance)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not is_outside_of_traces():
             return self._call_in_trace(args, kwargs)
+        if jax.config.jax_disable_jit and not self._options.workers:
+            return self._function(*args, **kwargs)
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
@@ -163,9 +171,11 @@ class CustomStep:
             self._plans.fit(runner, leaves)
             results = runner.run(runner.place(leaves, misplaced))
         variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
+        pure = runner.signature.layout.analysis.step.pure
         if call.modules:
             call.update_modules(variables)
-        return runner.signature.layout.analysis.step.pure.assemble_result(call, outputs)
+            set_attributes(tuple(call.modules.values()), pure.new_attributes)
+        return pure.assemble_result(call, outputs)
 
     @property
     def mesh(self) -> Mesh | None:
@@ -244,12 +254,7 @@ class CustomStep:
     def _plan_state(
         self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
     ) -> PlannedState:
-        # Modules can be called too, but they have leaves of their own.
-        if not callable(create) or not jax.tree_util.all_leaves([create]):
-            raise ValueError(
-                f"{CALLER}: create is a {type(create).__name__}; expected a function without "
-                "arguments that returns the state, such as lambda: (model, optimizer)."
-            )
+        checks.check_create(create)
         with _on_auto_axes():
             planned = self._plans.plan_state(create, rest, kwargs)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
@@ -260,14 +265,16 @@ class CustomStep:
         return planned.assemble(planned.create())
 
     def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Inlines the step into an enclosing ``jdml.jit``, whose plan then applies."""
-        options = self._options
-        if not is_recording() or options.loss_options or options.mesh or options.workers:
+        """Inlines the step. Only the plan of an enclosing ``jdml.jit`` then applies."""
+        name = getattr(self, "__name__", "the step")
+        problem = f"{name} is called inside a JAX transformation, such as jit, vmap or scan"
+        if self._options.has_plan_options:
             raise ValueError(
-                f"{CALLER}: the step was called inside a JAX transformation, such as jit or scan, "
-                f"but it plans a whole program. Apply {CALLER} and its options only to the "
+                f"{CALLER}: {problem}, where its options cannot apply. Pass them only to the "
                 "outermost function; jdml.value_and_grad works anywhere below it."
             )
+        if not is_in_step():
+            self._plans.log(f"{problem}, so it is not planned; wrap the outermost one in {CALLER}")
         return self._function(*args, **kwargs)
 
 

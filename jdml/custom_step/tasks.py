@@ -94,9 +94,9 @@ def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
 
 def list_updated_leaves(analysis: StepAnalysis) -> list[int]:
     """Returns the leaves whose memory the step could reuse for their new values."""
-    forwarded = set(analysis.forwarded.values())
+    reused = set(analysis.reused.values())
     pairs = analysis.successors.items()
-    return sorted(i for i, j in pairs if i not in forwarded and j not in analysis.forwarded)
+    return sorted(i for i, j in pairs if i not in reused and j not in analysis.reused)
 
 
 def list_copied_leaves(analysis: StepAnalysis) -> list[int]:

@@ -23,7 +23,7 @@ from jdml.aggregate.description import METHOD_SCOPE, MethodUpdate, providing_wir
 from jdml.communicate import Wire
 from jdml.communicate.wire import OneMessage
 from jdml.custom_step.analysis import StepAnalysis
-from jdml.custom_step.layout import StepLayout
+from jdml.custom_step.layout import CustomStepLayout
 from jdml.custom_step.options import CALLER
 from jdml.plan.step_plan import Decision
 from jdml.sharding.constrain import manual_axes, remove_spec_axes
@@ -63,7 +63,7 @@ class WorkerMapping:
     """
 
     mesh: Decision[Mesh]
-    layout: StepLayout
+    layout: CustomStepLayout
     stacked: Collection[int]
     split_dims: Mapping[int, int]
 
@@ -174,18 +174,20 @@ class WorkerMapping:
         return remove_spec_axes(spec, frozenset({WORKERS}))
 
 
-def find_per_example_draws(analysis: StepAnalysis) -> set[tuple[int, ...]]:
-    """Returns the shapes of the random arrays that have a batch dim, and no weight's shape."""
+def find_per_example_draws(analysis: StepAnalysis, in_loss: bool) -> set[tuple[int, ...]]:
+    """Returns the shapes of the random arrays with a batch dim.
+
+    Outside of the losses, a weight's shape is left out: the optimizer may draw noise of that shape,
+    which must be equal on all workers.
+    """
     draws = [x.results[0] for x in analysis.graph.nodes if x.name in _DRAWS]
     pairs = zip(draws, analysis.find_batch_dims(draws), strict=True)
     shapes = {x.shape for x, dim in pairs if dim is not None}
-    return shapes - {analysis.leaves[i].shape for i in analysis.weights}
+    return shapes if in_loss else shapes - {analysis.leaves[i].shape for i in analysis.weights}
 
 
-def with_independent_draws(
-    jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...]] | None = None
-) -> ClosedJaxpr:
-    """Folds the worker's index into the keys of all draws, or of those with these shapes.
+def with_independent_draws(jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...]]) -> ClosedJaxpr:
+    """Folds the worker's index into the keys of the draws with these shapes.
 
     The workers then use different dropout masks and noise, although they store the same keys.
     Draws inside a method, such as PowerSGD's, must be equal on all workers, and are not changed.
@@ -197,7 +199,7 @@ def with_independent_draws(
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         is_draw = get_primitive_name(equation) in _DRAWS and not is_skipped(equation)
-        if not is_draw or (shapes is not None and get_shape(equation.outvars[0]) not in shapes):
+        if not is_draw or get_shape(equation.outvars[0]) not in shapes:
             return [equation]
 
         def draw(keys: jax.Array, *others: Any) -> jax.Array:

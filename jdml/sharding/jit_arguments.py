@@ -10,10 +10,7 @@ heuristics here use pytree structures and shapes to distinguish:
 - static values, which JAX cannot trace.
 """
 
-import dataclasses
 import inspect
-import numbers
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -26,6 +23,14 @@ from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.host_arrays import is_on_mesh
+from jdml.sharding.jit_leaves import (
+    StaticLeaf,
+    hide_nodes,
+    is_node,
+    list_nodes,
+    restore_leaves,
+    wrap_static,
+)
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.sharding.specs import holds_optimizer
@@ -57,20 +62,25 @@ class CallArguments(NamedTuple):
         kwargs: dict[str, Any],
         parameters: dict[str, int],
         static: Collection[int | str],
+        by_node: bool = False,
     ) -> "CallArguments":
         """Splits off the NNX objects and wraps the static values of a call.
 
         ``parameters`` comes from :func:`parameter_positions`. ``static`` holds the positions and
-        names of the static arguments.
+        names of the static arguments. With ``by_node``, the other leaves of a container of NNX
+        objects, such as ``(model, key)``, stay in ``args`` instead of becoming part of the graph.
         """
         unnamed = (f"args[{i}]" for i in range(len(parameters), len(args)))
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
         modules, others = {}, []
         for i, (name, x) in enumerate(zip(names, (*args, *kwargs.values()), strict=True)):
             if _is_selected(static, i, name, len(args), parameters):
-                x = _StaticLeaf(x)
-            elif holds_modules(x) or isinstance(x, nnx.Variable):
+                x = StaticLeaf(x)
+            elif is_node(x) or (not by_node and holds_modules(x)):
                 modules[i], x = x, None
+            elif by_node and holds_modules(x):
+                modules[i] = jax.tree.map(lambda y: y if is_node(y) else None, x, is_leaf=is_node)
+                x = hide_nodes(x, list_nodes(x))
             others.append(wrap_static(x))
         graphdef, variables = nnx.split(tuple(modules.values())) if modules else (None, ())
         return cls(modules, graphdef, variables, tuple(others), names, tuple(kwargs))
@@ -133,15 +143,23 @@ class CallArguments(NamedTuple):
     def check_not_deleted(self, caller: str = "jit_step") -> None:
         """Raises ``ValueError`` if an array was donated; unlike JAX's error, it names the array."""
         if any(map(is_deleted, jax.tree.leaves((self.variables, self.args)))):
-            named = {name: self.modules.get(i, self.args[i]) for i, name in enumerate(self.names)}
-            leaves = leaves_with_paths({name: as_pytree(x) for name, x in named.items()})
+            args = zip(self.names, join_arguments(self.modules, self.args), strict=True)
+            leaves = leaves_with_paths({name: as_pytree(x) for name, x in args})
             path = next(path for path, x in leaves if is_deleted(x))
             options = "donate=False and no" if caller == "jit_step" else "no"
             raise ValueError(
                 f"{caller}: the array {path!r} was deleted, because an earlier step reused its "
-                f"memory. Keep a copy (jax.tree.map(jnp.copy, ...)), or pass {options} "
-                "donate_argnums."
+                "memory. Pass the state that it returned, keep a copy (jax.tree.map(jnp.copy, "
+                f"...)), or pass {options} donate_argnums."
             )
+
+
+def join_arguments(modules: Mapping[int, Any], args: Sequence[PyTree]) -> list[Any]:
+    """Rebuilds the user's arguments from these two fields of :class:`CallArguments`."""
+    return [
+        modules.get(i) if x is None else restore_leaves(x, list_nodes(modules.get(i)))
+        for i, x in enumerate(args)
+    ]
 
 
 def _is_selected(
@@ -183,40 +201,6 @@ def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:
     except ValueError:  # a built-in function
         return {}
     return {x.name: i for i, x in enumerate(parameters) if x.kind < x.VAR_POSITIONAL}
-
-
-@jax.tree_util.register_static
-@dataclasses.dataclass(frozen=True)
-class _StaticLeaf:
-    """A leaf that JAX cannot trace, such as the activation function in an Equinox model."""
-
-    value: Any
-
-
-def wrap_static(tree: PyTree) -> PyTree:
-    """Makes the leaves that are neither arrays nor numbers part of the tree's structure."""
-    equinox_module = getattr(sys.modules.get("equinox"), "Module", ())
-
-    def wrap(x: Any) -> Any:
-        # As in eqx.filter_jit, Python numbers in a module are static, such as a dropout rate.
-        if isinstance(x, equinox_module):
-            return jax.tree.map(lambda leaf: leaf if _is_array(leaf) else _StaticLeaf(leaf), x)
-        return x if _is_array(x) or isinstance(x, numbers.Number) else _StaticLeaf(x)
-
-    return jax.tree.map(wrap, tree, is_leaf=lambda x: isinstance(x, equinox_module))
-
-
-def _is_array(x: Any) -> bool:
-    return hasattr(x, "dtype") and not isinstance(x, type)  # jnp.float32 has a dtype too
-
-
-def unwrap_static(tree: PyTree) -> PyTree:
-    """Reverses :func:`wrap_static`."""
-
-    def is_static(x: Any) -> bool:
-        return isinstance(x, _StaticLeaf)
-
-    return jax.tree.map(lambda x: x.value if is_static(x) else x, tree, is_leaf=is_static)
 
 
 def find_stacked_weights(

@@ -13,7 +13,17 @@ from flax import nnx
 from jdml._internals.errors import Failure, unbound_axis
 from jdml._typing import PyTree
 from jdml.runtime.warn import log_once_per_job
-from jdml.sharding.jit_arguments import CallArguments, unwrap_static, wrap_static
+from jdml.sharding.jit_arguments import CallArguments, join_arguments
+from jdml.sharding.jit_leaves import (
+    Attributes,
+    find_changed_attributes,
+    hide_nodes,
+    list_attributes,
+    list_nodes,
+    restore_leaves,
+    unwrap_static,
+    wrap_static,
+)
 from jdml.sharding.paths import leaves_with_paths
 
 _log = logging.getLogger("jdml.sharding")
@@ -28,41 +38,46 @@ class PureStep:
       call: A call with the structure of the arguments. Its arrays are not retained.
 
     Attributes:
-      sets_attributes: Whether a trace has changed a module's static attributes, which is not kept.
+      new_attributes: The plain attributes that the step sets on its NNX objects, as ``eval()``
+        does.
     """
 
     def __init__(self, caller: str, function: Callable[..., Any], call: CallArguments) -> None:
         self._caller, self._function = caller, function
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
         self._names, self._keywords = call.names, call.keywords
-        self._was_traced = self.sets_attributes = False
+        self._was_traced = False
+        self.new_attributes: Attributes = {}
 
     def __call__(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         # Unwrapping also copies the containers, which a trace that fails may have changed.
-        variables, args = unwrap_static(arrays)
+        variables = unwrap_static(arrays[0])
         modules = nnx.merge(self._graphdef, variables) if self._graphdef is not None else ()
         by_index = dict(zip(self._module_indices, modules, strict=True))
+        args = join_arguments(by_index, arrays[1])
         # These are listed first, because Equinox forbids flattening a `State` that has been used.
-        bare_variables = _find_variables(dict(zip(self._names, args, strict=True)))
-        outputs = self._call_function([by_index.get(i, x) for i, x in enumerate(args)])
+        others = {name: args[i] for i, name in enumerate(self._names) if i not in by_index}
+        bare_variables, attributes = _find_variables(others), list_attributes(modules)
+        outputs = self._call_function(args)
         self._has_single_output = type(outputs) is not tuple
         outputs = (outputs,) if self._has_single_output else outputs
         # As under nnx.jit, an argument that is returned is the caller's object, and not a copy.
         index_by_id = {id(x): index for index, x in by_index.items()}
-        # This dict maps output positions to argument indices.
+        # This dict maps output positions to argument indices. Nested objects get slots instead.
         self._returned_modules = {
             position: index_by_id[id(x)]
             for position, x in enumerate(outputs)
             if id(x) in index_by_id
         }
-        outputs = tuple(None if id(x) in index_by_id else wrap_static(x) for x in outputs)
+        outputs = tuple(None if id(x) in index_by_id else x for x in outputs)
+        outputs = wrap_static(hide_nodes(outputs, list_nodes(modules)))
         if not self._was_traced:
             self._warn_of_lost_updates(arrays[1], bare_variables, (outputs, modules))
             self._was_traced = True
         if self._graphdef is None:
             return (), outputs
-        graphdef, after = nnx.split(modules)
-        self.sets_attributes = graphdef != self._graphdef
+        self.new_attributes = find_changed_attributes(attributes, modules)
+        after = nnx.state(modules)
         before = {path for path, _ in leaves_with_paths(variables)}
         changed = before ^ {path for path, _ in leaves_with_paths(after)}
         if changed:
@@ -74,7 +89,7 @@ class PureStep:
 
     def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
         """Converts the tuple of outputs back to what the user's function returned."""
-        results = unwrap_static(list(outputs))
+        results = restore_leaves(list(outputs), list_nodes(call.modules))
         for position, index in self._returned_modules.items():
             results[position] = call.modules[index]
         return results[0] if self._has_single_output else tuple(results)

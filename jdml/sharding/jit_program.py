@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
-from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -60,7 +59,7 @@ from jdml.sharding.jit_arguments import (
     parameter_positions,
 )
 from jdml.sharding.jit_function import PureStep
-from jdml.sharding.paths import as_pytree, broadcast_specs, holds_modules, leaves_with_paths
+from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.samples import sample_spec
 from jdml.sharding.specs import specs
@@ -118,8 +117,6 @@ class JitProgram:
     def __init__(self, settings: JitSettings, call: CallArguments, is_explicit: bool) -> None:
         self._settings, self._graphdef, self._names = settings, call.graphdef, call.names
         self._pure_step = PureStep("jit_step", settings.function, call)
-        # The NNX graph of the non-state outputs, if they contain modules. Tracing sets it.
-        self._result_graph: Any = None
         self._activation_pass: ActivationPass | None = None
         self._was_called = False
         self.jitted: Any = None
@@ -309,8 +306,6 @@ class JitProgram:
 
     def assemble_result(self, call: CallArguments, returned: Sequence[Any], others: PyTree) -> Any:
         """Rebuilds the return value from the new state (``returned``) and the other outputs."""
-        if self._result_graph is not None:
-            others = nnx.merge(self._result_graph, others)
         outputs = list(others)
         for position, value in sorted(zip(self._returned.values(), returned, strict=True)):
             outputs.insert(position, value)
@@ -323,10 +318,7 @@ class JitProgram:
         positions = set(self._returned.values())
         others = tuple(x for position, x in enumerate(outputs) if position not in positions)
         state = returned if self._graphdef is None else (variables, *returned)
-        if not holds_modules(others):
-            return state, others
-        self._result_graph, result_state = nnx.split(others)
-        return state, result_state
+        return state, others
 
     def _trace(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         """Maps ``(variables, args)`` to ``(new variables, outputs)``, on Auto or Explicit axes."""

@@ -32,6 +32,9 @@ CALLS = {
         a, x
     ),
     "two models": lambda grad, a, b, x: grad(lambda a, b: a(x) * b(x), argnums=(0, 1))(a, b),
+    "shared": lambda grad, a, b, x: grad(lambda a, c: a(x) * c[0](x), argnums=(0, 1))(
+        a, nnx.List([a])
+    ),
     "a pair": lambda grad, a, b, x: grad(lambda pair: pair[0](x) * pair[1](x))((a, b)),
     "keywords": lambda grad, a, b, x: grad(lambda a, b, x: a(x) * b(x))(a, x=x, b=b),
     "sow": lambda grad, a, b, x: (grad(lambda a: a(x, True))(a), nnx.pop(a, nnx.Intermediate)),

@@ -1,6 +1,8 @@
 """Custom steps of several kinds give one device's result, with their state and work sharded."""
 
 import functools
+import linecache
+import re
 
 import jax
 import jax.numpy as jnp
@@ -121,7 +123,8 @@ def test_a_plain_gradient_is_sharded_and_told_what_it_misses(name, capsys):
     results = run(step, jax.jit(program.create)(), program.data)
     assert_close(results, expected_of(PROGRAMS[name]))
     assert all(not x.is_fully_replicated for x in arrays_of(results).values() if x.size >= WIDTH**2)
-    assert "these need jdml.value_and_grad" in capsys.readouterr().out
+    message = re.search(r"gradient at (\S+):(\d+).* need jdml.value_and", capsys.readouterr().out)
+    assert "value_and_grad(" in linecache.getline(message[1], int(message[2]))
 
 
 def error(w, x):

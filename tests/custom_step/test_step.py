@@ -62,8 +62,11 @@ def test_evaluation_and_sampling_use_the_state_where_it_is():
     for x in (X, X[:5]):
         assert_close([predict(params, x, "y")["y"]], [mlp(jax.device_get(params), x)])
     sample = jdml.jit(lambda w, key: (w, mlp(w, jax.random.normal(key, X.shape))))
-    assert sample(params, jax.random.key(0))[0][0] is params[0]
+    snapshot = sample(params, jax.random.key(0))[0]
     assert predict.mesh == sample.mesh == step.mesh
+    assert snapshot[0].sharding == params[0].sharding
+    params[0].delete()
+    assert not snapshot[0].is_deleted()
 
 
 @pytest.mark.slow
@@ -223,9 +226,74 @@ def test_an_invalid_option_is_explained(options, message):
 
 
 @pytest.mark.slow
-def test_an_inner_step_is_inlined_only_into_another():
-    inner, arguments = jdml.jit(descend(deep_loss)), (layers(8, 8), normal(8, 8))
+def test_an_inner_step_is_inlined_unless_it_has_options(capsys):
+    inner, arguments = jdml.jit(descend(jdml.jit(deep_loss))), (layers(8, 8), normal(8, 8))
     expected = descend(deep_loss, jax.grad)(*arguments)
-    assert_close(jdml.jit(lambda w, x: inner(w, x))(*arguments), expected)
+    for jit in (jdml.jit, jax.jit):
+        assert_close(jit(lambda w, x: inner(w, x))(*arguments), expected)
+        assert ("is not planned" in capsys.readouterr().out) == (jit is jax.jit)
     with pytest.raises(ValueError, match="only to the outermost function"):
-        jax.jit(inner)(*arguments)
+        jax.jit(jdml.jit(deep_loss, fuse_attention=False))(*arguments)
+
+
+class Tied(nnx.Module):
+    def __init__(self):
+        self.first = self.second = nnx.Param(layers(8, 8)[0])
+        self.scale = 1.0
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_nnx_objects_keep_their_identity_inside_containers():
+    def train(jit, grad, wrap=lambda step, create, x: create()):
+        def loss_fn(model, x):
+            loss = model.scale * deep_loss([model.first[...], model.second[...]], x)
+            model.scale = 0.5
+            return loss
+
+        @jit
+        def step(state, x):
+            model, count = state
+            model.first[...] -= 0.1 * count * grad(loss_fn)(model, x)["first"][...]
+            return (model, count + 1), nnx.clone(model)
+
+        state = first = wrap(step, lambda: (Tied(), 1), normal(8, 8))
+        for _ in range(3):
+            state, clone = step(state, normal(8, 8))
+        assert state[0] is first[0]
+        assert clone.first is clone.second
+        return *state, clone
+
+    expected = train(nnx.jit, nnx.grad)
+    assert_close(train(jdml.jit, jdml.grad), expected)
+    with_init = lambda step, create, x: step.init(lambda: (create(),), x)[0]  # noqa: E731
+    created = train(jdml.jit, jdml.grad, with_init)
+    assert_close(created, expected)
+    assert jax.tree.structure(nnx.state(created[0])) == jax.tree.structure(nnx.state(expected[0]))
+
+
+@pytest.mark.slow
+def test_static_arguments_select_the_plan():
+    class Agent:
+        @jdml.jit(static_argnames="train", accumulate=2)
+        def step(self, w, x, train):
+            return descend(deep_loss)(w, x) if train else deep_loss(w, x)
+
+    agent, arguments = Agent(), (layers(8, 8), normal(16, 8))
+    agent.step(*arguments, train=True)
+    assert "2 micro-batches" in str(agent.step.explain())
+    assert_close([agent.step(*arguments, train=False)], [deep_loss(*arguments)])
+    with pytest.raises(ValueError, match="train is static, but a dict can change"):
+        agent.step(*arguments, train={})
+    with pytest.raises(TypeError, match=r"leaves\[0\] is train"):
+        jdml.jit(lambda train: 1 if train else 0)(True)
+
+
+@pytest.mark.slow
+def test_the_loss_with_the_most_activations_decides_the_micro_batches():
+    def step(wide, deep, few, many):
+        return descend(deep_loss)(wide, few), descend(deep_loss)(deep, many)
+
+    arguments = layers(128, 128), layers(*[32] * 4), normal(2, 128), normal(4096, 32)
+    lowered = jdml.jit(step, {"data": 2}, memory=1.2e6).lower(*arguments)
+    assert peak_bytes(lowered.compile()) <= 1.2e6

@@ -58,10 +58,6 @@ class PlannedStep(abc.ABC):
         assert plan.policy == self.plan.policy
         return dataclasses.replace(self, plan=plan)
 
-    def compile_context(self) -> contextlib.AbstractContextManager[None]:
-        """Returns the context for compiling, which supports GPUs that are not attached."""
-        return get_compile_context(self.mesh)
-
 
 PlannedStepT = TypeVar("PlannedStepT", bound=PlannedStep)
 

@@ -25,7 +25,11 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.make import make_step_from_config
 from jdml.train.step.offload import HOST
 from jdml.train.step.validate import check_batch
-from jdml.trainer.compilation.planned_step import PlannedStep, get_compiler_options
+from jdml.trainer.compilation.planned_step import (
+    PlannedStep,
+    get_compile_context,
+    get_compiler_options,
+)
 from jdml.trainer.compilation.rewrites import apply_plan_rewrites
 from jdml.trainer.task.loss import PureLoss
 from jdml.trainer.task.task import Task
@@ -65,7 +69,7 @@ class BuiltStep(PlannedStep):
           InexactMicroBatchesError: jdml has chosen micro-batches that would change the result.
         """
         batch, is_placed = self.task.batch, self.task.is_batch_placed
-        with self.compile_context():
+        with get_compile_context(self.mesh):
             return lower_for_shapes(self.step, self.abstract, batch, is_placed=is_placed)
 
     def rebuild(self, plan: StepPlan) -> "BuiltStep":
