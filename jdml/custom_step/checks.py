@@ -74,8 +74,8 @@ def check_accumulation(
     if not report.is_exact:
         raise ValueError(
             f"{CALLER}: accumulate={count} would change the result of the loss at "
-            f"{task.site.line}, because {report.reason}. Leave it out, or use smaller batches with "
-            "optax.MultiSteps."
+            f"{task.site.line}, because {report.reason}. Batch normalization is a common cause. "
+            "Leave accumulate= out, or use smaller batches with optax.MultiSteps."
         )
     return options
 

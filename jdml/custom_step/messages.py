@@ -8,12 +8,14 @@ from jax.sharding import Mesh
 from jdml._checks import abridged
 from jdml.custom_step.layout import describe_donation
 from jdml.custom_step.memory import FittedProgram
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.tasks import list_copied_leaves
 from jdml.plan.compiler.program import count_device_bytes
 from jdml.runtime.wording import counted, format_bytes, without_defaults
 from jdml.sharding import Explanation
+from jdml.sharding import collectives as find_collectives
 from jdml.sharding.auto.explain import explain_graph
+from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.trainer.explain import Report, describe_compiler_options
@@ -101,8 +103,20 @@ def explain(fitted: FittedProgram) -> Report:
             else "the step creates its own weights, so only its losses are planned and sharded"
         )
     lines += describe_program(fitted)
+    lines += _describe_traffic(program)
     lines += describe_compiler_options(program.compiler_options, program.mesh)
     return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature))
+
+
+def _describe_traffic(program: CustomProgram) -> list[str]:
+    """Returns the compiled step's bytes by mesh axes, if the devices are attached."""
+    if not program.signature.layout.analysis.step.options.has_attached_devices:
+        return []
+    by_axes = collections.defaultdict(list)
+    for x in find_collectives(program.lower().compile(), program.mesh):
+        by_axes[" × ".join(x.axes or ("other groups",))].append(x)
+    sent = [f"{format_bytes(total_bytes(xs))} over {axes}" for axes, xs in sorted(by_axes.items())]
+    return [f"in a step, a device sends up to {', '.join(sent)}"] if sent else []
 
 
 def _count_batch_shards(batch_size: int, mesh: Mesh) -> int:

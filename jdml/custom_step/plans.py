@@ -25,8 +25,10 @@ from jdml.custom_step.runner import StepRunner
 from jdml.plan.step_plan import Decision, MemoryPolicy
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
-from jdml.sharding.jit_arguments import CallArguments, parameter_positions
+from jdml.sharding.jit_arguments import CallArguments, join_arguments, parameter_positions
+from jdml.sharding.paths import leaves_with_paths
 from jdml.train.running.settings import MonitorSettings, default_console
+from jdml.train.saving.worker_states import find_worker_state
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.memory_errors import StepTooLargeError
 from jdml.trainer.planning.mesh import get_fixed_sizes
@@ -164,17 +166,23 @@ class StepPlans:
             checks.warn_of_worker_state(step, leaves)
             given = find_given_mesh(self._options)
             return self._adopt(plan_step(step, leaves, given, self._training_mesh))
-        shapes = self._stacked_shapes
+        mesh, shapes = self.mesh, self._stacked_shapes
+        if not shapes:  # The state may come from the `init` of another step, as in a GAN.
+            args = dict(zip(call.names, join_arguments(call.modules, call.args), strict=True))
+            if state := find_worker_state(args, None):
+                mesh = find_given_mesh(self._options)
+                mesh = mesh or Decision(state.mesh, "user", "the state is already on it")
+                ids = {id(x) for path, x in leaves_with_paths(args) if path in state.types}
+                pairs = zip(step.infos, leaves, strict=True)
+                shapes = {info.path: x.shape for info, x in pairs if id(x) in ids}
         stacked = {i for i, x in enumerate(step.infos) if shapes.get(x.path) == np.shape(leaves[i])}
-        if self.mesh is None or len(stacked) < len(shapes):
+        counts = {leaves[i].shape[0] for i in stacked}
+        if not mesh or len(stacked) < len(shapes) or counts != {mesh.value.shape.get(WORKERS)}:
             raise ValueError(
                 f"{CALLER}: with workers=, each worker needs its own copy of the state. Create it "
-                "with state = step.init(create, batch), and pass that state, not its consensus. "
-                "If another step has created it, call this step's abstract_state(create, batch) "
-                "first."
+                "with state = step.init(create, batch), and pass that state, not its consensus."
             )
-        count = self.mesh.value.shape[WORKERS]
-        return self._adopt(plan_workers(step, leaves, stacked, count, self.mesh, is_first=False))
+        return self._adopt(plan_workers(step, leaves, stacked, counts.pop(), mesh, not self.mesh))
 
     def _get_runners(
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable

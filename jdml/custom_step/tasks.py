@@ -36,6 +36,10 @@ class SiteTask(LossTask):
         return self.other_bytes
 
     @property
+    def prefers_data_parallelism(self) -> bool:
+        return self.options.codec is not None
+
+    @property
     def loss_per_worker(self) -> bool:
         return self.options.workers is not None
 
@@ -58,7 +62,7 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
         model_state=shared,
         batch=batch,
         trained=[x if i < num_params else None for i, x in enumerate(weights)],
-        has_workers=options.codec is not None,
+        has_workers=False,  # With workers, the planner sees only one.
         scales_loss=True,  # Whether float16 needs a loss scale is up to the user's step.
         options=dataclasses.replace(
             options,

@@ -21,11 +21,13 @@ from tests.custom_step.programs import (
     BATCH,
     SGD,
     WIDTH,
+    arrays_of,
     assert_close,
     gan,
     initializer,
     layers,
     mlp,
+    nnx_decoder,
     normal,
     regression,
     run,
@@ -88,7 +90,7 @@ def test_a_frozen_teacher_is_sharded_and_moved_once():
 
     jitted, teacher = jdml.jit(step, {"fsdp": 4}), layers(WIDTH, 2 * WIDTH, 8)
     w = jitted(layers(WIDTH, 8), teacher, X)
-    assert re.search(r"teacher/0 .*fsdp", str(jitted.explain()))
+    assert re.search(r"(?s)B over fsdp.*teacher/0 [^\n]*fsdp", str(jitted.explain()))
     with jax.transfer_guard_device_to_device("disallow_explicit"):
         result = jitted(w, teacher, X)
     assert_close(result, jax.jit(step)(jax.device_get(w), teacher, X))
@@ -297,3 +299,16 @@ def test_the_loss_with_the_most_activations_decides_the_micro_batches():
     arguments = layers(128, 128), layers(*[32] * 4), normal(2, 128), normal(4096, 32)
     lowered = jdml.jit(step, {"data": 2}, memory=1.2e6).lower(*arguments)
     assert peak_bytes(lowered.compile()) <= 1.2e6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make_program", [regression, nnx_decoder])
+def test_a_second_step_takes_the_state_of_workers(make_program):
+    program = make_program(jdml.value_and_grad, consensus_admm(SGD, "data", rho=1.0))
+    first = jdml.jit(program.step, {"data": 2, "fsdp": 2}, workers="data", memory=np.inf)
+    state = first.init(program.create, *program.data)
+    second = jdml.jit(program.step, workers="data")
+    shardings = [x.sharding for x in arrays_of(state).values()]
+    *state, losses = second(*state, *program.data)
+    assert losses.shape == (2,)
+    assert [x.sharding for x in arrays_of(state).values()] == shardings

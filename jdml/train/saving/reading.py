@@ -119,7 +119,6 @@ def _plan_plain_tree(
     )
     if unsaved := _find_penalty_paths(tree, wanted.keys() - saved.keys()):
         to_read = drop_paths(to_read, unsaved)  # zeros disable the automatic choice of rho
-        warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
     # A request that lacks some top-level entries is a partial restore (`<` tests for a proper
     # subset). Any other request must have all leaves of the checkpoint.
     if set(map(_top_level_key, to_read)) < set(map(_top_level_key, saved)):
@@ -128,6 +127,8 @@ def _plan_plain_tree(
     plan = conversion.plan_tree_restore(
         metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker
     )
+    if unsaved:  # Only now is it known that the checkpoint has the rest of ADMM's state.
+        warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
     return dataclasses.replace(plan, wanted=wanted)
 
 

@@ -172,8 +172,7 @@ def plan_mesh(
 
 
 def _choose_goal(costs: TaskCosts) -> MeshGoal:
-    # The user has chosen a method for workers, so maximize their number.
-    if costs.task.has_workers:
+    if costs.task.prefers_data_parallelism:
         return "data parallelism"
     return "time" if costs.model.knows_speed else "least recomputation"
 

@@ -31,7 +31,7 @@ class LossTask(abc.ABC):
       loss: The pure loss with mixed precision and device-specific kernels, but no other rewrites.
       params, model_state, batch: The shapes of the loss's arguments; the batch is global.
       trained: The parameters in the training state, with None for the others.
-      has_workers: Whether jdml, and not the compiler, communicates over the ``data`` axis.
+      has_workers: Whether the optimizer communicates between positions on the ``data`` axis.
       scales_loss: Whether the step has a loss scale.
       options: The user's options, with ``frozen`` narrowed to the parameters not in ``trained``.
       whole_batch: Whether micro-batches reproduce the result of the global batch where possible.
@@ -78,6 +78,11 @@ class LossTask(abc.ABC):
     def allows_stages(self) -> bool:
         """Whether the mesh search may choose a pipeline."""
         return False
+
+    @property
+    def prefers_data_parallelism(self) -> bool:
+        """Whether the user has chosen a method or codec for ``data``, which is then maximized."""
+        return self.has_workers
 
     @property
     def has_complete_estimate(self) -> bool:
