@@ -24,6 +24,7 @@ from jdml.custom_step.tasks import (
 )
 from jdml.plan.layout import AXES as ALL_AXES
 from jdml.plan.step_plan import Decision, StepPlan
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.explicit import with_auto_axes
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.costs import TaskCosts
@@ -154,7 +155,9 @@ def describe_donation(analysis: StepAnalysis) -> str:
 def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
     """Extends an out-of-memory error, if donating the state would help."""
     advice = describe_donation(analysis)
-    return StepTooLargeError(f"{str(error).rstrip('.')}. {advice}.") if advice else error
+    size = format_bytes(sum(analysis.leaves[i].num_bytes for i in list_copied_leaves(analysis)))
+    message = f"{str(error).rstrip('.')}. {advice}, which has {size} before sharding."
+    return StepTooLargeError(message) if advice else error
 
 
 def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decision[Mesh]:

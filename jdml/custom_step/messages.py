@@ -1,6 +1,7 @@
 """Describes the plan of a custom step, in log messages and in the report of ``explain``."""
 
 import collections
+import dataclasses
 
 import jax
 from jax.sharding import Mesh
@@ -143,4 +144,6 @@ def _explain_weights(signature: ProgramSignature) -> Explanation:
         i for i in sorted(analysis.weights) if i in analysis.params or keys[i] not in of_params
     ]
     specs = collections.OrderedDict((analysis.step.infos[i].path, layout.specs[i]) for i in weights)
-    return explain_graph(analysis.build_marked_graph(weights), specs, layout.mesh.value, specs)
+    table = explain_graph(analysis.build_marked_graph(weights), specs, layout.mesh.value, specs)
+    # Its lower bounds on the traffic assume one loss that trains all of these weights.
+    return dataclasses.replace(table, floor_bytes={})
