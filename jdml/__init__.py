@@ -1,13 +1,13 @@
 """Distributed machine learning in JAX.
 
 :class:`Trainer` runs a single-device program on all devices, and :func:`jit` does so for a custom
-training step. The subpackages hold their parts. Four
-follow the modules of distributed machine learning: ``partition`` (partitioning of data and models),
-``optimize`` (optimization on one worker), ``communicate`` (communication) and ``aggregate``
-(aggregation). ``sharding`` places arrays on devices and does not depend on these four. ``models``
-contains Flax models that use it. ``train`` has the compiled step, the loop and the checkpoints,
-``rewrite`` transforms a loss, and ``plan`` predicts time and memory. ``trainer`` chooses among
-these parts and combines them.
+training step. The subpackages hold their parts. Four follow the modules of distributed machine
+learning: ``partition`` (partitioning of data and models), ``optimize`` (optimization on one
+worker), ``communicate`` (communication) and ``aggregate`` (aggregation). ``sharding`` places arrays
+on devices and does not depend on these four. ``models`` contains Flax models that use it. ``train``
+has the compiled step, the loop and the checkpoints, ``rewrite`` transforms a loss, and ``plan``
+predicts time and memory. ``trainer`` chooses among these parts and combines them, and
+``custom_step`` reuses its planner.
 
 Each name is imported when it is first used, so that ``import jdml`` does not import JAX, and a
 program can still set JAX's environment after it.

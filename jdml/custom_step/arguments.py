@@ -60,7 +60,7 @@ class LeafInfo:
 
     Attributes:
       argument: The index of its argument.
-      path: Its path, which starts with the argument's name.
+      path: Its unique path, which starts with the argument's name.
       is_nnx_param: Whether it is the value of an ``nnx.Param``.
       is_donated: Whether the user has donated its argument.
     """
@@ -94,6 +94,7 @@ class FlatStep:
         check_arguments(call, options)
         # An argument such as (model, key) has leaves in both parts.
         parts = [(index, call.variables.get(n)) for n, index in enumerate(call.modules)]
+        taken: set[str] = set()
         for index, tree in (*parts, *enumerate(call.args)):
             name = call.names[index]
             if name in options.argument_dims and jax.tree.leaves(tree):
@@ -101,7 +102,7 @@ class FlatStep:
                 self.given_dims.update(enumerate(dims, len(self.infos)))
             nodes = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, nnx.Param))
             is_param = [isinstance(x, nnx.Param) for x in nodes for _ in jax.tree.leaves(x)]
-            paths = [path for path, _ in leaves_with_paths({name: tree})]
+            paths = [_make_unique(path, taken) for path, _ in leaves_with_paths({name: tree})]
             self.infos += [
                 LeafInfo(index, *x, index in donated) for x in zip(paths, is_param, strict=True)
             ]
@@ -144,6 +145,14 @@ class FlatStep:
                 "and reshard do, but the planner uses Auto axes. Replace these with "
                 "jax.lax.with_sharding_constraint, or use jdml.sharding.jit_step."
             ) from error
+
+
+def _make_unique(path: str, taken: set[str]) -> str:
+    """Marks a repeated path, which arises because paths omit attributes named ``value``."""
+    while path in taken:
+        path += "'"
+    taken.add(path)
+    return path
 
 
 def check_arguments(call: CallArguments, options: JitOptions) -> None:

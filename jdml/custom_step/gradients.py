@@ -73,6 +73,7 @@ def value_and_grad(
         nnx.update(loss.nodes, changed)
         set_attributes(loss.nodes, loss.new_attributes)
         grads = tuple(grads) if isinstance(argnums, Sequence) else grads[0]
+        aux = restore_leaves(aux, list_nodes(loss.nodes))
         return ((value, aux) if has_aux else value), grads
 
     return call
@@ -152,7 +153,10 @@ class _PureLoss:
             )
         self.new_attributes = find_changed_attributes(attributes, copies)
         value, aux = result if self._has_aux else (result, None)
-        return value, (aux, find_changed_variables(before, nnx.state(copies)))
+        return value, (
+            hide_nodes(aux, list_nodes(copies)),
+            find_changed_variables(before, nnx.state(copies)),
+        )
 
 
 def _is_equinox_module(x: Any) -> bool:

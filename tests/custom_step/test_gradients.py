@@ -36,6 +36,7 @@ CALLS = {
         a, nnx.List([a])
     ),
     "a pair": lambda grad, a, b, x: grad(lambda pair: pair[0](x) * pair[1](x))((a, b)),
+    "returns itself": lambda grad, a, b, x: [grad(lambda a: (a(x), a), has_aux=True)(a)[1](x)],
     "keywords": lambda grad, a, b, x: grad(lambda a, b, x: a(x) * b(x))(a, x=x, b=b),
     "sow": lambda grad, a, b, x: (grad(lambda a: a(x, True))(a), nnx.pop(a, nnx.Intermediate)),
     "variable": lambda grad, a, b, x: grad(lambda w: (x @ w[...]).sum())(a.kernel),

@@ -1,5 +1,6 @@
 """Calls of a custom step: placement, donation, other shapes, annotations, memory and errors."""
 
+import collections
 import logging
 import re
 
@@ -7,12 +8,13 @@ import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 import jdml
-from jdml.aggregate import consensus_admm
+from jdml.aggregate import consensus_admm, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import Rules
@@ -21,6 +23,7 @@ from tests.custom_step.programs import (
     BATCH,
     SGD,
     WIDTH,
+    actor_critic,
     arrays_of,
     assert_close,
     gan,
@@ -312,3 +315,20 @@ def test_a_second_step_takes_the_state_of_workers(make_program):
     *state, losses = second(*state, *program.data)
     assert losses.shape == (2,)
     assert [x.sharding for x in arrays_of(state).values()] == shardings
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mesh", [None, {"data": 2, "fsdp": 2}], ids=["planned", "fsdp"])
+def test_workers_take_a_plain_gradient(mesh):
+    program = actor_critic(jax.value_and_grad, optax.chain(mean_gradients("data"), SGD))
+    step = jdml.jit(program.step, mesh, workers="data")
+    *state, _ = step(*step.init(program.create, *program.data), *program.data)
+    assert_close(step.consensus(state)[0], run_on_one_device(actor_critic, 1)[0])
+    assert "over data" in str(step.explain())
+
+
+@pytest.mark.slow
+def test_init_tells_apart_leaves_with_equal_paths():
+    Agent = collections.namedtuple("Agent", ["w", "value"])
+    state = jdml.jit(lambda agent: agent).init(lambda: Agent(jnp.zeros(()), {"w": jnp.ones(())}))
+    assert (state.w, state.value["w"]) == (0, 1)

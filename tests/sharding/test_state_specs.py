@@ -1,8 +1,11 @@
 import jax
+import jax.numpy as jnp
 import optax
 import pytest
+from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+import jdml
 from jdml.sharding.state_specs import extend_specs_to_copies, extend_specs_to_state
 
 COLUMNS, ROWS = P("fsdp", "model"), P("model", "fsdp")
@@ -57,3 +60,25 @@ def test_networks_with_the_same_paths_are_told_apart_by_shape_and_name():
     assert (found["target_critic"], found["average"]) == ({"w": ROWS}, {"w": P()})
     with pytest.raises(ValueError, match="pass the specs as a dict"):
         extend_specs_to_state(state, tuple(specs.values()))
+
+
+@pytest.mark.slow
+def test_the_trainer_shards_the_target_of_one_of_its_networks():
+    class Network(nnx.Module):
+        def __init__(self, kind, width):
+            self.kernel = kind(jnp.ones((256, width)))
+
+    class Agent(nnx.Module):
+        def __init__(self):
+            self.actor, self.critic = Network(nnx.Param, 256), Network(nnx.Param, 512)
+            self.target = Network(nnx.Variable, 512)
+
+    def loss_fn(agent, x):
+        action = x @ agent.actor.kernel[...]
+        return jnp.mean((action @ agent.critic.kernel[...] - x @ agent.target.kernel[...]) ** 2)
+
+    batch = jnp.ones((8, 256))
+    trainer = jdml.Trainer(Agent, loss_fn, optax.sgd(0.1), batch, mesh={"fsdp": 4})
+    trainer.step(batch)
+    target = trainer.model.target.kernel[...]
+    assert target.addressable_data(0).size == target.size // 4
