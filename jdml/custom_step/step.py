@@ -154,7 +154,7 @@ class CustomStep:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not is_outside_of_traces():
             return self._call_in_trace(args, kwargs)
-        if jax.config.jax_disable_jit and not self._options.workers:
+        if jax.config.values["jax_disable_jit"] and not self._options.workers:
             return self._function(*args, **kwargs)
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
