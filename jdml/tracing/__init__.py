@@ -6,6 +6,7 @@ Nothing here depends on the choice of a mesh. The modules, in reading order:
 - ``walk``, ``dataflow`` and ``interpret`` traverse, analyze and evaluate a jaxpr.
 - ``inlining`` and ``flat_program`` flatten nested jaxprs into one list of equations.
 - ``origins`` relates results to arguments, and ``signature`` compares equations.
+- ``symbolic_arrays`` records arrays as expression graphs, in which equal expressions are one node.
 - ``custom_derivatives`` traces the rules of a ``custom_jvp`` or ``custom_vjp``.
 - ``graph`` defines a dataflow graph that groups the dims that must be sharded together.
   ``graph_rules`` builds that graph, and ``batch_dims`` marks the dims that index examples.

@@ -208,12 +208,15 @@ def _dot_rule(op: RuleContext) -> None:
 
 def _ragged_dot_rule(op: RuleContext, ragged: RaggedMatmul) -> None:
     """Joins the dims of a ragged matmul that have the same einsum index."""
-    (left, right, sizes), (result,), indices = op.operands, op.results, ragged.indices
+    (left, right, grouping), (result,), indices = op.operands, op.results, ragged.indices
     dim_by_index: dict[str, DimId] = {}
     for array, names in zip((left, right, result), indices[:3], strict=True):
         # Each dim is joined with the first dim that had the same index.
         op.graph.join(array.dims, map(dim_by_index.setdefault, names, array.dims))
-    op.graph.join(sizes.dims[:-1], (dim_by_index[name] for name in indices.sizes))
+    for dim, name in zip(grouping.dims, indices.grouping, strict=True):
+        if name != GROUP:
+            op.graph.join([dim], [dim_by_index[name]])
+    _join_groups_of_same_rows(op.graph, dim_by_index[ROW], dim_by_index[GROUP])
     op.graph.unshardable_dims.append(dim_by_index[GROUP])
     lengths = indices.get_lengths(left.shape, right.shape, ragged.num_groups)
     # Each row is multiplied by only one kernel, so the number of groups adds no FLOPs.
@@ -222,6 +225,19 @@ def _ragged_dot_rule(op: RuleContext, ragged: RaggedMatmul) -> None:
     )
     unshardable = [dim_by_index[ROW]] if ragged.platform is None else []
     op.add_matmul("dot", contraction_size, unshardable_dims=unshardable, ragged=ragged)
+
+
+def _join_groups_of_same_rows(graph: DataflowGraph, rows: DimId, groups: DimId) -> None:
+    """Joins the group dim of a ragged matmul with that of the last one that has the same rows.
+
+    Nothing else relates the experts of a layer's kernels to each other, or to their gradients.
+    """
+    for earlier in reversed(graph.matmuls):
+        if earlier.ragged is not None:
+            names = sum(earlier.ragged.indices[:3], ())
+            dims = dict(zip(names, sum((x.dims for x in earlier.arrays), ()), strict=True))
+            if graph.find_root(dims[ROW]) == graph.find_root(rows):
+                return graph.join([dims[GROUP]], [groups])
 
 
 def _convolution_rule(op: RuleContext) -> None:

@@ -10,6 +10,9 @@ each group by a different kernel. ``jax.lax.ragged_dot(x, kernels, sizes)`` gets
 
 Among the two operands and the result, two arrays always have the row index and the third has the
 group index. In the gradient with respect to the kernels, that third array is the result.
+
+jdml's replacement, the *grouped matmul*, takes the group of each row instead of the sizes, with the
+indices ``("row",)``. Its rows can be in any order, so it treats each row independently.
 """
 
 import math
@@ -28,20 +31,23 @@ RAGGED_MATMULS = (RAGGED_DOT, GROUPED_DOT)
 
 ROW, GROUP = "row", "group"
 
+PARTIAL = "partial"
+"""The leading index of a kernel gradient that is left as one partial sum per device."""
+
 IndexNames = tuple[str, ...]
 
 
 class RaggedIndices(NamedTuple):
-    """The einsum index of each dim of the two operands, the result and the group sizes.
+    """The einsum index of each dim of the two operands, the result and the grouping.
 
-    The last index of ``sizes`` is ``GROUP``. If ``sizes`` has leading dims, each position along
-    them groups the rows differently.
+    The last index of ``grouping`` is ``GROUP`` for JAX's group sizes, and ``ROW`` for jdml's group
+    of each row. If it has leading dims, each position along them groups the rows differently.
     """
 
     left: IndexNames
     right: IndexNames
     result: IndexNames
-    sizes: IndexNames
+    grouping: IndexNames
 
     def get_lengths(self, left: Sequence[int], right: Sequence[int], groups: int) -> dict[str, int]:
         """Returns the length of each index, given the operand shapes and the number of groups."""
@@ -85,10 +91,11 @@ def describe_ragged_matmul(equation: JaxprEqn) -> RaggedMatmul | None:
     indices = equation.params.get("indices") or _parse_dimension_numbers(equation)
     if indices is None:
         return None
-    left, right, sizes = map(get_shape, equation.invars)
-    lengths = indices.get_lengths(left, right, sizes[-1])
+    left, right, grouping = map(get_shape, equation.invars)
+    num_groups = equation.params.get("num_groups", grouping[-1])
+    lengths = indices.get_lengths(left, right, num_groups)
     num_rows = math.prod(lengths[x] for x in indices.split_by_role()[1])
-    return RaggedMatmul(indices, num_rows, sizes[-1], equation.params.get("platform"))
+    return RaggedMatmul(indices, num_rows, num_groups, equation.params.get("platform"))
 
 
 def _parse_dimension_numbers(equation: JaxprEqn) -> RaggedIndices | None:

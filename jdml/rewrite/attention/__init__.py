@@ -14,7 +14,7 @@ Reading order:
 
 1. ``fuse`` has the public functions, and ``fusion_pass`` walks the jaxpr.
 2. ``scores`` tracks a matmul's result through the softmax, and ``dim_labels`` tracks its dims.
-3. ``symbolic_arrays`` records how other arrays are computed, and ``constants`` evaluates those
+3. ``jdml.tracing.symbolic_arrays`` records how arrays are computed. ``constants`` evaluates those
    that do not depend on the inputs. ``constant_chunks`` computes a few of their columns, and
    ``diagonals`` proves that these determine the others.
 4. ``matching`` checks the two matmuls, and ``logits`` the operations between them.

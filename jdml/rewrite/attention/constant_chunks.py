@@ -18,8 +18,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.symbolic_arrays import SymbolicArray
 
 _SLICES = ("slice", "dynamic_slice")
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from jdml.rewrite.attention.constant_chunks import ChunkEvaluator
 from jdml.rewrite.attention.diagonals import has_constant_diagonals
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
+from jdml.tracing.symbolic_arrays import SymbolicArray
 
 _T = TypeVar("_T")
 

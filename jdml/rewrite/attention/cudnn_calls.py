@@ -30,9 +30,9 @@ from jdml.rewrite.attention.masks import StructuredMask, classify_conditions
 from jdml.rewrite.attention.replacement import AttentionMatch, FusedAttentionSpec
 from jdml.rewrite.attention.report import CannotFuseError, FusionObstacle, require
 from jdml.rewrite.attention.scores import ScoreOp
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.interpret import evaluate, trace_replacement
 from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.symbolic_arrays import SymbolicArray
 from jdml.tracing.walk import get_bodies, get_dtype, get_shape, get_size
 
 # Labels for the dims of the scores. _GROUP counts the query heads that share a key/value head.

@@ -23,8 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.rewrite.attention.constant_chunks import find_operand_dims
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.symbolic_arrays import SymbolicArray
 
 _COPIES = (
     "broadcast_in_dim", "copy", "dynamic_slice", "reshape", "slice", "squeeze", "stop_gradient",

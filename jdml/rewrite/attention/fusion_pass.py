@@ -42,16 +42,16 @@ from jdml.rewrite.attention.report import (
     suggest_change,
 )
 from jdml.rewrite.attention.scores import SoftmaxStage, TrackedScores
-from jdml.rewrite.attention.symbolic_arrays import (
-    SymbolicArray,
-    SymbolicArrayFactory,
-    make_opaque_array,
-)
 from jdml.sharding.auto.sequence_dims import QUERY_BLOCKS_SCOPE
 from jdml.tracing.dataflow import collect_inputs, remove_dead_code
 from jdml.tracing.interpret import get_constants, is_plain_call
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
 from jdml.tracing.signature import program_signature
+from jdml.tracing.symbolic_arrays import (
+    SymbolicArray,
+    SymbolicArrayFactory,
+    make_opaque_array,
+)
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,

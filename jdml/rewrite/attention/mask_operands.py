@@ -18,8 +18,8 @@ from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml._internals.equations import params_of_call, params_of_scan, traced_equations
 from jdml.rewrite.attention.report import FusionObstacle, require
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.symbolic_arrays import SymbolicArray
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,

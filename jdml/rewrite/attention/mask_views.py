@@ -24,8 +24,8 @@ import numpy as np
 
 from jdml.rewrite.attention.constants import ConstantEvaluator
 from jdml.rewrite.attention.dim_labels import DimLabels, flatten_labels, reshape_labels
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.symbolic_arrays import SymbolicArray
 
 NUMPY_OPERATIONS: dict[str, Callable[..., Any]] = {
     "add": np.add, "sub": np.subtract, "mul": np.multiply, "neg": np.negative,

@@ -24,8 +24,8 @@ from jax.extend.core import JaxprEqn
 
 from jdml.rewrite.attention.dim_labels import DimLabels, reshape_labels
 from jdml.rewrite.attention.report import FusionObstacle
-from jdml.rewrite.attention.symbolic_arrays import SymbolicArray
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.symbolic_arrays import SymbolicArray
 from jdml.tracing.walk import get_aval, get_dtype, get_shape
 
 

@@ -21,11 +21,11 @@ from jdml._checks import refuse
 from jdml.models.attention.whole import with_auto_axes
 from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
-from jdml.rewrite.ragged.primitive import grouped_dot
+from jdml.rewrite.ragged.primitive import find_groups, grouped_dot
 from jdml.sharding.platforms import first_device
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
-from jdml.tracing.ragged import RAGGED_DOT, describe_ragged_matmul
+from jdml.tracing.ragged import RAGGED_DOT, ROW, describe_ragged_matmul
 from jdml.tracing.walk import (
     AnyJaxpr,
     describe_location,
@@ -141,11 +141,20 @@ def _replace_ragged_dot(platform: str, equation: JaxprEqn) -> list[JaxprEqn]:
     ):
         return [equation]
     result = get_aval(equation.outvars[0])
-    matmul = functools.partial(
-        grouped_dot,
-        indices=ragged.indices,
-        platform=platform,
-        precision=equation.params["precision"],
-        preferred_element_type=result.dtype,
-    )
+    indices = ragged.indices._replace(grouping=(*ragged.indices.grouping[:-1], ROW))
+
+    def matmul(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
+        rows = jnp.arange(left.shape[indices.left.index(ROW)], dtype=jnp.int32)
+        return grouped_dot(
+            left,
+            right,
+            find_groups(rows, sizes),
+            indices=indices,
+            num_groups=ragged.num_groups,
+            is_sorted=True,
+            platform=platform,
+            precision=equation.params["precision"],
+            preferred_element_type=result.dtype,
+        )
+
     return trace_replacement(with_auto_axes(matmul, result), equation)

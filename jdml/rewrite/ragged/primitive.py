@@ -1,8 +1,9 @@
 """The primitive ``jdml_grouped_dot``: a ragged matmul that is lowered to grouped matmuls.
 
-``group_ragged_dots`` substitutes it for ``jax.lax.ragged_dot``. It remains a single equation until
-lowering, so jdml's analyses see a matmul instead of the sorting and padding that implement it, and
-the backward pass saves no padded arrays. On a mesh, ``jdml.sharding.xla_workarounds`` runs it on
+``group_ragged_dots`` substitutes it for ``jax.lax.ragged_dot``. It takes the group of each row, so
+the rows need not be sorted. It remains a single equation until lowering, so jdml's analyses see a
+matmul that treats each row independently, instead of the sorting and padding that implement it.
+The backward pass saves no padded arrays. On a mesh, ``jdml.sharding.xla_workarounds`` runs it on
 each device's shards.
 
 The ``indices`` parameter names the dims of the operands and the result, as in an einsum. ``ROW`` is
@@ -12,7 +13,7 @@ primitive with different indices.
 
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -29,27 +30,44 @@ from jdml.tracing.ragged import GROUP, GROUPED_DOT, ROW, IndexNames, RaggedIndic
 def grouped_dot(
     left: jax.Array,
     right: jax.Array,
-    sizes: jax.Array,
+    groups: jax.Array,
     *,
     indices: RaggedIndices,
+    num_groups: int,
+    is_sorted: bool,
     platform: str,
     precision: Any,
     preferred_element_type: Any,
 ) -> jax.Array:
-    """Computes ``jax.lax.ragged_dot_general`` with an implementation suited to ``platform``."""
+    """Multiplies each row by its group's kernel, or contracts the rows within each group.
+
+    ``groups`` is the int32 group of each row, and must not be negative. A row whose group is
+    ``num_groups`` or more counts as zeros. ``is_sorted`` promises that the groups ascend.
+    """
     return _grouped_dot_p.bind(
-        *unify_varying_axes(left, right, sizes),
+        *unify_varying_axes(left, right, groups),
         indices=indices,
+        num_groups=num_groups,
+        is_sorted=is_sorted,
         platform=platform,
         precision=precision,
         preferred_element_type=jnp.dtype(preferred_element_type),
     )
 
 
+def find_groups(positions: jax.Array, sizes: jax.Array) -> jax.Array:
+    """Returns the group at each of these positions in the sorted rows, as ``[..., positions]``.
+
+    ``sizes`` has the shape ``[..., groups]``. Positions after the last group get their number.
+    """
+    ends = jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[..., None]
+    return jnp.sum(positions >= ends, axis=-2, dtype=jnp.int32)
+
+
 def _abstract_eval(
-    left: Any, right: Any, sizes: Any, *, indices: RaggedIndices, **params: Any
+    left: Any, right: Any, groups: Any, *, indices: RaggedIndices, **params: Any
 ) -> Any:
-    lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
+    lengths = indices.get_lengths(left.shape, right.shape, params["num_groups"])
     # Updating an operand's type keeps its mesh, and the axes over which it varies.
     template = left.update(sharding=left.sharding.update(spec=P()), weak_type=False)
     shape = tuple(lengths[x] for x in indices.result)
@@ -60,7 +78,7 @@ def _transpose_rule(
     cotangent: Any,
     left: Any,
     right: Any,
-    sizes: jax.Array,
+    groups: jax.Array,
     *,
     indices: RaggedIndices,
     **params: Any,
@@ -71,9 +89,9 @@ def _transpose_rule(
     linear_names, other_names = (
         (indices.left, indices.right) if is_left else (indices.right, indices.left)
     )
-    params["indices"] = RaggedIndices(other_names, indices.result, linear_names, indices.sizes)
+    params["indices"] = RaggedIndices(other_names, indices.result, linear_names, indices.grouping)
     params["preferred_element_type"] = linear.aval.dtype
-    result = grouped_dot(other, ad.instantiate_zeros(cotangent), sizes, **params)
+    result = grouped_dot(other, ad.instantiate_zeros(cotangent), groups, **params)
     return (result, None, None) if is_left else (None, result, None)
 
 
@@ -86,9 +104,9 @@ def _batching_rule(
     while new_index in sum(indices, ()):
         new_index += "'"
     moved, names = [], []
-    for x, dim, operand_names in zip(arrays, dims, (*indices[:2], indices.sizes), strict=True):
-        # If the group sizes are mapped, each element groups the rows differently, so every operand
-        # with rows must be mapped too.
+    for x, dim, operand_names in zip(arrays, dims, (*indices[:2], indices.grouping), strict=True):
+        # If the groups are mapped, each element groups the rows differently, so every operand with
+        # rows must be mapped too.
         if dim is None and dims[2] is not None and ROW in operand_names:
             x, dim = jnp.broadcast_to(x, (size, *x.shape)), 0
         moved.append(x if dim is None else jnp.moveaxis(x, dim, 0))
@@ -100,9 +118,11 @@ def _batching_rule(
 def _compute_grouped_dot(
     left: jax.Array,
     right: jax.Array,
-    sizes: jax.Array,
+    groups: jax.Array,
     *,
     indices: RaggedIndices,
+    num_groups: int,
+    is_sorted: bool,
     platform: str,
     precision: Any,
     preferred_element_type: Any,
@@ -112,7 +132,7 @@ def _compute_grouped_dot(
     If an operand has the group dim, each row is multiplied by its group's kernel. Otherwise the
     rows are contracted within each group, as in the gradient of the kernels.
     """
-    lengths = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])
+    lengths = indices.get_lengths(left.shape, right.shape, num_groups)
     # Each role is a tuple of index names; `inputs` and `outputs` are the feature dims.
     batch, rows, inputs, outputs = indices.split_by_role()
     common_dtype = jnp.promote_types(left.dtype, right.dtype)
@@ -124,7 +144,7 @@ def _compute_grouped_dot(
     (x, x_names), (other, other_names) = sorted(operands, key=lambda pair: GROUP in pair[1])
     options: dict[str, Any] = {
         "on": platform,
-        "is_sorted": all(lengths[name] == 1 for name in rows if name != ROW),
+        "is_sorted": is_sorted and all(lengths[name] == 1 for name in rows if name != ROW),
     }
     matmul: Callable[..., jax.Array]
     if GROUP in other_names:
@@ -133,32 +153,18 @@ def _compute_grouped_dot(
         order = (*batch, *rows, *outputs)
     else:
         other = _merge_dims(other, other_names, batch, rows, outputs)
-        matmul = functools.partial(sums_of_groups, num_groups=lengths[GROUP], **options)
+        matmul = functools.partial(sums_of_groups, num_groups=num_groups, **options)
         order = (*batch, GROUP, *inputs, *outputs)
-    groups = _compute_group_ids(
-        sizes, indices.sizes, {name: lengths[name] for name in (*batch, *rows)}
-    )
+    # Broadcast the groups to all rows. An empty tuple inserts a dim of size 1.
+    dims = ((name,) if name in indices.grouping else () for name in (*batch, *rows))
+    groups = _merge_dims(groups, indices.grouping, *dims)
+    groups = jnp.broadcast_to(groups, [lengths[name] for name in (*batch, *rows)])
     x = _merge_dims(x, x_names, batch, rows, inputs)
     groups = _merge_dims(groups, (*batch, *rows), batch, rows)
     with jax.default_matmul_precision(_get_precision_name(precision)):
         result = jax.vmap(matmul)(x, other, groups)
     result = result.astype(preferred_element_type).reshape([lengths[name] for name in order])
     return result.transpose([order.index(name) for name in indices.result])
-
-
-def _compute_group_ids(
-    sizes: jax.Array, size_names: IndexNames, lengths: Mapping[str, int]
-) -> jax.Array:
-    """Returns the group index of each row, broadcast to the dims in ``lengths``.
-
-    Rows beyond the last group get the number of groups as their index.
-    """
-    ends = jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[..., None]
-    groups = jnp.sum(jnp.arange(lengths[ROW], dtype=jnp.int32) >= ends, axis=-2, dtype=jnp.int32)
-    names = (*size_names[:-1], ROW)
-    # Order the dims as in `lengths`. An empty tuple inserts a dim of size 1.
-    in_order = _merge_dims(groups, names, *((name,) if name in names else () for name in lengths))
-    return jnp.broadcast_to(in_order, tuple(lengths.values()))
 
 
 def _merge_dims(x: jax.Array, names: IndexNames, *merged: IndexNames) -> jax.Array:
@@ -180,8 +186,8 @@ _grouped_dot_p.def_impl(functools.partial(xla.apply_primitive, _grouped_dot_p))
 _grouped_dot_p.def_abstract_eval(_abstract_eval)
 ad.defjvp(
     _grouped_dot_p,
-    lambda tangent, _, right, sizes, **params: grouped_dot(tangent, right, sizes, **params),
-    lambda tangent, left, _, sizes, **params: grouped_dot(left, tangent, sizes, **params),
+    lambda tangent, _, right, groups, **params: grouped_dot(tangent, right, groups, **params),
+    lambda tangent, left, _, groups, **params: grouped_dot(left, tangent, groups, **params),
     None,
 )
 ad.primitive_transposes[_grouped_dot_p] = _transpose_rule

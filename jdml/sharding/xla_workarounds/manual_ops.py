@@ -25,7 +25,6 @@ from jdml.sharding.divisibility import count_shards
 from jdml.sharding.sequential_vmap import sequential_under_vmap
 from jdml.sharding.xla_workarounds.contractions import GROUPS, EinsumContraction, IndexPartitioning
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes, AxesPerDim
-from jdml.tracing.ragged import ROW
 
 
 def layout_to_spec(layout: AxesPerDim) -> P:
@@ -69,29 +68,12 @@ def grouped_dot_on_shards(
     mesh: Mesh,
     keep_partial_sums: bool = False,
 ) -> Callable[..., jax.Array]:
-    """Returns a function that computes jdml's ragged matmul from each device's shards.
-
-    The group sizes are recomputed for each shard, so that they count only its local rows.
-    """
-    indices, num_shards = equation.params["indices"], count_shards(partitioning.get(ROW, ()), mesh)
-    sizes_layout = tuple(partitioning.get(name, ()) for name in (ROW, *indices.sizes))
-
-    def on_device(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-        return equation.primitive.bind(left, right, sizes[0], **equation.params)
-
-    def call(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-        num_rows = indices.get_lengths(left.shape, right.shape, sizes.shape[-1])[ROW]
-        shard_rows = -(-num_rows // num_shards)  # rounded up
-        # Clip each group's end to each shard's range of rows. The differences between these ends
-        # are the local group sizes, [num_shards, *sizes.shape].
-        starts = shard_rows * jax.lax.broadcasted_iota(jnp.int32, (num_shards, *sizes.shape), 0)
-        ends = jnp.clip(jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[None] - starts, 0, shard_rows)
-        sharded_dot = _shard_contraction(
-            on_device, contraction, partitioning, mesh, keep_partial_sums, [sizes_layout]
-        )
-        return sharded_dot(left, right, jnp.diff(ends, prepend=0))
-
-    return call
+    """Returns a function that computes jdml's grouped matmul from each device's shards."""
+    groups_layout = tuple(partitioning.get(x, ()) for x in equation.params["indices"].grouping)
+    on_device = functools.partial(equation.primitive.bind, **equation.params)
+    return _shard_contraction(
+        on_device, contraction, partitioning, mesh, keep_partial_sums, [groups_layout]
+    )
 
 
 def _shard_contraction(

@@ -35,6 +35,7 @@ from jdml.tracing.batch_splitting.forms import (
 )
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.ragged import GROUP, GROUPED_DOT
 from jdml.tracing.walk import Atom, get_aval, get_shape
 
 _PARTIAL_REDUCTIONS = {
@@ -264,6 +265,15 @@ def _dot_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     yield from ([*pair, PartialReduction.SUM] for pair in zip(*contracted, strict=True))
 
 
+def _grouped_dot_rule(equation: JaxprEqn) -> Iterator[DimLink]:
+    """Links the dims with the same einsum index, apart from the groups."""
+    left, right, result, grouping = equation.params["indices"]
+    for name in dict.fromkeys((*left, *right)):
+        if name != GROUP:
+            operands = [x.index(name) if name in x else None for x in (left, right, grouping)]
+            yield [*operands, result.index(name) if name in result else PartialReduction.SUM]
+
+
 def _convolution_rule(equation: JaxprEqn) -> Iterator[DimLink]:
     # Each starts with the (batch, feature) dims; for the kernel, (output, input feature).
     image, kernel, result = equation.params["dimension_numbers"]
@@ -312,6 +322,7 @@ _RULES_BY_NAME: dict[str, SplitRule] = {
     "dot_general": _dot_rule,
     "dynamic_slice": _dynamic_slice_rule,
     "dynamic_update_slice": _dynamic_slice_rule,
+    GROUPED_DOT: _grouped_dot_rule,
     "lu_pivots_to_permutation": lambda x: _link_leading_dims(x, _rank(x.invars[0]) - 1),
     "pad": _pad_rule,
     "rev": lambda x: _same_rank_rule(x, x.params["dimensions"]),

@@ -3,7 +3,7 @@
 The attention fusion pass uses these graphs to find out how a mask was built, even if that happened
 outside the scan or ``jit`` that contains the attention. For example, ``tokens != 0`` becomes a
 ``ne`` node with an opaque leaf (``tokens``) and a constant leaf (0). Results of unknown primitives
-become opaque leaves.
+become opaque leaves. Local routing uses them to prove that group sizes count a router's choices.
 
 Equal expressions are interned as one object, so a mask that every layer builds is analyzed once.
 """
