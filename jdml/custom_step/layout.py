@@ -71,9 +71,9 @@ def find_given_mesh(options: JitOptions) -> Decision[Mesh] | None:
         mesh = resolve_mesh(jax.sharding.get_mesh(), None, CALLER)
         decision = Decision(mesh, "user", "the mesh of jax.set_mesh")
     else:
-        _check_supported_axes(get_fixed_sizes(options.mesh, CALLER), options)
+        _check_supported_axes(get_fixed_sizes(options.mesh, CALLER))
         return None
-    _check_supported_axes(decision.value.shape, options)
+    _check_supported_axes(decision.value.shape)
     return dataclasses.replace(decision, value=with_auto_axes(decision.value))
 
 
@@ -165,7 +165,7 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     devices = options.devices or jax.devices()
     fixed = get_fixed_sizes(options.mesh, CALLER)
     size = sum(analysis.leaves[i].num_bytes for i in list_resident_leaves(analysis))
-    size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "model"))
+    size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "expert", "model"))
     is_small = size <= _MAX_REPLICATED_SHARE * options.budget(devices).usable
     preferred = (WORKERS, "fsdp", "model") if is_small else ("fsdp", "model", WORKERS)
     axis = next(x for x in (*preferred, *ALL_AXES) if x not in fixed)
@@ -173,14 +173,9 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)
 
 
-def _check_supported_axes(sizes: Any, options: JitOptions) -> None:
+def _check_supported_axes(sizes: Any) -> None:
     if sizes.get("stage", 1) > 1:
         raise ValueError(
             f"{CALLER}: the axis 'stage' needs a pipeline, which only jdml.Trainer builds. Use the "
             "Trainer, or give these devices to 'fsdp' or 'model'."
-        )
-    if sizes.get("expert", 1) > 1 and options.rules is None:
-        raise ValueError(
-            f"{CALLER}: the specs for the axis 'expert' are not inferred. Pass rules=, such as "
-            "presets.expert_parallel()."
         )

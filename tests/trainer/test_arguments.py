@@ -47,7 +47,7 @@ def dropping_state(pair, batch):
 
 
 WRONG = {
-    "specs for the axis 'expert' are not inferred": lambda: make(
+    "expert=8, but the loss has no experts": lambda: make(
         LINEAR, mesh=jdml.make_mesh({"expert": 8})
     ),
     "has the axis 'batch'": lambda: make(LINEAR, mesh={"batch": 8}),

@@ -67,7 +67,7 @@ class ActivationConstraints:
                     layouts.pop()  # Only the default layout remains.
                 constraints[array] = self._make_specs(array, *layouts)
             elif (
-                compute_layout
+                (compute_layout and not self._is_partly_gathered(array, contraction))
                 or contraction.kind == "lookup"
                 or self.partitioning.has_hoisted_weights(contraction)
             ):
@@ -115,12 +115,20 @@ class ActivationConstraints:
             for op in (x for scope in body.walk() for x in scope.matmuls.values())
             for array in filter(self.placement.is_weight_like, op.arrays)
         }
-        return {
-            weight: self._make_specs(
-                weight, compute_layouts.get(partitioning.get_weight_key(weight), {})
-            )
-            for weight in partitioning.find_hoisted_weights(loop)
+        # A weight that is reshaped inside the loop has another key than its matmul's operand.
+        expert_axes = {
+            pair
+            for scope in body.walk()
+            for op in scope.matmuls.values()
+            for pair in partitioning.get_expert_axes(op).items()
         }
+        constraints = {}
+        for weight in partitioning.find_hoisted_weights(loop):
+            stored = self.placement.get_default_layout(weight)
+            kept = dict(pair for pair in stored.items() if pair in expert_axes)
+            layout = compute_layouts.get(partitioning.get_weight_key(weight), kept)
+            constraints[weight] = self._make_specs(weight, layout)
+        return constraints
 
     def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
         """Returns no constraints: XLA propagates batch and model axes through a reshape."""
@@ -146,6 +154,14 @@ class ActivationConstraints:
             return False
         return partitioning.get_array_layout(array, op) != partitioning.get_compute_layout(op)
 
+    def _is_partly_gathered(self, kernel: GraphArray, op: MatmulOp) -> bool:
+        """Checks whether experts stay sharded over some axes, and are gathered over the others.
+
+        A constraint would turn the reduce-scatter of their gradient into an all-reduce.
+        """
+        expert_axes = self.partitioning.get_expert_axes(op)
+        return bool(expert_axes) and expert_axes != self.placement.get_default_layout(kernel)
+
     def _is_left_to_xla(self, op: MatmulOp) -> bool:
         if op.kind == "lookup":
             return not any(map(self.dim_groups.has_batch_dim, op.arrays))
@@ -156,6 +172,7 @@ class ActivationConstraints:
         """Whether all matmul weights stay sharded, so activations need not be sharded by batch."""
         return all(
             self.partitioning.get_array_layout(array, op)
+            and not self.partitioning.get_expert_axes(op)
             for op in self.partitioning.contractions
             for array in filter(self.placement.is_weight_like, op.arrays)
             if op.kind != "lookup"

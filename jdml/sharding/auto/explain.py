@@ -21,10 +21,12 @@ from jdml._typing import PyTree
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto import traffic
 from jdml.sharding.auto.costs import ReshardCosts
+from jdml.sharding.auto.experts import EXPERT, check_expert_axis, find_experts
 from jdml.sharding.auto.infer import trace_loss
 from jdml.sharding.auto.partitioning import ContractionPartitioning
 from jdml.sharding.auto.placement import ArrayPlacement
 from jdml.sharding.auto.weight_sharding import (
+    FSDP_AXES,
     MIN_SIZE,
     WEIGHT_AXES,
     WeightSharding,
@@ -69,7 +71,8 @@ class Explanation:
     Attributes:
       rows: The table of weights.
       mesh: The mesh that the specs refer to.
-      floor_bytes: The minimum bytes that a device needs to send per step, by mesh axis.
+      floor_bytes: The minimum bytes that a device needs to send per step, by mesh axis. The axes
+        ``fsdp`` and ``expert`` share the entry ``"fsdp × expert"``.
       sent_bytes: The bytes that the compiled step sends; None without a compiled step.
       step_bytes: The memory per device during the step; None without a compiled step.
       notes: Messages about replicated computation, and about operations that jdml has no rule for.
@@ -167,6 +170,8 @@ def explain_specs(
     """
     mesh = as_any_mesh("explain_specs", mesh)
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
+    if specs is None:
+        check_expert_axis("explain_specs", graph, mesh.shape.get(EXPERT, 1))
     return explain_graph(graph, params, mesh, specs, compiled, min_size)
 
 
@@ -182,17 +187,25 @@ def explain_graph(
     # Infer specs even if some are given, so that the table can point out differences.
     choice, params = choose_weight_sharding(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]
-    placement = ArrayPlacement(graph, given, mesh.shape, ["fsdp"], mesh.shape.get("data", 1))
+    placement = ArrayPlacement(graph, given, mesh.shape, FSDP_AXES, mesh.shape.get("data", 1))
     on_cpus = compiled is not None and platform(mesh) == "cpu"
     partitioning = ContractionPartitioning(ReshardCosts(placement, on_cpus=on_cpus))
     stationary = partitioning.find_stationary_weights()
+    expert_dims = {w: dim for x in find_experts(graph) for w, dim in x.weights.items()}
     weight_rows: list[WeightRow] = []
     for (path, _), weight, spec, inferred in zip(
         leaves_with_paths(params), graph.weights, given, choice.specs, strict=True
     ):
         fit_spec(path, weight.shape, spec, mesh)
         reason = _explain_spec(
-            weight, inferred, graph, choice, mesh, min_size, weight in stationary
+            weight,
+            inferred,
+            graph,
+            choice,
+            mesh,
+            min_size,
+            weight in stationary,
+            expert_dims.get(weight),
         )
         if _axes_by_dim(spec, mesh) != _axes_by_dim(inferred, mesh):
             reason = f"given; inferred is {inferred}"
@@ -202,20 +215,20 @@ def explain_graph(
         weight_rows.append(WeightRow(path, weight.shape, spec, reason, 1, num_bytes))
     rows = _merge_similar_rows(weight_rows)
 
-    min_bytes = {
-        "fsdp": traffic.min_bytes_over_batch_axes(partitioning),
-        "model": traffic.min_bytes_over_model_axes(partitioning),
-    }
-    min_bytes = {axis: x for axis, x in min_bytes.items() if mesh.shape.get(axis, 1) > 1}
+    min_bytes, fsdp = {}, " × ".join(placement.batch_axes) or "fsdp"
+    if placement.batch_axes:
+        min_bytes[fsdp] = traffic.min_bytes_over_batch_axes(partitioning)
+    if mesh.shape.get("model", 1) > 1:
+        min_bytes["model"] = traffic.min_bytes_over_model_axes(partitioning)
     replicated_work = traffic.describe_replicated_work(partitioning)
     notes = tuple(filter(None, (replicated_work, *_describe_unknown_operations(graph))))
     if compiled is None:
         return Explanation(rows, mesh, min_bytes, None, None, notes)
     _check_program(compiled, params, given, mesh)
     collectives = [x for x, _ in traffic.find_loss_collectives(compiled, placement, mesh)]
-    # Every collective that is not over "model" alone is reported under "fsdp".
-    sent = {"fsdp": traffic.total_bytes(x for x in collectives if x.axes != ("model",))}
-    sent["model"] = traffic.total_bytes(collectives) - sent["fsdp"]
+    # Every collective that is not over "model" alone is reported under FSDP's axes.
+    sent = {fsdp: traffic.total_bytes(x for x in collectives if x.axes != ("model",))}
+    sent["model"] = traffic.total_bytes(collectives) - sent[fsdp]
     return Explanation(rows, mesh, min_bytes, sent, peak_bytes(compiled), notes)
 
 
@@ -282,6 +295,7 @@ def _explain_spec(
     mesh: AnyMesh,
     min_size: int,
     is_stationary: bool,
+    expert_dim: int | None,
 ) -> str:
     """Returns the text of the "why" column. A stationary weight is never all-gathered."""
     dim_by_axis = {axis: i for i, axes in _axes_by_dim(spec, mesh).items() for axis in axes}
@@ -293,10 +307,16 @@ def _explain_spec(
         reasons.append(f"split by {_name_dim_group(dim, graph, choice)}")
     elif weight.size >= min_size and sizes["model"] > 1:
         reasons.append("no dim is cheap to split over 'model'")
-    if "fsdp" in dim_by_axis:
+    fsdp_axes = [axis for axis in FSDP_AXES if sizes[axis] > 1]
+    if expert_dim is not None and dim_by_axis.get(EXPERT) == expert_dim:
+        reasons.append("tokens are sent to its experts")
+        fsdp_axes.remove(EXPERT)
+    if dim_by_axis.keys() & fsdp_axes:
         reasons.append("FSDP sends activations to it" if is_stationary else "FSDP gathers it")
-    elif weight.size >= min_size and sizes["fsdp"] > 1:
-        reasons.append(f"no dim is divisible by fsdp={sizes['fsdp']}")
+    if weight.size >= min_size:
+        reasons += [
+            f"no dim is divisible by {x}={sizes[x]}" for x in fsdp_axes if x not in dim_by_axis
+        ]
     if SEQ in dim_by_axis:
         reasons.append(f"gathered over {SEQ!r}")
     elif weight.size >= min_size and sizes[SEQ] > 1:

@@ -9,6 +9,7 @@ from flax import nnx
 
 from jdml._checks import check_int, refuse
 from jdml._typing import PyTree
+from jdml.sharding.auto.experts import EXPERT, check_expert_axis
 from jdml.sharding.auto.weight_sharding import MIN_SIZE, WEIGHT_AXES, choose_weight_sharding
 from jdml.sharding.constrain import no_mesh
 from jdml.sharding.divisibility import AnyMesh
@@ -29,13 +30,14 @@ def infer_specs(
     min_size: int = MIN_SIZE,
     sample_dims: PyTree = 0,
 ) -> PyTree:
-    """Infers a ``PartitionSpec`` over ``fsdp``, ``seq`` and ``model`` for every parameter.
+    """Infers a ``PartitionSpec`` over ``fsdp``, ``expert``, ``seq`` and ``model`` per parameter.
 
     The loss is traced once, and nothing is compiled or allocated. ``model`` shards the dims that
     partition the most work per byte sent: heads, hidden units, vocabulary, experts, channels.
     ``fsdp`` and ``seq`` shard another dim of each large parameter. If sending activations to an
     embedding table or to experts is cheaper than gathering their weights, they are sharded so that
-    no gather is needed. :func:`explain_specs` reports the reasons.
+    no gather is needed. ``expert`` shards the experts of a mixture, and other large parameters
+    together with ``fsdp``. :func:`explain_specs` reports the reasons.
 
     Examples:
       >>> import jax, jax.numpy as jnp
@@ -53,7 +55,7 @@ def infer_specs(
       loss_fn: ``(params, batch, key)``, as for ``make_step``; its results do not matter.
       params: A pytree or an NNX module; shapes suffice (``jax.eval_shape``, ``nnx.eval_shape``).
       batch: The global batch, or its shapes.
-      mesh: A mesh with at least one of these three axes, or its sizes.
+      mesh: A mesh with at least one of these four axes, or its sizes.
       model_state: State without gradients, for a ``loss_fn(params, model_state, batch, key)``.
       min_size: ``fsdp`` does not shard parameters with fewer elements.
       sample_dims: The dim of the samples in each leaf of the batch, or None for a leaf that all
@@ -64,8 +66,9 @@ def infer_specs(
       ``make_step(specs=...)`` and ``jit_step``.
 
     Raises:
-      ValueError: the mesh has none of the three axes, but has an axis other than ``data``;
-        or ``loss_fn`` does not take these arguments.
+      ValueError: the mesh has none of the four axes, but has an axis other than ``data``;
+        the loss has no experts that ``expert`` can shard evenly; or ``loss_fn``
+        does not take these arguments.
     """
     mesh = as_any_mesh("infer_specs", mesh)
     check_int("infer_specs", "min_size", min_size, 0)
@@ -77,6 +80,7 @@ def infer_specs(
             "weights are split; add one, as in make_mesh({'data': 1, 'fsdp': -1})"
         )
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
+    check_expert_axis("infer_specs", graph, mesh.shape.get(EXPERT, 1))
     specs = choose_weight_sharding(graph, mesh.shape, min_size).specs
     return jax.tree.unflatten(jax.tree.structure(as_pytree(params)), specs)
 

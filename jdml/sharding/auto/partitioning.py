@@ -19,12 +19,16 @@ the table in ``costs``, ignoring its factor 7/8, the forward and backward pass s
 
 The same comparison decides to send looked-up rows instead of gathering an embedding table, to send
 tokens to their experts, and to leave logits sharded by vocabulary.
+
+Two kinds of contraction have no choice. A grouped matmul is always sharded by rows, and a later
+pass sends these to the devices of their experts. Experts stay sharded over the axis ``expert``.
 """
 
 import collections
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from jdml.sharding.auto.costs import ReshardCosts
+from jdml.sharding.auto.experts import EXPERT, find_experts, is_grouped_dot
 from jdml.sharding.auto.placement import BatchAxisLayout
 from jdml.tracing.graph import DimId, GraphArray, GraphScope, MatmulOp, ScanOp
 
@@ -60,6 +64,7 @@ class ContractionPartitioning:
             x for x in graph.matmuls if any(map(dim_groups.has_batch_dim, x.arrays))
         ]
         self._unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
+        self._expert_groups = {x.group for x in find_experts(graph)}
         # The result of the search: the layout of each contraction, and that of each region, keyed
         # by the dimension group that its activations share.
         self._layouts: dict[GraphArray, BatchAxisLayout] = {}
@@ -104,10 +109,22 @@ class ContractionPartitioning:
         # layout.
         for op in sorted(self.contractions, key=lambda x: x.kind == "lookup"):
             for array in filter(self.placement.is_weight_like, op.arrays):
-                if layout := self.get_array_layout(array, op):
+                if (layout := self.get_array_layout(array, op)) and not self.get_expert_axes(op):
                     weights = self.placement.find_matching_weights(array)
                     stationary = dict.fromkeys(weights, layout) | stationary
         return stationary
+
+    def get_expert_axes(self, op: MatmulOp) -> BatchAxisLayout:
+        """Returns the axes over which the experts of ``op`` stay sharded, whatever that costs."""
+        placement = self.placement
+        if op.kind != "dot" or not self._expert_groups or (op.ragged and not is_grouped_dot(op)):
+            return {}
+        return {
+            axis: group
+            for kernel in filter(placement.is_weight_like, op.arrays)
+            for axis, group in placement.get_default_layout(kernel).items()
+            if group in self._expert_groups and (op.ragged or (axis == EXPERT and kernel.dims[2:]))
+        }
 
     def has_hoisted_weights(self, op: MatmulOp) -> bool:
         """Checks whether the weights of ``op`` are resharded once, before an enclosing scan."""
@@ -262,6 +279,10 @@ class ContractionPartitioning:
         ]
         # Either all batch axes shard the batch, or the FSDP axes among them shard another group.
         options = [dict.fromkeys(placement.batch_axes, group) for group in batch_groups]
+        if is_grouped_dot(op):
+            other_groups = []
+        elif expert_axes := self.get_expert_axes(op):
+            options, other_groups = [layout | expert_axes for layout in options], []
         stationary_layouts = [dict.fromkeys(placement.fsdp_axes, group) for group in other_groups]
         options += [options[0] | layout for layout in stationary_layouts if layout]
         if op.kind == "lookup":
@@ -291,6 +312,8 @@ class ContractionPartitioning:
             return {
                 axis: group for axis, group in array_layout.items() if group not in index_groups
             }
+        if op.ragged and self.placement.is_weight_like(array):
+            return array_layout | self.get_expert_axes(op)
         return array_layout
 
     def _get_non_batch_groups(self, layout: BatchAxisLayout) -> set[DimId]:

@@ -10,9 +10,11 @@ that shard the batch, *model axes* shard weights but not the batch (tensor paral
 shards the sequence.
 """
 
+import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from jdml.sharding.auto.experts import EXPERT
 from jdml.sharding.auto.partitioning import ContractionPartitioning
 from jdml.sharding.auto.placement import ArrayPlacement
 from jdml.sharding.auto.weight_sharding import find_model_exchanges
@@ -21,13 +23,17 @@ from jdml.sharding.kernel_exchange import HeadPartition, is_sequence_sharded
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.programs.collectives import Collective, bytes_per_axis, collectives
 from jdml.sharding.programs.resharding import find_source_locations
-from jdml.tracing.graph import GraphArray, GraphNode, ImpliedCollective, MatmulOp
+from jdml.tracing.graph import DimId, GraphArray, GraphNode, ImpliedCollective, MatmulOp
+from jdml.tracing.ragged import GROUP
 
 UPDATE_SCOPE = "jdml.update"
 """The ``jax.named_scope`` of the Optax update, whose collectives do not count toward the loss."""
 
 MAX_REPETITION, MIN_REPEATED_FLOPS = 1.25, 10**9
 """Replicated work is reported if it exceeds an even share by both this factor and these FLOPs."""
+
+_ROW_PADDING = 3
+"""The buffers that carry rows to their experts have up to this many times the rows' size."""
 
 
 def min_bytes_over_batch_axes(partitioning: ContractionPartitioning) -> int:
@@ -37,7 +43,7 @@ def min_bytes_over_batch_axes(partitioning: ContractionPartitioning) -> int:
     operations that mix examples, such as a sort along the batch.
     """
     graph, dim_groups = partitioning.placement.graph, partitioning.dim_groups
-    total = 0.0
+    total = _count_row_exchanges(partitioning)
     for op in partitioning.contractions:
         # The cost already includes the backward pass, but a differentiated graph contains each
         # matmul three times and each lookup twice.
@@ -67,13 +73,38 @@ def min_bytes_over_batch_axes(partitioning: ContractionPartitioning) -> int:
     return round(total)
 
 
+def _count_row_exchanges(partitioning: ContractionPartitioning) -> float:
+    """Returns the bytes of the all-to-alls around grouped matmuls whose experts are sharded.
+
+    The rows that enter and leave a layer of experts are sent, but not its hidden units. They are
+    told apart by their width, which is that of the layer's first matmul.
+    """
+    placement, sent = partitioning.placement, {}
+    widths: dict[DimId, int] = {}
+    for op in partitioning.contractions:
+        if op.ragged is None or not (axes := partitioning.get_expert_axes(op)):
+            continue
+        _, _, inputs, outputs = op.ragged.indices.split_by_role()
+        if not (inputs and outputs):  # A bias is added where its matmul runs.
+            continue
+        for array, names in zip(op.arrays, op.ragged.indices[:3], strict=True):
+            lengths = zip(names, array.shape, strict=True)
+            width = math.prod(n for name, n in lengths if name in (*inputs, *outputs))
+            if GROUP not in names and widths.setdefault(min(axes.values()), width) == width:
+                size = placement.shard_bytes(array, partitioning.get_compute_layout(op))
+                size *= partitioning.costs.get_widening_factor(array)
+                sent[array] = op.repeats * size * (1 - 1 / placement.count_shards(axes))
+    return _ROW_PADDING * sum(sent.values()) * (1 if placement.graph.has_gradients else 2)
+
+
 def min_bytes_over_model_axes(partitioning: ContractionPartitioning) -> int:
     """Returns the bytes a device sends per step under the tensor parallelism of ``infer_specs``."""
     placement = partitioning.placement
     num_shards = placement.count_shards(placement.model_axes)
     batch_shards = placement.count_shards(placement.batch_axes) * placement.num_workers
     total = 0.0
-    for exchange in find_model_exchanges(placement.graph, num_shards):
+    expert_size = placement.sizes[EXPERT] if EXPERT in placement.fsdp_axes else 1
+    for exchange in find_model_exchanges(placement.graph, num_shards, expert_size):
         array = exchange.array
         size = array.num_bytes / (batch_shards if placement.dim_groups.has_batch_dim(array) else 1)
         total += _count_sent_bytes(exchange, size, num_shards, partitioning)

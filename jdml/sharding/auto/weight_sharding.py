@@ -10,6 +10,7 @@ The search greedily picks the groups that partition the most work per byte sent.
 Megatron's column- and row-parallel pairs (Shoeybi et al., 2019), whose all-reduced arrays are the
 smallest. ``fsdp`` then shards one dim of each large weight, preferably a different one. The axis
 ``seq`` of context parallelism shards the same dim further, so that one all-gather covers both.
+``expert`` shards the experts of a mixture (see ``experts``), and joins ``fsdp`` in other weights.
 
 For ``relu(x @ up) @ down`` the hidden dimension is the cheapest group, so ``up`` gets ``P("fsdp",
 "model")`` and ``down`` gets ``P("model", "fsdp")``. An unknown primitive is assumed to need its
@@ -27,6 +28,7 @@ from typing import NamedTuple
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.auto.costs import ReshardCosts
+from jdml.sharding.auto.experts import EXPERT, find_experts
 from jdml.sharding.auto.partitioning import ContractionPartitioning
 from jdml.sharding.auto.placement import ArrayPlacement
 from jdml.sharding.mesh import SEQ
@@ -43,7 +45,10 @@ from jdml.tracing.graph import (
 MIN_SIZE = 2**16
 """FSDP does not shard weights with fewer elements; the same default as in ``infer_fsdp``."""
 
-WEIGHT_AXES = ("fsdp", SEQ, "model")
+FSDP_AXES = ("fsdp", EXPERT)
+"""The mesh axes that shard both the batch and the weights."""
+
+WEIGHT_AXES = (*FSDP_AXES, SEQ, "model")
 """The mesh axes over which weights are sharded."""
 
 _MAX_RELATIVE_COST = 2.5
@@ -116,15 +121,16 @@ def choose_weight_sharding(
 
     Args:
       graph: The dataflow graph of a loss.
-      sizes: The sizes of the mesh axes ``data``, ``fsdp``, ``seq`` and ``model``; 1 if absent.
+      sizes: The sizes of the mesh axes ``data`` and ``WEIGHT_AXES``; 1 if absent. If ``expert``
+        does not divide the number of experts, it shards their weights as ``fsdp`` does.
       min_size: FSDP does not shard weights with fewer elements.
     """
-    search = _TensorParallelSearch(graph, sizes.get("model", 1))
+    search = _TensorParallelSearch(graph, sizes.get("model", 1), sizes.get(EXPERT, 1))
     specs = [search.make_spec(weight, sizes, min_size) for weight in graph.weights]
-    if sizes.get("fsdp", 1) > 1:
+    if any(sizes.get(axis, 1) > 1 for axis in FSDP_AXES):
         # The first specs are a draft. Use them to find the weights that are cheaper to leave
         # sharded than to gather, and choose again with their preferred dims.
-        placement = ArrayPlacement(graph, specs, sizes, ["fsdp"], sizes.get("data", 1))
+        placement = ArrayPlacement(graph, specs, sizes, FSDP_AXES, sizes.get("data", 1))
         preferred = _find_preferred_fsdp_dims(placement)
         specs = [search.make_spec(x, sizes, min_size, preferred.get(x)) for x in graph.weights]
     sharded_flops = search.count_sharded_flops()
@@ -145,9 +151,11 @@ def has_weight_axis(sizes: Mapping[str, int]) -> bool:
     return any(sizes.get(axis, 1) > 1 for axis in WEIGHT_AXES)
 
 
-def find_model_exchanges(graph: DataflowGraph, axis_size: int) -> list[ImpliedCollective]:
+def find_model_exchanges(
+    graph: DataflowGraph, axis_size: int, expert_size: int = 1
+) -> list[ImpliedCollective]:
     """Returns the collectives of the best tensor parallelism over ``axis_size`` devices."""
-    return _TensorParallelSearch(graph, axis_size).exchanges
+    return _TensorParallelSearch(graph, axis_size, expert_size).exchanges
 
 
 def _find_preferred_fsdp_dims(placement: ArrayPlacement) -> dict[GraphArray, int]:
@@ -158,7 +166,7 @@ def _find_preferred_fsdp_dims(placement: ArrayPlacement) -> dict[GraphArray, int
         weight: position
         for weight, layout in stationary.items()
         for position, group in enumerate(placement.dim_groups.get_groups(weight))
-        if group == layout["fsdp"]
+        if group in layout.values()
     }
 
 
@@ -183,13 +191,14 @@ class _TensorParallelSearch:
     Attributes:
       sharded_groups: Each chosen group → its rank, with 0 for the first chosen.
       exchanges: The collectives that the chosen groups require.
+      expert_dims: Each weight whose experts the axis ``expert`` shards → the position of that dim.
       num_weights: The total number of elements in all weights.
       contractions: Group → the contractions that have it.
       weights: Group → the weights that have it.
       other_exchanges: Group → the collectives outside of contractions if it is sharded.
     """
 
-    def __init__(self, graph: DataflowGraph, axis_size: int) -> None:
+    def __init__(self, graph: DataflowGraph, axis_size: int, expert_size: int) -> None:
         self.graph = graph
         self.axis_size = axis_size
         self.dim_groups = dim_groups = graph.get_dim_groups(axis_size)
@@ -197,8 +206,15 @@ class _TensorParallelSearch:
         self.exchanges: list[ImpliedCollective] = []
         self.flops = sum(op.flops for op in graph.matmuls)
         self.num_weights = sum(weight.size for weight in graph.weights)
-        # Groups that no axis may shard, such as the dim that a scan runs over.
+        # Groups that neither `model` nor FSDP may shard, such as the dim that a scan runs over.
         self.unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
+        self.expert_dims = {
+            weight: position
+            for experts in (find_experts(graph) if expert_size > 1 else ())
+            for weight, position in experts.weights.items()
+            if experts.number % expert_size == 0
+        }
+        self.unsplittable |= {dim_groups.get_groups(x)[i] for x, i in self.expert_dims.items()}
         self.contractions: dict[DimId, list[MatmulOp]] = collections.defaultdict(list)
         self.weights: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
         self.other_exchanges: dict[DimId, list[ImpliedCollective]] = collections.defaultdict(list)
@@ -267,21 +283,25 @@ class _TensorParallelSearch:
         min_size: int,
         preferred_dim: int | None = None,
     ) -> P:
-        """Returns a spec with ``model`` on the weight's best group, then ``fsdp`` and ``seq``.
+        """Returns a spec with ``model`` on the weight's best group, and then the other axes.
 
         In order of priority, ``fsdp`` picks ``preferred_dim``, a dim without ``model``, a dim that
-        occurs in a contraction, and the largest dim. ``seq`` prefers the dim of ``fsdp``.
+        occurs in a contraction, and the largest dim. ``expert`` and ``seq`` prefer the same dim,
+        except that ``expert`` shards the experts of a weight that has some, however small it is.
         """
         groups = self.dim_groups.get_groups(weight)
         axes: list[tuple[str, ...]] = [()] * len(groups)
         if (position := _find_model_dim(groups, self.sharded_groups)) is not None:
             axes[position] = ("model",)
+        remaining = [axis for axis in (*FSDP_AXES, SEQ) if sizes.get(axis, 1) > 1]
+        if (position := self.expert_dims.get(weight)) is not None:
+            axes[position] = (remaining.pop(remaining.index(EXPERT)),)
         shape = list(self.get_weight_shard(weight, min_size).sizes)
 
         def rank(i: int) -> tuple[bool, bool, bool, int]:
             return i == preferred_dim, not axes[i], groups[i] in self.contractions, weight.shape[i]
 
-        for axis in (x for x in ("fsdp", SEQ) if sizes.get(x, 1) > 1):
+        for axis in remaining:
             if divisible := [i for i, size in enumerate(shape) if size % sizes[axis] == 0]:
                 preferred_dim = max(divisible, key=rank)
                 axes[preferred_dim] += (axis,)

@@ -20,6 +20,7 @@ from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan, get_decision_sourc
 from jdml.plan.traced.analysis import get_loss_analysis
 from jdml.runtime.wording import counted
 from jdml.sharding import specs as specs_by_rules
+from jdml.sharding.auto.experts import EXPERT, check_expert_axis
 from jdml.sharding.auto.weight_sharding import has_weight_axis
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import first_device
@@ -194,15 +195,14 @@ def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
 def _infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
     if task.options.fsdp_codec is not None and mesh.shape.get("fsdp", 1) > 1:
         return codec.specs_for_codec(task, mesh)
-    if mesh.shape.get("expert", 1) > 1 or task.has_custom_pipeline:
-        cause = "a pipeline of your own" if task.has_custom_pipeline else "the axis 'expert'"
-        example = "pipe.specs(...)" if task.has_custom_pipeline else "presets.expert_parallel()"
+    if task.has_custom_pipeline:
         raise ValueError(
-            f"Trainer: the specs for {cause} are not inferred. Pass rules= or specs=, such as "
-            f"{example}."
+            "Trainer: the specs for a pipeline of your own are not inferred. Pass rules= or "
+            "specs=, such as pipe.specs(...)."
         )
     if not has_weight_axis(mesh.shape):
         return PartitionSpec()
     # The estimate of the memory uses the same trace.
     analysis = get_loss_analysis(task.loss, task.params, task.batch, **task.loss_keywords)
+    check_expert_axis(task.options.caller, analysis.graph, mesh.shape.get(EXPERT, 1))
     return analysis.specs(mesh.shape)

@@ -1,13 +1,14 @@
 """Implements ``jdml.load``, which loads a model without needing a loss, optimizer or batch."""
 
 import functools
+import math
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from rich.console import Console
 
 from jdml import sharding
@@ -15,8 +16,10 @@ from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import get_memory_budget
 from jdml.runtime.hosts import initialize
+from jdml.sharding.auto.weight_sharding import FSDP_AXES
 from jdml.sharding.host_arrays import is_key, is_on_mesh
 from jdml.sharding.paths import broadcast_specs
+from jdml.sharding.rules import axes_to_entry
 from jdml.train.privacy.guarantee import inherit_guarantee
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.train.saving.reading import retry_if_removed
@@ -90,8 +93,8 @@ def load(
       mesh: Sizes such as ``{"fsdp": -1}``, or a ``Mesh``. By default a sharded model keeps its
         layout, and ``jax.set_mesh`` gives the mesh. Otherwise a model that fits one device of a
         single process gets ordinary arrays there, and any other is sharded over all devices.
-      specs: The parameters' specs on ``mesh``, or ``Rules``; by default ``fsdp`` shards the large
-        ones.
+      specs: The parameters' specs on ``mesh``, or ``Rules``; by default ``fsdp`` and ``expert``
+        together shard the large ones.
       console: Where to print; by default the standard output of process 0.
 
     Raises:
@@ -177,7 +180,7 @@ def _resolve_specs(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionS
     if isinstance(specs, sharding.Rules):
         specs = sharding.specs(params, mesh, specs)
     elif specs is None:
-        if others := [a for a, n in mesh.shape.items() if n > 1 and a not in ("data", "fsdp")]:
+        if others := [a for a, n in mesh.shape.items() if n > 1 and a not in ("data", *FSDP_AXES)]:
             raise ValueError(
                 f"load: without a loss, jdml cannot tell what the axis {others[0]!r} shards; give "
                 "specs=, or use Trainer.load."
@@ -188,9 +191,15 @@ def _resolve_specs(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionS
 
 def _make_fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
     shapes = jax.tree.leaves(params)  # without annotations, which may name other axes
-    if mesh.shape.get("fsdp", 1) == 1:
+    # Only a loss shows which dim holds experts, so `expert` acts as a part of `fsdp`.
+    if not (axes := [axis for axis in FSDP_AXES if mesh.shape.get(axis, 1) > 1]):
         return [PartitionSpec()] * len(shapes)
-    return sharding.specs(shapes, mesh, sharding.infer_fsdp())
+    name = " × ".join(axes)
+    merged = AbstractMesh((math.prod(mesh.shape[axis] for axis in axes),), (name,))
+    return [
+        PartitionSpec(*(entry and axes_to_entry(axes) for entry in spec))
+        for spec in sharding.specs(shapes, merged, sharding.infer_fsdp(axis=name))
+    ]
 
 
 def _to_uncommitted(x: jax.Array) -> jax.Array:
