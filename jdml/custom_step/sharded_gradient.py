@@ -28,6 +28,7 @@ from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
 from jdml.custom_step.specs import get_batch_spec
 from jdml.custom_step.tasks import Arrays, SiteTask, as_pure_loss, group_operands
+from jdml.partition.accumulation.search import LossRewrite, trace_and_split
 from jdml.partition.accumulation.split import CutReport
 from jdml.plan.step_plan import StepPlan
 from jdml.sharding.auto.step import UPDATE_SCOPE, ActivationPass, DeferredReductions
@@ -40,7 +41,7 @@ from jdml.sharding.partial_gradients.passes import (
 )
 from jdml.train.state import WorkerRegion
 from jdml.train.step.assembly import WORKERS, get_step_axes
-from jdml.train.step.loss.exact_accumulation import run_split_gradients, trace_and_split_gradients
+from jdml.train.step.loss.exact_accumulation import run_split_gradients
 from jdml.trainer.compilation.rewrites import apply_forward_rewrites, apply_memory_rewrites
 from jdml.trainer.task.loss import PureLoss
 
@@ -122,7 +123,12 @@ class ShardedGradient:
         gradients = functools.partial(_differentiate, loss, self.task.site.loss.num_params)
         dims, count = self.task.sample_dims, self.num_micro_batches
         if count > 1:
-            traced, split = trace_and_split_gradients(gradients, (arrays, batch), dims, count)
+            traced, split = trace_and_split(
+                lambda rewrite: functools.partial(gradients, rewrite=rewrite),
+                (arrays, batch),
+                dims,
+                count,
+            )
             self.split_report = split.report
             if split.report.is_exact:
                 results = run_split_gradients(split, traced.inputs, self.activations, self._specs)
@@ -165,13 +171,18 @@ def constrain_to_spec(x: jax.Array, spec: P, mesh: Mesh) -> jax.Array:
 
 
 def _differentiate(
-    loss: PureLoss, num_params: int, arrays: tuple[Arrays, Arrays], batch: Arrays
+    loss: PureLoss,
+    num_params: int,
+    arrays: tuple[Arrays, Arrays],
+    batch: Arrays,
+    rewrite: LossRewrite = lambda function: function,
 ) -> GradientsAndOutputs:
     weights, shared = arrays
     no_key: Any = None
+    rewritten = rewrite(lambda arrays, batch: loss(arrays[0], arrays[1], batch, no_key))
 
     def loss_of_params(params: Sequence[Any]) -> tuple[jax.Array, Arrays]:
-        value, (_, aux) = loss([*params, *weights[num_params:]], shared, batch, no_key)
+        value, (_, aux) = rewritten(([*params, *weights[num_params:]], shared), batch)
         return value, [value, *aux]
 
     return jax.grad(loss_of_params, has_aux=True)(weights[:num_params])

@@ -22,10 +22,15 @@ this pass traces the loss and its gradient on the full batch, and splits the tra
 If the epilogue's gradient depends on the body's results, an extra forward pass over the
 micro-batches runs first, as in GradCache (Gao et al. 2021, arXiv 2101.06983).
 
+A scan or checkpoint runs in the body only as a unit. If it contains a nonlinear function of sums
+over the batch, such as the load-balancing loss of a layer of experts, that function is first moved
+out of it.
+
 All results are preserved up to the order of summation. If examples mix inside the model, as in
 BatchNorm, the split would save little memory. It is then reported as not exact, and the step falls
 back to averaging the results of the micro-batches.
 
-Reading order: ``flow`` analyzes the trace, ``split`` splits it, and ``loops`` runs it.
+Reading order: ``flow`` analyzes the trace, ``split`` splits it, and ``loops`` runs it. ``search``
+is the entry point, and tries ``hoisting`` (with ``regions``) if a scan or checkpoint is in the way.
 ``averaging_differences`` finds the results that the fallback changes.
 """

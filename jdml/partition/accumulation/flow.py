@@ -39,6 +39,7 @@ class BatchFlow:
     Attributes:
       program: The jaxpr with its calls inlined.
       analysis: The way in which each equation can be computed per micro-batch, if any.
+      inlined_checkpoints: The checkpoints that could not be split as a unit, and were inlined.
       weights: The arguments before the batch.
       batch_inputs: The arguments that have a batch dim, each with that dim.
       from_weights, from_batch: The variables that depend on the weights, and on the batch.
@@ -57,6 +58,7 @@ class BatchFlow:
     ) -> None:
         self.num_micro_batches = num_micro_batches
         inlined: set[JaxprEqn] = set()
+        self.inlined_checkpoints = inlined
         while True:
             self.program = program = InlinedJaxpr(jaxpr, lambda x: is_plain_call(x) or x in inlined)
             leaves = zip(program.inputs[num_weights:], sample_dims, strict=False)
@@ -76,12 +78,7 @@ class BatchFlow:
             inlined.update(program.originals[x] for x in failed)
 
         self.weights = program.inputs[:num_weights]
-        # Constant matrices count as weights, because a loss may close over a frozen network. Random
-        # keys and counters in the model state do not.
-        candidates = [*self.weights, *program.constants]
-        weights = [x for x in candidates if len(get_shape(x)) > 1]
-        weights += [x for x in self.weights if is_float(x.aval)]
-        self.from_weights = find_dependents(program.equations, weights)
+        self.from_weights = find_dependents(program.equations, find_weights(program, num_weights))
         self.from_batch = find_dependents(program.equations, self.batch_inputs)
         self.activations = self.from_weights & self.from_batch
         self.gradient_equations = set(
@@ -107,3 +104,14 @@ class BatchFlow:
         )
         shapes = {x: get_shape(x) for x in draws if get_shape(x) not in weight_shapes}
         return [x for x, shape in shapes.items() if len(shape) > 1 and shape[0] in sizes]
+
+
+def find_weights(program: InlinedJaxpr, num_weights: int) -> list[Var]:
+    """Returns the leading arguments and the constants that count as weights.
+
+    Constant matrices do, because a loss may close over a frozen network. Random keys and counters
+    in the model state do not.
+    """
+    arguments = program.inputs[:num_weights]
+    matrices = [x for x in (*arguments, *program.constants) if len(get_shape(x)) > 1]
+    return matrices + [x for x in arguments if is_float(x.aval)]

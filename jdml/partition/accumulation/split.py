@@ -213,9 +213,11 @@ class LossSplit:
         ]
         layers = list(filter(self._is_layer, full_batch))
         # The operands of a loop or shard_map, such as a chunked output head, do not reveal how much
-        # memory it uses.
+        # memory it uses. A loop over sums, such as each layer's statistics, sees no examples.
         has_unknown_size = any(
-            get_op_kind(x) in (OpKind.SCAN, OpKind.WHILE, OpKind.SHARD_MAP) for x in layers
+            get_op_kind(x) in (OpKind.SCAN, OpKind.WHILE, OpKind.SHARD_MAP)
+            and not self._per_example.isdisjoint(filter_variables(x.invars))
+            for x in layers
         )
         full_batch_bytes = self._count_activation_bytes(full_batch)
         total_bytes = self._count_activation_bytes(self._equations)
@@ -239,6 +241,17 @@ class LossSplit:
         return CutReport(
             True, 2, self.describe_mixing(set(prologues).intersection(full_batch)), fixed
         )
+
+    @functools.cached_property
+    def _per_example(self) -> set[Var]:
+        """The variables that depend on a split array other than through reductions over it."""
+        analysis = self.flow.analysis
+        reached = set(analysis.split_dims)
+        for equation in self._equations:
+            if not reached.isdisjoint(filter_variables(equation.invars)):
+                forms = {x: analysis.get_form(x) for x in equation.outvars}
+                reached.update(x for x in forms if not isinstance(forms[x], PartialReduction))
+        return reached
 
     def _is_layer(self, equation: JaxprEqn) -> bool:
         """Checks whether the equation multiplies by a weight matrix, as an unknown one might."""

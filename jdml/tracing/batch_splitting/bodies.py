@@ -46,6 +46,24 @@ def solve_slot_forms(
 ) -> list[BodyFn]:
     """Infers the form of each slot, and returns a per-chunk function for each body.
 
+    The arguments are those of :func:`infer_slot_forms`.
+
+    Raises:
+      CannotSplitError: A body needs a full array of which it only has a chunk.
+    """
+    analyses = infer_slot_forms(outer, bodies, forms, slot_operands, fixed)
+    return [_make_body_fn(*pair, forms) for pair in zip(bodies, analyses, strict=True)]
+
+
+def infer_slot_forms(
+    outer: SplitAnalysis,
+    bodies: Sequence[BodySlots],
+    forms: list[ChunkForm],
+    slot_operands: Mapping[int, Atom],
+    fixed: Collection[int] = (),
+) -> list[SplitAnalysis]:
+    """Infers the form of each slot, and returns the analysis of each body.
+
     Args:
       outer: The analysis of the enclosing jaxpr.
       bodies: The bodies of one equation.
@@ -53,9 +71,6 @@ def solve_slot_forms(
       slot_operands: For each slot that always holds an operand of the equation, that operand. This
         makes constant indices visible inside the bodies.
       fixed: The slots whose form must not change, even if it is None.
-
-    Raises:
-      CannotSplitError: A body needs a full array of which it only has a chunk.
     """
     while True:  # Each slot is assigned a form at most once, so this terminates.
         before, analyses = list(forms), []
@@ -75,7 +90,7 @@ def solve_slot_forms(
         if forms == before or (
             len(bodies) == 1 and all(forms[i] == before[i] for i in argument_slots)
         ):
-            return [_make_body_fn(*pair, forms) for pair in zip(bodies, analyses, strict=True)]
+            return analyses
 
 
 def analyze_body(

@@ -15,7 +15,7 @@ Body arguments and results that must have the same form share a slot.
 
 import collections
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -58,13 +58,13 @@ def split_control_flow(
       equation: A call, loop, branch or ``shard_map``.
       hints: The forms known so far for its operands and results.
     """
-    rules = {
-        OpKind.SCAN: _split_scan,
+    rules: dict[OpKind, Callable[..., EquationSplit]] = {
+        OpKind.SCAN: split_scan,
         OpKind.WHILE: _split_while,
         OpKind.COND: _split_cond,
         OpKind.SHARD_MAP: _split_shard_map,
     }
-    split = rules.get(get_op_kind(equation), _split_call)(outer, equation, list(hints))
+    split = rules.get(get_op_kind(equation), split_call)(outer, equation, list(hints))
 
     def run_in_scope(chunk: BatchChunk, operands: list[Any]) -> Sequence[Any]:
         names = source_info_util.current_name_stack() + equation.source_info.name_stack
@@ -80,8 +80,13 @@ def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
     return positions[: len(equation.invars)], positions[len(equation.invars) :]
 
 
-def _split_call(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
-    """Splits a call. A checkpoint is rebuilt around the new body, and other calls are inlined."""
+def split_call(
+    outer: SplitAnalysis,
+    equation: JaxprEqn,
+    forms: list[ChunkForm],
+    solve: Callable[..., list[BodyFn]] = solve_slot_forms,
+) -> EquationSplit:
+    """Splits a call with ``solve``. A checkpoint is rebuilt, and other calls are inlined."""
     params = get_equation_params(equation)
     body = BodySlots(get_bodies(equation)[0].jaxpr, *_get_slots(equation))
     # Inlining would lose the custom rule, which a later vmap over the workers needs.
@@ -94,7 +99,7 @@ def _split_call(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
         body = BodySlots(
             params["jaxprs"].solve, [*solve_constants, *slots[sum(lengths) :]], body.results
         )
-    (function,) = solve_slot_forms(outer, [body], forms, dict(enumerate(equation.invars)))
+    (function,) = solve(outer, [body], forms, dict(enumerate(equation.invars)))
 
     def run(chunk: BatchChunk, operands: list[Any]) -> list[Any]:
         chunk_fn = functools.partial(function, chunk)
@@ -161,8 +166,13 @@ def _split_while(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm
     return make_split(equation, forms[:predicate] + forms[end:predicate], run)
 
 
-def _split_scan(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]) -> EquationSplit:
-    """Splits the body of a scan, or its iterations if it scans over the split dim."""
+def split_scan(
+    outer: SplitAnalysis,
+    equation: JaxprEqn,
+    forms: list[ChunkForm],
+    solve: Callable[..., list[BodyFn]] = solve_slot_forms,
+) -> EquationSplit:
+    """Splits a scan's body with ``solve``, or its iterations if it scans over the split dim."""
     operands, results = _get_slots(equation)
     num_constants, num_carries = get_scan_counts(equation)
     carries = operands[num_constants : num_constants + num_carries]
@@ -181,9 +191,7 @@ def _split_scan(outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
     # Inside the body, stacked arrays lack their leading dim.
     shift_split_dims(-1)
     body = BodySlots(equation.params["jaxpr"], operands, carries + results[num_carries:])
-    functions = solve_slot_forms(
-        outer, [body], forms, dict(enumerate(equation.invars[:num_constants]))
-    )
+    functions = solve(outer, [body], forms, dict(enumerate(equation.invars[:num_constants])))
     shift_split_dims(1)
     for carry, result in zip(carries, results, strict=False):
         forms[result] = forms[carry]

@@ -15,9 +15,8 @@ import jax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.partition.accumulation.flow import BatchFlow
 from jdml.partition.accumulation.loops import run_split_loss
-from jdml.partition.accumulation.split import find_cheapest_split
+from jdml.partition.accumulation.search import trace_and_split
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.compiler.program import count_device_bytes, measure_memory
 from jdml.plan.memory import MeasuredMemory
@@ -28,7 +27,6 @@ from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.explicit import is_explicit_mesh_set, with_auto_axes
-from jdml.tracing.call import trace_call
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
 from jdml.train.step.offload import HOST
@@ -158,8 +156,13 @@ class ForwardProgram(BatchProgram):
 
         if variant.accumulate == 1:
             return call_sharded(function, params, batch, dims)
-        traced = trace_call(function, params, batch)
-        split = find_cheapest_split(BatchFlow(traced.jaxpr, len(specs), dims, variant.accumulate))
+        traced, split = trace_and_split(
+            lambda rewrite: rewrite(function),
+            (params, batch),
+            dims,
+            variant.accumulate,
+            has_gradients=False,
+        )
         if not split.report.is_exact:
             raise _InexactSplitError(split.report.reason)
         return traced.rebuild(run_split_loss(split, traced.inputs, call_sharded, call_sharded))

@@ -18,12 +18,11 @@ import jax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.partition.accumulation.flow import BatchFlow
 from jdml.partition.accumulation.loops import ShardedCall, run_split_loss
-from jdml.partition.accumulation.split import CutReport, LossSplit, find_cheapest_split
+from jdml.partition.accumulation.search import LossRewrite, trace_and_split
+from jdml.partition.accumulation.split import CutReport, LossSplit
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.call import TracedCall, trace_call
 from jdml.train.step.frozen import FrozenSelector, split_frozen
 from jdml.train.step.loss.gradients import DifferentiatedLoss, LossWeights
 
@@ -62,27 +61,11 @@ def plan_accumulation(
     frozen_params = split.frozen(params) if split else ()
     weights = LossWeights(split.trained(params) if split else params, frozen_params, model_state)
     arguments = weights, batch, jax.eval_shape(jax.random.key, 0), None
-    differentiated = DifferentiatedLoss(loss, join, takes_state=True)
-    return trace_and_split_gradients(differentiated, arguments, dims, count, axis_names)[1].report
 
+    def make_gradient_fn(rewrite: LossRewrite) -> DifferentiatedLoss:
+        return DifferentiatedLoss(loss, join, takes_state=True, rewrite=rewrite)
 
-def trace_and_split_gradients(
-    gradients: Callable[..., Sequence[PyTree]],
-    arguments: Sequence[PyTree],
-    sample_dims: Sequence[int | None],
-    count: int,
-    axis_names: Sequence[str] = (),
-) -> tuple[TracedCall, LossSplit]:
-    """Traces ``gradients(weights, batch, *others)``, and splits it into micro-batches."""
-    traced, weights = trace_call(gradients, *arguments, axis_names=axis_names), arguments[0]
-    # Count the jaxpr's outputs that belong to the first result, the gradients.
-    marker = object()
-    gradient_leaves = jax.tree.leaves(traced.rebuild([marker] * len(traced.jaxpr.out_avals))[0])
-    num_weights = len(jax.tree.leaves(weights))
-    num_gradients = sum(x is marker for x in gradient_leaves)
-    return traced, find_cheapest_split(
-        BatchFlow(traced.jaxpr, num_weights, sample_dims, count, num_gradients)
-    )
+    return trace_and_split(make_gradient_fn, arguments, dims, count, axis_names)[1].report
 
 
 def run_split_gradients(

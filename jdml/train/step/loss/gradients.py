@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.partition.accumulation.search import LossRewrite
 from jdml.sharding.counts import divide_by_count, multiply_by_weight, split_count, with_count
 from jdml.train.step.frozen import filter_trainable, merge_trainable, unwrap_lookahead
 from jdml.train.step.loss.fp8_scales import get_fp8_scales, with_fp8_scales
@@ -62,33 +63,36 @@ class DifferentiatedLoss:
       weighting_axis: A manual mesh axis, or None. If given, a loss with a count is multiplied by
         ``count / mean count`` over this axis, so that its gradients are already weighted during the
         backward pass (see ``worker_weighting.py``).
+      rewrite: Transforms the loss before differentiation, as a function of the weights, the batch
+        and other arguments.
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
     join: Callable[[PyTree, tuple[jax.Array, ...]], PyTree]
     takes_state: bool
     weighting_axis: WorkerAxis | None = None
+    rewrite: LossRewrite = lambda function: function
 
     def __call__(
         self, weights: LossWeights, batch: PyTree, key: jax.Array, scale: jax.Array | None
     ) -> GradientResult:
         # The new scales of fp8 layers are returned as the "gradients" of the old scales.
         variables = filter_trainable(weights.params), get_fp8_scales(weights.model_state)
+        scaled_loss = self.rewrite(self._scaled_loss)
         (_, (loss, metrics, new_state)), (gradients, fp8_scales) = jax.value_and_grad(
-            self._scaled_loss, has_aux=True
-        )(variables, weights, batch, key, scale)
+            lambda variables: scaled_loss((variables, weights), batch, key, scale), has_aux=True
+        )(variables)
         return gradients, loss, metrics, with_fp8_scales(new_state, fp8_scales)
 
     def _scaled_loss(
         self,
-        variables: tuple[PyTree, PyTree],
-        weights: LossWeights,
+        arrays: tuple[tuple[PyTree, PyTree], LossWeights],
         batch: PyTree,
         key: jax.Array,
         scale: jax.Array | None,
     ) -> tuple[jax.Array, Any]:
-        """Returns ``(scaled loss, aux)``; ``variables`` replace the differentiated ``weights``."""
-        trained, fp8_scales = variables
+        """Returns ``(scaled loss, aux)``; ``arrays`` are the differentiated and all weights."""
+        (trained, fp8_scales), weights = arrays
         params = self.join(merge_trainable(trained, weights.params), weights.frozen)
         model_state = with_fp8_scales(weights.model_state, fp8_scales)
         # Copy the containers, because NNX lets only the trace that created a variable change it.

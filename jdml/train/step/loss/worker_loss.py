@@ -24,6 +24,7 @@ import jax.numpy as jnp
 
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
+from jdml.partition.accumulation.search import LossRewrite, trace_and_split
 from jdml.partition.accumulation.split import CutReport, LossSplit
 from jdml.partition.pipeline.intra_stage_sharding import IntraStageLayout
 from jdml.partition.pipeline.staged_loss import StagedLoss
@@ -44,7 +45,7 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import unwrap_lookahead
 from jdml.train.step.layout import StateLayout
 from jdml.train.step.loss.batch import join_micro_batches
-from jdml.train.step.loss.exact_accumulation import run_split_gradients, trace_and_split_gradients
+from jdml.train.step.loss.exact_accumulation import run_split_gradients
 from jdml.train.step.loss.explicit_loss import call_explicit_loss
 from jdml.train.step.loss.gradients import (
     DifferentiatedLoss,
@@ -292,17 +293,19 @@ class WorkerLoss:
 
         # Sharding constraints and XLA workarounds are applied after the split.
         def full_batch_fn(
-            weights: LossWeights, batch: PyTree, key: jax.Array, scale: Any
+            rewrite: LossRewrite, weights: LossWeights, batch: PyTree, key: jax.Array, scale: Any
         ) -> GradientResult:
             params, frozen, model_state = weights
+            rewritten = dataclasses.replace(loss, rewrite=rewrite)
             return self.call_loss(
-                loss, params, model_state, batch, key, SharedInputs(scale, frozen)
+                rewritten, params, model_state, batch, key, SharedInputs(scale, frozen)
             )
 
         weights = LossWeights(unwrap_lookahead(params), shared.frozen, model_state)
         dims = resolve_sample_dims("step", batch, config.sample_dims)
-        traced, split = trace_and_split_gradients(
-            full_batch_fn, (weights, batch, key, shared.scale), dims, count
+        arguments = weights, batch, key, shared.scale
+        traced, split = trace_and_split(
+            lambda rewrite: functools.partial(full_batch_fn, rewrite), arguments, dims, count
         )
         self.split_report = split.report
         if not split.report.is_exact and config.must_be_exact:
