@@ -35,12 +35,14 @@ class InlinedJaxpr:
       inputs, outputs: The variables of the arguments and results. No output is a literal.
       constants: The value of each constant.
       originals: Maps each new equation to the equation that it was copied from.
+      callers: Maps each new equation to the inlined calls that contained it, outermost first.
     """
 
     def __init__(self, jaxpr: AnyJaxpr, should_inline: Callable[[JaxprEqn], bool]) -> None:
         self._should_inline = should_inline
         self.constants: Environment = {}
         self.originals: dict[JaxprEqn, JaxprEqn] = {}
+        self.callers: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
         self.inputs: list[Var] = list(open_jaxpr(jaxpr).invars)
         self.outputs = [
             self._add_constant(x, x.val) if isinstance(x, Literal) else x
@@ -53,10 +55,17 @@ class InlinedJaxpr:
         self.constants[variable := Var(atom.aval)] = value
         return variable
 
-    def _inline(self, jaxpr: AnyJaxpr, arguments: Sequence[Atom], caller: Any) -> list[Atom]:
+    def _inline(
+        self,
+        jaxpr: AnyJaxpr,
+        arguments: Sequence[Atom],
+        caller: Any,
+        calls: tuple[JaxprEqn, ...] = (),
+    ) -> list[Atom]:
         """Copies a jaxpr's equations and returns its results.
 
-        ``caller`` is the source info of the inlined call, or None at the top level.
+        ``caller`` is the source info of the inlined call, or None at the top level. ``calls`` are
+        all the enclosing inlined calls.
         """
         inner = open_jaxpr(jaxpr)
         var_map = dict(zip(inner.invars, arguments, strict=True))
@@ -74,10 +83,12 @@ class InlinedJaxpr:
                     traceback=(source if is_user_code else caller).traceback,
                 )
             if self._should_inline(equation):
-                results = self._inline(get_bodies(equation)[0].jaxpr, operands, source)
+                body = get_bodies(equation)[0].jaxpr
+                results = self._inline(body, operands, source, (*calls, equation))
             else:
                 outvars = [Var(x.aval) for x in equation.outvars]
                 copy = equation.replace(invars=operands, outvars=outvars, source_info=source)
                 self.originals[copy], results = equation, list(outvars)
+                self.callers[copy] = calls
             var_map.update(zip(equation.outvars, results, strict=True))
         return substitute(inner.outvars)

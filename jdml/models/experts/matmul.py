@@ -32,6 +32,8 @@ def times_kernels(
       on: The platform.
       is_sorted: Whether the groups ascend.
     """
+    if x.shape[1] == 1:
+        return times_vectors(x, kernels, groups, dtype)
     if on != "gpu":
         block = products.block_size(len(x), len(kernels), on)
         places, sizes = products.grouped(groups[:, None], len(kernels), block, is_sorted)
@@ -59,6 +61,8 @@ def sums_of_groups(
       groups, on, is_sorted: As for :func:`times_kernels`.
       num_groups: E.
     """
+    if 1 in (x.shape[1], y.shape[1]):
+        return sums_of_vectors(x, y, groups, num_groups)
     # Without the barrier XLA could keep the padded rows of the forward pass for the backward pass.
     x, _ = jax.lax.optimization_barrier((x, y))
     if on != "gpu":
@@ -70,3 +74,19 @@ def sums_of_groups(
     first, further = zip(*(blocks.split(spread(rows, places)) for rows in (x, y)), strict=True)
     total = batched.sums_by_owner(further[0], further[1], owners, num_groups)
     return total + batched.sums_of_blocks(*first) if blocks.num_first else total
+
+
+def times_vectors(x: jax.Array, kernels: jax.Array, groups: jax.Array, dtype: Any) -> jax.Array:
+    """:func:`times_kernels` for one input feature, as for a bias. No matmul rounds the kernels."""
+    looked_up = jnp.take(kernels[:, 0], groups, axis=0, mode="fill", fill_value=0)
+    wide = jnp.promote_types(x.dtype, dtype)
+    scaled = x.astype(wide) * looked_up.astype(wide)
+    return jnp.where(groups[:, None] < len(kernels), scaled, 0).astype(dtype)
+
+
+def sums_of_vectors(x: jax.Array, y: jax.Array, groups: jax.Array, num_groups: int) -> jax.Array:
+    """:func:`sums_of_groups` if ``x`` or ``y`` has one feature."""
+    wide = products.dtype_of_sums(x)
+    return jax.ops.segment_sum(
+        x.astype(wide)[:, :, None] * y.astype(wide)[:, None], groups, num_groups
+    )

@@ -22,7 +22,7 @@ from jdml.tracing.primitives import (
     get_op_kind,
     get_primitive_name,
 )
-from jdml.tracing.ragged import RAGGED_MATMULS
+from jdml.tracing.ragged import GROUPED_DOT, RAGGED_DOT
 from jdml.tracing.walk import describe_location, is_user_file, walk_equation_paths, walk_equations
 
 _KNOWN_KINDS = CONTROL_FLOW | {
@@ -40,12 +40,12 @@ _KNOWN_KINDS = CONTROL_FLOW | {
     OpKind.KERNEL,
 }
 _KNOWN_NAMES = {
-    "dot_general",
+    *("dot_general", GROUPED_DOT),
     *("cumlogsumexp", "cummax", "cummin", "cumprod", "cumsum"),
     *("sort", "top_k", "Nonzero", "SearchSorted"),
     *("after_all", "check", "dce_sink", "debug_callback", "debug_print", "inspect_sharding"),
 }
-"""Known primitives of other kinds. Ragged matmuls are excluded: their rows per device can vary."""
+"""Known primitives of other kinds. ``ragged_dot`` is excluded: XLA cannot shard its rows."""
 
 
 def find_unknown_operation(
@@ -75,7 +75,7 @@ def _find_first_unknown(jaxpr: ClosedJaxpr) -> str:
         is_known = get_op_kind(path[-1]) in _KNOWN_KINDS or name in _KNOWN_NAMES
         # jdml's decoder calls ragged_dot only on TPUs, and with each device's local rows.
         if not is_known and products.__file__ not in _get_derivative_files(path):
-            label = "ragged_dot" if name in RAGGED_MATMULS else name
+            label = "ragged_dot" if name == RAGGED_DOT else name
             return f"{label} at {describe_location(*path)}"
     return ""
 

@@ -64,6 +64,24 @@ def find_groups(positions: jax.Array, sizes: jax.Array) -> jax.Array:
     return jnp.sum(positions >= ends, axis=-2, dtype=jnp.int32)
 
 
+def look_up_groups(
+    shape: Sequence[int], platform: str, table: jax.Array, groups: jax.Array
+) -> jax.Array:
+    """Computes ``table[groups].reshape(shape)`` as a grouped matmul of ones, without a sum."""
+    features = tuple(f"right {dim}" for dim in range(1, table.ndim))
+    return grouped_dot(
+        jnp.ones(groups.shape, table.dtype),
+        table,
+        groups,
+        indices=RaggedIndices((ROW,), (GROUP, *features), (ROW, *features), (ROW,)),
+        num_groups=len(table),
+        is_sorted=False,
+        platform=platform,
+        precision=None,
+        preferred_element_type=table.dtype,
+    ).reshape(shape)
+
+
 def _abstract_eval(
     left: Any, right: Any, groups: Any, *, indices: RaggedIndices, **params: Any
 ) -> Any:

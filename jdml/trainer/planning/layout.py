@@ -95,7 +95,7 @@ def choose_sharding(
 
     # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.
     precision_notes = describe_precision(task)
-    task, ragged_notes = apply_grouped_matmuls(task, device)
+    task, ragged_notes = apply_grouped_matmuls(task, device, len(devices))
     task, fusion = attention.with_shardable_cudnn(
         task, attention.choose_fusion(task, device), given
     )
