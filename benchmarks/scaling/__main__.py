@@ -1,4 +1,4 @@
-"""Unchanged Llamas on 8 to 256 H100s, beside hand-written parallelism; needs no GPU.
+"""Unchanged models on 8 to 256 H100s, beside hand-written parallelism; needs no GPU.
 
     make install-gpu
     .venv-3.13-gpu/bin/python -m benchmarks.scaling --rows tensor-trainer tensor-hand
@@ -11,6 +11,7 @@ again.
 
 import json
 import os
+import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -27,15 +28,15 @@ import jdml
 from benchmarks.harness.machine import console_of_tables
 from benchmarks.maxtext.__main__ import Program
 from benchmarks.maxtext.roofline import kernels
-from benchmarks.memory.models import Llama, cross_entropy
 from benchmarks.scaling.by_hand import AXES, lower_by_hand
+from benchmarks.scaling.decoder import lower_decoder
 from benchmarks.scaling.jobs import JOBS, Job
 from benchmarks.scaling.links import count_link_bytes
 from jdml.sharding import compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.memory import peak_bytes
 
 RESULTS = Path(__file__).with_name("results.json")
-ROWS = {f"{name}-{way}": (JOBS[name], way) for name in JOBS for way in ("trainer", "jit", "hand")}
+ROWS = {f"{name}-{way}": (job, way) for name, job in JOBS.items() for way in job.ways}
 COLUMNS = {
     "gigabytes": "memory, GB",
     "bound": "kernel bound, ms",
@@ -44,24 +45,27 @@ COLUMNS = {
 }
 
 
-def train_step(model: Llama, optimizer: nnx.Optimizer, batch: Any) -> jax.Array:
-    loss, grads = jdml.value_and_grad(cross_entropy)(model, batch)
-    optimizer.update(model, grads)
-    return loss
-
-
 def lower(job: Job, way: str) -> jax.stages.Lowered:
     """Lowers a job's step; jdml prints what it chooses."""
+
+    def train_step(model: nnx.Module, optimizer: nnx.Optimizer, batch: Any) -> jax.Array:
+        loss, grads = jdml.value_and_grad(job.loss_fn)(model, batch)
+        optimizer.update(model, grads)
+        return loss
+
     devices, tx = gpu_devices("h100", job.num_gpus), job.make_optimizer()
-    options: dict[str, Any] = {"mesh": job.mesh, "devices": devices}
+    options: dict[str, Any] = {"mesh": job.sizes or None, "devices": devices}
     if way == "trainer":
-        return jdml.Trainer(job.create_model, cross_entropy, tx, job.batch, **options).lower()
+        return jdml.Trainer(job.create_model, job.loss_fn, tx, job.batch, **options).lower()
     if way == "jit":
         model = nnx.eval_shape(job.create_model)
         optimizer = nnx.eval_shape(lambda: nnx.Optimizer(job.create_model(), tx, wrt=nnx.Param))
         step = jdml.jit(train_step, donate_argnums=(0, 1), **options)
         return step.lower(model, optimizer, job.batch)
-    grid = np.reshape(devices, [job.mesh.get(axis, 1) for axis in AXES])
+    if way == "decoder":
+        with tempfile.TemporaryDirectory() as out:
+            return lower_decoder(job, devices, out)
+    grid = np.reshape(devices, [job.sizes.get(axis, 1) for axis in AXES])
     return lower_by_hand(job, jax.sharding.Mesh(grid, AXES))
 
 
@@ -82,7 +86,8 @@ def main(rows: tuple[str, ...] = (), hlo: Path | None = None) -> None:
 
     Args:
       rows: What to compile, as ``JOB-WAY``; ``jobs.py`` lists the jobs. The ways ``trainer`` and
-        ``jit`` give only the mesh to ``jdml.Trainer`` and ``jdml.jit``, and ``hand`` uses no jdml.
+        ``jit`` give only the mesh to ``jdml.Trainer`` and ``jdml.jit``, ``hand`` uses no jdml,
+        and ``decoder`` is the step of ``jdml train``.
       hlo: A folder for the text of the compiled programs.
     """
     if unknown := sorted(set(rows) - set(ROWS)):

@@ -1,49 +1,72 @@
-"""The training jobs of the scaling benchmark: scanned Llamas with bfloat16 matmuls."""
+"""The training jobs of the scaling benchmark: scanned Llamas and a Qwen, with bfloat16 matmuls."""
 
 import math
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
 import optax
 
-from benchmarks.memory.models import Llama, LlamaShape
+from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
+from benchmarks.scaling.experts import Qwen, QwenShape, balanced_cross_entropy
 from benchmarks.scaling.muon import make_muon
 
-MODELS = {
+MODELS: dict[str, tuple[int, LlamaShape | QwenShape]] = {
     "8B": (32, LlamaShape()),
     "70B": (80, LlamaShape(width=8192, hidden=28672, num_heads=64)),
     "405B": (126, LlamaShape(width=16384, hidden=53248, num_heads=128)),
+    "30B-A3B": (48, QwenShape()),
 }
-"""The depth and the shape of each Llama 3 (Grattafiori et al., 2024, table 3)."""
+"""The depth and the shape of each Llama 3 (Grattafiori et al., 2024, table 3), and of Qwen3."""
 
 
 class Job(NamedTuple):
     """A model, a global batch of ``sequences`` × ``length`` tokens, a mesh and an optimizer.
 
     ``hand_remat`` and ``hand_chunks`` are the hand-written step's rematerialization policy, and the
-    number of chunks of its logits. jdml chooses these itself.
+    number of chunks of its logits. jdml chooses these itself. If ``mesh`` is a number of GPUs, jdml
+    also chooses the mesh.
     """
 
     model: str
     sequences: int
     length: int
-    mesh: dict[str, int]
+    mesh: dict[str, int] | int
     optimizer: str = "adamw"
     hand_remat: str = "full"
     hand_chunks: int = 1
 
     @property
     def num_gpus(self) -> int:
-        return math.prod(self.mesh.values())
+        return self.mesh if isinstance(self.mesh, int) else math.prod(self.mesh.values())
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        """The sizes of the mesh axes; empty if jdml chooses them."""
+        return {} if isinstance(self.mesh, int) else self.mesh
+
+    @property
+    def has_experts(self) -> bool:
+        return isinstance(MODELS[self.model][1], QwenShape)
+
+    @property
+    def loss_fn(self) -> Callable[[Any, Any], jax.Array]:
+        return balanced_cross_entropy if self.has_experts else cross_entropy
+
+    @property
+    def ways(self) -> tuple[str, ...]:
+        """The ways to write the step. The peer of a mixture of experts is jdml's own decoder."""
+        peer = "decoder" if self.has_experts else "hand"
+        return ("trainer", "jit", peer) if self.sizes else ("trainer", "jit")
 
     @property
     def batch(self) -> dict[str, jax.ShapeDtypeStruct]:
         tokens = jax.ShapeDtypeStruct((self.sequences, self.length), "int32")
         return {"inputs": tokens, "targets": tokens}
 
-    def create_model(self) -> Llama:
+    def create_model(self) -> Llama | Qwen:
         depth, shape = MODELS[self.model]
-        return Llama(depth, "scan", shape)
+        return Qwen(depth, shape) if isinstance(shape, QwenShape) else Llama(depth, "scan", shape)
 
     def make_optimizer(
         self, by_hand_on: jax.sharding.Mesh | None = None
@@ -60,4 +83,8 @@ JOBS = {
     "256k": Job("8B", 1, 2**18, {"seq": 8}, hand_chunks=4),
     "adamw": Job("8B", 32, 4096, {"data": 4, "fsdp": 8}, hand_remat="dots"),
     "muon": Job("8B", 32, 4096, {"data": 4, "fsdp": 8}, "muon", hand_remat="dots"),
+    "moe-fsdp": Job("30B-A3B", 128, 4096, {"data": 4, "fsdp": 16}),
+    "moe-expert": Job("30B-A3B", 128, 4096, {"data": 4, "fsdp": 2, "expert": 8}),
+    "moe-planned": Job("30B-A3B", 128, 4096, 64),
+    "moe-16": Job("30B-A3B", 256, 4096, 16),
 }
