@@ -6,7 +6,8 @@ element, with NaN for unknown values::
 
     [[0, nan], [1, nan], [2, nan], ...]
 
-The result of any primitive that is not handled here is entirely NaN.
+The result of any primitive that is not handled here is entirely NaN. Arrays stay broadcast views
+wherever possible, so indices that are computed from the batch cost no time, whatever their size.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -48,7 +49,7 @@ class IndexEvaluator:
         if isinstance(atom, Literal):
             return np.asarray(atom.val, np.float64)
         if atom not in self._cache:
-            x = self._compute(atom)
+            x = undo_broadcast(np.asarray(self._compute(atom)))
             low, high = (
                 (0, 1) if dtype == np.bool_ else (jnp.iinfo(dtype).min, jnp.iinfo(dtype).max)
             )
@@ -65,7 +66,7 @@ class IndexEvaluator:
             value = self._constants.get(variable, np.nan)
             return np.nan if isinstance(value, jax.core.Tracer) else np.asarray(value, np.float64)
         params, shape = equation.params, get_shape(variable)
-        operands = map(self.evaluate, equation.invars)
+        operands = (undo_broadcast(self.evaluate(x)) for x in equation.invars)
 
         def expand_to_dims(x: np.ndarray, dims: Sequence[int]) -> np.ndarray:
             sizes = dict(zip(dims, x.shape, strict=True))
@@ -78,12 +79,16 @@ class IndexEvaluator:
                 return expand_to_dims(np.arange(shape[params["dimension"]]), [params["dimension"]])
             case "broadcast_in_dim":
                 return expand_to_dims(next(operands), params["broadcast_dimensions"])
-            case "reshape" if params["dimensions"] is None:
-                return next(operands).reshape(shape)
-            case "convert_element_type" | "copy" | "stop_gradient" | "squeeze" | "stage":
-                return next(operands).reshape(shape)
+            case "reshape" | "squeeze" as name if name == "squeeze" or params["dimensions"] is None:
+                x = next(operands)
+                return x.item() if x.size == 1 else self.evaluate(equation.invars[0]).reshape(shape)
+            case "convert_element_type" | "copy" | "stop_gradient" | "stage":
+                return next(operands)
             case "concatenate":
-                return np.concatenate(list(operands), params["dimension"])
+                dim, parts = params["dimension"], list(operands)
+                sizes = np.broadcast_shapes(*(_resize(x.shape, dim, 1) for x in parts))
+                shapes = (_resize(sizes, dim, get_shape(x)[dim]) for x in equation.invars)
+                return np.concatenate(list(map(np.broadcast_to, parts, shapes)), dim)
             case "add":
                 return next(operands) + next(operands)
             case "lt":
@@ -93,3 +98,12 @@ class IndexEvaluator:
                 which, *cases = operands
                 return np.select([which == i for i in range(len(cases))], cases, np.nan)
         return np.nan
+
+
+def undo_broadcast(x: np.ndarray) -> np.ndarray:
+    """Returns a view with size 1 in each dim along which ``x`` is broadcast."""
+    return x[(*(slice(None if stride else 1) for stride in x.strides), ...)]
+
+
+def _resize(shape: Sequence[int], dim: int, size: int) -> tuple[int, ...]:
+    return (*shape[:dim], size, *shape[dim + 1 :])

@@ -28,7 +28,7 @@ from jdml.tracing.batch_splitting.forms import (
     make_split,
     other_dims,
 )
-from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
+from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator, undo_broadcast
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_shape
 
@@ -96,8 +96,9 @@ def find_splits(
                 continue
             for split in try_link(table_dim, dim, slices_dim):
                 index_values = index_evaluator.evaluate(equation.invars[1])
-                known = np.moveaxis(index_values[..., component], dim, -1)
-                if (known == np.arange(indices_shape[dim])).all():
+                known = undo_broadcast(np.moveaxis(index_values[..., component], dim, -1))
+                size = known.shape[-1]
+                if size == indices_shape[dim] and (known == np.arange(size)).all():
                     yield _use_local_indices(split, component, dim)
         # Without splitting the table, each chunk gathers from all of it, or scatters into a partial
         # sum of it.
