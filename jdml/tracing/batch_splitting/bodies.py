@@ -21,7 +21,7 @@ from jdml.tracing.batch_splitting.analysis import CannotSplitError, SplitAnalysi
 from jdml.tracing.batch_splitting.forms import BatchChunk, ChunkForm, SplitDim
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
 from jdml.tracing.batch_splitting.program import ChunkProgram, get_operand_forms
-from jdml.tracing.dataflow import find_dependents
+from jdml.tracing.dataflow import filter_variables, find_dependents
 from jdml.tracing.interpret import get_constants
 from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
 
@@ -147,5 +147,17 @@ def find_first_mixing(
     for equation in equations:
         for x, form in get_operand_forms(equation, analysis.splits.get(equation)):
             if analysis.get_form(x) not in (None, form) and x in variables:
-                return equation, *analysis.failure_paths.get(equation, ())
+                return equation, *_find_failure_path(analysis, equation)
     return ()
+
+
+def _find_failure_path(analysis: SplitAnalysis, equation: JaxprEqn) -> tuple[JaxprEqn, ...]:
+    """Returns the nested equations that keep an equation from taking its operands in chunks."""
+    if equation not in analysis.failure_paths and equation not in analysis.splits:
+        # No split was tried if the operands are partial sums that no gradient depends on.
+        forms = {x: analysis.get_form(x) for x in filter_variables(equation.invars)}
+        analysis = SplitAnalysis(
+            [equation], forms, analysis.num_chunks, analysis.index_evaluator, analysis.split_bodies
+        )
+        analysis.propagate_partial_sums()
+    return analysis.failure_paths.get(equation, ())

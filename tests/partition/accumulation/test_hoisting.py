@@ -53,6 +53,7 @@ def test_a_penalty_is_that_of_the_whole_batch(penalty, stack, wrap):
     report = check_split(loss_fn)
     assert report.passes == (1 if penalty == "masked_z_loss" else 2)
     assert ("statistics.py:" in report.reason) == (report.passes == 2)
+    assert not report.reason.startswith("the scan")
 
 
 @pytest.mark.slow
