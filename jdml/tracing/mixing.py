@@ -11,6 +11,7 @@ linear in those sums. Anything else *mixes* the examples. With ``h = model(x)``:
     h[batch["edges"]].mean()        # INDEX: data indexes the batch dim, as in a graph network
     (h[:n] * h[n:]).mean()          # ORDER: also a sort, window or convolution along the batch
     (h * mask).sum() / mask.sum()   # COUNT: harmless if the loss also reports the count
+    h.mean(0) @ (h > 0).mean(0)     # STATISTIC: the model's own counts, as in a balancing loss
 
 Permuting the examples, or sorting tokens by expert, is not mixing. The analysis is a heuristic: it
 does not look inside a ``shard_map``, a kernel, a callback or an unknown primitive, and passes the
@@ -320,9 +321,12 @@ class _MixingAnalysis:
         from_batch = [x for x in operands if self.graph.depends_on_batch(x)]
         is_count = [x not in self.unsummed and x not in self.differentiated for x in from_batch]
         stays_count = all(is_count) and self.differentiated.isdisjoint(node.results)
-        is_scaling = (
-            node.name in ("div", "mul") and len(from_batch) > 1 and is_float(node.results[0])
+        is_product = (
+            node.name in ("div", "mul", "dot_general")
+            and len(from_batch) > 1
+            and is_float(node.results[0])
         )
+        is_scaling = is_product and node.name != "dot_general"
         for position, operand in enumerate(operands):
             if (state := states.get(operand)) is None:
                 continue
@@ -338,6 +342,8 @@ class _MixingAnalysis:
                 yield state
             elif state.level is _MixingLevel.COUNT and (node.name, position) == ("select_n", 0):
                 continue  # This is a guard against a count of zero.
+            elif is_product and self._has_several_model_counts(state):
+                yield _MixingState(_MixingLevel.MIXED, node)
             elif state.level is _MixingLevel.COUNT and is_scaling:
                 self.count_divisions.append(node)
             else:
@@ -345,6 +351,12 @@ class _MixingAnalysis:
                 others_are_constant = len(from_batch) - sum(is_count) <= 1
                 is_linear = _is_linear(node, position, others_are_constant)
                 yield state._replace(level=_MixingLevel.SUM if is_linear else _MixingLevel.MIXED)
+
+    def _has_several_model_counts(self, state: _MixingState) -> bool:
+        """Checks for counts such as the tokens per expert, which no reported count can replace."""
+        counts = state.origin.results[0]
+        is_from_model = counts in self.graph.from_weights
+        return state.level is _MixingLevel.COUNT and is_from_model and counts.size > 1
 
 
 def _is_linear(node: GraphNode, position: int, others_are_constant: bool) -> bool:

@@ -113,6 +113,14 @@ LOSSES = {
         SampleMixingKind.STATISTIC,
     ),
     "covariance": (lambda h, b: jnp.sum((h.T @ h / len(h)) ** 2), SampleMixingKind.STATISTIC),
+    "balance": (
+        lambda h, b: jnp.sum(jax.nn.one_hot(h.argmax(1), D).mean(0) * jax.nn.softmax(h).mean(0)),
+        SampleMixingKind.STATISTIC,
+    ),
+    "balance as a dot": (
+        lambda h, b: jnp.dot(h.mean(0), jnp.bincount(h.argmax(1), length=D).astype("f4") / len(h)),
+        SampleMixingKind.STATISTIC,
+    ),
     "largest": (lambda h, b: rows(h).max(), SampleMixingKind.STATISTIC),
     "recurrent": (recurrent, SampleMixingKind.STATISTIC),
     "contrastive": (
