@@ -19,11 +19,13 @@ from jdml.plan.step_plan import Decision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
 from jdml.sharding.divisibility import count_shards
+from jdml.sharding.platforms import first_device
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.train.step.loss.exact_accumulation import plan_accumulation
 from jdml.trainer.arguments import check_keywords
+from jdml.trainer.task.ragged import apply_grouped_matmuls
 
 
 def check_loss_options(analysis: StepAnalysis, is_first: bool) -> None:
@@ -69,6 +71,8 @@ def check_accumulation(
             f"{CALLER}: the loss at {task.site.line} has {task.batch_size} examples, which do not "
             f"form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
         )
+    device = first_device(mesh.value) if mesh else (options.devices or jax.devices())[0]
+    task, _ = apply_grouped_matmuls(task, device, 1)  # A sort by expert would mix the examples.
     arguments = task.loss, task.params, task.model_state, task.batch, task.sample_dims
     report = plan_accumulation(*arguments, count, task.loss_axes, task.options.frozen)
     if not report.is_exact:
