@@ -70,6 +70,9 @@ class TrainerBehavior(_Behavior):
     waits_for_round_end = _Since(3)
     """Evaluations and checkpoints with default intervals wait for the end of a round."""
 
+    exact_experts = _Since(4)
+    """``exact_accumulation`` also covers ragged matmuls and each layer's balancing loss."""
+
 
 class CommandBehavior(_Behavior):
     """The flags of ``jdml train`` and ``jdml finetune``, stored as ``RunMetadata.rules``."""

@@ -4,6 +4,7 @@ The loss is first split as it is written. Only if one of its scans or checkpoint
 batch is it traced again, with its batch statistics moved out of them (see ``hoisting``).
 """
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -66,10 +67,15 @@ def trace_and_split(
     if not _may_profit_from_hoisting(plain[1]):
         return plain
     try:
-        # On a tie, the hoisted split names the operation that really stands in the way.
-        return min(split_with(hoist), plain, key=lambda x: _rank(x[1]))
+        traced, split = split_with(hoist)
     except _NothingToHoistError:
         return plain
+    # If neither is exact, the hoisted split names the operation that really stands in the way.
+    if _rank(split) > _rank(plain[1]):
+        return plain
+    if split.report.is_exact and not plain[1].report.is_exact:
+        split.report = dataclasses.replace(split.report, needs_hoisting=True)
+    return traced, split
 
 
 def _count_gradients(traced: TracedCall) -> int:

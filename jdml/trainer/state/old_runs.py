@@ -14,6 +14,9 @@ import jax
 from jdml._behavior import TrainerBehavior
 from jdml._checks import abridged
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.ragged import RAGGED_MATMULS
+from jdml.tracing.walk import walk_equations
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.trainer.planning.pipeline import check_stage_boundaries
@@ -56,7 +59,7 @@ class RunPlanners:
         """Returns the newest behavior that treats this task in the same way as ``behavior``."""
 
         def differences(x: TrainerBehavior) -> tuple[list[bool], list[str]]:
-            return self._compare_updates(x), self._describe_worker_differences(x)
+            return self._compare_updates(x), self._describe_differences(x)
 
         latest = TrainerBehavior.latest()
         while behavior < latest and differences(behavior) == differences(behavior.successor()):
@@ -80,9 +83,30 @@ class RunPlanners:
         has_stages = pipeline is not None and task.options.mesh is not None
         return (has_stages or task.accumulate > 1) and not task.options.loss_per_part
 
-    def _describe_worker_differences(self, behavior: TrainerBehavior) -> list[str]:
-        """Returns a phrase for each way in which the workers differ from those of a new run."""
+    @functools.cached_property
+    def _needs_exact_experts(self) -> bool:
+        """Whether the user's micro-batches are exact, but would be averaged without that flag."""
+        if not self._has_user_micro_batches:
+            return False
+        built = self.new.current
+        # A kernel is split as a whole, whatever it contains.
+        equations = walk_equations(built.task.jaxpr, lambda x: get_op_kind(x) is OpKind.KERNEL)
+        has_ragged_matmul = any(get_primitive_name(x) in RAGGED_MATMULS for x in equations)
+        if (pipeline := built.plan.stages.value) is not None:
+            return has_ragged_matmul and pipeline.is_exact
+        built.lower()  # creates the report
+        if (report := built.get_split_report()) is None:
+            return False
+        return report.is_exact and (has_ragged_matmul or report.needs_hoisting)
+
+    def _averages_experts(self, behavior: TrainerBehavior) -> bool:
+        return not behavior.exact_experts and self._needs_exact_experts
+
+    def _describe_differences(self, behavior: TrainerBehavior) -> list[str]:
+        """Returns a phrase for each way in which a run of 0.5 or later differs from a new run."""
         task, phrases = self.new.task, []
+        if behavior.exact_accumulation and self._averages_experts(behavior):
+            phrases.append("the results of the micro-batches are averaged")
         if not behavior.shared_loss and task.workers_share_loss:
             phrases.append("each worker has a loss of its own, on its part of the batch")
         if not behavior.one_message_exchange and self.new.current.sends_one_message:
@@ -102,13 +126,14 @@ class RunPlanners:
         if new_adapters or any(self._compare_updates(behavior)):
             self._log("this run resumes with the behavior of jdml 0.4, which started it")
         else:
-            phrases = self._describe_worker_differences(behavior)
+            phrases = self._describe_differences(behavior)
             self._log(f"this run resumes as it was started: {'; '.join(phrases)}")
         if new_adapters:
             self._log(
                 f"it was started without {abridged(sorted(new_adapters), 3)}, which stay frozen"
             )
         whole_batch = behavior.exact_accumulation or not self._has_user_micro_batches
+        whole_batch = whole_batch and not self._averages_experts(behavior)
         task = with_behavior(self.new.task, behavior, new_adapters, whole_batch)
         return StepPlanner(task, (), self._log, self.new.current.plan.mesh)
 
