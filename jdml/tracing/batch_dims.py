@@ -27,7 +27,7 @@ def mark_batch_dims(graph: DataflowGraph, batch_dims: Iterable[DimId]) -> None:
     """Fills in ``graph.example_layouts``, starting from the batch dims of the arguments."""
     for dim in batch_dims:
         graph.example_layouts[graph.find_root(dim)] = ExampleLayout(1, graph.sizes[dim])
-    _BatchDimMarker(graph, graph.example_layouts).run()
+    BatchDimMarker(graph, graph.example_layouts).run()
 
 
 def mark_drawn_samples(graph: DataflowGraph, samples: dict[GraphArray, int]) -> None:
@@ -36,11 +36,11 @@ def mark_drawn_samples(graph: DataflowGraph, samples: dict[GraphArray, int]) -> 
     for array, position in samples.items():
         root = graph.find_root(array.dims[position])
         layouts.setdefault(root, ExampleLayout(1, array.shape[position]))
-    _BatchDimMarker(graph, layouts).run()
+    BatchDimMarker(graph, layouts).run()
     graph.set_drawn_samples(samples, layouts)
 
 
-class _BatchDimMarker:
+class BatchDimMarker:
     """A visitor that propagates batch dims from the operands of a node to its results."""
 
     def __init__(self, graph: DataflowGraph, layouts: dict[DimId, ExampleLayout]) -> None:
@@ -67,9 +67,9 @@ class _BatchDimMarker:
         elif node.kind is OpKind.SCATTER:
             self._visit_scatter(node)
         elif node.name in ("slice", "split", "dynamic_slice", "pad", "tile", "rev", "top_k"):
-            self._visit_same_position(node, may_resize=True)
+            self.visit_same_position(node, may_resize=True)
         elif node.kind in (OpKind.ALONG_DIM, OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN):
-            self._visit_same_position(node, may_resize=False)
+            self.visit_same_position(node, may_resize=False)
 
     def _mark(self, dim: DimId, layout: ExampleLayout) -> None:
         """Marks a dim as a batch dim, unless it is marked already or has size 1."""
@@ -84,7 +84,7 @@ class _BatchDimMarker:
         roots = enumerate(map(self.graph.find_root, array.dims))
         return {i: self.layouts[root] for i, root in roots if root in self.layouts}
 
-    def _visit_same_position(self, node: GraphNode, may_resize: bool) -> None:
+    def visit_same_position(self, node: GraphNode, may_resize: bool) -> None:
         """Marks the result dims that are at the same position as a batch dim of an operand.
 
         Unless ``may_resize`` is set, the sizes must match. For an opaque operation this is a guess.

@@ -219,6 +219,8 @@ class DataflowGraph:
       drawn_samples: The random arrays that hold samples, such as a generator's latents, each with
         the position of its sample dim; see ``jdml.tracing.drawn_samples``.
       from_drawn_samples: The arrays that depend on ``drawn_samples``.
+      capacity_layouts: Like ``example_layouts``, for the slots of buffers that all examples share;
+        see ``jdml.tracing.capacity_dims``.
       has_gradients: Whether the function includes the backward pass.
       arrays: All arrays, including those inside loops and calls.
       matmuls: All matmul-like operations.
@@ -243,6 +245,7 @@ class DataflowGraph:
         self.from_weights: set[GraphArray] = set()
         self.drawn_samples: dict[GraphArray, int] = {}
         self.from_drawn_samples: set[GraphArray] = set()
+        self.capacity_layouts: dict[DimId, ExampleLayout] = {}
         self.has_gradients = False
         self.arrays: list[GraphArray] = []
         self.matmuls: list[MatmulOp] = []
@@ -298,6 +301,11 @@ class DataflowGraph:
         self.from_drawn_samples = self.find_dependents(samples)
         self._dim_groups.clear()
 
+    def set_capacity_dims(self, layouts: dict[DimId, ExampleLayout]) -> None:
+        """Records the capacity dims, which count as batch dims in the dimension groups."""
+        self.capacity_layouts = layouts
+        self._dim_groups.clear()
+
     def get_dim_groups(self, num_shards: int = 1) -> "DimGroups":
         """Returns the cached dimension groups for ``num_shards``. The graph must be complete."""
         if num_shards not in self._dim_groups:
@@ -315,15 +323,16 @@ class DataflowGraph:
             else:
                 parents[find_root(parents, before.dim)] = find_root(parents, after.dim)
         group_by_dim = [find_root(parents, dim) for dim in range(len(parents))]
-        batch = frozenset(
-            group_by_dim[dim] for dim, layout in self._sample_layouts.items() if layout.is_major
-        )
-        return DimGroups(group_by_dim, batch, collectives)
+        layouts = self._sample_layouts | self.capacity_layouts
+        batch = frozenset(group_by_dim[dim] for dim, layout in layouts.items() if layout.is_major)
+        capacity = batch.intersection(group_by_dim[dim] for dim in self.capacity_layouts)
+        return DimGroups(group_by_dim, batch, collectives, capacity)
 
     def _is_outer_factor(self, a: DimId, b: DimId) -> bool:
         """Checks whether one dim is ``[time × batch]`` and the other covers only ``time``."""
         factor, merged = sorted((a, b), key=self.sizes.__getitem__)
-        layout = self._sample_layouts.get(self.find_root(merged))
+        root = self.find_root(merged)
+        layout = self.capacity_layouts.get(root) or self._sample_layouts.get(root)
         return layout is not None and self.sizes[factor] <= layout.outer
 
     def get_example_layout(self, dim: DimId) -> ExampleLayout | None:
@@ -366,7 +375,8 @@ class DimGroups:
 
     Attributes:
       group_by_dim: The group of each dim, indexed by ``DimId``.
-      batch: The groups that index the examples of the batch, or drawn samples.
+      batch: The groups that index the examples of the batch, drawn samples, or slots.
+      capacity: The part of ``batch`` that indexes the slots of the experts' buffers.
       collectives: The communication that sharding causes outside of matmuls, including reshapes.
       get_groups: Returns the group of each dim of an array.
       has_batch_dim: Checks whether an array has a dim in one of the ``batch`` groups.
@@ -377,7 +387,9 @@ class DimGroups:
         group_by_dim: Sequence[DimId],
         batch: frozenset[DimId],
         collectives: Sequence[ImpliedCollective],
+        capacity: frozenset[DimId] = frozenset(),
     ) -> None:
+        self.capacity = capacity
         self.group_by_dim, self.batch, self.collectives = group_by_dim, batch, collectives
 
         @functools.cache

@@ -13,6 +13,7 @@ from jax.extend.core import ClosedJaxpr
 from jdml._typing import PyTree
 from jdml.tracing.batch_dims import mark_batch_dims, mark_drawn_samples
 from jdml.tracing.call import TracedCall, replace_leaves, trace_call
+from jdml.tracing.capacity_dims import find_capacity_dims
 from jdml.tracing.drawn_samples import find_drawn_samples
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 from jdml.tracing.graph_rules import add_jaxpr
@@ -114,3 +115,4 @@ def mark_arguments(
     mark_batch_dims(graph, sample_dims.values())
     if samples := find_drawn_samples(graph):
         mark_drawn_samples(graph, samples)
+    graph.set_capacity_dims(find_capacity_dims(graph))

@@ -60,11 +60,14 @@ class ActivationConstraints:
         for array in contraction.arrays:
             compute_layout = self.partitioning.get_array_layout(array, contraction)
             if self.dim_groups.has_batch_dim(array):
-                layouts = [self.get_default_layout(array), compute_layout]
-                if self._is_small_batch and contraction.kind != "lookup":
+                default_layout = self.get_default_layout(array)
+                layouts = self.placement.list_reshard_steps(array, default_layout, compute_layout)
+                if self.partitioning.get_expert_copies(contraction):
+                    layouts = [default_layout]  # `expert_copies` adds the others.
+                elif self._is_small_batch and contraction.kind != "lookup":
                     layouts = [compute_layout]
                 elif self._is_reduce_scattered(array, contraction):
-                    layouts.pop()  # Only the default layout remains.
+                    layouts = [default_layout]
                 constraints[array] = self._make_specs(array, *layouts)
             elif (
                 (compute_layout and not self._is_partly_gathered(array, contraction))

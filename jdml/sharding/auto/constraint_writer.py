@@ -1,6 +1,6 @@
 """Copies a jaxpr's equations, with chains of sharding constraints around some of them."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -13,6 +13,8 @@ from jdml.sharding.constrain import manual_axes
 from jdml.tracing.graph import GraphArray
 from jdml.tracing.walk import Atom, JaxprT, get_shape, open_jaxpr, replace_equations
 
+Expansion = Callable[[JaxprEqn], list[JaxprEqn]]
+
 
 class ConstraintWriter:
     """The new equations of one jaxpr. ``template`` is a cached :func:`trace_constraint`."""
@@ -23,12 +25,16 @@ class ConstraintWriter:
         # Operands are keyed by their ids, because literals are not hashable.
         self._constrained: dict[tuple[int, P], Var] = {}
         self._replacements: dict[int, Var] = {}
+        self._expanded: dict[Hashable, JaxprEqn] = {}
 
-    def add(self, equation: JaxprEqn) -> None:
-        """Appends an equation without constraints."""
+    def add(self, equation: JaxprEqn, expand: Expansion | None = None) -> None:
+        """Appends an equation without constraints, or the equations that ``expand`` makes of it."""
         if any(id(x) in self._replacements for x in equation.invars):
             equation = equation.replace(invars=self._replace(equation.invars))
-        self._equations.append(equation)
+        if expand is None:
+            self._equations.append(equation)
+        else:
+            self._add_without_repeats(expand(equation))
 
     def add_constrained(
         self,
@@ -36,10 +42,11 @@ class ConstraintWriter:
         operands: Mapping[int, GraphArray],
         results: Sequence[GraphArray],
         specs: ArrayConstraints,
+        expand: Expansion | None = None,
     ) -> None:
         """Appends an equation between the constraints on its operands and those on its results."""
         if not any(specs.values()):
-            return self.add(equation)
+            return self.add(equation, expand)
         inputs, outputs = list(equation.invars), list(equation.outvars)
         for position, array in operands.items():
             inputs[position] = self._constrain(equation, inputs[position], specs.get(array, ()))
@@ -50,7 +57,7 @@ class ConstraintWriter:
             for spec in specs.get(array, ()):
                 target, outputs[position] = outputs[position], Var(outputs[position].aval)
                 after.append(self._make_constraint(equation, outputs[position], target, spec))
-        self.add(equation.replace(invars=inputs, outvars=outputs))
+        self.add(equation.replace(invars=inputs, outvars=outputs), expand)
         self._equations += reversed(after)
 
     def finish(self, jaxpr: JaxprT) -> JaxprT:
@@ -60,6 +67,19 @@ class ConstraintWriter:
         old = open_jaxpr(jaxpr)
         new: Any = old.replace(eqns=self._equations, outvars=self._replace(old.outvars))
         return new if old is jaxpr else jaxpr.replace(jaxpr=new)
+
+    def _add_without_repeats(self, equations: list[JaxprEqn]) -> None:
+        """Appends single-result equations; reuses earlier ones, so that an array is sent once."""
+        earlier: dict[int, Var] = {}
+        for equation in equations:
+            inputs = [earlier.get(id(x), x) for x in equation.invars]
+            key = equation.primitive, *map(id, inputs), *equation.params.items()
+            # Later equations refer to the last result, so it is always computed.
+            if key in self._expanded and equation is not equations[-1]:
+                earlier[id(equation.outvars[0])] = self._expanded[key].outvars[0]
+            else:
+                self._expanded[key] = equation.replace(invars=inputs)
+                self._equations.append(self._expanded[key])
 
     def _constrain(self, equation: JaxprEqn, operand: Atom, chain: Sequence[P]) -> Atom:
         x = operand

@@ -13,6 +13,7 @@ batch dim that a weight shares with an activation, as in a block-diagonal layer,
 import math
 from typing import NamedTuple
 
+from jdml.tracing.capacity_dims import find_batched_dims
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, MatmulOp
 from jdml.tracing.ragged import GROUP
 
@@ -72,25 +73,6 @@ def get_group_dim(op: MatmulOp) -> DimId | None:
 def is_grouped_dot(op: MatmulOp) -> bool:
     """Checks whether ``op`` is jdml's grouped matmul, which treats each row independently."""
     return op.ragged is not None and op.ragged.platform is not None
-
-
-def find_batched_dims(graph: DataflowGraph, op: MatmulOp) -> list[DimId]:
-    """Returns the batch dims of a matmul between a weight and an activation, in the weight."""
-    kernels = list(filter(graph.is_weight, op.operands.values()))
-    if op.kind != "dot" or len(kernels) != 1 or not graph.depends_on_samples(op.result):
-        return []
-    (kernel,) = kernels
-    # Compare dims, not groups: a square kernel on a residual path has one group twice, in all
-    # three arrays.
-    roots = [[graph.find_root(dim) for dim in array.dims] for array in op.arrays]
-    return [
-        dim
-        for dim in kernel.dims
-        if len(kernel.dims) > 2
-        and all(x.count(graph.find_root(dim)) == 1 for x in roots)
-        # A kernel that is broadcast along the batch has no experts there.
-        and graph.get_example_layout(dim) is None
-    ]
 
 
 def check_expert_axis(caller: str, graph: DataflowGraph, size: int) -> None:

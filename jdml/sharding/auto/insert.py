@@ -21,10 +21,11 @@ from jax.extend.core import JaxprEqn
 from jax.sharding import AxisType, Mesh
 
 from jdml.sharding.auto.activations import ActivationConstraints, ArrayConstraints
-from jdml.sharding.auto.constraint_writer import ConstraintWriter, trace_constraint
+from jdml.sharding.auto.constraint_writer import ConstraintWriter, Expansion, trace_constraint
+from jdml.sharding.auto.expert_copies import CopiedExperts
 from jdml.sharding.auto.sequence_parallel import SequenceParallelism
 from jdml.sharding.kernel import assign_kernel_axes
-from jdml.tracing.graph import GraphArray, GraphScope
+from jdml.tracing.graph import GraphArray, GraphScope, MatmulOp
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import (
     JaxprT,
@@ -40,6 +41,7 @@ class ConstraintInserter:
     def __init__(self, specs: ActivationConstraints, mesh: Mesh) -> None:
         self._constraints = specs
         self._sequence_parallelism = SequenceParallelism(specs.placement)
+        self._is_shared_buffer = specs.placement.is_shared_buffer
         self._mesh = mesh
         self._template = functools.cache(functools.partial(trace_constraint, mesh))
         nodes = specs.placement.graph.nodes
@@ -65,13 +67,20 @@ class ConstraintInserter:
                 )
             operands, results, specs = self._choose_constraints(equation, index, scope)
             # With Explicit axes the types determine the sharding, and JAX rejects constraints.
-            if (
-                specs
-                and AxisType.Explicit in get_aval(equation.outvars[0]).sharding.mesh.axis_types
+            expand = self._choose_expansion(equation, op)
+            if (specs or expand) and (
+                AxisType.Explicit in get_aval(equation.outvars[0]).sharding.mesh.axis_types
             ):
-                specs = {}
-            writer.add_constrained(equation, operands, results, specs)
+                specs, expand = {}, None
+            writer.add_constrained(equation, operands, results, specs, expand)
         return writer.finish(jaxpr)
+
+    def _choose_expansion(self, equation: JaxprEqn, op: MatmulOp | None) -> Expansion | None:
+        """Returns the rewrite for an equation whose layout no constraint can express, or None."""
+        partitioning = self._constraints.partitioning
+        if op and partitioning.get_expert_copies(op):
+            return CopiedExperts(partitioning, op, self._mesh).replace
+        return None
 
     def _choose_constraints(
         self, equation: JaxprEqn, index: int, scope: GraphScope
@@ -79,7 +88,11 @@ class ConstraintInserter:
         """Returns the operands, the results and their constraints for the equation at ``index``."""
         if op := scope.matmuls.get(index):
             specs = self._constraints.for_contraction(op)
-            return op.operands, [op.result], self._sequence_parallelism.gather(op.arrays, specs)
+            operands = op.operands
+            # XLA partitions a scatter like the array that it updates, and would gather the buffer.
+            if 0 not in operands and any(map(self._is_shared_buffer, op.arrays)):
+                operands = {0: op.result, **operands}
+            return operands, [op.result], self._sequence_parallelism.gather(op.arrays, specs)
         if slice_op := scope.slices.get(index):
             specs = self._constraints.for_slice(slice_op)
             return dict(enumerate(slice_op.operands)), slice_op.results, specs

@@ -15,6 +15,9 @@ For example, take ``h = x @ w`` with ``w`` stored as ``P("fsdp", "model")``. The
 ``{"fsdp": batch}`` for ``h``, whose spec is ``P("fsdp", "model")``, and ``{"fsdp": input
 features}`` for ``w`` and its gradient. An activation dim whose sharding is not known, as after an
 unknown primitive, gets ``P.UNCONSTRAINED``.
+
+A buffer of experts that all examples share (``jdml.tracing.capacity_dims``) is sharded by columns
+by default. Any token can go to any of its rows, so a gather or a scatter is only local this way.
 """
 
 import collections
@@ -23,6 +26,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.auto.sequence_dims import SequenceDims
@@ -100,6 +104,7 @@ class ArrayPlacement:
         }
         self._weight_indices = {weight: i for i, weight in enumerate(self._weight_axes)}
         self._default_layouts: dict[tuple[DimId, ...], BatchAxisLayout] = {}
+        self._buffer_columns = self._find_buffer_columns()
         self._constrained = {array for array, _ in graph.constraints}
         # Groups that user-written constraints shard differently from the default. Arrays with such
         # a group get no automatic constraints.
@@ -135,6 +140,10 @@ class ArrayPlacement:
         shares_group = not self._weights_by_group.keys().isdisjoint(groups)
         return shares_group and not self.dim_groups.has_batch_dim(array)
 
+    def is_shared_buffer(self, array: GraphArray) -> bool:
+        """Checks whether ``array`` has a row for each slot of experts that all examples share."""
+        return not self.dim_groups.capacity.isdisjoint(self.dim_groups.get_groups(array))
+
     def is_seq_sharded_weight(self, array: GraphArray) -> bool:
         """Checks whether ``array`` is like a weight that is stored sharded over ``seq``."""
         # With one example per batch, only the sequence dim tells an activation from a weight.
@@ -159,6 +168,11 @@ class ArrayPlacement:
     def get_default_layout(self, array: GraphArray) -> BatchAxisLayout:
         """Returns batch sharding for an activation, or else the matching weight's stored layout."""
         groups = self.dim_groups.get_groups(array)
+        if self.is_shared_buffer(array):
+            if columns := [group for group in groups if group in self._buffer_columns]:
+                return dict.fromkeys(self.batch_axes, columns[0])
+            if jnp.issubdtype(array.dtype, jnp.integer):  # Each device needs all indices.
+                return {}
         if batch_groups := [group for group in groups if group in self.dim_groups.batch]:
             return dict.fromkeys(self.batch_axes, batch_groups[0])
         if groups not in self._default_layouts:
@@ -178,6 +192,22 @@ class ArrayPlacement:
         """Returns the entries of ``layout`` whose dimension group occurs in ``array``."""
         groups = self.dim_groups.get_groups(array)
         return {axis: group for axis, group in layout.items() if group in groups}
+
+    def list_reshard_steps(
+        self, array: GraphArray, source: BatchAxisLayout, target: BatchAxisLayout
+    ) -> list[BatchAxisLayout]:
+        """Returns the layouts that an activation passes through, including the first and the last.
+
+        XLA gathers an entire array to move the axes of one dim to two others. So the columns of a
+        shared buffer give up their last axes first.
+        """
+        groups = [target.get(axis) for axis in self.batch_axes]
+        if not self.is_shared_buffer(array) or len(set(groups)) < 2:
+            return [source, target]
+        waiting = {axis for axis in self.batch_axes if target.get(axis) != groups[-1]}
+        between = {axis: group for axis, group in source.items() if axis in waiting}
+        between |= {axis: group for axis, group in target.items() if axis not in waiting}
+        return [source, between, target]
 
     def shard_bytes(self, array: GraphArray, layout: BatchAxisLayout) -> float:
         """Returns the bytes of ``array`` per device in the given layout."""
@@ -234,6 +264,20 @@ class ArrayPlacement:
         is_known = group in self.dim_groups.batch or self._model_axes_by_group.get(group) == ()
         is_fsdp_weight = not self.model_axes and not self.dim_groups.has_batch_dim(array)
         return None if is_known or is_fsdp_weight else P.UNCONSTRAINED
+
+    def _find_buffer_columns(self) -> set[DimId]:
+        """Returns the evenly divisible groups of the rows that are looked up in shared buffers."""
+        columns = set()
+        for op in self.graph.matmuls:
+            if op.kind == "lookup" and any(map(self.is_shared_buffer, op.arrays)):
+                table, rows = op.operands.get(0, op.result), op.operands.get(2, op.result)
+                groups = [set(self.dim_groups.get_groups(x)) for x in (table, rows, op.operands[1])]
+                columns |= {
+                    group
+                    for group in (groups[0] & groups[1]) - groups[2] - self.dim_groups.batch
+                    if self.is_divisible(dict.fromkeys(self.batch_axes, group), rows)
+                }
+        return columns
 
     def _find_common_model_axes(self, group: DimId) -> tuple[str, ...] | None:
         """Returns the model axes on which all weights with ``group`` agree, or None."""

@@ -38,6 +38,7 @@ from jdml.sharding.auto.partitioning import ContractionPartitioning
 from jdml.sharding.auto.placement import ArrayPlacement
 from jdml.sharding.auto.sequence import SequenceConstraints
 from jdml.sharding.auto.sequence_dims import SequenceDims
+from jdml.sharding.auto.shared_buffers import describe_replicated_buffer
 from jdml.sharding.auto.traffic import UPDATE_SCOPE as UPDATE_SCOPE
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import is_explicit_mesh_set
@@ -216,7 +217,9 @@ class ActivationPass:
         if partitioning is None:
             return
         placement = partitioning.placement
-        if excess := self._describe_excess_traffic(compile(), partitioning, steps, micro_batches):
+        if self._constrains and (buffer := describe_replicated_buffer(partitioning)):
+            warn_once_per_job(buffer)
+        elif excess := self._describe_excess_traffic(compile(), partitioning, steps, micro_batches):
             warn_once_per_job(f"{excess} {self._suggest_remedy(placement)}")
         elif "fsdp" in placement.model_axes:
             # A small model stays below the traffic threshold, but a larger one would not.

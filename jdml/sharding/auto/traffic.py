@@ -54,7 +54,7 @@ def min_bytes_over_batch_axes(partitioning: ContractionPartitioning) -> int:
     across_examples = {
         x.array: x
         for x in dim_groups.collectives
-        if dim_groups.group_by_dim[x.dim] in dim_groups.batch
+        if dim_groups.group_by_dim[x.dim] in dim_groups.batch - dim_groups.capacity
     }
     for exchange in across_examples.values():
         size = partitioning.placement.shard_bytes(exchange.array, {})
