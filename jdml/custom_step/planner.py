@@ -32,6 +32,9 @@ from jdml.plan.step_plan import Decision
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.jit_arguments import is_unbatched
 from jdml.sharding.samples import split_batch_shapes
+from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.ragged import RAGGED_MATMULS
+from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.mesh import resolve_mesh
 
@@ -115,7 +118,7 @@ def plan_workers(
 
     devices = list(mesh.value.devices.flat if mesh else options.devices or jax.devices())
     shardings = list(map(get_worker_sharding, range(len(leaves))))
-    options = _for_one_worker(options, devices, num_workers)
+    options = _for_one_worker(options, devices, num_workers, _has_ragged_dots(analysis))
     layout = choose_step_layout(analysis, options, one, leaves, shardings)
     if mesh is None:
         sizes = {**layout.mesh.value.shape, **axes}
@@ -219,12 +222,20 @@ def _check_worker_batch(
         )
 
 
-def _for_one_worker(options: JitOptions, devices: Sequence[Any], num_workers: int) -> JitOptions:
+def _has_ragged_dots(analysis: StepAnalysis) -> bool:
+    equations = (x for site in analysis.sites for x in walk_equations(site.loss.jaxpr))
+    return any(get_primitive_name(x) in RAGGED_MATMULS for x in equations)
+
+
+def _for_one_worker(
+    options: JitOptions, devices: Sequence[Any], num_workers: int, has_experts: bool
+) -> JitOptions:
     """Returns the options with which the planner sees the devices of the first worker."""
     if not options.limits_memory:
         return options
     sizes: Any = options.mesh if isinstance(options.mesh, Mapping) else {"model": "auto"}
-    sizes = {"fsdp": "auto", **sizes} if options.mesh is None else sizes
+    if options.mesh is None:
+        sizes = {"fsdp": "auto", "expert": "auto" if has_experts else 1, **sizes}
     return dataclasses.replace(
         options,
         # A size of "auto" keeps the search on, even if only the number of workers was open.

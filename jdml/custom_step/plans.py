@@ -155,7 +155,7 @@ class StepPlans:
         if mesh or WORKERS in fixed:
             return [fixed.get(WORKERS, 1)]
         most = max(len(options.devices or jax.devices()) // math.prod(fixed.values()), 1)
-        has_open_axis = not {"fsdp", "model"} <= fixed.keys()
+        has_open_axis = not {"fsdp", "expert", "model"} <= fixed.keys()
         return [n for n in range(most, 0, -1) if most % n == 0] if has_open_axis else [most]
 
     @collecting_rarely()

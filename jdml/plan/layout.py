@@ -6,8 +6,8 @@ command-line text, and checks them against the number of chips and the batch siz
 
 import math
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
@@ -226,6 +226,16 @@ def find_size_conflict(layout: Layout, topology: Topology, batch: int) -> str | 
             f"({batch} over {names} = {shards}); the next smaller values that do: {nearest}"
         )
     return None
+
+
+def split_off_experts(layouts: Iterable[Layout], sizes: Sequence[int]) -> list[Layout]:
+    """Returns the layouts in which ``expert`` has one of ``sizes``, at the expense of ``fsdp``."""
+    return [
+        replace(layout, fsdp=layout.fsdp // size, expert=size)
+        for layout in layouts
+        for size in sizes
+        if layout.fsdp % size == 0
+    ]
 
 
 def enumerate_factorizations(

@@ -50,6 +50,7 @@ class Prediction:
       bubble_seconds: Time that a stage waits for others.
       slow_seconds: Time of exchanges that do not overlap, between slices or nodes.
       recomputed: For a ``LossCase``, the ``fraction`` of :func:`jdml.rewrite.remat_blocks`.
+      padding_flops: For a ``LossCase``, the part of ``flops`` that multiplies experts' empty slots.
     """
 
     layout: Layout
@@ -65,6 +66,11 @@ class Prediction:
     bubble_seconds: float
     slow_seconds: float
     recomputed: float = 0.0
+    padding_flops: float = 0.0
+
+    @property
+    def unpadded_flops(self) -> float:
+        return self.flops - self.padding_flops
 
     @property
     def seconds(self) -> float:

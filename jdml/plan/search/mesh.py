@@ -191,21 +191,21 @@ class _MeshSearch:
         """Checks whether another layout that fits needs far fewer FLOPs per chip.
 
         An axis that shards nothing repeats work but sends nothing, which makes a small step look
-        fast.
+        fast. The padding of experts is left out, because it differs between useful layouts too.
         """
         # The predicted time already includes rematerialization. For that goal, compare the first
         # bound, which excludes it.
         reference = candidate.first_bound if self._preference.goal == "time" else candidate.bound
-        threshold = reference.flops / self._preference.max_flops_ratio
+        threshold = reference.unpadded_flops / self._preference.max_flops_ratio
         # A pipeline reports the FLOPs of its busiest stage, so it is compared only with pipelines.
         rivals = [
             x
             for x in self._layouts
-            if x.bound.flops < threshold
+            if x.bound.unpadded_flops < threshold
             and (x.bound.layout.stage > 1) == (reference.layout.stage > 1)
         ]
-        cheapest = _refine_to_minimum(rivals, lambda x: x.flops)
-        return cheapest is not None and cheapest.bound.flops < threshold
+        cheapest = _refine_to_minimum(rivals, lambda x: x.unpadded_flops)
+        return cheapest is not None and cheapest.bound.unpadded_flops < threshold
 
 
 def _refine_to_minimum(
@@ -223,6 +223,9 @@ def _refine_to_minimum(
 
 
 def _simplicity_key(prediction: Prediction) -> tuple[float, ...]:
-    """Returns a sort key: no stages, then more data parallelism, more FSDP, and less time."""
+    """Returns a sort key: no stages, then more data parallelism, more FSDP, and less time.
+
+    The axis ``expert`` counts as FSDP, so the time decides between the two.
+    """
     layout = prediction.layout
-    return layout.stage > 1, -layout.data, -layout.fsdp, prediction.seconds
+    return layout.stage > 1, -layout.data, -layout.fsdp * layout.expert, prediction.seconds

@@ -26,6 +26,7 @@ from typing import Any, Literal, NamedTuple
 from jax.extend.core import JaxprEqn
 
 from jdml.plan.layout import Layout
+from jdml.plan.traced.mixtures import LossMixtures
 from jdml.rewrite.remat import RematGroup, choose_remat_groups, dots_policy, find_remat_groups
 from jdml.sharding.auto.residual_stream import ResidualStreams
 from jdml.sharding.auto.sequence_dims import SequenceDims
@@ -191,6 +192,7 @@ class ActivationMemory:
       layout: The mesh.
       accumulate: The total number of micro-batches.
       positions: The sequence dims that jdml shards over ``seq``, or None.
+      sharded_experts: The mixtures of the loss, or None without expert parallelism.
     """
 
     graph: DataflowGraph
@@ -199,6 +201,7 @@ class ActivationMemory:
     layout: Layout
     accumulate: int
     positions: SequenceDims | None
+    sharded_experts: LossMixtures | None
 
     def estimate_bytes(self, fraction: float) -> ActivationBytes:
         """Returns the bytes if ``remat_blocks`` recomputes this fraction of the blocks."""
@@ -272,6 +275,8 @@ class ActivationMemory:
         """Returns the per-chip bytes of an activation or a weight, as a matmul needs it."""
         splits = {"batch": self.layout.samples * self.accumulate, "model": self.layout.model}
         num_splits = math.prod(splits[role] for role in self.choice.get_dim_roles(array) if role)
+        if self.sharded_experts and array in self.sharded_experts.kernels:
+            num_splits *= self.layout.expert
         size = array.num_bytes / num_splits
         # If the model's rules shard the sequence, assume that they shard every activation.
         has_sequence_dim = (
@@ -322,21 +327,31 @@ class ActivationMemory:
         """Returns the bytes of weight shards copied when a partly recomputed scan is split."""
         weights = (x for block in group.blocks for x in block.residuals if not x.has_data)
         arrays = filter(None, (self.graph.array_by_var.get(x.variable) for x in weights))
-        elements = sum(self.shard_bytes(x) / x.dtype.itemsize for x in arrays)
-        elements /= self.layout.fsdp * self.layout.seq
+        elements = sum(
+            self.shard_bytes(x) / x.dtype.itemsize / self._count_gathered_shards(x) for x in arrays
+        )
         return group.iterations * elements * max(x.itemsize for x in self._weight_dtypes)
+
+    def _count_gathered_shards(self, weight: GraphArray | None) -> int:
+        """Returns the number of shards that FSDP gathers for a weight's matmul."""
+        stays_sharded = self.sharded_experts and weight in self.sharded_experts.kernels
+        return self.layout.fsdp * self.layout.seq * (1 if stays_sharded else self.layout.expert)
 
     @functools.cached_property
     def _weight_dtypes(self) -> set[Any]:
         return {x.dtype for x in self.graph.weights}
 
     def _count_bytes(self, residuals: Iterable[Residual]) -> float:
-        total, has_fsdp = 0.0, self.layout.fsdp * self.layout.seq > 1
-        for x in residuals:
-            # Without FSDP a weight is used where it is stored, unless it is cast.
-            if x.has_data or has_fsdp or get_dtype(x.variable) not in self._weight_dtypes:
-                total += x.copies * self._count_residual_bytes(x)
-        return total
+        return sum(x.copies * self._count_residual_bytes(x) for x in residuals if self._is_copy(x))
+
+    def _is_copy(self, residual: Residual) -> bool:
+        """Checks whether a residual takes memory of its own."""
+        array = self.graph.array_by_var.get(residual.variable)
+        if residual.has_data:
+            return not (self.sharded_experts and array in self.sharded_experts.recomputed)
+        # Without FSDP a weight is used where it is stored, unless it is cast.
+        is_cast = get_dtype(residual.variable) not in self._weight_dtypes
+        return is_cast or self._count_gathered_shards(array) > 1
 
     def _count_residual_bytes(self, residual: Residual) -> float:
         # The graph lacks the arrays inside a shard_map, which are shards already.

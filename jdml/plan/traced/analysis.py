@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.plan.layout import Layout
 from jdml.plan.traced.activations import ActivationMemory, RecomputableBlocks
 from jdml.plan.traced.merged_operations import MergedOperations, merge_operations
+from jdml.plan.traced.mixtures import LossMixtures
 from jdml.plan.traced.stages import PipelineLayers
 from jdml.plan.traced.uses import find_recomputations, find_weight_uses
 from jdml.rewrite.stages.loss import with_model_state
@@ -88,6 +89,15 @@ class LossAnalysis:
     def blocks(self) -> RecomputableBlocks:
         return RecomputableBlocks(self.graph)
 
+    @functools.cached_property
+    def mixtures(self) -> LossMixtures:
+        return LossMixtures(self.graph)
+
+    def get_sharded_experts(self, layout: Layout) -> LossMixtures | None:
+        """Returns the mixtures if ``expert`` shards their experts; else it acts like ``fsdp``."""
+        is_sharded = layout.expert > 1 and layout.expert in self.mixtures.axis_sizes
+        return self.mixtures if is_sharded else None
+
     def activations(
         self, blocks: RecomputableBlocks, layout: Layout, accumulate: int
     ) -> ActivationMemory:
@@ -98,11 +108,12 @@ class LossAnalysis:
         has_scans = any(group.iterations > 1 for group in blocks.groups)
         fsdp = layout.fsdp if has_scans else min(layout.fsdp, 2)
         num_batch_splits = layout.samples * micro_batches  # batch shards × micro-batches
-        key = blocks, num_batch_splits, fsdp, layout.model, layout.seq
+        key = blocks, num_batch_splits, fsdp, layout.expert, layout.model, layout.seq
         if key not in self._activations:
             positions = self.positions(layout.seq) if layout.seq > 1 else None
+            choice, experts = self.choice(layout.model), self.get_sharded_experts(layout)
             self._activations[key] = ActivationMemory(
-                self.graph, blocks, self.choice(layout.model), layout, micro_batches, positions
+                self.graph, blocks, choice, layout, micro_batches, positions, experts
             )
         return self._activations[key]
 
@@ -135,7 +146,11 @@ class LossAnalysis:
         )
 
     def _merge_operations(
-        self, model: int, positions: SequenceDims | None, has_stages: bool
+        self,
+        model: int,
+        positions: SequenceDims | None,
+        has_stages: bool,
+        sharded_experts: LossMixtures | None,
     ) -> MergedOperations:
         in_stages = self.layers().arrays if has_stages else ()
         return merge_operations(
@@ -145,6 +160,7 @@ class LossAnalysis:
             in_stages,
             self._weight_uses(),
             self._recomputations(),
+            sharded_experts,
         )
 
 

@@ -34,12 +34,14 @@ from jdml.plan.layout import (
     find_size_conflict,
     get_pipeline_codecs,
     parse_schedule,
+    split_off_experts,
 )
 from jdml.plan.memory import Memory
 from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction, roofline
 from jdml.plan.traced.activations import RecomputableBlocks
 from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, get_loss_analysis
+from jdml.plan.traced.mixtures import LossMixtures
 from jdml.plan.traced.stages import PipelineStepCosts
 from jdml.plan.traced.step import StepCosts
 from jdml.plan.traced.unknown_memory import find_unknown_operation
@@ -52,6 +54,8 @@ from jdml.train.step.assembly import assemble_step, lower_for_shapes
 from jdml.train.step.frozen import FrozenSelector, filter_trainable, split_frozen
 
 Remat = Literal["auto", "none", "dots", "full"]
+
+_MORE_AXES = {"seq", "stage", "expert"}
 
 _MAX_MODEL_AXIS_SIZE = 64
 
@@ -83,6 +87,8 @@ class LossCase(PlannedRun):
       more_axes: The axes that are tried besides ``data``, ``fsdp`` and ``model``. ``"seq"`` is
         tried if all attention is jdml's. ``"stage"`` is tried if the model has repeated layers and
         micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
+        ``"expert"`` is tried if :func:`jdml.rewrite.group_ragged_dots` has rewritten a mixture of
+        experts. Experts in batched matmuls get that axis only in a layout that you name.
       optimizer_bytes: The device bytes of one worker's optimizer state. If given, it overrides the
         size that is derived from ``optimizer``.
       whole_batch: As for ``make_step`` and ``pipeline_layers``; more losses can then have stages.
@@ -91,6 +97,8 @@ class LossCase(PlannedRun):
         micro-batches.
       has_workers: Whether the algorithm ``exact`` is ``mean_gradients``, which sends float32. If
         not, XLA sums the gradients in the dtype of the matmuls, as for a plain optimizer.
+      has_given_specs: Whether the user's rules or specs give the axis ``expert`` its meaning. It is
+        then allowed without known experts, and priced like ``fsdp``.
     """
 
     loss_fn: Callable[..., Any]
@@ -105,19 +113,20 @@ class LossCase(PlannedRun):
     frozen: FrozenSelector | None = None
     remat: Remat = "none"
     _: dataclasses.KW_ONLY
-    more_axes: Sequence[str] = ("seq",)
+    more_axes: Sequence[str] = ("seq", "expert")
     optimizer_bytes: float | None = None
     whole_batch: bool = False
     forward_passes: int = 1
     whole_batch_bytes: int = 0
     has_workers: bool = True
+    has_given_specs: bool = False
     is_picklable: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         check_int("LossCase", "accumulate", self.accumulate)
         check_choice("LossCase", "remat", self.remat, get_args(Remat))
-        if not isinstance(self.more_axes, tuple | list) or {*self.more_axes} - {"seq", "stage"}:
-            refuse("LossCase", "more_axes", self.more_axes, "a tuple of 'seq', 'stage' or both")
+        if not isinstance(self.more_axes, tuple | list) or {*self.more_axes} - _MORE_AXES:
+            refuse("LossCase", "more_axes", self.more_axes, "a tuple of 'seq', 'stage' or 'expert'")
         if holds_modules(self.params):
             raise ValueError(
                 "LossCase: params holds an NNX module; as for make_step, pass the state of "
@@ -145,6 +154,8 @@ class LossCase(PlannedRun):
         meshes = self._enumerate_layouts()
         # One check with size 1 avoids analyzing every size of `seq` if the attention is not jdml's.
         candidates = meshes + (self._enumerate_layouts("seq") if self.sequence_length else [])
+        if "expert" in self.more_axes and self.mixtures.has_grouped:
+            candidates += split_off_experts(candidates, self.mixtures.axis_sizes)
         valid = [layout for layout in candidates if not self.refusal(layout)]
         if "stage" in self.more_axes and self.has_exact_pipelines():
             valid += self.pipelines
@@ -184,17 +195,33 @@ class LossCase(PlannedRun):
 
     def refusal(self, layout: Layout) -> str | None:
         """Returns the reason why the run cannot use this layout, or None if it can."""
-        if layout.expert > 1:
-            return "a loss function is planned only on the axes data, fsdp, model, seq and stage"
         batch_size = self._num_samples()
         if batch_size % (layout.samples * self.accumulate):
-            divisor = f"data × fsdp × accumulate = {layout.samples * self.accumulate}"
+            axes = "data × fsdp × expert" if layout.expert > 1 else "data × fsdp"
+            divisor = f"{axes} × accumulate = {layout.samples * self.accumulate}"
             return f"{divisor} does not divide the batch, {batch_size}"
         return (
             find_size_conflict(layout, self.topology, batch_size // self.accumulate)
+            or self._find_expert_conflict(layout)
             or self._find_stage_conflict(layout)
             or self._find_sequence_conflict(layout)
         )
+
+    @property
+    def mixtures(self) -> LossMixtures:
+        """The mixtures of experts in the loss."""
+        return self._analysis.mixtures
+
+    def _find_expert_conflict(self, layout: Layout) -> str | None:
+        if layout.expert == 1:
+            return None
+        if layout.stage > 1:
+            return "the pipeline of a loss function does not work with expert"
+        if self.has_given_specs or layout.expert in (sizes := self.mixtures.axis_sizes):
+            return None
+        if not sizes:
+            return "expert needs a mixture of experts; see jdml.rewrite.group_ragged_dots"
+        return f"expert={layout.expert} does not divide the {sizes[-1]} experts"
 
     def _find_stage_conflict(self, layout: Layout) -> str | None:
         if layout.stage == 1:
@@ -253,7 +280,9 @@ class LossCase(PlannedRun):
         )
         if isinstance(step, PipelineStepCosts):
             prediction = step.with_bubble(prediction)
-        return dataclasses.replace(prediction, recomputed=fraction)
+        return dataclasses.replace(
+            prediction, recomputed=fraction, padding_flops=step.padding_flops(fraction)
+        )
 
     def memory_by_fraction(self, layout: Layout) -> dict[float, Memory]:
         """Returns the memory for each fraction of recomputed blocks, from none to all."""
@@ -369,7 +398,8 @@ class LossCase(PlannedRun):
     def _make_step_costs(self, layout: Layout) -> StepCosts:
         analysis = self._analysis
         sequence_dims = analysis.positions(layout.seq) if layout.seq > 1 else None
-        merged_ops = analysis.merged(layout.model, sequence_dims, layout.stage > 1)
+        experts = analysis.get_sharded_experts(layout)
+        merged_ops = analysis.merged(layout.model, sequence_dims, layout.stage > 1, experts)
         analyses = (
             analysis.graph,
             self.blocks,

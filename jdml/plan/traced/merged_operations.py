@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Hashable, Iterable, Mapping, Se
 from typing import NamedTuple, TypeVar
 
 from jdml.plan.layout import Layout
+from jdml.plan.traced.mixtures import LossMixtures, Mixture
 from jdml.plan.traced.uses import Recomputation, WeightUse
 from jdml.sharding.auto.sequence_dims import SequenceDims
 from jdml.sharding.auto.weight_sharding import TensorParallelShard, WeightSharding
@@ -28,6 +29,7 @@ class SimilarWeights(NamedTuple):
       shard: What tensor parallelism leaves of it on a chip.
       uses: Its matmuls and lookups, starting with the largest.
       recomputation: Whether the largest is recomputed.
+      expert_dim: The position of the dim that the axis ``expert`` keeps sharded, or None.
     """
 
     indices: list[int]
@@ -35,12 +37,16 @@ class SimilarWeights(NamedTuple):
     shard: TensorParallelShard
     uses: Sequence[WeightUse]
     recomputation: Recomputation
+    expert_dim: int | None
 
     def find_sharding_axes(self, layout: Layout) -> dict[str, int]:
-        """Returns the sizes of ``fsdp`` and ``seq``, as far as they shard these weights."""
-        shape, axes = sorted(self.shard.sizes, reverse=True), {}
-        for axis, size in (("fsdp", layout.fsdp), ("seq", layout.seq)):
-            if size > 1 and (dims := [i for i, n in enumerate(shape) if n % size == 0]):
+        """Returns the sizes of ``fsdp``, ``expert`` and ``seq``, as far as they shard these."""
+        others = (n for i, n in enumerate(self.shard.sizes) if i != self.expert_dim)
+        shape, axes = sorted(others, reverse=True), {}
+        for axis, size in (("fsdp", layout.fsdp), ("expert", layout.expert), ("seq", layout.seq)):
+            if axis == "expert" and self.expert_dim is not None:
+                axes[axis] = size
+            elif size > 1 and (dims := [i for i, n in enumerate(shape) if n % size == 0]):
                 shape[dims[0]] //= size
                 axes[axis] = size
         return axes
@@ -58,6 +64,14 @@ class ModelExchange(NamedTuple):
     recomputation: Recomputation
 
 
+class SimilarMixtures(NamedTuple):
+    """A mixture of experts, which the program contains ``copies`` times."""
+
+    mixture: Mixture
+    copies: int
+    recomputation: Recomputation
+
+
 class MergedOperations(NamedTuple):
     """One representative per set of identical operations.
 
@@ -67,6 +81,7 @@ class MergedOperations(NamedTuple):
       routing: The gathers and scatters whose indices select examples.
       weights: The parameters.
       recomputed_flops: The FLOPs inside user-defined ``jax.checkpoint`` calls.
+      mixtures: The mixtures whose experts the axis ``expert`` shards.
     """
 
     matmuls: list[MatmulOp]
@@ -74,6 +89,7 @@ class MergedOperations(NamedTuple):
     routing: list[MatmulOp]
     weights: list[SimilarWeights]
     recomputed_flops: int
+    mixtures: list[SimilarMixtures]
 
 
 def merge_operations(
@@ -83,8 +99,9 @@ def merge_operations(
     in_stages: Container[GraphArray],
     uses: Sequence[Sequence[WeightUse]],
     recomputations: Mapping[GraphArray, Recomputation],
+    sharded_experts: LossMixtures | None,
 ) -> MergedOperations:
-    """Merges operations for fixed sizes of ``model`` and ``seq``; other axes do not matter.
+    """Merges operations for fixed sizes of ``model`` and ``seq``, with or without ``expert``.
 
     Args:
       graph: The dataflow graph of the loss.
@@ -93,7 +110,9 @@ def merge_operations(
       in_stages: The arrays that belong to pipelined layers.
       uses: The uses of each weight.
       recomputations: Whether each array is recomputed.
+      sharded_experts: The mixtures of the loss, or None without expert parallelism.
     """
+    expert_dims = sharded_experts.expert_dims if sharded_experts else {}
 
     def recomputation(x: GraphArray) -> Recomputation:
         return recomputations.get(x, Recomputation())
@@ -128,18 +147,30 @@ def merge_operations(
     def describe_weight(index: int) -> SimilarWeights:
         recomputed = recomputation(uses[index][0].matmul.result) if uses[index] else Recomputation()
         array, shard = graph.weights[index], choice.weight_shards[index]
-        return SimilarWeights([index], array, shard, uses[index], recomputed)
+        return SimilarWeights(
+            [index], array, shard, uses[index], recomputed, expert_dims.get(array)
+        )
 
     def weight_key(x: SimilarWeights) -> Hashable:
         use_keys = ((use.matmul.repeats, matmul_key(use.matmul)) for use in x.uses)
-        return array_key(x.array), x.shard, x.recomputation, *use_keys
+        return array_key(x.array), x.shard, x.recomputation, x.expert_dim, *use_keys
 
     weights = [
         group[0]._replace(indices=[x.indices[0] for x in group])
         for group in _group_by(map(describe_weight, range(len(uses))), weight_key)
     ]
     routing = [x for x in matmuls if _selects_examples(x, choice)]
-    return MergedOperations(matmuls, exchanges, routing, weights, _recomputed_flops(graph.scope))
+
+    def mixture_key(x: Mixture) -> Hashable:
+        first = x.matmuls[0]
+        return first.repeats, recomputation(first.result), *map(matmul_key, x.matmuls)
+
+    mixtures = [
+        SimilarMixtures(x, 1 + len(others), recomputation(x.matmuls[0].result))
+        for x, *others in _group_by(sharded_experts.layers if sharded_experts else (), mixture_key)
+    ]
+    recomputed_flops = _recomputed_flops(graph.scope)
+    return MergedOperations(matmuls, exchanges, routing, weights, recomputed_flops, mixtures)
 
 
 def _selects_examples(op: MatmulOp, choice: WeightSharding) -> bool:

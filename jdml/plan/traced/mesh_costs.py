@@ -6,9 +6,9 @@ expensive bounds, and stops as soon as the layout cannot win.
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
-from jdml.plan.layout import Layout
+from jdml.plan.layout import Layout, split_off_experts
 from jdml.plan.roofline import Prediction
 from jdml.plan.traced.costs import TracedCostModel
 
@@ -23,6 +23,7 @@ class TracedMeshCosts:
       is_allowed: Whether a layout has the sizes that the user has fixed.
       accumulates: Whether each layout gets its best number of micro-batches.
       allows_stages: Whether pipelines are considered. Finding their layers takes further traces.
+      expert_sizes: The sizes of the axis ``expert`` that are considered, besides 1.
     """
 
     model: TracedCostModel
@@ -30,9 +31,13 @@ class TracedMeshCosts:
     is_allowed: Callable[[Layout], bool]
     accumulates: bool
     allows_stages: bool
+    expert_sizes: Sequence[int] = ()
 
     def layouts(self) -> list[Layout]:
-        return list(filter(self.is_allowed, self.model.case(Layout(), self.memory).layouts()))
+        layouts = self.model.case(Layout(), self.memory).layouts()
+        return list(
+            filter(self.is_allowed, layouts + split_off_experts(layouts, self.expert_sizes))
+        )
 
     def pipeline_layouts(self) -> list[Layout]:
         if not self.allows_stages:

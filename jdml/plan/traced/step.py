@@ -18,10 +18,11 @@ from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.traced.activations import ActivationMemory, RecomputableBlocks
 from jdml.plan.traced.merged_operations import MergedOperations
+from jdml.plan.traced.mixtures import Mixture
 from jdml.plan.traced.ragged import RaggedOverhead, estimate_ragged_overhead
 from jdml.plan.traced.weight_traffic import WeightTraffic, count_sent_bytes
 from jdml.sharding.auto.sequence_dims import SequenceDims
-from jdml.sharding.auto.weight_sharding import WeightSharding
+from jdml.sharding.auto.weight_sharding import FSDP_AXES, WeightSharding
 from jdml.sharding.kernel_exchange import HeadPartition
 from jdml.tracing.graph import DataflowGraph, GraphArray, MatmulOp
 
@@ -66,8 +67,17 @@ class StepCosts:
         """The number of micro-batches, of accumulation and of a pipeline together."""
         return self.accumulate * self.layout.micro_batches
 
-    def flops(self, fraction: float) -> float:
-        return self._cost_in_forward_passes(fraction) * self._count_local_flops(self.merged.matmuls)
+    def flops(self, fraction: float, is_padded: bool = True) -> float:
+        """Returns the matmul FLOPs, with or without the padding of ragged matmuls."""
+        forward = self._count_local_flops(self.merged.matmuls, is_padded)
+        experts = self._recomputed_experts(fraction)
+        recomputed = sum(n * self._count_local_flops([op], is_padded) for op, n in experts)
+        return self._cost_in_forward_passes(fraction) * forward + recomputed
+
+    def padding_flops(self, fraction: float) -> float:
+        if not any(x.ragged for x in self.merged.matmuls):
+            return 0.0
+        return self.flops(fraction) - self.flops(fraction, is_padded=False)
 
     def memory_traffic_bytes(self, fraction: float) -> float:
         """Estimates the bytes moved between the chip and its memory.
@@ -85,7 +95,7 @@ class StepCosts:
         return 2 * passes * matmul_bytes + 7 * self._weight_bytes
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
-        """Returns the step's collectives over ``fsdp``, ``model``, ``seq`` and ``data``."""
+        """Returns the step's collectives over all axes."""
         weights = (
             (transfer, copies)
             for traffic, copies in self._weight_traffic
@@ -96,6 +106,7 @@ class StepCosts:
             self._predict_model_traffic(fraction),
             *self._predict_sequence_traffic(fraction),
             self._predict_routing_traffic(fraction),
+            self._predict_expert_traffic(fraction),
             *self._predict_data_traffic(algorithm),
         )
         return tuple(x for x in transfers if x.sent_bytes > 0)
@@ -137,12 +148,12 @@ class StepCosts:
         remat_flops = self.merged.recomputed_flops + self.blocks.flops(fraction)
         return remat_flops / max(self.choice.flops, 1)
 
-    def _count_local_flops(self, matmuls: Iterable[MatmulOp]) -> float:
+    def _count_local_flops(self, matmuls: Iterable[MatmulOp], is_padded: bool = True) -> float:
         """Returns one chip's FLOPs for these matmuls in the forward pass."""
         layout, total = self.layout, 0.0
         for matmul in matmuls:
             flops = matmul.flops * self._stage_work_fraction(matmul.result) / layout.samples
-            flops *= self._ragged_overhead(matmul).factor
+            flops *= self._ragged_overhead(matmul).factor if is_padded else 1
             if any("model" in self.choice.get_dim_roles(array) for array in matmul.arrays):
                 flops /= layout.model
             if self.positions and self.positions.is_sharded(matmul):
@@ -211,7 +222,7 @@ class StepCosts:
 
         They run with sharded columns. The smaller array takes an all-to-all, or both if equal.
         """
-        axes = ("fsdp",) if self.has_workers else ("data", "fsdp")
+        axes = FSDP_AXES if self.has_workers else ("data", *FSDP_AXES)
         sizes = {axis: size for axis in axes if (size := getattr(self.layout, axis)) > 1}
         sent = times = 0.0
         for op in self.merged.routing:
@@ -223,6 +234,36 @@ class StepCosts:
         passes = self.num_micro_batches * (self._cost_in_forward_passes(fraction) - 1)
         sent *= passes * (1 - 1 / math.prod(sizes.values()))
         return Transfer("routed rows", "+".join(sizes), sent, False, passes * times, "all-to-all")
+
+    def _predict_expert_traffic(self, fraction: float) -> Transfer:
+        """Predicts the all-to-alls that send rows to their experts and back."""
+        sent = times = 0.0
+        for mixture, copies, recomputation in self.merged.mixtures:
+            runs = self.num_micro_batches * copies * mixture.matmuls[0].repeats
+            # Each array is sent in the forward pass, and its gradient in the backward pass.
+            passes = self.forward_passes + 1.0
+            if mixture.is_grouped:  # The experts' devices keep nothing, and need the inputs again.
+                counts = passes + 1, passes + recomputation.share(fraction)
+            else:  # The policy "dots" does not save the results of batched matmuls.
+                passes += recomputation.share(self._checkpointed_fraction(fraction))
+                counts = passes, passes
+            for arrays, count in zip((mixture.inputs, mixture.outputs), counts, strict=True):
+                size = sum(map(self._count_sent_bytes, arrays))
+                sent += runs * count * size * self._count_sent_slots(mixture)
+                times += runs * count * len(arrays)
+        sent *= 1 - 1 / self.layout.expert
+        return Transfer("rows to experts and back", "expert", sent, False, times, "all-to-all")
+
+    def _count_sent_slots(self, mixture: Mixture) -> float:
+        """Returns the slots that an all-to-all sends per row; CPUs also send the empty ones."""
+        return self._ragged_overhead(mixture.matmuls[0]).sent_slots if self.topology.is_cpu else 1
+
+    def _recomputed_experts(self, fraction: float) -> Iterator[tuple[MatmulOp, float]]:
+        """Yields the matmuls that only expert parallelism recomputes, each with a multiplier."""
+        for mixture, copies, recomputation in self.merged.mixtures:
+            for op in mixture.matmuls if mixture.is_grouped else ():
+                if op.result in mixture.hidden:
+                    yield op, copies * (1 - recomputation.share(fraction))
 
     def _predict_model_traffic(self, fraction: float) -> Transfer:
         """Predicts the collectives of tensor parallelism.

@@ -1,9 +1,11 @@
-"""Predicts the collectives that a weight causes over ``fsdp``, ``seq`` and ``data``.
+"""Predicts the collectives that a weight causes over ``fsdp``, ``expert``, ``seq`` and ``data``.
 
 FSDP all-gathers a weight over ``fsdp`` and ``seq`` in the dtype of its matmul, and reduce-scatters
 its gradient in that dtype. A scan or a checkpoint gathers it again for the backward pass. If the
 activations are smaller, the weight is *stationary*: it stays sharded over ``fsdp``, and they are
 sent instead. That is usual for embedding tables, for experts, and for the head with few tokens.
+
+The axis ``expert`` counts as a part of ``fsdp``, except that experts are never gathered over it.
 
 These are closed forms for the choices of ``jdml.sharding.auto.partitioning``, whose search is too
 slow to repeat for every mesh and number of micro-batches.
@@ -23,7 +25,9 @@ from jdml.plan.layout import Layout
 from jdml.plan.traced.activations import ActivationMemory
 from jdml.plan.traced.merged_operations import SimilarWeights
 from jdml.plan.traced.uses import WeightUse
+from jdml.sharding.auto.experts import is_grouped_dot
 from jdml.sharding.auto.partitioning import BATCH_SHARDING_DISCOUNT, MIN_HOISTED_ITERATIONS
+from jdml.sharding.auto.weight_sharding import FSDP_AXES
 from jdml.tracing.graph import DimId, GraphArray
 
 
@@ -66,12 +70,12 @@ class WeightTraffic:
         return self.weights.shard.num_bytes / math.prod(self._axis_sizes.values())
 
     def predict_sharding(self, forward_passes: int, checkpointed: float) -> Iterator[Transfer]:
-        """Yields a step's transfers over ``fsdp`` and ``seq``.
+        """Yields a step's transfers over ``fsdp``, ``expert`` and ``seq``.
 
         ``checkpointed`` is the fraction of the layers that have a checkpoint with any policy.
         """
         layout, runs = self.layout, self.num_micro_batches
-        sizes = dict(self._axis_sizes)
+        sizes = dict(self._gathered_sizes)
         in_scan = self._repeats > 1 and not self._is_hoisted
         gathers = forward_passes + (
             1 if in_scan else self.weights.recomputation.share(checkpointed)
@@ -79,23 +83,22 @@ class WeightTraffic:
         # CPUs implement a reduce-scatter as an all-reduce.
         reductions = 2 if self.topology.is_cpu else 1
         if self._is_stationary:
-            del sizes["fsdp"]
+            axes = "+".join(self._fsdp_sizes)
+            sizes = {axis: size for axis, size in sizes.items() if axis not in FSDP_AXES}
             sent = runs * (gathers + reductions) * self._stationary_bytes
             yield Transfer(
-                "activations of sharded weights", "fsdp", sent, False, runs * self._repeats
+                "activations of sharded weights", axes, sent, False, runs * self._repeats
             )
         if sizes:
             passes = runs * (gathers + reductions * self.is_trained)
             sent = all_gather_bytes(math.prod(sizes.values()), self._shard_bytes * self._reads)
             # The roofline charges the latency of an all-reduce, which is that of two passes.
             times = passes / 2 * (self._repeats if in_scan else 1)
-            if self._is_grouped:  # These matmuls cast their kernels only after the all-gather.
-                passes += runs * gathers * max(self.stored_bytes / self._shard_bytes - 1, 0)
             yield Transfer("weights", "+".join(sizes), passes * sent, True, times)
-        others = {x: n for x in ("fsdp", "seq") if (n := getattr(layout, x)) > 1}
-        if self.is_trained and (axes := [x for x in others if x not in self._axis_sizes]):
-            sent = all_reduce_bytes(math.prod(others[x] for x in axes), self._gradient_bytes)
-            yield Transfer("gradients of replicated weights", "+".join(axes), sent, True, 1)
+        others = {x: n for x in (*FSDP_AXES, "seq") if (n := getattr(layout, x)) > 1}
+        if self.is_trained and (rest := [x for x in others if x not in self._axis_sizes]):
+            sent = all_reduce_bytes(math.prod(others[x] for x in rest), self._gradient_bytes)
+            yield Transfer("gradients of replicated weights", "+".join(rest), sent, True, 1)
 
     def predict_outside_stages(self) -> Iterator[Transfer]:
         """Yields the transfers of a weight that all stages of a pipeline store.
@@ -141,6 +144,21 @@ class WeightTraffic:
     def _axis_sizes(self) -> dict[str, int]:
         return self.weights.find_sharding_axes(self.layout)
 
+    @functools.cached_property
+    def _gathered_sizes(self) -> dict[str, int]:
+        """The axes over which the weight is gathered, unless it is stationary."""
+        is_expert = self.weights.expert_dim is not None
+        return {x: n for x, n in self._axis_sizes.items() if not (is_expert and x == "expert")}
+
+    @functools.cached_property
+    def _fsdp_sizes(self) -> dict[str, int]:
+        """The axes over which the weight is not gathered if it is stationary."""
+        return {axis: size for axis, size in self._gathered_sizes.items() if axis in FSDP_AXES}
+
+    @property
+    def _num_fsdp_shards(self) -> int:
+        return math.prod(self._fsdp_sizes.values())
+
     @property
     def _operand(self) -> GraphArray:
         return self.weights.uses[0].operand if self.weights.uses else self.weights.array
@@ -157,7 +175,7 @@ class WeightTraffic:
     @property
     def _is_grouped(self) -> bool:
         """Whether jdml's grouped matmuls use the weight, in place of ``ragged_dot``."""
-        return any(x.matmul.ragged and x.matmul.ragged.platform for x in self.weights.uses)
+        return any(is_grouped_dot(x.matmul) for x in self.weights.uses)
 
     @property
     def _is_hoisted(self) -> bool:
@@ -189,16 +207,18 @@ class WeightTraffic:
 
     @property
     def _is_stationary(self) -> bool:
-        if not self.weights.uses or self._is_grouped or "fsdp" not in self._axis_sizes:
+        # The matmuls of grouped or sharded experts have no choice of layout.
+        is_fixed = self._is_grouped or self.weights.expert_dim is not None
+        if not self.weights.uses or is_fixed or not self._fsdp_sizes:
             return False
-        layout = self.layout
-        gathered = all_gather_bytes(layout.fsdp, self._shard_bytes * self._axis_sizes.get("seq", 1))
+        shard_bytes = self._shard_bytes * self._axis_sizes.get("seq", 1)
+        gathered = all_gather_bytes(self._num_fsdp_shards, shard_bytes)
         return self._stationary_bytes < BATCH_SHARDING_DISCOUNT * gathered * self._reads
 
     @functools.cached_property
     def _stationary_bytes(self) -> float:
         """The activations that a forward pass sends if the weight stays sharded over ``fsdp``."""
-        operand, fsdp = self._operand, self.layout.fsdp
+        operand, fsdp = self._operand, self._num_fsdp_shards
         choice, uses = self.activations.choice, self.weights.uses
         dims = zip(choice.dim_groups.get_groups(operand), operand.shape, strict=True)
         options = (
@@ -210,7 +230,7 @@ class WeightTraffic:
 
     def _count_resharded_bytes(self, use: WeightUse, group: DimId) -> float:
         """Returns the bytes sent for a matmul in which ``fsdp`` shards this dimension group."""
-        matmul, fsdp = use.matmul, self.layout.fsdp
+        matmul, fsdp = use.matmul, self._num_fsdp_shards
         get_groups = self.activations.choice.dim_groups.get_groups
         if get_groups(use.operand).count(group) != 1:
             return math.inf

@@ -85,7 +85,7 @@ def plan_step_for_shapes(
     if not is_even:  # The batch is replicated, so model the mesh without its batch axes.
         # ``layout.samples`` is the number of shards of the batch.
         devices = devices[: len(devices) // layout.samples]
-        layout = dataclasses.replace(layout, data=1, fsdp=1)
+        layout = dataclasses.replace(layout, data=1, fsdp=1, expert=1)
 
     def search(options: TrainerOptions) -> BuiltStep:
         baseline_plan = plan.with_policy(MemoryPolicy(task.accumulate))

@@ -63,6 +63,7 @@ class TaskCosts:
             more_axes=("seq",) if task.auto_shards_activations else (),
             whole_batch=task.whole_batch and not task.options.loss_per_part,
             has_workers=task.has_workers,
+            has_given_specs=task.options.rules is not None or task.options.specs is not None,
         )
         return TracedCostModel(
             case, task.loss_per_worker, task.may_accumulate, self._optimizer_bytes

@@ -47,8 +47,10 @@ def make_no_mesh_error(
         )
     smallest = min(layouts, key=lambda x: case.predict(x).memory.total)
     case = model.case(smallest, limit, max(model.list_micro_batch_counts(smallest), default=None))
+    # The case itself lists neither the user's sizes nor those of `expert`.
+    lists_layouts = costs.task.options.mesh or any(x.expert > 1 for x in layouts)
     try:  # make_plan is called only for its error, which lists sizes and remedies.
-        make_plan(case, only=layouts if costs.task.options.mesh else ())
+        make_plan(case, only=layouts if lists_layouts else ())
     except ValueError as error:
         return StepTooLargeError(
             f"{error}{_why_not_accumulated(costs.task, model, smallest)}{advice}"

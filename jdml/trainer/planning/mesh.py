@@ -25,6 +25,7 @@ from jdml.plan.traced.costs import TIME_TOLERANCE
 from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import make_mesh
+from jdml.sharding.auto.experts import check_expert_axis
 from jdml.trainer.planning.costs import TaskCosts
 from jdml.trainer.planning.memory_errors import make_no_mesh_error
 
@@ -91,7 +92,6 @@ def get_fixed_sizes(mesh: Any, caller: str) -> dict[str, int]:
 def mesh_to_layout(mesh: Mesh, **pipeline: Any) -> Layout:
     """Converts a mesh to a ``Layout``; ``pipeline`` sets fields such as ``micro_batches``."""
     fields: dict[str, Any] = {axis: mesh.shape.get(axis, 1) for axis in _ALL_AXES}
-    fields["fsdp"] *= fields.pop("expert")  # Like fsdp, expert shards the batch and the weights.
     return Layout(**fields, **pipeline)
 
 
@@ -142,9 +142,10 @@ def plan_mesh(
     baseline = TracedMeshCosts(
         costs.model,
         budget.limit,
-        is_allowed=lambda x: _with_experts(x, fixed).has_sizes(fixed),
+        is_allowed=lambda x: x.has_sizes(fixed),
         accumulates=False,
         allows_stages=task.allows_stages and fixed.get("stage") != 1,
+        expert_sizes=_list_expert_sizes(costs, fixed),
     )
     layouts = baseline.layouts()
     # If no layout without a pipeline is allowed, fall back to pipelines, provided they are exact.
@@ -168,7 +169,7 @@ def plan_mesh(
     reason += f", with an estimated {format_bytes(best.memory.total)}"
     reason += f" of the {format_bytes(best.capacity)} on a device"
     reason += f", unless the {unknown} needs more" if unknown else ""
-    return build_mesh(_with_experts(best.layout, fixed).sizes, devices), reason
+    return build_mesh(best.layout.sizes, devices), reason
 
 
 def _choose_goal(costs: TaskCosts) -> MeshGoal:
@@ -197,10 +198,25 @@ def _iter_cost_models(
                 yield dataclasses.replace(model, accumulates=True, allows_stages=False)
 
 
-def _with_experts(layout: Layout, fixed: Mapping[str, int]) -> Layout:
-    """Splits ``expert`` back out of ``fsdp``, into which :func:`mesh_to_layout` folds it."""
-    expert_size = math.gcd(layout.fsdp, fixed.get("expert", 1))
-    return dataclasses.replace(layout, fsdp=layout.fsdp // expert_size, expert=expert_size)
+def _list_expert_sizes(costs: TaskCosts, fixed: Mapping[str, int]) -> list[int]:
+    """Returns the sizes above 1 that the search may give to the axis ``expert``.
+
+    Raises:
+      ValueError: the user's size does not suit the experts.
+    """
+    task, case = costs.task, costs.model.base_case
+    if (size := fixed.get("expert")) == 1:
+        return []
+    if size is not None:
+        if not case.has_given_specs:
+            check_expert_axis(task.caller, case.mixtures.graph, size)
+        return [size]
+    has_conflict = task.options.privacy is not None or task.options.fsdp_codec is not None
+    if has_conflict or case.has_given_specs or not task.auto_shards_activations:
+        return []
+    # A batched matmul need not belong to a mixture, and can keep its weights sharded over `fsdp`.
+    is_wanted = case.mixtures.has_grouped or task.options.mesh is not None
+    return case.mixtures.axis_sizes if is_wanted else []
 
 
 def format_mesh(mesh: Mesh) -> str:
