@@ -12,12 +12,23 @@ selected for inlining is copied with its bodies unchanged.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
 
 from jdml.tracing.dataflow import remove_dead_code
 from jdml.tracing.interpret import Environment, get_constants
-from jdml.tracing.primitives import has_effects
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, is_user_file, open_jaxpr
+from jdml.tracing.primitives import OpKind, get_op_kind, has_effects
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    Atom,
+    JaxprT,
+    get_bodies,
+    is_user_file,
+    open_jaxpr,
+    replace_body,
+    replace_equations,
+    substitute_variables,
+    walk_equations,
+)
 
 
 class InlinedJaxpr:
@@ -30,6 +41,7 @@ class InlinedJaxpr:
       should_inline: Selects the call equations to inline, recursively.
 
     Attributes:
+      source: The given jaxpr.
       equations: The equations needed for the outputs or for side effects, with fresh variables.
       effects: The equations that have side effects.
       inputs, outputs: The variables of the arguments and results. No output is a literal.
@@ -39,7 +51,7 @@ class InlinedJaxpr:
     """
 
     def __init__(self, jaxpr: AnyJaxpr, should_inline: Callable[[JaxprEqn], bool]) -> None:
-        self._should_inline = should_inline
+        self.source, self._should_inline = jaxpr, should_inline
         self.constants: Environment = {}
         self.originals: dict[JaxprEqn, JaxprEqn] = {}
         self.callers: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
@@ -50,6 +62,26 @@ class InlinedJaxpr:
         ]
         self.effects = list(filter(has_effects, self.originals))
         self.equations = remove_dead_code(list(self.originals), self.outputs)
+
+    def get_original_constants(self) -> dict[Var, Atom]:
+        """Maps the variables in ``constants`` to the source's, or to literals.
+
+        The inlined calls must have no constants; see :func:`has_inlinable_body`.
+        """
+        # The source's constants were added first, and its literal results last.
+        originals = dict(zip(self.constants, get_constants(self.source), strict=False))
+        return {x: originals.get(x) or Literal(y, x.aval) for x, y in self.constants.items()}
+
+    def rebuild(self, equations: Sequence[JaxprEqn], results: Sequence[Atom] | None = None) -> Any:
+        """Returns a jaxpr like the source, but with these flat equations and results."""
+        constants, old = self.get_original_constants(), open_jaxpr(self.source)
+        new = old.replace(
+            eqns=[substitute_variables(x, constants) for x in equations],
+            outvars=[
+                constants.get(x, x) if isinstance(x, Var) else x for x in results or self.outputs
+            ],
+        )
+        return new if old is self.source else ClosedJaxpr(new, self.source.consts)
 
     def _add_constant(self, atom: Atom, value: Any) -> Var:
         self.constants[variable := Var(atom.aval)] = value
@@ -92,3 +124,42 @@ class InlinedJaxpr:
                 self.callers[copy] = calls
             var_map.update(zip(equation.outvars, results, strict=True))
         return substitute(inner.outvars)
+
+
+def has_inlinable_body(call: JaxprEqn) -> bool:
+    """Checks that a call has no constants, which the body of an enclosing loop could not hold."""
+    return not get_constants(get_bodies(call)[0].jaxpr)
+
+
+def rewrite_flat_scopes(
+    jaxpr: JaxprT,
+    rewrite: Callable[[InlinedJaxpr], Sequence[JaxprEqn]],
+    is_wanted: Callable[[JaxprEqn], bool],
+    should_inline: Callable[[JaxprEqn], bool],
+    skip: Callable[[JaxprEqn], bool] = lambda _: False,
+) -> JaxprT:
+    """Rewrites the flat equations of each jaxpr, at any depth, that has a wanted equation.
+
+    The bodies of a ``shard_map``, and of equations that satisfy ``skip``, stay unchanged.
+    """
+
+    def rewrite_bodies(jaxpr: JaxprT) -> JaxprT:
+        equations = []
+        for equation in jaxpr.eqns:
+            is_skipped = skip(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
+            for body in () if is_skipped else get_bodies(equation):
+                new = (rewrite_bodies if should_inline(equation) else rewrite_scope)(body.jaxpr)
+                if new is not body.jaxpr:
+                    equation = replace_body(equation, body._replace(jaxpr=new))
+            equations.append(equation)
+        return replace_equations(jaxpr, equations)
+
+    def rewrite_scope(jaxpr: JaxprT) -> JaxprT:
+        jaxpr = rewrite_bodies(jaxpr)
+        visible = walk_equations(jaxpr, lambda x: bool(get_bodies(x)) and not should_inline(x))
+        if not any(map(is_wanted, visible)):
+            return jaxpr
+        flat = InlinedJaxpr(jaxpr, should_inline)
+        return flat.rebuild(rewrite(flat))
+
+    return rewrite_scope(jaxpr)

@@ -95,7 +95,8 @@ def describe_ragged_matmul(equation: JaxprEqn) -> RaggedMatmul | None:
     num_groups = equation.params.get("num_groups", grouping[-1])
     lengths = indices.get_lengths(left, right, num_groups)
     num_rows = math.prod(lengths[x] for x in indices.split_by_role()[1])
-    return RaggedMatmul(indices, num_rows, num_groups, equation.params.get("platform"))
+    backend = equation.params.get("backend")
+    return RaggedMatmul(indices, num_rows, num_groups, backend and backend.platform)
 
 
 def _parse_dimension_numbers(equation: JaxprEqn) -> RaggedIndices | None:

@@ -3,8 +3,8 @@
 Reading order: ``routing`` (the selection of experts, and the load-balancing losses), ``kernels``
 (with the reference), ``capacity`` and ``dropless`` (efficient algorithms, on one device or with
 experts sharded over a mesh axis), ``rows``, ``products`` and ``batched`` (their building blocks).
-The layer of the decoder is ``jdml.models.transformer.experts``, and ``matmul`` provides grouped
-matmuls for user models (``jdml.rewrite.ragged``).
+The layer of the decoder is ``jdml.models.transformer.experts``, and ``arrangements`` applies the
+same building blocks to user models (``jdml.rewrite.ragged``).
 """
 
 from jdml.models.experts.capacity import capacity_of as capacity_of

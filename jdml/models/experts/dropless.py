@@ -23,6 +23,7 @@ References: Gale et al., "MegaBlocks", 2022 (dropless, grouped matmuls).
 import dataclasses
 import functools
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -36,13 +37,14 @@ from jdml.models.experts.layout import ExpertAxes, expert_axes, weighted
 from jdml.models.experts.placed import PlacedRounds, sizes_of
 from jdml.models.experts.products import (
     block_size,
+    dtype_of_sums,
     group_sizes,
     grouped,
     product,
     sorted_ranks,
 )
 from jdml.models.experts.routing import Routing
-from jdml.models.experts.rows import collect, places_of, spread
+from jdml.models.experts.rows import RowMapping, collect, places_of, spread
 from jdml.sharding.platforms import platform
 from jdml.sharding.region import unify_varying_axes, varying_axes
 from jdml.sharding.sequential_vmap import sequential_under_vmap
@@ -90,16 +92,11 @@ def evaluate_dropless(
         weights = weights.reshape(choices.shape)
         if not layout.axes:
             return weighted(_mlp(tokens, choices, local, on), weights)
-        shape = len(choices), choices.shape[1], num_experts, layout.num_parts, slack
-        rounds: Rounds
-        if on == "gpu":
-            rounds = PlacedRounds(layout, sizes_of(*shape))
-        else:
-            rounds = _PairRounds(layout, *rows_of_round(*shape), on)
+        rounds = make_rounds(layout, *choices.shape, on, slack)
         plan: Any = rounds.plan(choices)
         # Casting the operands here makes sums over other axes run once instead of in every round.
         operands = _unify_tree_axes((tokens, weights, local))
-        first = rounds.run(0, plan, *operands)
+        first = _run_round(rounds, 0, plan, *operands)
         return first if rounds.number == 1 else first + _later_rounds(rounds, plan, *operands)
 
     # The out-of-range expert index E marks a choice that is not computed.
@@ -191,18 +188,8 @@ class _PairRounds:
         """The number of rounds that this device needs."""
         return -(-jnp.max(destinations.ends) // self.size)
 
-    def run(
-        self,
-        turn: jax.Array | int,
-        destinations: _Destinations,
-        tokens: jax.Array,
-        weights: jax.Array,
-        kernels: Kernels,
-    ) -> jax.Array:
-        """Runs round ``turn`` and returns its contribution to the output, float32 [tokens, embed].
-
-        For the first round, ``turn`` is the Python int 0.
-        """
+    def open(self, turn: jax.Array | int, destinations: _Destinations) -> "PairRound":
+        """Returns round ``turn``, after exchanging the numbers of its rows."""
         size = self.size
         axes, num_devices = self.layout.axes, self.layout.num_parts
         first = turn * size  # the number of the round's first choice
@@ -212,26 +199,75 @@ class _PairRounds:
         is_sent = (slot >= 0) & (slot < size) & (destinations.part < num_devices)
         target = jnp.where(is_sent, destinations.part * size + slot, num_devices * size)
         places = places_of(target, num_devices * size)
-        # 2. Send the rows, and their number for each expert, [devices, experts per device].
+        # 2. Send the number of rows for each expert, [devices, experts per device].
         sent = jnp.clip(destinations.ends - first, 0, size) - jnp.clip(
             destinations.begins - first, 0, size
         )
         received = jax.lax.all_to_all(sent, axes, 0, 0, tiled=True)
-        sizes = jnp.sum(sent, axis=1), jnp.sum(received, axis=1)
-        rows = exchange(axes, self.on, spread(tokens, places), *sizes)
-        rows = checkpoint_name(rows, "experts.exchanged")
-        # 3. Apply the local experts. Each sender's rows are sorted by expert, so a slot's expert is
-        # the number of groups that end at or before it. That is out of range for empty slots.
+        # 3. Each sender's rows are sorted by expert, so a slot's expert is the number of groups
+        # that end at or before it. That is out of range for empty slots.
         is_past_expert = jnp.arange(size)[None, :, None] >= jnp.cumsum(received, axis=1)[:, None, :]
-        experts = jnp.sum(is_past_expert, axis=2, dtype=jnp.int32)
-        outputs = _mlp(rows, experts.reshape(-1, 1), kernels, self.on)
-        # 4. Send the outputs back, and combine them with the router's weights.
-        outputs = exchange(axes, self.on, outputs.reshape(rows.shape), *sizes[::-1])
-        outputs = checkpoint_name(outputs, "experts.exchanged")
-        return weighted(collect(outputs, places), weights)
+        experts = jnp.sum(is_past_expert, axis=2, dtype=jnp.int32).ravel()
+        sizes = jnp.sum(sent, axis=1), jnp.sum(received, axis=1)
+        return PairRound(axes, self.on, places, *sizes, experts)
+
+
+class PairRound(NamedTuple):
+    """One round of ``_PairRounds``.
+
+    Attributes:
+      axes, on, sent, received: as for :func:`exchange`.
+      places: the slot of each choice in the send buffer.
+      experts: the local expert of each received slot; their number for empty slots.
+    """
+
+    axes: tuple[str, ...]
+    on: str
+    places: RowMapping
+    sent: jax.Array
+    received: jax.Array
+    experts: jax.Array
+
+    def send(self, tokens: jax.Array) -> jax.Array:
+        """Sends [tokens, width] to the experts; returns the received [slots, width]."""
+        rows = exchange(self.axes, self.on, spread(tokens, self.places), self.sent, self.received)
+        return checkpoint_name(rows, "experts.exchanged")
+
+    def send_back(self, rows: jax.Array) -> jax.Array:
+        """Returns [tokens, k, width], with zeros for the choices of other rounds."""
+        rows = exchange(self.axes, self.on, rows, self.received, self.sent)
+        return collect(checkpoint_name(rows, "experts.exchanged"), self.places)
+
+    def apply_experts(self, tokens: jax.Array, kernels: Kernels) -> jax.Array:
+        """Returns the outputs of the round's experts for these tokens, [tokens, k, embed]."""
+        rows = self.send(tokens)
+        outputs = _mlp(rows, self.experts[:, None], kernels, self.on)
+        return self.send_back(outputs.reshape(rows.shape))
 
 
 Rounds = _PairRounds | PlacedRounds
+
+
+def make_rounds(
+    layout: ExpertAxes, num_tokens: int, num_choices: int, on: str, slack: float = SLACK
+) -> Rounds:
+    """Returns the rounds for a device with this many tokens, on the platform ``on``."""
+    shape = num_tokens, num_choices, layout.num_experts, layout.num_parts, slack
+    if on == "gpu":
+        return PlacedRounds(layout, sizes_of(*shape))
+    return _PairRounds(layout, *rows_of_round(*shape), on)
+
+
+def _run_round(
+    rounds: Rounds,
+    turn: jax.Array | int,
+    plan: Any,
+    tokens: jax.Array,
+    weights: jax.Array,
+    kernels: Kernels,
+) -> jax.Array:
+    """Returns the contribution of round ``turn`` to the output, float32 [tokens, embed]."""
+    return weighted(rounds.open(turn, plan).apply_experts(tokens, kernels), weights)
 
 
 def _unify_tree_axes(trees: PyTree) -> PyTree:
@@ -246,8 +282,12 @@ def _later_rounds(rounds: Rounds, plan: Any, *operands: Any) -> jax.Array:
 
     def run(plan: Any, *operands: Any) -> jax.Array:
         operands = _unify_tree_axes(operands)
-        like = operands[0].astype(jnp.float32)
-        return _sum_of_needed(rounds, plan, lambda turn: rounds.run(turn, plan, *operands), like)
+        return add_later_rounds(
+            rounds,
+            plan,
+            lambda turn: _run_round(rounds, turn, plan, *operands),
+            lambda: _zeros_like(operands[0].astype(jnp.float32)),
+        )
 
     return sequential_under_vmap(run)(plan, *operands)
 
@@ -257,9 +297,11 @@ def _later_rounds_backward(rounds: Rounds, kept: Any, gradient: jax.Array) -> An
         gradient, operands = _unify_tree_axes((gradient, operands))
 
         def of_round(turn: jax.Array) -> Any:
-            return jax.vjp(functools.partial(rounds.run, turn, plan), *operands)[1](gradient)
+            return jax.vjp(functools.partial(_run_round, rounds, turn, plan), *operands)[1](
+                gradient
+            )
 
-        return _sum_of_needed(rounds, plan, of_round, operands)
+        return add_later_rounds(rounds, plan, of_round, lambda: _zeros_like(operands))
 
     return (None, *sequential_under_vmap(run)(gradient, *kept))
 
@@ -269,20 +311,24 @@ _later_rounds.defvjp(
 )
 
 
-def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> PyTree:
-    """Adds ``of_round(turn)`` in float32, for all rounds from 1 on that any device needs.
+def _zeros_like(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda x: unify_varying_axes(jnp.zeros(x.shape, x.dtype), x)[0], tree)
 
-    The summands and the result have the types of ``like``. Only devices that exchange rows with
-    each other would have to agree on the number of rounds. With a common number, all devices of the
-    mesh take the same branch.
+
+def add_later_rounds(
+    rounds: Rounds, plan: Any, of_round: Callable[[jax.Array], PyTree], start: Callable[[], PyTree]
+) -> PyTree:
+    """Adds ``of_round(turn)`` to ``start()``, for all rounds from 1 on that any device needs.
+
+    Floats are added in at least float32, and the result has the types of ``start()``. Only devices
+    that exchange rows with each other must agree on the number of rounds. If the types tell over
+    which other axes it varies, all devices take the same branch.
     """
     needed = rounds.needed(plan)
-    needed = jax.lax.pmax(needed, tuple(sorted(varying_axes(needed))))
+    needed = jax.lax.pmax(needed, tuple(sorted({*varying_axes(needed), *rounds.layout.axes})))
 
-    def zeros(dtype: Any = None) -> PyTree:
-        return jax.tree.map(
-            lambda x: unify_varying_axes(jnp.zeros(x.shape, dtype or x.dtype), x)[0], like
-        )
+    def widen(x: jax.Array) -> jax.Array:
+        return x.astype(dtype_of_sums(x)) if jnp.issubdtype(x.dtype, jnp.floating) else x
 
     def add(turn: jax.Array, so_far: PyTree) -> PyTree:
         return jax.tree.map(lambda a, b: a + b.astype(a.dtype), so_far, of_round(turn))
@@ -292,15 +338,16 @@ def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> Py
             return jax.lax.cond(turn < needed, add, lambda _, x: x, turn, carry), None
 
     def sum_rounds() -> PyTree:
-        total = jax.lax.scan(add_if_needed, zeros(jnp.float32), jnp.arange(1, rounds.number))[0]
-        return jax.tree.map(lambda total, x: total.astype(x.dtype), total, like)
+        first, turns = start(), jnp.arange(1, rounds.number)
+        total = jax.lax.scan(add_if_needed, jax.tree.map(widen, first), turns)[0]
+        return jax.tree.map(lambda total, x: total.astype(x.dtype), total, first)
 
     if not isinstance(rounds, PlacedRounds):
         return sum_rounds()
     # On GPUs every conditional synchronizes with the host. With this outer one, a batch that needs
     # no further round synchronizes only once.
     with jax.named_scope("branch.experts_overflow"):
-        return jax.lax.cond(needed > 1, sum_rounds, zeros)
+        return jax.lax.cond(needed > 1, sum_rounds, start)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0, 1))

@@ -18,6 +18,7 @@ that the receiver neither sorts nor copies the rows.
 import dataclasses
 import functools
 import math
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -26,7 +27,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.experts.batched import FEW_ROWS, mlp_of_blocks
 from jdml.models.experts.kernels import Kernels
-from jdml.models.experts.layout import ExpertAxes, weighted
+from jdml.models.experts.layout import ExpertAxes
 from jdml.models.experts.products import group_sizes, sorted_ranks
 from jdml.models.experts.rows import RowMapping, collect, places_of, spread
 from jdml.sharding.region import unify_varying_axes
@@ -122,15 +123,8 @@ class PlacedRounds:
         late = jnp.max(jnp.sum(self._num_further(plan), axis=1)) - self.sizes.num_early
         return 1 + -(-jnp.maximum(late, 0) // self.sizes.num_own)  # rounded up
 
-    def run(
-        self,
-        turn: jax.Array | int,
-        plan: Dispatch,
-        tokens: jax.Array,
-        weights: jax.Array,
-        kernels: Kernels,
-    ) -> jax.Array:
-        """Runs round ``turn`` and returns its contribution to the output, [tokens, embed]."""
+    def open(self, turn: jax.Array | int, plan: Dispatch) -> "PlacedRound":
+        """Returns round ``turn``. For the first round, ``turn`` is the Python int 0."""
         sizes, own = self.sizes, plan.counts.shape[-1]
         # The slices, the shape and the experts of each kind of block.
         kinds: list[tuple[_Slices, tuple[int, int], jax.Array | None]] = []
@@ -143,13 +137,7 @@ class PlacedRounds:
             done = sizes.num_early + (turn - 1) * sizes.num_own
             kinds.append(self._further(plan, done, sizes.num_own))
         slices, shapes, owners = zip(*kinds, strict=True)
-
-        route = _Route(self.layout.axes, len(plan.places.source), shapes)
-        blocks = _to_blocks(route, spread(tokens, plan.places), slices)
-        blocks = checkpoint_name(blocks, "experts.exchanged")
-        results = (mlp_of_blocks(x, kernels, y) for x, y in zip(blocks, owners, strict=True))
-        rows = checkpoint_name(_from_blocks(route, tuple(results), slices), "experts.exchanged")
-        return weighted(collect(rows, plan.places), weights)
+        return PlacedRound(self.layout.axes, plan.places, slices, shapes, owners)
 
     def _num_further(self, plan: Dispatch) -> jax.Array:
         """Counts the overflow blocks that each expert needs, [receivers, experts per device]."""
@@ -176,6 +164,53 @@ class PlacedRounds:
         local_ends = ends[jax.lax.axis_index(self.layout.axes), :-1]
         block_experts = jnp.sum(jnp.arange(number)[:, None] >= local_ends, 1, jnp.int32)
         return slices, (number, size), block_experts
+
+
+class PlacedRound(NamedTuple):
+    """One round. The last three attributes have an entry for each kind of block.
+
+    Attributes:
+      axes: the mesh axes that shard the experts.
+      places: as in ``Dispatch``.
+      slices: the rows that go into these blocks.
+      shapes: (blocks, slots).
+      owners: the local expert of each block, or None if block i belongs to expert i.
+    """
+
+    axes: tuple[str, ...]
+    places: RowMapping
+    slices: tuple[_Slices, ...]
+    shapes: tuple[tuple[int, int], ...]
+    owners: tuple[jax.Array | None, ...]
+
+    def send(self, tokens: jax.Array) -> tuple[jax.Array, ...]:
+        """Sends [tokens, width] to the experts; returns [blocks, slots, width] for each kind."""
+        blocks = _to_blocks(self._route, spread(tokens, self.places), self.slices)
+        return checkpoint_name(blocks, "experts.exchanged")
+
+    def send_back(self, blocks: tuple[jax.Array, ...]) -> jax.Array:
+        """Returns [tokens, k, width], with zeros for the choices of other rounds."""
+        rows = _from_blocks(self._route, blocks, self.slices)
+        return collect(checkpoint_name(rows, "experts.exchanged"), self.places)
+
+    def apply_experts(self, tokens: jax.Array, kernels: Kernels) -> jax.Array:
+        """Returns the outputs of the round's experts for these tokens, [tokens, k, embed]."""
+        pairs = zip(self.send(tokens), self.owners, strict=True)
+        return self.send_back(tuple(mlp_of_blocks(x, kernels, owners) for x, owners in pairs))
+
+    def find_experts(self) -> Iterator[jax.Array]:
+        """Yields the local expert of each slot, [blocks, slots]; their number for empty slots."""
+        me = jax.lax.axis_index(self.axes)
+        for slices, shape, owners in zip(self.slices, self.shapes, self.owners, strict=True):
+            # The rows of an expert have no gaps, so they end with the last slice that it receives.
+            ends = jnp.max((slices.target + slices.size)[:, me], axis=0)
+            experts = (jnp.arange(shape[0], dtype=jnp.int32) if owners is None else owners)[:, None]
+            slots = jnp.arange(math.prod(shape), dtype=jnp.int32).reshape(shape)
+            yield jnp.where(slots < ends[experts], experts, len(ends))
+
+    @property
+    def _route(self) -> "_Route":
+        return _Route(self.axes, len(self.places.source), self.shapes)
 
 
 def _slices(plan: Dispatch, low: Any, high: Any, starts: jax.Array) -> _Slices:

@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml._internals.equations import checkpoint_around
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, remove_dead_code
-from jdml.tracing.inlining import InlinedJaxpr
+from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body
 from jdml.tracing.interpret import get_constants, is_plain_call
 from jdml.tracing.primitives import get_equation_params, is_checkpoint
 from jdml.tracing.symbolic_arrays import SymbolicArray, SymbolicArrayFactory
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, open_jaxpr, substitute_variables
+from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr, substitute_variables
 
 _Calls = tuple[JaxprEqn, ...]
 
@@ -27,10 +27,7 @@ def can_inline(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a call or a checkpoint that the editor sees through."""
     # A checkpoint from an inner jax.grad must stay as it is, or XLA would undo its recomputation.
     is_remat = is_checkpoint(equation) and not get_equation_params(equation).get("differentiated")
-    # The body of a loop could not hold the constants of an inlined call.
-    return (is_remat or is_plain_call(equation)) and not get_constants(
-        get_bodies(equation)[0].jaxpr
-    )
+    return (is_remat or is_plain_call(equation)) and has_inlinable_body(equation)
 
 
 class JaxprEditor:
@@ -51,11 +48,9 @@ class JaxprEditor:
         self._calls: dict[JaxprEqn, _Calls] = {}
         self._factory = SymbolicArrayFactory()
         self._symbols: dict[Var, SymbolicArray] = {}
-        # InlinedJaxpr has new variables for the jaxpr's constants, and then for literal results.
         self._constants = get_constants(jaxpr)
-        constants = list(self._flat.constants.items())[len(self._constants) :]
-        self._replacements: dict[Var, Atom] = {x: Literal(value, x.aval) for x, value in constants}
-        self._replacements.update(zip(self._flat.constants, self._constants, strict=False))
+        self._replacements = self._flat.get_original_constants()
+        self._copies: dict[tuple[SymbolicArray, _Calls], list[Var]] = {}
 
     def __iter__(self) -> Iterator[JaxprEqn]:
         for equation in self._flat.equations:
@@ -98,7 +93,11 @@ class JaxprEditor:
         """Adds a copy of an equation for other operands of the same types; returns its results."""
         results = [Var(x.aval) for x in equation.outvars]
         self._add(equation.replace(invars=list(operands), outvars=results))
-        return results
+        # Models cast or mask the rows for each matmul, and equal arrays should be sent only once.
+        # Sharing one between two checkpoints would save it for the backward pass.
+        calls = self._flat.callers[self._current]
+        depth = max((i + 1 for i, call in enumerate(calls) if is_checkpoint(call)), default=0)
+        return self._copies.setdefault((self.get_symbol(results[0]), calls[:depth]), results)
 
     def replace(self, old: Iterable[Var], new: Iterable[Atom]) -> None:
         """Makes all later equations, and the results, use ``new`` instead of ``old``."""
@@ -111,9 +110,7 @@ class JaxprEditor:
     def finish(self) -> Any:
         """Returns the edited jaxpr, without dead code and with its checkpoints."""
         equations = self._restore_checkpoints(self.find_live_equations(), self.results, depth=0)
-        old = open_jaxpr(self._jaxpr)
-        new = old.replace(eqns=equations, outvars=self.results)
-        return new if old is self._jaxpr else ClosedJaxpr(new, list(self._constants.values()))
+        return self._flat.rebuild(equations, self.results)
 
     def _add(self, equation: JaxprEqn) -> JaxprEqn:
         self.equations.append(equation)

@@ -148,7 +148,7 @@ def count_repeats(indices: SymbolicArray) -> int | None:
         values = evaluate_constant(indices).ravel()
     except UnknownValuesError:
         return None
-    length = int(values[-1]) + 1
+    length = int(values[-1]) + 1 if values.size else 0
     if length < 1 or values.size % length:
         return None
     is_repeated = np.all(values.reshape(length, -1) == np.arange(length)[:, None])

@@ -3,8 +3,9 @@
 ``group_ragged_dots`` substitutes it for ``jax.lax.ragged_dot``. It takes the group of each row, so
 the rows need not be sorted. It remains a single equation until lowering, so jdml's analyses see a
 matmul that treats each row independently, instead of the sorting and padding that implement it.
-The backward pass saves no padded arrays. On a mesh, ``jdml.sharding.xla_workarounds`` runs it on
-each device's shards.
+The backward pass saves no padded arrays. On a mesh, ``jdml.sharding.grouped_matmuls`` runs it on
+each device's shards. A kernel's gradient may first get the parameters ``partial_axes`` and
+``num_partials`` from there, and then has a leading dim of partial sums.
 
 The ``indices`` parameter names the dims of the operands and the result, as in an einsum. ``ROW`` is
 the ragged dim and ``GROUP`` the dim of the groups. The derivative and batching rules bind the same
@@ -12,7 +13,6 @@ primitive with different indices.
 """
 
 import functools
-import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -22,9 +22,9 @@ from jax.extend import core
 from jax.interpreters import ad, batching, mlir, xla
 from jax.sharding import PartitionSpec as P
 
-from jdml.models.experts.matmul import sums_of_groups, times_kernels
+from jdml.rewrite.ragged.backend import Backend, merge_dims
 from jdml.sharding.region import unify_varying_axes
-from jdml.tracing.ragged import GROUP, GROUPED_DOT, ROW, IndexNames, RaggedIndices
+from jdml.tracing.ragged import GROUP, GROUPED_DOT, PARTIAL, ROW, RaggedIndices
 
 
 def grouped_dot(
@@ -35,7 +35,7 @@ def grouped_dot(
     indices: RaggedIndices,
     num_groups: int,
     is_sorted: bool,
-    platform: str,
+    backend: Backend,
     precision: Any,
     preferred_element_type: Any,
 ) -> jax.Array:
@@ -49,7 +49,7 @@ def grouped_dot(
         indices=indices,
         num_groups=num_groups,
         is_sorted=is_sorted,
-        platform=platform,
+        backend=backend,
         precision=precision,
         preferred_element_type=jnp.dtype(preferred_element_type),
     )
@@ -76,7 +76,7 @@ def look_up_groups(
         indices=RaggedIndices((ROW,), (GROUP, *features), (ROW, *features), (ROW,)),
         num_groups=len(table),
         is_sorted=False,
-        platform=platform,
+        backend=Backend(platform),
         precision=None,
         preferred_element_type=table.dtype,
     ).reshape(shape)
@@ -86,6 +86,7 @@ def _abstract_eval(
     left: Any, right: Any, groups: Any, *, indices: RaggedIndices, **params: Any
 ) -> Any:
     lengths = indices.get_lengths(left.shape, right.shape, params["num_groups"])
+    lengths[PARTIAL] = params.get("num_partials", 1)
     # Updating an operand's type keeps its mesh, and the axes over which it varies.
     template = left.update(sharding=left.sharding.update(spec=P()), weak_type=False)
     shape = tuple(lengths[x] for x in indices.result)
@@ -139,64 +140,53 @@ def _compute_grouped_dot(
     groups: jax.Array,
     *,
     indices: RaggedIndices,
-    num_groups: int,
-    is_sorted: bool,
-    platform: str,
-    precision: Any,
-    preferred_element_type: Any,
+    backend: Backend,
+    **params: Any,
 ) -> jax.Array:
-    """Lowers the primitive: flattens the dims by role, and vmaps a grouped matmul over the batch.
+    """Lowers the primitive: merges the batch dims and the row dims, and vmaps over the former."""
+    lengths = indices.get_lengths(left.shape, right.shape, params["num_groups"])
+    batch, rows, _, _ = indices.split_by_role()
+    # The indices of each array's other dims, and of all its dims in one element of the batch.
+    others = [tuple(x for x in names if x not in (*batch, *rows, PARTIAL)) for names in indices[:3]]
+    names = [x if GROUP in x else (ROW, *x) for x in others]
+    merged = RaggedIndices(names[0], names[1], names[2], (ROW,))
+    has_sums, dtype = GROUP in merged.result, params["preferred_element_type"]
 
-    If an operand has the group dim, each row is multiplied by its group's kernel. Otherwise the
-    rows are contracted within each group, as in the gradient of the kernels.
-    """
-    lengths = indices.get_lengths(left.shape, right.shape, num_groups)
-    # Each role is a tuple of index names; `inputs` and `outputs` are the feature dims.
-    batch, rows, inputs, outputs = indices.split_by_role()
-    common_dtype = jnp.promote_types(left.dtype, right.dtype)
-    operands = [
-        (left.astype(common_dtype), indices.left),
-        (right.astype(common_dtype), indices.right),
-    ]
-    # If an operand has the group dim, it holds the kernels and becomes `other`.
-    (x, x_names), (other, other_names) = sorted(operands, key=lambda pair: GROUP in pair[1])
-    options: dict[str, Any] = {
-        "on": platform,
-        "is_sorted": is_sorted and all(lengths[name] == 1 for name in rows if name != ROW),
-    }
-    matmul: Callable[..., jax.Array]
-    if GROUP in other_names:
-        other = _merge_dims(other, other_names, batch, (GROUP,), inputs, outputs)
-        matmul = functools.partial(times_kernels, dtype=preferred_element_type, **options)
-        order = (*batch, *rows, *outputs)
-    else:
-        other = _merge_dims(other, other_names, batch, rows, outputs)
-        matmul = functools.partial(sums_of_groups, num_groups=num_groups, **options)
-        order = (*batch, GROUP, *inputs, *outputs)
+    def merge(x: jax.Array, position: int) -> jax.Array:
+        dims = (rows if name == ROW else (name,) for name in merged[position])
+        return merge_dims(x, indices[position], batch, *dims)
+
+    def on_element(groups: jax.Array, *operands: jax.Array) -> jax.Array:
+        def on_buffer(matmul: Callable[..., jax.Array], _: Any, rows: list[jax.Array]) -> Any:
+            arranged = iter(rows)
+            pairs = zip(operands, merged, strict=False)
+            result = matmul(
+                *(x if GROUP in y else next(arranged) for x, y in pairs), indices=merged, **params
+            )
+            return ([], [result]) if has_sums else ([result], [])
+
+        new_rows, sums = backend.map_rows(
+            on_buffer,
+            [x for x, y in zip(operands, merged, strict=False) if ROW in y],
+            groups,
+            num_groups=params["num_groups"],
+            sum_dtypes=[dtype] * has_sums,
+            is_sorted=params["is_sorted"] and all(lengths[x] == 1 for x in rows if x != ROW),
+        )
+        return (sums if has_sums else new_rows)[0]
+
     # Broadcast the groups to all rows. An empty tuple inserts a dim of size 1.
     dims = ((name,) if name in indices.grouping else () for name in (*batch, *rows))
-    groups = _merge_dims(groups, indices.grouping, *dims)
+    groups = merge_dims(groups, indices.grouping, *dims)
     groups = jnp.broadcast_to(groups, [lengths[name] for name in (*batch, *rows)])
-    x = _merge_dims(x, x_names, batch, rows, inputs)
-    groups = _merge_dims(groups, (*batch, *rows), batch, rows)
-    with jax.default_matmul_precision(_get_precision_name(precision)):
-        result = jax.vmap(matmul)(x, other, groups)
-    result = result.astype(preferred_element_type).reshape([lengths[name] for name in order])
-    return result.transpose([order.index(name) for name in indices.result])
-
-
-def _merge_dims(x: jax.Array, names: IndexNames, *merged: IndexNames) -> jax.Array:
-    """Rearranges ``x``, whose dims are ``names``, to have one dim per tuple in ``merged``."""
-    dims = [[names.index(name) for name in members] for members in merged]
-    shape = [math.prod(x.shape[dim] for dim in members) for members in dims]
-    return x.transpose([dim for members in dims for dim in members]).reshape(shape)
-
-
-def _get_precision_name(precision: Any) -> str | None:
-    """Converts a precision for ``jax.default_matmul_precision``, using the higher of a pair."""
-    if isinstance(precision, tuple):
-        return max(precision, key=lambda x: x.value).name.lower()
-    return None if precision is None else precision.name
+    groups = merge_dims(groups, (*batch, *rows), batch, rows)
+    result = jax.vmap(on_element)(groups, merge(left, 0), merge(right, 1))
+    order = (*batch, *(() if has_sums else rows), *others[2])
+    result = result.reshape([lengths[name] for name in order])
+    result = result.transpose([order.index(name) for name in indices.result if name != PARTIAL])
+    if count := params.get("num_partials"):  # Only their sum is defined, so they may be equal.
+        return jax.lax.broadcast(result / count, (count,))
+    return result
 
 
 _grouped_dot_p = core.Primitive(GROUPED_DOT)

@@ -103,6 +103,8 @@ class SortCancellation:
         name = get_primitive_name(equation)
         if name == "sort" and len(get_shape(equation.invars[0])) == 1:
             return equation.params["num_keys"] == 1 and self._sort_rule(equation, facts)
+        if name in ("gather", "scatter-add") and not any(facts):
+            return self._repeat_rule(equation)
         if len({fact.sort for fact in facts if fact}) != 1:
             return False
         if name == RAGGED_DOT:
@@ -159,6 +161,19 @@ class SortCancellation:
             self._twins.facts[result] = Inverse(sort)
         elif rows := self._twins.find(operand, sort):
             self._editor.replace([result], [rows])
+
+    def _repeat_rule(self, equation: JaxprEqn) -> bool:
+        """Handles ``x[arange(n) // k]`` before the sort, and the same scatter after its inverse."""
+        table, indices, *updates = equation.invars
+        repeats = moves_whole_rows(equation) and self._twins.count_repeats(indices)
+        if not repeats or repeats * get_shape(table)[0] != get_size(indices):
+            return False
+        function = (
+            functools.partial(add_repeated_rows, repeats)
+            if updates
+            else functools.partial(repeat_rows, repeats, get_shape(equation.outvars[0]))
+        )
+        return self._replace(equation, [self._editor.emit(function, table, *updates)])
 
     def _ragged_dot_rule(self, equation: JaxprEqn, facts: list[Any]) -> bool:
         ragged, fact = describe_ragged_matmul(equation), facts[0]

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
+from jdml.rewrite.ragged.backend import Backend
 from jdml.rewrite.ragged.primitive import grouped_dot
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.ragged import RAGGED_DOT, ROW, RaggedMatmul
@@ -53,7 +54,7 @@ def make_grouped_dot(
         indices=ragged.indices._replace(grouping=(*ragged.indices.grouping[:-1], ROW)),
         num_groups=ragged.num_groups,
         is_sorted=is_sorted,
-        platform=platform,
+        backend=Backend(platform),
         precision=equation.params["precision"],
         preferred_element_type=get_dtype(equation.outvars[0]),
     )

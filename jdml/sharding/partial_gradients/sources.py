@@ -22,6 +22,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.divisibility import count_shards
+from jdml.sharding.grouped_matmuls.layout import choose_row_layout, with_partial_sums
 from jdml.sharding.partial_gradients.arrays import (
     constrain_partials,
     constrain_to_spec,
@@ -49,10 +50,11 @@ from jdml.sharding.xla_workarounds.sharding_estimate import (
     ShardingEstimate,
     without_axes,
 )
+from jdml.tracing.expert_regions import is_routed_matmul
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import get_named_axes
-from jdml.tracing.ragged import GROUPED_DOT
+from jdml.tracing.ragged import GROUPED_DOT, PARTIAL, ROW
 from jdml.tracing.walk import is_float
 
 _CONTRACTIONS = {
@@ -92,6 +94,9 @@ def find_batch_reductions(graph: DataflowGraph, with_counts: bool = False) -> li
     def is_sum(node: GraphNode) -> bool:
         if node.name == "scatter-add":  # The gradient of an embedding lookup.
             return node.operands[0] in zeros and has_batch(node.operands[2])
+        if is_routed_matmul(node.equations[-1]):
+            # An earlier pass may have left this sum in partials already.
+            return node.params["indices"].result[0] not in (ROW, PARTIAL)
         is_known = node.name in (*_CONTRACTIONS, "reduce_sum")
         return is_known and any(map(has_batch, node.operands[:2]))
 
@@ -126,7 +131,11 @@ def make_partial_sum_source(
       is_transposed: Whether the node's result is in :func:`find_transposed_matmuls`.
     """
     source: PartialSumSource | None
-    if node.name in _CONTRACTIONS:
+    if is_routed_matmul(equation := node.equations[-1]):
+        # The gradient stays in its expert region, which jdml.sharding.grouped_matmuls forms later.
+        axes = choose_row_layout(equation, node.results[0], estimate).partial_axes
+        source = PartialSumSource(with_partial_sums(equation, axes, count_shards(axes, mesh)), axes)
+    elif node.name in _CONTRACTIONS:
         source = _make_contraction_source(node, estimate, mesh, is_transposed)
     elif node.name == "reduce_sum":
         source = _make_reduce_sum_source(node, estimate, mesh)

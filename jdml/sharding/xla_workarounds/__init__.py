@@ -32,5 +32,5 @@ searches for shardings that give wrong results.
 
 The same pass lets the ``vmap`` over workers handle a ``ragged_dot``, a convolution with one output
 channel, a collective with ``axis_index_groups``, and a callback without ``vmap_method``. It also
-partitions the ragged matmuls of ``jdml.rewrite.group_ragged_dots`` over the devices.
+calls ``jdml.sharding.grouped_matmuls``, which partitions the matmuls of a mixture of experts.
 """

@@ -165,7 +165,7 @@ def map_over_shards(
 
 
 def unchecked_shard_map(
-    function: Any, mesh: Mesh, axes: set[str], in_specs: Any, out_spec: P
+    function: Any, mesh: Mesh, axes: set[str], in_specs: Any, out_spec: Any
 ) -> Any:
     """Returns a ``shard_map`` without ``check_vma``, which must not be differentiated."""
     return jax.shard_map(

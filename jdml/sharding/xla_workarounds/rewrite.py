@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.divisibility import count_shards
+from jdml.sharding.grouped_matmuls.rewrite import shard_expert_regions
 from jdml.sharding.platforms import platform
 from jdml.sharding.xla_workarounds.contractions import (
     BATCH,
@@ -43,6 +44,7 @@ from jdml.sharding.xla_workarounds.manual_ops import (
     top_k_on_shards,
 )
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes, AxesPerDim, ShardingEstimate
+from jdml.tracing.expert_regions import is_routed_matmul
 from jdml.tracing.graph import DataflowGraph, GraphNode
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, get_primitive_name
@@ -107,6 +109,8 @@ def apply_workarounds(
         sizes = get_sharding_axis_sizes(mesh)
         estimate = ShardingEstimate(rebuild_graph(graph, jaxpr), weight_specs, sizes, batch_axes)
         jaxpr = _WorkaroundPass(estimate, mesh).rewrite(jaxpr, names)
+        if GROUPED_DOT in names:
+            jaxpr = shard_expert_regions(jaxpr, estimate, mesh)
     mapped = _get_vmapped_axes(mesh)
     return _make_vmappable(jaxpr, mesh, mapped) if mapped else jaxpr
 
@@ -180,8 +184,10 @@ class _WorkaroundPass:
             return None
         return contraction_on_shards(node.equations[-1], contraction, partitioning, self._mesh)
 
-    def _replace_grouped_dot(self, node: GraphNode) -> Replacement:
-        """Partitions a ragged matmul manually, since XLA cannot shard its data-dependent blocks."""
+    def _replace_grouped_dot(self, node: GraphNode) -> Replacement | None:
+        """Partitions a grouped matmul that no expert region can have, such as a batch of them."""
+        if is_routed_matmul(node.equations[-1]):
+            return None
         contraction, (left, right, _, result) = describe_grouped_dot(node), self._get_layouts(node)
         partitioning = partition_contraction(
             contraction, [left, right, result], self._estimate.sizes

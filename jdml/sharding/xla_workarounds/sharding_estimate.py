@@ -103,6 +103,13 @@ class ShardingEstimate:
                     chosen[position] = tuple(free)
         return tuple(chosen.get(position, ()) for position in range(len(groups)))
 
+    def get_stored_axes(self, group: DimId) -> Axes:
+        """Returns the axes that shard a dimension group in the largest weight that has it."""
+        if (weights := self._weights_by_group.get(group)) is None:
+            return ()
+        weight = max(weights, key=lambda x: x.size)
+        return self._known[weight][self.dim_groups.get_groups(weight).index(group)] or ()
+
     def propagate(self, array: GraphArray, layout: _PartialLayout) -> None:
         """Records an array's layout as the default for other dims in the same dimension groups."""
         for group, axes in zip(self.dim_groups.get_groups(array), layout, strict=True):

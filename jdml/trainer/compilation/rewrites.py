@@ -11,6 +11,8 @@ from jdml.rewrite import fuse_attention, group_ragged_dots, in_pieces, remat_blo
 from jdml.rewrite.attention.fuse import replace_cudnn_calls
 from jdml.rewrite.calls import Function
 from jdml.rewrite.precision import Precision
+from jdml.rewrite.ragged.recompute import recompute_experts
+from jdml.sharding.auto.experts import EXPERT
 from jdml.sharding.platforms import first_device
 from jdml.trainer.task.loss import PureLoss, apply_precision
 from jdml.trainer.task.loss_task import LossTask
@@ -28,6 +30,10 @@ def apply_memory_rewrites(loss: PureLoss, plan: StepPlan) -> PureLoss:
         loss = in_pieces(loss, plan.pieces.value)
     if (remat := plan.remat.value) != NO_REMAT:
         loss = remat_blocks(loss, remat.fraction, others=remat.others)
+    # Together with `expert`, stages are the user's own pipeline, which cannot be rewritten.
+    sizes = plan.mesh.value.shape
+    if sizes.get(EXPERT, 1) > 1 and sizes.get("stage", 1) == 1:
+        loss = recompute_experts(loss)
     return loss
 
 

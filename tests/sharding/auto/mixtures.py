@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jdml.rewrite.ragged.backend import Backend
 from jdml.rewrite.ragged.primitive import grouped_dot
 from jdml.tracing.ragged import GROUP, ROW, RaggedIndices
 
@@ -54,7 +55,7 @@ def grouped(w, x):
             indices=RaggedIndices((ROW, "in"), (GROUP, "in", "out"), (ROW, "out"), (ROW,)),
             num_groups=len(kernels),
             is_sorted=False,
-            platform="cpu",
+            backend=Backend("cpu"),
             precision=None,
             preferred_element_type=rows.dtype,
         )
