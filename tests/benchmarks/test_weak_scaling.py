@@ -16,8 +16,7 @@ EXCEPTIONS = {
     # sends half as much as plain FSDP, and the second twice as much.
     "tied_vocabulary": {"sent_bytes": 2.2},
     "fourier": {"sent_bytes": 9.0, "memory": 1.2},
-    # This one does not scale, because it sorts the tokens of all devices. "one_hot_experts" scales
-    # only up to 32 devices, which is its number of experts.
+    # This one does not scale, because it sorts the tokens of all devices.
     "ragged_experts": {"sent_bytes": 4.2, "memory": 4.0},
 }
 

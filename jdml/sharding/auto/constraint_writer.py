@@ -73,7 +73,8 @@ class ConstraintWriter:
         earlier: dict[int, Var] = {}
         for equation in equations:
             inputs = [earlier.get(id(x), x) for x in equation.invars]
-            key = equation.primitive, *map(id, inputs), *equation.params.items()
+            names = (id(x) if isinstance(x, Var) else (x.aval, str(x.val)) for x in inputs)
+            key = equation.primitive, *names, *equation.params.items()
             # Later equations refer to the last result, so it is always computed.
             if key in self._expanded and equation is not equations[-1]:
                 earlier[id(equation.outvars[0])] = self._expanded[key].outvars[0]

@@ -8,10 +8,10 @@ equations::
                               y1 = dot_general(x1, w)
                               y = sharding_constraint(y1, P("fsdp", None))
 
-The pass also assigns mesh axes to custom kernel calls (``jdml.sharding.kernel``). It changes only
-shardings, so the jaxpr computes the same function. It runs after differentiation, when custom
-derivatives and remat policies have already been applied. Equations that need no constraint, or that
-use Explicit mesh axes, get none.
+The pass also assigns mesh axes to custom kernel calls (``jdml.sharding.kernel``). Apart from
+``expert_copies``, it changes only shardings, and the jaxpr computes the same function. It runs
+after differentiation, when custom derivatives and remat policies have already been applied.
+Equations that need no constraint, or that use Explicit mesh axes, get none.
 """
 
 import functools
@@ -67,7 +67,7 @@ class ConstraintInserter:
                 )
             operands, results, specs = self._choose_constraints(equation, index, scope)
             # With Explicit axes the types determine the sharding, and JAX rejects constraints.
-            expand = self._choose_expansion(equation, op)
+            expand = self._choose_expansion(op)
             if (specs or expand) and (
                 AxisType.Explicit in get_aval(equation.outvars[0]).sharding.mesh.axis_types
             ):
@@ -75,12 +75,16 @@ class ConstraintInserter:
             writer.add_constrained(equation, operands, results, specs, expand)
         return writer.finish(jaxpr)
 
-    def _choose_expansion(self, equation: JaxprEqn, op: MatmulOp | None) -> Expansion | None:
-        """Returns the rewrite for an equation whose layout no constraint can express, or None."""
+    def _choose_expansion(self, op: MatmulOp | None) -> Expansion | None:
+        """Returns the rewrite for a matmul whose layout no constraint can express, or None."""
         partitioning = self._constraints.partitioning
-        if op and partitioning.get_expert_copies(op):
-            return CopiedExperts(partitioning, op, self._mesh).replace
-        return None
+        if op is None or (copies := partitioning.get_expert_copies(op)) is None:
+            return None
+        layout = partitioning.get_compute_layout(op)
+        in_region = set(filter(partitioning.get_region_layout, op.arrays))
+        return CopiedExperts(
+            partitioning.placement, op, layout, copies, in_region, self._mesh
+        ).replace
 
     def _choose_constraints(
         self, equation: JaxprEqn, index: int, scope: GraphScope

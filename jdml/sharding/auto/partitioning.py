@@ -26,11 +26,10 @@ pass sends these to the devices of their experts. Experts stay sharded over the 
 
 import collections
 import dataclasses
-import math
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import NamedTuple
 
 from jdml.sharding.auto.costs import ReshardCosts
+from jdml.sharding.auto.expert_copies import ExpertCopies, find_expert_copies
 from jdml.sharding.auto.experts import EXPERT, find_experts, is_grouped_dot
 from jdml.sharding.auto.placement import BatchAxisLayout
 from jdml.tracing.graph import DimId, GraphArray, GraphScope, MatmulOp, ScanOp
@@ -47,14 +46,6 @@ MIN_HOISTED_ITERATIONS, _MAX_LOOP_BYTES = 8, 2**28
 The memory limit admits recurrent cells, but not a large model inside a loop over micro-batches,
 which must stay sharded.
 """
-
-
-class ExpertCopies(NamedTuple):
-    """The number of devices that share an expert, and the two groups that they divide."""
-
-    number: int
-    experts: DimId
-    rows: DimId
 
 
 class ContractionPartitioning:
@@ -319,31 +310,7 @@ class ContractionPartitioning:
         ]
 
     def _find_expert_copies(self, op: MatmulOp, layout: BatchAxisLayout) -> ExpertCopies | None:
-        """Returns the copies that make ``layout`` valid, if it has more shards than experts."""
-        placement, get_groups = self.placement, self.dim_groups.get_groups
-        experts = next((group for group in layout.values() if group in self._expert_groups), None)
-        kernels = [array for array in op.arrays if not self.dim_groups.has_batch_dim(array)]
-        if experts is None or op.kind != "dot" or op.ragged or len(kernels) != 1:
-            return None
-        first, second = (array for array in op.arrays if array not in kernels)
-        rows = next(group for group in get_groups(first) if group in self.dim_groups.batch)
-        if (
-            any(get_groups(array).count(experts) != 1 for array in op.arrays)
-            or any(get_groups(array).count(rows) != 1 for array in (first, second))
-            or not {experts, rows}.issuperset(layout.values())
-            # A kernel that is stored replicated needs no communication as it is.
-            or not placement.get_default_layout(kernels[0])
-        ):
-            return None
-
-        def count_shards(group: DimId) -> int:
-            axes = [axis for axis in layout if layout[axis] == group]
-            return placement.count_shards((*placement.get_model_axes(group), *axes))
-
-        sizes = dict(zip(get_groups(first), first.shape, strict=True))
-        number = count_shards(experts) // math.gcd(count_shards(experts), sizes[experts])
-        is_divisible = sizes[rows] % (number * count_shards(rows)) == 0
-        return ExpertCopies(number, experts, rows) if number > 1 and is_divisible else None
+        return find_expert_copies(self.placement, op, layout, self._expert_groups)
 
     def _restrict_layout(
         self, array: GraphArray, op: MatmulOp, layout: BatchAxisLayout
@@ -393,14 +360,17 @@ class ContractionPartitioning:
     def _count_array_bytes(self, array: GraphArray, op: MatmulOp, layout: BatchAxisLayout) -> float:
         array_layout = self._restrict_layout(array, op, layout)
         copies = self.placement.is_weight_like(array) and self._find_expert_copies(op, layout)
+        num_copies = copies.number if copies else 1
         # Copies cannot be stored, so they are sent even if the weight's spec is still open.
-        costs = dataclasses.replace(self.costs, can_place_weights=False) if copies else self.costs
+        costs = self.costs
+        if num_copies > 1:
+            costs = dataclasses.replace(costs, can_place_weights=False)
         forward_bytes, backward_bytes = costs.compute_bytes(array, array_layout, layout)
         # A scan does not save gathered arrays, so its backward pass gathers them again.
         num_reshards = op.repeats * (2 if op.repeats > 1 else 1)
         num_reductions = op.repeats
-        if copies:
-            return copies.number * (num_reshards * forward_bytes + num_reductions * backward_bytes)
+        if num_copies > 1:
+            return num_copies * (num_reshards * forward_bytes + num_reductions * backward_bytes)
         if self.placement.is_weight_like(array):
             if iterations := self._hoisted_iterations.get(op.result):
                 num_reshards = num_reductions = op.repeats // iterations

@@ -2,8 +2,8 @@
 
 Such a buffer has the shape ``[experts, capacity, width]``, and its capacity is proportional to the
 global batch (see ``jdml.tracing.capacity_dims``). A device holds a constant share of it if the
-batch axes shard the width in gathers and scatters, and the experts or the capacity in matmuls. That
-fails if the axes do not divide these sizes.
+batch axes shard the width in gathers and scatters. That fails if they do not divide the width, or
+if they include an axis of workers, which must always shard the batch.
 """
 
 from jdml.runtime.wording import format_bytes
@@ -19,24 +19,20 @@ def describe_replicated_buffer(partitioning: ContractionPartitioning) -> str | N
     num_shards = placement.count_shards(placement.batch_axes)
     excess, found = float(MIN_EXCESS), None
     for op in partitioning.contractions:
-        if not any(map(placement.is_shared_buffer, op.arrays)):
+        if op.kind != "lookup" or not any(map(placement.is_shared_buffer, op.arrays)):
             continue
         for array in filter(has_batch_dim, op.arrays):
             size = placement.shard_bytes(array, partitioning.get_array_layout(array, op))
             share = placement.shard_bytes(array, {}) / num_shards
             # Every device needs all indices, which are small beside the rows.
-            is_indices = op.kind == "lookup" and array is op.operands[1]
-            if not is_indices and size - share > excess:
+            if array is not op.operands[1] and size - share > excess:
                 excess, found = size - share, (op, array, size)
     if found is None:
         return None
     op, array, size = found
     line = next(x.line for x in placement.graph.nodes if op.result in x.results)
-    if op.kind == "lookup" and partitioning.costs.worker_axes:
-        remedy = "Give"
-    else:
-        size_name = "the tokens' width" if op.kind == "lookup" else "the capacity"
-        remedy = f"Make {size_name} a multiple of {num_shards}, or give"
+    remedy = f"Make the tokens' width a multiple of {num_shards}, or give"
+    remedy = "Give" if partitioning.costs.worker_axes else remedy
     return (
         f"The experts' buffers at {line} take the tokens of the entire batch, so a device holds "
         f"{format_bytes(size)} of an array of shape {list(array.shape)}, and more with more "

@@ -46,6 +46,11 @@ def in_scan(w, x):
     return jax.lax.map(layer, jnp.array([0.5, 1.0])).mean()
 
 
+def padded(w, x):
+    """Four devices do not divide this capacity of 310."""
+    return mixtures.scattered(w, x[:, :31])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "sizes"),
@@ -54,11 +59,13 @@ def in_scan(w, x):
         ("one_hot", {"data": 2, "fsdp": 4}),
         ("scattered", {"data": 2, "fsdp": 4}),
         ("indexed", {"fsdp": 4, "expert": 2}),
+        ("padded", {"fsdp": 8}),
+        ("padded", {"fsdp": 4, "expert": 2}),
         ("flattened", {"fsdp": 4, "model": 2}),
     ],
 )
 def test_gradients_equal_those_of_one_device(name, sizes):
-    loss = in_scan if name == "in_scan" else getattr(mixtures, name)
+    loss = {"in_scan": in_scan, "padded": padded}.get(name) or getattr(mixtures, name)
     weights, x = draw((SHAPES, TOKENS))
     weights = jax.tree.map(lambda w: w / 3, weights)
     has_workers = name == "one_hot" and "data" in sizes
