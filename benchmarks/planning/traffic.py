@@ -18,12 +18,14 @@ import jax
 import optax
 import tyro
 
-from benchmarks.memory.models import Gpt2, Llama, cross_entropy
+from benchmarks.memory.models import Gpt2, Llama, LlamaShape, cross_entropy
 from benchmarks.planning.trainers import make_trainer, predict
+from benchmarks.scaling.experts import Qwen, balanced_cross_entropy
 from benchmarks.scaling.jobs import MODELS
+from benchmarks.scaling.links import list_executed_collectives
 from jdml import Trainer
 from jdml.plan.chips.hardware import CHIPS
-from jdml.sharding import collectives, compiling_without_gpus, gpu_devices, overlap
+from jdml.sharding import compiling_without_gpus, gpu_devices, overlap
 from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS, GPUS_PER_NODE
 
@@ -37,11 +39,12 @@ class Step(NamedTuple):
     remat: str
     accumulate: int = 1
     precision: str | None = None
+    loss_fn: Callable[[Any, Any], jax.Array] = cross_entropy
 
     def make_trainer(self) -> Trainer:
         return make_trainer(
             self.create,
-            cross_entropy,
+            self.loss_fn,
             optax.sgd(0.1),
             dict.fromkeys(("inputs", "targets"), jax.ShapeDtypeStruct(self.tokens, "int32")),
             devices=gpu_devices("h100", math.prod(self.mesh.values())),
@@ -51,8 +54,13 @@ class Step(NamedTuple):
         )
 
 
-LLAMAS = {name: functools.partial(Llama, n, "scan", shape) for name, (n, shape) in MODELS.items()}
+LLAMAS = {
+    name: functools.partial(Llama, n, "scan", shape)
+    for name, (n, shape) in MODELS.items()
+    if isinstance(shape, LlamaShape)
+}
 TWO_LAYERS = functools.partial(Llama, 2, "loop")
+qwen_step = functools.partial(Step, Qwen, loss_fn=balanced_cross_entropy)
 STEPS = {
     "8B-data": Step(LLAMAS["8B"], (32, 4096), {"data": 4, "fsdp": 8}, "dots"),
     "8B-accumulate": Step(LLAMAS["8B"], (64, 4096), {"data": 2, "fsdp": 8}, "none", 4),
@@ -65,6 +73,9 @@ STEPS = {
     "loop": Step(TWO_LAYERS, (16, 4096), {"data": 2, "fsdp": 8}, "none"),
     "loop-remat": Step(TWO_LAYERS, (16, 4096), {"fsdp": 4, "model": 2}, "full"),
     "gpt2": Step(lambda: Gpt2(12, "scan"), (128, 1024), {"data": 16}, "none", 1, "bfloat16"),
+    "moe-fsdp": qwen_step((128, 4096), {"data": 4, "fsdp": 16}, "full"),
+    "moe-expert": qwen_step((128, 4096), {"data": 4, "fsdp": 2, "expert": 8}, "full"),
+    "moe-accumulate": qwen_step((128, 4096), {"fsdp": 8, "expert": 8}, "dots", 2),
 }
 
 
@@ -76,7 +87,7 @@ def compile_step(trainer: Trainer) -> str:
 def compare_bytes(trainer: Trainer, hlo: str) -> tuple[float, float]:
     """Returns the predicted and the compiled bytes that a GPU sends in a step."""
     predicted = sum(x.sent_bytes for x in predict(trainer).exchanges)
-    return predicted, total_bytes(collectives(hlo, trainer.mesh))
+    return predicted, total_bytes(list_executed_collectives(hlo, trainer.mesh))
 
 
 def measure_slow_overlap(hlo: str, mesh: jax.sharding.Mesh) -> float | None:

@@ -5,6 +5,7 @@ DeepSpeed Ulysses over ``seq``, cuDNN's attention, rematerialization, and a chun
 """
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -80,6 +81,7 @@ def lower_by_hand(job: Job, mesh: Mesh) -> jax.stages.Lowered:
     """Lowers the job's step for a mesh that has all ``AXES``."""
     loss_fn = functools.partial(sharded_loss, mesh=mesh, job=job)
     optimizer, batch_sharding = job.make_optimizer(mesh), jax.NamedSharding(mesh, jax.P(BATCH))
+    create_model: Callable[[], Any] = job.create_model
     return lower_sharded_step(
-        job.create_model, loss_fn, optimizer, job.batch, batch_sharding, choose_spec
+        create_model, loss_fn, optimizer, job.batch, batch_sharding, choose_spec
     )
