@@ -12,6 +12,7 @@ import jdml
 from jdml._behavior import TrainerBehavior
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.compilation.step import build_step
 from tests.partition.accumulation.losses import assert_close
@@ -104,6 +105,10 @@ def test_with_a_codec():
     trainer = make(optax.chain(mean_gradients("data", int8()), SGD), mesh={"data": 2}, accumulate=4)
     assert trainer.verify(X)
     assert step_of(trainer, X).step.cut.is_exact
+    # Apart from the payloads, the workers exchange only each layer's counts and probabilities.
+    sent = collectives(trainer.lower().compile(), trainer.mesh)
+    others = [x for x in sent if set(x.dtypes) != {"u8"}]
+    assert 0 < sum(bytes_per_axis(others).values()) < X[0].nbytes
 
 
 def test_a_large_batch_gets_micro_batches_and_needs_the_memory_of_one():
