@@ -143,7 +143,7 @@ def rewrite_flat_scopes(
     The bodies of a ``shard_map``, and of equations that satisfy ``skip``, stay unchanged.
     """
 
-    def rewrite_bodies(jaxpr: JaxprT) -> JaxprT:
+    def rewrite_bodies(jaxpr: Any) -> Any:
         equations = []
         for equation in jaxpr.eqns:
             is_skipped = skip(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
@@ -154,7 +154,7 @@ def rewrite_flat_scopes(
             equations.append(equation)
         return replace_equations(jaxpr, equations)
 
-    def rewrite_scope(jaxpr: JaxprT) -> JaxprT:
+    def rewrite_scope(jaxpr: Any) -> Any:
         jaxpr = rewrite_bodies(jaxpr)
         visible = walk_equations(jaxpr, lambda x: bool(get_bodies(x)) and not should_inline(x))
         if not any(map(is_wanted, visible)):

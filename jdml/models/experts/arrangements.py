@@ -139,8 +139,12 @@ def map_rows(
     first = run(0)
     if rounds.number == 1:
         return first
-    # A row is in only one round, and is zero in the results of the others.
-    return dropless.add_later_rounds(rounds, plan, run, lambda: first)
+
+    def widen(results: tuple[Arrays, Arrays]) -> tuple[Arrays, Arrays]:
+        # A row is zero in all rounds but one, so only the sums of the groups are rounded.
+        return results[0], dropless.to_dtype_of_sums(results[1])
+
+    return dropless.add_later_rounds(rounds, plan, run, lambda: first, widen)
 
 
 def _apply(function: BufferFn, rows: Arrays, arrangement: _Arrangement) -> tuple[Arrays, Arrays]:

@@ -92,7 +92,7 @@ def evaluate_dropless(
         weights = weights.reshape(choices.shape)
         if not layout.axes:
             return weighted(_mlp(tokens, choices, local, on), weights)
-        rounds = make_rounds(layout, *choices.shape, on, slack)
+        rounds = make_rounds(layout, len(choices), choices.shape[1], on, slack)
         plan: Any = rounds.plan(choices)
         # Casting the operands here makes sums over other axes run once instead of in every round.
         operands = _unify_tree_axes((tokens, weights, local))
@@ -315,20 +315,26 @@ def _zeros_like(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda x: unify_varying_axes(jnp.zeros(x.shape, x.dtype), x)[0], tree)
 
 
+def to_dtype_of_sums(tree: PyTree) -> PyTree:
+    """Casts all arrays to at least float32."""
+    return jax.tree.map(lambda x: x.astype(dtype_of_sums(x)), tree)
+
+
 def add_later_rounds(
-    rounds: Rounds, plan: Any, of_round: Callable[[jax.Array], PyTree], start: Callable[[], PyTree]
+    rounds: Rounds,
+    plan: Any,
+    of_round: Callable[[jax.Array], PyTree],
+    start: Callable[[], PyTree],
+    widen: Callable[[PyTree], PyTree] = to_dtype_of_sums,
 ) -> PyTree:
     """Adds ``of_round(turn)`` to ``start()``, for all rounds from 1 on that any device needs.
 
-    Floats are added in at least float32, and the result has the types of ``start()``. Only devices
-    that exchange rows with each other must agree on the number of rounds. If the types tell over
-    which other axes it varies, all devices take the same branch.
+    The sum has the dtypes of ``widen(start())``, and is cast back. Only devices that exchange rows
+    with each other must agree on the number of rounds. If the types tell over which other axes that
+    varies, all devices take the same branch.
     """
     needed = rounds.needed(plan)
     needed = jax.lax.pmax(needed, tuple(sorted({*varying_axes(needed), *rounds.layout.axes})))
-
-    def widen(x: jax.Array) -> jax.Array:
-        return x.astype(dtype_of_sums(x)) if jnp.issubdtype(x.dtype, jnp.floating) else x
 
     def add(turn: jax.Array, so_far: PyTree) -> PyTree:
         return jax.tree.map(lambda a, b: a + b.astype(a.dtype), so_far, of_round(turn))
@@ -339,7 +345,7 @@ def add_later_rounds(
 
     def sum_rounds() -> PyTree:
         first, turns = start(), jnp.arange(1, rounds.number)
-        total = jax.lax.scan(add_if_needed, jax.tree.map(widen, first), turns)[0]
+        total = jax.lax.scan(add_if_needed, widen(first), turns)[0]
         return jax.tree.map(lambda total, x: total.astype(x.dtype), total, first)
 
     if not isinstance(rounds, PlacedRounds):

@@ -61,7 +61,7 @@ def _matmul(
     indices: RaggedIndices,
     precision: Any,
     preferred_element_type: Any,
-    **_: Any,
+    **other_params: Any,
 ) -> jax.Array:
     """Computes a grouped matmul without batch dims. Sums over the rows stay in float32 or more."""
     lengths = indices.get_lengths(left.shape, right.shape, buffer.num_groups)

@@ -15,7 +15,7 @@ is left as it is if an unknown operation needs the experts' results in sorted or
 loops, branches and checkpoints. It skips a ``shard_map``, whose sort is local already.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
@@ -28,12 +28,12 @@ from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.walk import (
     AnyJaxpr,
+    Atom,
     JaxprT,
     describe_location,
     get_bodies,
     get_shape,
     get_size,
-    is_float,
     replace_body,
     replace_equations,
     walk_equations,
@@ -71,9 +71,9 @@ def route_locally(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRout
     if len(numbers) < len(attempt.sorts):
         SortCancellation(editor := JaxprEditor(jaxpr), platform, numbers)
     if reason:
-        first = next(filter(is_nonempty_ragged_dot, editor.equations))
-        first = next(filter(is_nonempty_ragged_dot, editor.find_live_equations()), first)
-        if moved_bytes := _count_moved_bytes(editor, first):
+        live = editor.find_live_equations()
+        first = next(filter(is_nonempty_ragged_dot, (*live, *editor.equations)))
+        if moved_bytes := _count_moved_bytes(live, first):
             remaining.append(GlobalRouting(describe_location(first), reason, moved_bytes))
     return (editor.finish() if numbers else jaxpr), remaining
 
@@ -117,10 +117,10 @@ def _describe_obstacle(attempt: SortCancellation, live: list[JaxprEqn]) -> str:
             and len(get_shape(equation.invars[2])) == 1
         ):
             return "its rows do not come from an argsort of the experts in the same loop or branch"
-    for equation, variable in attempt.obstacles:
-        if variable in computed and is_nonempty_ragged_dot(equation):
-            return "its group sizes are not a bincount or a one-hot sum of the sorted keys"
-        if variable in computed:
+    for equation, sort, variable in attempt.obstacles:
+        if variable in computed and sort in routing_sorts:
+            if is_nonempty_ragged_dot(equation):
+                return "its group sizes are not a bincount or a one-hot sum of the sorted keys"
             return f"{_describe(equation)} combines sorted rows with an array that is not sorted"
     return ""
 
@@ -129,17 +129,26 @@ def _describe(equation: JaxprEqn) -> str:
     return f"the {get_primitive_name(equation)} at {describe_location(equation)}"
 
 
-def _count_moved_bytes(editor: JaxprEditor, matmul: JaxprEqn) -> int:
+def _count_moved_bytes(equations: Sequence[JaxprEqn], matmul: JaxprEqn) -> int:
     """Adds up the sorts, gathers and scatters that move as many rows as a ragged matmul has."""
     num_rows, num_groups = get_shape(matmul.invars[0])[0], get_size(matmul.invars[2])
+
+    def has_all_rows(vector: Atom) -> bool:
+        # The rows of the matmul may be padded. Indices have a last dim of size 1.
+        shape = get_shape(vector)
+        return shape[1:] in ((), (1,)) and num_rows / 2 <= get_size(vector) <= num_rows
+
     total = 0
-    for equation in editor.find_live_equations():
+    for equation in equations:
         kind, operands = get_op_kind(equation), equation.invars
-        if get_primitive_name(equation) == "sort" and len(get_shape(operands[0])) == 1:
-            total += sum(map(num_bytes, equation.outvars)) * (not is_float(operands[0].aval))
-        elif kind in (OpKind.GATHER, OpKind.SCATTER) and get_shape(operands[0])[0] != num_groups:
+        if has_custom_rules(equation):
+            total += _count_moved_bytes(get_bodies(equation)[0].jaxpr.eqns, matmul)
+        elif get_primitive_name(equation) == "sort" and has_all_rows(operands[0]):
+            total += sum(map(num_bytes, equation.outvars))
+        elif kind in (OpKind.GATHER, OpKind.SCATTER) and has_all_rows(operands[1]):
             rows = equation.outvars[0] if kind is OpKind.GATHER else operands[2]
-            # The rows of the matmul may be padded.
-            is_moved = num_rows / 2 <= get_size(operands[1]) <= num_rows
-            total += num_bytes(rows) * (is_moved and len(get_shape(operands[1])) == 2)
+            is_per_expert = (
+                get_shape(operands[0])[0] == num_groups
+            )  # Every device has such a table.
+            total += 0 if is_per_expert else num_bytes(rows)
     return total

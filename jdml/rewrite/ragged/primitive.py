@@ -4,8 +4,8 @@
 the rows need not be sorted. It remains a single equation until lowering, so jdml's analyses see a
 matmul that treats each row independently, instead of the sorting and padding that implement it.
 The backward pass saves no padded arrays. On a mesh, ``jdml.sharding.grouped_matmuls`` runs it on
-each device's shards. A kernel's gradient may first get the parameters ``partial_axes`` and
-``num_partials`` from there, and then has a leading dim of partial sums.
+each device's shards. A kernel's gradient may first get the parameter ``partials`` from there, and
+then has a leading dim of partial sums.
 
 The ``indices`` parameter names the dims of the operands and the result, as in an einsum. ``ROW`` is
 the ragged dim and ``GROUP`` the dim of the groups. The derivative and batching rules bind the same
@@ -86,7 +86,8 @@ def _abstract_eval(
     left: Any, right: Any, groups: Any, *, indices: RaggedIndices, **params: Any
 ) -> Any:
     lengths = indices.get_lengths(left.shape, right.shape, params["num_groups"])
-    lengths[PARTIAL] = params.get("num_partials", 1)
+    if partials := params.get("partials"):
+        lengths[PARTIAL] = partials.count
     # Updating an operand's type keeps its mesh, and the axes over which it varies.
     template = left.update(sharding=left.sharding.update(spec=P()), weak_type=False)
     shape = tuple(lengths[x] for x in indices.result)
@@ -184,8 +185,8 @@ def _compute_grouped_dot(
     order = (*batch, *(() if has_sums else rows), *others[2])
     result = result.reshape([lengths[name] for name in order])
     result = result.transpose([order.index(name) for name in indices.result if name != PARTIAL])
-    if count := params.get("num_partials"):  # Only their sum is defined, so they may be equal.
-        return jax.lax.broadcast(result / count, (count,))
+    if partials := params.get("partials"):  # Only their sum is defined, so they may be equal.
+        return jax.lax.broadcast(result / partials.count, (partials.count,))
     return result
 
 

@@ -90,6 +90,6 @@ def rearrange_rows(
     for step in steps:
         function = functools.partial(lambda step, x: bind(step, [x])[0], step)
         for _ in features:
-            function = jax.vmap(function, in_axes=-1, out_axes=-1)  # type: ignore[assignment]
+            function = jax.vmap(function, in_axes=-1, out_axes=-1)
         rows = function(rows.reshape(*get_shape(step.invars[0]), *features))
     return jax.lax.reshape(rows, shape)

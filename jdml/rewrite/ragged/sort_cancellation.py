@@ -76,7 +76,7 @@ class SortCancellation:
         self.matmuls: dict[JaxprEqn, Sort] = {}
         self.unknown_uses: dict[JaxprEqn, Sort] = {}
         for equation in editor:
-            facts = list(map(self._twins.get_fact, equation.invars))
+            facts: list[Any] = list(map(self._twins.get_fact, equation.invars))
             if not self._apply_rule(equation, facts) and any(facts):
                 self.unknown_uses[equation] = next(filter(None, facts)).sort
         self.obstacles = self._twins.obstacles
@@ -209,6 +209,8 @@ class SortCancellation:
                 return False
             rearrange = functools.partial(rearrange_rows, indices.steps, shape)
             return self._replace(equation, [editor.emit(rearrange, rows)])
+        if self._twins.get_fact(table):
+            return False
         repeats = self._twins.count_repeats(indices.rows)
         if repeats and repeats * length == sort.num_rows == get_size(indices.rows):
             rows = editor.emit(functools.partial(repeat_rows, repeats, shape), table)
@@ -248,7 +250,8 @@ class SortCancellation:
 
     def _row_wise_rule(self, equation: JaxprEqn, facts: list[Any]) -> bool:
         position, sort = next((i, fact.sort) for i, fact in enumerate(facts) if fact)
-        if (use := find_row_use(equation, position)) is None:
+        use = find_row_use(equation, position)
+        if use is None or any(x and not y for x, y in zip(facts, use.has_rows, strict=True)):
             return False
         pairs = zip(equation.invars, use.has_rows, strict=True)
         twins = self._editor.copy(

@@ -11,6 +11,7 @@ Any other array, such as a dropout mask, is unsorted by a real gather, which nee
 
 import functools
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -33,13 +34,20 @@ _POSITION_COMPARISONS = {"lt": 0, "ge": 0, "gt": 1, "le": 1}
 """The operand that holds the positions, in ``positions < count`` and its other spellings."""
 
 
+class Obstacle(NamedTuple):
+    """An equation that leaves the tokens in place, but needs the sort to compute ``variable``."""
+
+    equation: JaxprEqn
+    sort: Sort
+    variable: Var
+
+
 class Twins:
     """The known twins of one jaxpr's arrays. New equations go to the editor.
 
     Attributes:
       facts: What is known of each array that depends on a sort.
-      obstacles: The equations that need the global order although the tokens stay in place, each
-        with a variable that is computed for this purpose.
+      obstacles: The places where a rule had to use the sort.
     """
 
     def __init__(self, editor: JaxprEditor, platform: str) -> None:
@@ -47,7 +55,7 @@ class Twins:
         self._groups: dict[tuple[Sort, SymbolicArray], Var] = {}
         self._count_repeats = functools.cache(count_repeats)  # All layers have the same indices.
         self.facts: dict[Var, Sorted | Inverse] = {}
-        self.obstacles: list[tuple[JaxprEqn, Var]] = []
+        self.obstacles: list[Obstacle] = []
 
     def get_fact(self, atom: Atom) -> Sorted | Inverse | None:
         return None if isinstance(atom, Literal) else self.facts.get(atom)
@@ -61,7 +69,7 @@ class Twins:
         if rows := self.find(atom, sort):
             return rows
         rows = self._editor.emit(lambda x, keys: x[invert_sort(keys)], atom, sort.keys)
-        self.obstacles.append((user, rows))
+        self.obstacles.append(Obstacle(user, sort, rows))
         return rows
 
     def find(self, atom: Atom, sort: Sort, depth: int = 0) -> Atom | None:
@@ -99,7 +107,7 @@ class Twins:
                 self._groups[key] = sort.groups
             else:
                 self._groups[key] = self._editor.emit(by_position, sort.keys, sizes)
-                self.obstacles.append((matmul, self._groups[key]))
+                self.obstacles.append(Obstacle(matmul, sort, self._groups[key]))
         return self._groups[key]
 
     def look_up_groups(self, gather: JaxprEqn, indices: Atom, sort: Sort) -> Var | None:
@@ -108,11 +116,12 @@ class Twins:
         A bias or a scale for each expert is then sharded like the kernels, and applied with them.
         ``indices`` is the twin of the gather's indices.
         """
-        table, symbols = gather.invars[0], map(self._editor.get_symbol, (indices, sort.groups))
+        table = gather.invars[0]
         has_one_per_row = moves_whole_rows(gather) and get_size(indices) == sort.num_rows
         if not has_one_per_row or not is_float(table.aval):
             return None
-        if not group_counts.are_valid_groups(*symbols, num_groups=get_shape(table)[0]):
+        symbol, groups = map(self._editor.get_symbol, (indices, sort.groups))
+        if not group_counts.are_valid_groups(symbol, groups, get_shape(table)[0]):
             return None
         shape = get_shape(gather.outvars[0])
         look_up = functools.partial(primitive.look_up_groups, shape, self._platform)

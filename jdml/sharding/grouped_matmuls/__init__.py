@@ -15,6 +15,6 @@ If a mesh axis shards the kernels by expert, the rows travel by the dropless all
 decoder. Otherwise they are only sorted on their device. Results are preserved up to rounding. A
 grouped matmul with batch dims, as under ``vmap``, is left to ``xla_workarounds``.
 
-``layout`` assigns the mesh axes, ``interpreter`` evaluates a region on one device, and ``rewrite``
-is the pass over a jaxpr.
+``layout`` assigns the mesh axes, ``interpreter`` evaluates a region on one device, ``region`` puts
+that into a ``shard_map``, and ``rewrite`` is the pass over a jaxpr.
 """

@@ -18,6 +18,7 @@ from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.expert_regions import ExpertRegion, has_group_sums, is_routed_matmul
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.ragged import PARTIAL
 from jdml.tracing.row_wise import map_over_rows
 from jdml.tracing.walk import Atom, get_dtype, get_shape
 
@@ -132,7 +133,7 @@ def _partition_matmul(
     matmul: JaxprEqn, kernel_layout: AxesPerDim
 ) -> tuple[list[Sharding], list[Sharding]]:
     """Returns the shardings of a grouped matmul's two operands, and of its result."""
-    indices = matmul.params["indices"][:3]
+    indices = [[x for x in names if x != PARTIAL] for names in matmul.params["indices"][:3]]
     axes = dict(zip(indices[get_kernel_position(matmul)], kernel_layout, strict=True))
     left, right, result = (tuple(axes.get(name, ()) for name in names) for names in indices)
     summed = () if has_group_sums(matmul) else (axes[x] for x in axes if x not in indices[2])

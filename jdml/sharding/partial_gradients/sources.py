@@ -70,15 +70,20 @@ class PartialSumSource(NamedTuple):
     Attributes:
       function: Maps the operation's operands to the partials of its result.
       axes: The mesh axes that shard the leading dim of the partials.
+      for_axes: Returns ``function`` for a subset of these axes, if the operation can sum over the
+        others itself.
     """
 
     function: Callable[..., jax.Array]
     axes: Axes
+    for_axes: Callable[[Axes], Callable[..., jax.Array]] | None = None
 
     def restrict_to(self, axes: Axes, mesh: Mesh) -> "PartialSumSource | None":
         """Returns a source that is unreduced only over ``axes``; None unless they are a subset."""
         if not set(axes) <= set(self.axes):
             return None
+        if self.for_axes is not None:
+            return PartialSumSource(self.for_axes(axes), axes)
         return PartialSumSource(
             lambda *xs: reduce_to_axes(self.function(*xs), self.axes, axes, mesh), axes
         )
@@ -133,8 +138,9 @@ def make_partial_sum_source(
     source: PartialSumSource | None
     if is_routed_matmul(equation := node.equations[-1]):
         # The gradient stays in its expert region, which jdml.sharding.grouped_matmuls forms later.
-        axes = choose_row_layout(equation, node.results[0], estimate).partial_axes
-        source = PartialSumSource(with_partial_sums(equation, axes, count_shards(axes, mesh)), axes)
+        layout = choose_row_layout(equation, node.results[0], estimate)
+        for_axes = functools.partial(with_partial_sums, equation, layout, mesh)
+        source = PartialSumSource(for_axes(layout.partial_axes), layout.partial_axes, for_axes)
     elif node.name in _CONTRACTIONS:
         source = _make_contraction_source(node, estimate, mesh, is_transposed)
     elif node.name == "reduce_sum":

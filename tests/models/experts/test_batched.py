@@ -12,6 +12,7 @@ from jdml.sharding import no_mesh
 from tests.models.experts.on_a_mesh import mesh_of, on_mesh
 from tests.models.experts.problem import EMBED, EXPERTS, assert_equal, gradients_of, operands
 from tests.support.random_weights import normal
+from tests.support.sorted_experts import ragged_all_to_all
 
 ROWS = 21
 
@@ -55,23 +56,6 @@ def test_blocks_have_at_most_twice_the_places_of_the_choices(experts):
 def test_decoding_copies_kernels_only_if_most_are_not_chosen():
     assert blocks_of(1, 2, 64) == Blocks(1, 0, 2)
     assert blocks_of(16, 2, 64) == Blocks(16, 64, 0)
-
-
-def ragged_all_to_all(rows, into, sources, sizes, targets, received, *, axis_name):
-    """As JAX documents it; the CPU has none. It gives NaN if the devices disagree on a size."""
-    me, parts = jax.lax.axis_index(axis_name), jax.lax.axis_size(axis_name)
-    sources, sizes, targets = (
-        jax.lax.all_gather(x.reshape(parts, -1), axis_name)[:, me].ravel()
-        for x in (sources, sizes, targets)
-    )
-    offset = jnp.arange(len(into))[:, None] - targets
-    inside = (offset >= 0) & (offset < sizes)
-    number = jnp.argmax(inside, axis=1)
-    source = sources[number] + jnp.arange(len(into)) - targets[number]
-    found = jax.lax.all_gather(rows, axis_name)[number // (len(sizes) // parts), source]
-    fits = (sources + sizes <= len(rows)) & (targets + sizes <= len(into)) & (sizes == received)
-    valid = jnp.all(fits) & jnp.all(jnp.sum(inside, axis=1) <= 1)
-    return jnp.where(valid, jnp.where(jnp.any(inside, axis=1)[:, None], found, into), jnp.nan)
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
-"""A mixture with ``jax.lax.ragged_dot`` trains as in a plain loop, with grouped matmuls."""
+"""A mixture with ``jax.lax.ragged_dot`` trains as in a plain loop, on any mesh."""
 
-import functools
-import types
+import re
 
 import jax
 import jax.numpy as jnp
@@ -10,106 +9,148 @@ import optax
 import pytest
 
 import jdml
-from jdml.aggregate import mean_gradients
-from jdml.models.experts import batched
-from jdml.rewrite import group_ragged_dots
+from jdml.aggregate import average_params, mean_gradients
+from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.programs.flops import program_flops
 from tests.support.sharded import assert_trainer_split
+from tests.support.sorted_experts import Mixture, draw_layer, plan_experts_as_for
 
-pytestmark = pytest.mark.usefixtures("small_weights_sharded")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("small_weights_sharded")]
+# The stand-in for a GPU's ragged all-to-all gathers all rows.
+ON_GPUS = pytest.param("gpu", marks=pytest.mark.filterwarnings("ignore:A device sends"))
 
-EXPERTS, WIDTH, HIDDEN = 8, 16, 64
-SHAPES = {
-    "router": (WIDTH, EXPERTS),
-    "up": (EXPERTS, WIDTH, HIDDEN),
-    "down": (EXPERTS, HIDDEN, WIDTH),
-}
-_random = np.random.default_rng(0)
-LAYERS = [{k: np.float32(_random.normal(0, 0.2, x)) for k, x in SHAPES.items()} for _ in range(2)]
-X = np.float32(_random.normal(size=(16, 32, WIDTH)))
+EXPERTS, WIDTH, HIDDEN = 8, 16, 32
+LAYERS = jax.tree.map(lambda *xs: np.stack(xs), draw_layer(seed=0), draw_layer(seed=1))
+X = np.float32(np.random.default_rng(0).normal(0, 0.7, (16, 16, WIDTH)))
 SGD = optax.sgd(1.0)
 WORKERS = optax.chain(mean_gradients("data"), SGD)
 
 
-def outputs(layers, x):
-    for w in layers:
-        tokens = x.reshape(-1, WIDTH)
-        gates = jax.nn.softmax(jnp.matmul(tokens, w["router"], precision="highest"))
-        order = jnp.argsort(gates.argmax(1))
-        # The last expert's tokens lie beyond the groups.
-        sizes = jnp.bincount(gates.argmax(1), length=EXPERTS).at[-1].set(0)
-        hidden = jnp.tanh(jax.lax.ragged_dot(tokens[order], w["up"], sizes))
-        rows = jax.lax.ragged_dot(hidden, w["down"], sizes)[jnp.argsort(order)]
-        x += (rows * gates.max(1, keepdims=True)).reshape(x.shape)
-    return x
+def make_loss(**spelled):
+    def outputs(layers, x):
+        return jax.lax.scan(lambda x, w: (Mixture(spelled)(w, x), None), x, layers)[0]
+
+    loss_fn = lambda layers, x: jnp.mean(outputs(layers, x) ** 2)  # noqa: E731
+    loss_fn.outputs = outputs
+    return loss_fn
 
 
-def loss_fn(layers, x):
-    return jnp.mean(outputs(layers, x) ** 2)
-
-
-@pytest.fixture
-def as_on_gpus(monkeypatch):
-    def rewrite(function, device):
-        return group_ragged_dots(function, device=types.SimpleNamespace(platform="gpu"))
-
-    for module in ("task.ragged", "compilation.rewrites"):
-        monkeypatch.setattr(f"jdml.trainer.{module}.group_ragged_dots", rewrite)
-    monkeypatch.setattr(batched, "FEW_ROWS", 2)
-
-
-@functools.cache
-def plain_step(depth):
-    return jax.jit(jax.value_and_grad(loss_fn))(LAYERS[:depth], X)
-
-
-def stepped(depth, optimizer, tolerance=1e-4, **options):
+def stepped(loss_fn, optimizer=SGD, tolerance=1e-4, x=X, **options):
     """A Trainer whose first step equals the plain one, except for the order of sums."""
-    trainer = jdml.Trainer(LAYERS[:depth], loss_fn, optimizer, X, **options)
-    loss, gradients = plain_step(depth)
-    np.testing.assert_allclose(trainer.step(X)["loss"], loss, rtol=tolerance)
-    for old, new, wanted in zip(
-        *map(jax.tree.leaves, (LAYERS[:depth], trainer.model, gradients)), strict=True
-    ):
-        np.testing.assert_allclose(old - new, wanted, atol=tolerance * np.abs(wanted).max())
-    assert_trainer_split(trainer)
+    trainer = jdml.Trainer(LAYERS, loss_fn, optimizer, x, **options)
+    loss, gradients = jax.jit(jax.value_and_grad(loss_fn))(LAYERS, x)
+    np.testing.assert_allclose(trainer.step(x)["loss"], loss, rtol=tolerance)
+    for name, wanted in gradients.items():
+        found = LAYERS[name] - trainer.model[name]
+        np.testing.assert_allclose(found, wanted, atol=tolerance * np.abs(wanted).max() + 1e-7)
     return trainer
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("as_on_gpus")
-def test_each_device_multiplies_its_own_rows_and_so_do_predictions(monkeypatch):
-    trainer = stepped(1, WORKERS, mesh={"data": 2, "fsdp": 2, "model": 2})
+def list_collectives(trainer):
+    return collectives(trainer.lower().compile(), trainer.mesh)
+
+
+def test_under_data_parallelism_only_the_gradient_is_sent():
+    trainer = stepped(make_loss(), mesh={"data": 8})
     assert "grouped matmuls replace the ragged_dot at " in str(trainer.explain())
-    needed = 3 * 2 * len(X) * X.shape[1] * (2 * WIDTH * HIDDEN + WIDTH * EXPERTS)
-    assert 8 * program_flops(trainer.lower().compile()) < 2 * needed
-
-    wanted, blocks = jax.jit(outputs)(jax.device_get(trainer.model), X), []
-    monkeypatch.setattr(
-        batched, "blocks_of", lambda *x, f=batched.blocks_of: blocks.append(x) or f(*x)
-    )
-    np.testing.assert_allclose(trainer.predict(X, outputs), wanted, atol=1e-5)
-    assert blocks
+    sent = sum(bytes_per_axis(list_collectives(trainer)).values())
+    assert sent <= 2 * 7 / 8 * sum(x.nbytes for x in LAYERS.values())
 
 
-@pytest.mark.slow
+def test_each_device_multiplies_its_own_rows_and_so_do_predictions(monkeypatch):
+    plan_experts_as_for("gpu", monkeypatch)
+    loss_fn = make_loss()
+    trainer = stepped(loss_fn, WORKERS, mesh={"data": 2, "fsdp": 2, "model": 2})
+    assert_trainer_split(trainer)
+    needed = 2 * 3 * 2 * X.size * (2 * 3 * HIDDEN + EXPERTS)
+    assert 8 * program_flops(trainer.lower().compile()) < 2.5 * needed  # Blocks are padded.
+    wanted = jax.jit(loss_fn.outputs)(jax.device_get(trainer.model), X)
+    np.testing.assert_allclose(trainer.predict(X, loss_fn.outputs), wanted, atol=1e-4)
+
+
+STEPS = {
+    "expert": {"mesh": {"expert": 8}},
+    "fsdp, remat": {"mesh": {"data": 2, "fsdp": 2, "expert": 2}, "remat": "full"},
+    "model": {"mesh": {"expert": 4, "model": 2}, "remat": "dots"},
+    "micro-batches": {"mesh": {"data": 2, "fsdp": 2, "expert": 2}, "accumulate": 2},
+    "workers": {"mesh": {"data": 2, "fsdp": 2, "expert": 2}, "optimizer": WORKERS},
+    "local SGD": {
+        "mesh": {"data": 2, "expert": 2, "model": 2},
+        "optimizer": optax.chain(SGD, average_params("data", every=1)),
+    },
+}
+ROUTERS = {
+    "learned": "top_k",
+    # All rows go to the first device, which takes several rounds. The other experts are empty.
+    "unbalanced": lambda s: jnp.argsort(s.scores[:, :2]),
+    "masked": "masked",
+}
+
+
+@pytest.mark.core
+@pytest.mark.each_value(times=2)
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("router", ROUTERS)
+@pytest.mark.parametrize("hidden", ["relu", "repeated bias", "interleaved"])
+@pytest.mark.parametrize("platform", ["cpu", ON_GPUS])
+def test_expert_parallelism(monkeypatch, step, router, hidden, platform):
+    plan_experts_as_for(platform, monkeypatch)
+    trainer = stepped(make_loss(route=ROUTERS[router], hidden=hidden), **STEPS[step])
+    assert trainer.model["up"].sharding.spec[1] == "expert"
+
+
+@pytest.mark.parametrize("platform", ["cpu", ON_GPUS])
+def test_empty_slots_add_nothing_even_if_a_zero_row_gives_nan(monkeypatch, platform):
+    plan_experts_as_for(platform, monkeypatch)
+    stepped(make_loss(hidden="norm"), mesh={"expert": 2, "model": 2})
+
+
+@pytest.mark.parametrize(("remat", "backward"), [("none", 3), ("dots", 4), ("full", 4)])
+def test_only_inputs_outputs_and_their_gradients_go_to_the_experts(remat, backward):
+    loss_fn = make_loss(hidden="bias")
+    trainer = jdml.Trainer(LAYERS, loss_fn, SGD, X, mesh={"expert": 4}, remat=remat)
+    listed = [x for x in list_collectives(trainer) if x.dtype == "f32" and not x.conditional]
+    # On CPUs, a device has two slots for each of its rows. A token has two rows.
+    exchanges = [x.payload_bytes for x in listed if x.kind == "all-to-all"]
+    rows = 2 * 2 * X.nbytes // 4
+    assert [x for x in exchanges if x > rows // WIDTH] == [rows] * (2 + backward)
+    assert all(x.payload_bytes < LAYERS["up"][0].nbytes / 4 for x in listed if "gather" in x.kind)
+
+
 def test_with_precision_micro_batches_and_recomputation():
     options = {"precision": "bfloat16", "accumulate": 2, "remat": "dots"}
-    stepped(1, SGD, tolerance=0.02, mesh={"fsdp": 2}, **options)  # bfloat16 has 8 bits
+    # bfloat16 has 8 bits. The routing must not depend on them.
+    loss_fn = make_loss(route=ROUTERS["unbalanced"])
+    stepped(loss_fn, tolerance=0.03, mesh={"fsdp": 2, "expert": 2}, **options)
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("as_on_gpus")
-def test_in_a_pipeline():
-    stepped(2, SGD, mesh={"stage": 2, "fsdp": 2}, micro_batches=2)
+def test_in_a_pipeline(monkeypatch):
+    plan_experts_as_for("gpu", monkeypatch)
+    assert_trainer_split(stepped(make_loss(), mesh={"stage": 2, "fsdp": 2}, micro_batches=2))
 
 
-@pytest.mark.slow
+def test_rows_that_the_devices_do_not_divide():
+    def loss_fn(layers, x):  # It leaves out the last token.
+        tokens = x.reshape(-1, WIDTH)[:-1]
+        return jnp.mean(Mixture()(jax.tree.map(lambda w: w[0], layers), tokens) ** 2)
+
+    stepped(loss_fn, mesh={"expert": 4})
+
+
+def test_one_line_gives_the_place_and_the_cost_of_a_global_sort():
+    loss_fn = make_loss(hidden=lambda s, h: jnp.roll(h, 1, axis=0))
+    trainer = stepped(loss_fn, mesh={"fsdp": 2, "expert": 2})
+    (line,) = (x for x in trainer.explain().lines if "sorts the global batch" in x)
+    assert re.search(r"no rule for the slice at \S+test_ragged.py:\d+", line)
+    least = 1e3 * float(re.search(r"sends at least ([\d.]+) kB per step", line)[1])
+    assert X.nbytes < least < sum(bytes_per_axis(list_collectives(trainer)).values())
+
+
 def test_a_line_says_what_stays_dense():
     def quantized(w, x):
         sizes = jnp.full(EXPERTS, 2)
-        rows = jax.lax.ragged_dot(x[:, 0].astype("int8"), w["up"].astype("int8"), sizes)
-        return jnp.mean(rows * w["down"][0, :, 0])
+        rows = jax.lax.ragged_dot(x[:, 0].astype("int8"), w["up"][0].astype("int8"), sizes)
+        return jnp.mean(rows * w["norm"][0])
 
-    lines = jdml.Trainer(LAYERS[0], quantized, SGD, X, mesh={"data": 1}).explain().lines
+    lines = jdml.Trainer(LAYERS, quantized, SGD, X, mesh={"data": 1}).explain().lines
     assert any(x.endswith("with all 8 kernels, because it has the dtype int8") for x in lines)
