@@ -12,10 +12,8 @@ from tests.support.compiling import child_environment
 # FSDP's bytes grow by 1.11, and what a model exchanges about the global batch adds to that.
 MAX_GROWTH = {"flops": 1.02, "sent_bytes": 1.4, "memory": 1.05}
 EXCEPTIONS = {
-    # On eight devices, these two send a quarter of what plain FSDP does on CPUs. On 32, the first
-    # sends half as much as plain FSDP, and the second twice as much.
+    # This one sends a quarter of what plain FSDP does on eight CPUs, and half of it on 32.
     "tied_vocabulary": {"sent_bytes": 2.2},
-    "fourier": {"sent_bytes": 9.0, "memory": 1.2},
     # This one does not scale, because it sorts the tokens of all devices.
     "ragged_experts": {"sent_bytes": 4.2, "memory": 4.0},
 }

@@ -7,16 +7,16 @@ import optax
 import pytest
 
 import jdml
+from benchmarks.zoo import capacity
 from jdml.aggregate import mean_gradients
 from jdml.sharding import collectives
 from jdml.sharding.auto import shared_buffers
 from jdml.sharding.auto.traffic import total_bytes
 from jdml.tracing.trace import trace_graph
-from tests.sharding.auto import mixtures
 from tests.sharding.auto.mixtures import draw, weight_shapes
 from tests.support.sharded import assert_trainer_split
 
-SHARED = ["scattered", "scattered_twice", "flattened", "indexed", "indexed_flat"]
+SHARED = [form.__name__ for form in capacity.SHARED_BUFFERS]
 # With these sizes, a copy of one of the two experts is cheaper to send than both, or all tokens.
 SHAPES, TOKENS = weight_shapes(2, 128, 256), jax.ShapeDtypeStruct((16, 32, 128), "float32")
 
@@ -27,14 +27,14 @@ def find_capacities(loss, shapes=SHAPES, x=TOKENS):
 
 
 def test_the_slots_of_shared_buffers_count_as_a_batch():
-    assert find_capacities(mixtures.scattered) == {320}
-    assert find_capacities(mixtures.flattened) == {640, 2 * 640, 2 * 640 + 1}
-    assert not find_capacities(mixtures.per_sequence)
+    assert find_capacities(capacity.scattered) == {320}
+    assert find_capacities(capacity.flattened) == {640, 2 * 640, 2 * 640 + 1}
+    assert not find_capacities(capacity.per_sequence)
 
 
 def test_the_positions_of_a_single_example_are_no_slots():
     def loss(w, ids):
-        return mixtures.mlp(
+        return capacity.mlp(
             w, w["input"][ids].reshape(-1, 1, 128).repeat(2, 1).swapaxes(0, 1)
         ).sum()
 
@@ -42,13 +42,13 @@ def test_the_positions_of_a_single_example_are_no_slots():
 
 
 def in_scan(w, x):
-    layer = jax.checkpoint(lambda scale: mixtures.flattened(w, x * scale))
+    layer = jax.checkpoint(lambda scale: capacity.flattened(w, x * scale))
     return jax.lax.map(layer, jnp.array([0.5, 1.0])).mean()
 
 
 def padded(w, x):
     """Four devices do not divide this capacity of 310."""
-    return mixtures.scattered(w, x[:, :31])
+    return capacity.scattered(w, x[:, :31])
 
 
 @pytest.mark.slow
@@ -65,7 +65,7 @@ def padded(w, x):
     ],
 )
 def test_gradients_equal_those_of_one_device(name, sizes):
-    loss = {"in_scan": in_scan, "padded": padded}.get(name) or getattr(mixtures, name)
+    loss = {"in_scan": in_scan, "padded": padded}.get(name) or getattr(capacity, name)
     weights, x = draw((SHAPES, TOKENS))
     weights = jax.tree.map(lambda w: w / 3, weights)
     has_workers = name == "one_hot" and "data" in sizes
@@ -95,7 +95,7 @@ def compile_step(loss, devices, shapes):
 @pytest.mark.parametrize("name", ["one_hot", *SHARED])
 def test_a_device_holds_one_expert_and_its_share_of_the_buffers(name):
     shapes = weight_shapes(4, 256, 1024)
-    few, many = (compile_step(getattr(mixtures, name), n, shapes) for n in (4, 8))
+    few, many = (compile_step(getattr(capacity, name), n, shapes) for n in (4, 8))
     memory = [x.memory_analysis().temp_size_in_bytes for x in (few, many)]
     # On 8 devices, a device also holds the copy of an expert.
     assert memory[1] < 1.25 * memory[0]
@@ -107,7 +107,7 @@ def test_a_device_holds_one_expert_and_its_share_of_the_buffers(name):
 def test_a_buffer_that_cannot_be_sharded_gets_a_warning(monkeypatch):
     monkeypatch.setattr(shared_buffers, "MIN_EXCESS", 2**12)
     weights, x = draw((weight_shapes(8, 33, 16), jax.ShapeDtypeStruct((8, 32, 33), "float32")))
-    trainer = jdml.Trainer(weights, mixtures.scattered, optax.sgd(1.0), x, mesh={"fsdp": 8})
-    message = r"buffers at .*mixtures.py:\d+ .* width a multiple of 8, or give each sequence"
+    trainer = jdml.Trainer(weights, capacity.scattered, optax.sgd(1.0), x, mesh={"fsdp": 8})
+    message = r"buffers at .*capacity.py:\d+ .* width a multiple of 8, or give each sequence"
     with pytest.warns(UserWarning, match=message):
         trainer.step(x)
