@@ -34,7 +34,7 @@ from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
-from jdml.train.step.assembly import WORKERS
+from jdml.train.step.assembly import get_batch_axes
 from jdml.train.step.offload import HOST
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.planning.costs import TaskCosts
@@ -72,7 +72,7 @@ class ReferenceLayout(NamedTuple):
     def place_batch(self, batch: PyTree) -> PyTree:
         """Puts the batch on the mesh, sharding it only if the parameters have specs."""
         leaves, structure = jax.tree.flatten(batch)
-        axes = None if self.specs is None else (WORKERS, "fsdp")
+        axes = None if self.specs is None else get_batch_axes(self.mesh)
         dims = resolve_sample_dims("verify", batch, self.task.sample_dims)
         placed = [
             self._put(
