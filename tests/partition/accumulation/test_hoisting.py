@@ -9,9 +9,9 @@ from jdml.partition.accumulation.loops import run_split_loss
 from jdml.partition.accumulation.search import trace_and_split
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.walk import walk_equations
-from tests.partition.accumulation import losses, statistics
+from tests.partition.accumulation import losses, penalties
 from tests.partition.accumulation.losses import AVERAGED, BATCH, ONE_PASS, PARAMS
-from tests.partition.accumulation.statistics import make_loss
+from tests.partition.accumulation.penalties import make_loss
 
 ARGUMENTS = PARAMS, BATCH, jax.random.key(1)
 WRAPS = {
@@ -49,17 +49,17 @@ def check_split(loss_fn):
 @pytest.mark.parametrize("stack", ["as_output", "as_carry", "in_loop", "nested"])
 @pytest.mark.parametrize("wrap", WRAPS)
 def test_a_penalty_is_that_of_the_whole_batch(penalty, stack, wrap):
-    loss_fn = make_loss(getattr(statistics, penalty), getattr(statistics, stack), WRAPS[wrap])
+    loss_fn = make_loss(getattr(penalties, penalty), getattr(penalties, stack), WRAPS[wrap])
     report = check_split(loss_fn)
     assert report.passes == (1 if penalty == "masked_z_loss" else 2)
-    assert ("statistics.py:" in report.reason) == (report.passes == 2)
+    assert ("penalties.py:" in report.reason) == (report.passes == 2)
     assert not report.reason.startswith("the scan")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stack", [statistics.as_output, statistics.as_carry])
+@pytest.mark.parametrize("stack", [penalties.as_output, penalties.as_carry])
 def test_a_statistic_that_is_only_a_metric_needs_one_pass(stack):
-    assert check_split(make_loss(statistics.balance, stack, weight=None)).passes == 1
+    assert check_split(make_loss(penalties.balance, stack, weight=None)).passes == 1
 
 
 @pytest.mark.slow
@@ -74,15 +74,15 @@ def test_a_tail_may_read_the_weights():
             x = jnp.tanh(x @ w)
             return x, jnp.sum(jnp.sin(x.mean((0, 1)) @ w))
 
-        x, penalties = jax.lax.scan(layer, batch["x"], params["w"])
-        return jnp.mean(x**2) + penalties.sum()
+        x, terms = jax.lax.scan(layer, batch["x"], params["w"])
+        return jnp.mean(x**2) + terms.sum()
 
     assert check_split(loss_fn).passes == 2
 
 
 @pytest.mark.parametrize(
     "loss_fn",
-    [ONE_PASS["mean"], AVERAGED["BatchNorm"], make_loss(statistics.variance, statistics.as_carry)],
+    [ONE_PASS["mean"], AVERAGED["BatchNorm"], make_loss(penalties.variance, penalties.as_carry)],
     ids=["no statistic", "BatchNorm", "variance"],
 )
 def test_a_scan_stays_unless_its_tail_sees_only_sums(loss_fn):
