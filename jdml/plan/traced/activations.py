@@ -321,7 +321,12 @@ class ActivationMemory:
 
     @functools.cached_property
     def _dot_bytes_by_group(self) -> dict[RematGroup, float]:
-        return {group: self._count_bytes(dots) for group, dots in self.blocks.dots_of.items()}
+        unsaved = self.sharded_experts.grouped_outputs if self.sharded_experts else ()
+        arrays = self.graph.array_by_var
+        return {
+            group: self._count_bytes(x for x in dots if arrays.get(x.variable) not in unsaved)
+            for group, dots in self.blocks.dots_of.items()
+        }
 
     def _sliced_bytes(self, group: RematGroup) -> float:
         """Returns the bytes of weight shards copied when a partly recomputed scan is split."""

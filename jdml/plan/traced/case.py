@@ -46,6 +46,7 @@ from jdml.plan.traced.stages import PipelineStepCosts
 from jdml.plan.traced.step import StepCosts
 from jdml.plan.traced.unknown_memory import find_unknown_operation
 from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
+from jdml.rewrite.ragged.recompute import recompute_experts
 from jdml.rewrite.stages.loss import choose_micro_batches
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.paths import holds_modules
@@ -379,7 +380,7 @@ class LossCase(PlannedRun):
         specs = self._analysis.specs(layout.sizes)
         loss_fn = remat_blocks(self.loss_fn, fraction, others=self.blocks.others)
         if layout.stage == 1:
-            return loss_fn, specs
+            return recompute_experts(loss_fn) if layout.expert > 1 else loss_fn, specs
         pipeline = pipeline_layers(
             loss_fn,
             self.params,

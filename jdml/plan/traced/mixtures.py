@@ -99,6 +99,11 @@ class LossMixtures:
         return {x for layer in self.layers if layer.is_grouped for x in layer.hidden}
 
     @functools.cached_property
+    def grouped_outputs(self) -> set[GraphArray]:
+        """The results that the policy ``"dots"`` does not save under expert parallelism."""
+        return {x for layer in self.layers if layer.is_grouped for x in layer.outputs}
+
+    @functools.cached_property
     def _experts(self) -> list[Experts]:
         # XLA gathers the kernels of a `ragged_dot` that jdml has not replaced.
         return [x for x in find_experts(self.graph) if self.has_grouped or not x.is_grouped]

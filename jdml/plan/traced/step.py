@@ -18,8 +18,11 @@ from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.traced.activations import ActivationMemory, RecomputableBlocks
 from jdml.plan.traced.merged_operations import MergedOperations
-from jdml.plan.traced.mixtures import Mixture
-from jdml.plan.traced.ragged import RaggedOverhead, estimate_ragged_overhead
+from jdml.plan.traced.ragged import (
+    RaggedOverhead,
+    estimate_exchange_buffers,
+    estimate_ragged_overhead,
+)
 from jdml.plan.traced.weight_traffic import WeightTraffic, count_sent_bytes
 from jdml.sharding.auto.sequence_dims import SequenceDims
 from jdml.sharding.auto.weight_sharding import FSDP_AXES, WeightSharding
@@ -240,30 +243,26 @@ class StepCosts:
         sent = times = 0.0
         for mixture, copies, recomputation in self.merged.mixtures:
             runs = self.num_micro_batches * copies * mixture.matmuls[0].repeats
-            # Each array is sent in the forward pass, and its gradient in the backward pass.
-            passes = self.forward_passes + 1.0
-            if mixture.is_grouped:  # The experts' devices keep nothing, and need the inputs again.
-                counts = passes + 1, passes + recomputation.share(fraction)
-            else:  # The policy "dots" does not save the results of batched matmuls.
-                passes += recomputation.share(self._checkpointed_fraction(fraction))
-                counts = passes, passes
+            # Each array is sent in the forward pass, and its gradient in the backward pass. No
+            # checkpoint saves the experts' results, not even with the policy "dots".
+            repeated = recomputation.share(self._checkpointed_fraction(fraction))
+            passes = self.forward_passes + 1
+            # After grouped matmuls, the experts' devices keep nothing, and need the inputs again.
+            counts = passes + (1 if mixture.is_grouped else repeated), passes + repeated
             for arrays, count in zip((mixture.inputs, mixture.outputs), counts, strict=True):
                 size = sum(map(self._count_sent_bytes, arrays))
-                sent += runs * count * size * self._count_sent_slots(mixture)
+                sent += runs * count * size * self._ragged_overhead(mixture.matmuls[0]).sent_slots
                 times += runs * count * len(arrays)
         sent *= 1 - 1 / self.layout.expert
         return Transfer("rows to experts and back", "expert", sent, False, times, "all-to-all")
 
-    def _count_sent_slots(self, mixture: Mixture) -> float:
-        """Returns the slots that an all-to-all sends per row; CPUs also send the empty ones."""
-        return self._ragged_overhead(mixture.matmuls[0]).sent_slots if self.topology.is_cpu else 1
-
     def _recomputed_experts(self, fraction: float) -> Iterator[tuple[MatmulOp, float]]:
         """Yields the matmuls that only expert parallelism recomputes, each with a multiplier."""
         for mixture, copies, recomputation in self.merged.mixtures:
+            checkpointed = recomputation.share(self._checkpointed_fraction(fraction))
             for op in mixture.matmuls if mixture.is_grouped else ():
-                if op.result in mixture.hidden:
-                    yield op, copies * (1 - recomputation.share(fraction))
+                share = 1 if op.result in mixture.hidden else checkpointed
+                yield op, copies * (share - recomputation.share(fraction))
 
     def _predict_model_traffic(self, fraction: float) -> Transfer:
         """Predicts the collectives of tensor parallelism.
@@ -332,11 +331,15 @@ class StepCosts:
         """
         sizes = (self._count_bytes([x]) for op in self.merged.matmuls for x in op.arrays)
         batch = sum(x.num_bytes for x in self.graph.batch) + self.whole_batch_bytes
-        padding = (self._ragged_overhead(op).temporary_bytes for op in self.merged.matmuls)
+        padding = [self._ragged_overhead(op).temporary_bytes for op in self.merged.matmuls]
+        padding += (
+            estimate_exchange_buffers(x.mixture, self.activations, self.topology)
+            for x in self.merged.mixtures
+        )
         return max(sizes, default=0) + max(padding, default=0) + batch / self.layout.samples
 
     def _ragged_overhead(self, matmul: MatmulOp) -> RaggedOverhead:
-        return estimate_ragged_overhead(matmul, self.activations, self.topology.is_tpu)
+        return estimate_ragged_overhead(matmul, self.activations, self.topology)
 
     def _count_bytes(self, arrays: Iterable[GraphArray]) -> float:
         return sum(map(self.activations.shard_bytes, arrays))

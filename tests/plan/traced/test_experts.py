@@ -10,9 +10,9 @@ from rich.console import Console
 
 import jdml
 from jdml.communicate.codecs import int8
-from jdml.plan import Layout, LossCase, make_plan, parse_topology
+from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
 from jdml.rewrite import group_ragged_dots
-from jdml.sharding import presets
+from jdml.sharding import bytes_per_axis, collectives, presets
 from tests.sharding.auto.mixtures import one_hot, route, weight_shapes
 
 EXPERTS, WIDTH, HIDDEN, CHOSEN = 8, 1024, 4096, 2
@@ -21,13 +21,17 @@ BATCH = jax.ShapeDtypeStruct((16, 512, WIDTH), "float32")
 KERNEL_BYTES = 4 * EXPERTS * WIDTH * HIDDEN
 
 
-def sorted_loss(w, x, change=lambda rows, w, experts: rows):
-    x, gates, chosen = route(w, x.reshape(-1, WIDTH), CHOSEN)
+def sorted_layer(w, inputs, change=lambda rows, w, experts: rows):
+    x, gates, chosen = route(w, inputs.reshape(-1, WIDTH), CHOSEN)
     order, sizes = jnp.argsort(chosen.ravel()), jnp.bincount(chosen.ravel(), length=EXPERTS)
     hidden = jax.lax.ragged_dot(x[order // CHOSEN], w["up"], sizes)
     hidden = change(hidden, w, chosen.ravel()[order])
     rows = jax.lax.ragged_dot(jnp.tanh(hidden), w["down"], sizes)[jnp.argsort(order)]
-    return jnp.mean((x + (rows.reshape(-1, CHOSEN, WIDTH) * gates[..., None]).sum(1)) ** 2)
+    return (x + (rows.reshape(-1, CHOSEN, WIDTH) * gates[..., None]).sum(1)).reshape(inputs.shape)
+
+
+def sorted_loss(w, x, *change):
+    return jnp.mean(sorted_layer(w, x, *change) ** 2)
 
 
 def case_of(loss, weights=WEIGHTS):
@@ -67,6 +71,25 @@ def test_rows_are_sent_in_place_of_the_experts(case):
     assert not sent_by(gathered, "rows") | sent_by(gathered, "routed")
     assert sharded.memory.parameters == gathered.memory.parameters
     assert sharded.memory.total < gathered.memory.total - KERNEL_BYTES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remat", ["none", "dots", "full"])
+def test_the_bytes_over_expert_are_those_of_the_program(remat):
+    def two_layers(layers, x):
+        return (jax.lax.scan(lambda x, w: (sorted_layer(w, x), None), x, layers)[0] ** 2).mean()
+
+    stacked = jax.tree.map(lambda x: x.update(shape=(2, *x.shape)), WEIGHTS)
+    topology, layout = topology_of(jax.devices(), memory=1e10), Layout(expert=8)
+    run = dataclasses.replace(
+        case_of(two_layers, stacked), topology=topology, remat=remat, has_workers=False
+    )
+    mesh = jdml.make_mesh(layout.sizes)
+    listed = collectives(run.lower(layout, mesh)[0].compile(), mesh)
+    sent = bytes_per_axis(listed, taken={"experts_overflow": 0})["expert",]
+    # The formulas leave out the counts of the rows, and the sum of the loss.
+    predicted = sum(x.sent_bytes for x in run.predict(layout).exchanges)
+    assert predicted == pytest.approx(sent, rel=0.01)
 
 
 def test_the_sizes_that_divide_the_experts_are_tried(case):
@@ -110,7 +133,7 @@ def test_buffers_are_sent_there_and_back_in_both_passes():
     ("loss", "options", "sizes"),
     [
         (sorted_loss, {}, {"data": 8}),
-        (sorted_loss, {"memory": 4e8}, {"data": 2, "expert": 4}),
+        (sorted_loss, {"mesh": {"fsdp": "auto", "expert": "auto"}}, {"expert": 8}),
         (sorted_loss, {"mesh": {"data": 2, "expert": "auto"}}, {"data": 2, "expert": 4}),
         (sorted_loss, {"fsdp_codec": int8()}, {"fsdp": 8}),
         (one_hot, {"mesh": {"expert": "auto"}}, {"expert": 8}),
