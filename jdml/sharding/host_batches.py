@@ -404,9 +404,8 @@ def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: Py
 
 
 def default_batch_axes(mesh: Mesh, rules: Rules | None) -> Axis:
-    """Returns the rules' ``"batch"`` axes, else those of data, fsdp and expert, else the first."""
+    """Returns the rules' ``"batch"`` axes, else ``"data"`` and ``"fsdp"``, else the first axis."""
     if rules is not None and rules.activations.knows_any(("batch",)):
         return rules.activations.axis("batch")
-    data_axes = [axis for axis in ("data", "fsdp") if axis in mesh.shape]
-    data_axes += ["expert"] if mesh.shape.get("expert", 1) > 1 else []
-    return axes_to_entry(data_axes) or mesh.axis_names[0]
+    data_axes = axes_to_entry(axis for axis in ("data", "fsdp") if axis in mesh.shape)
+    return data_axes or mesh.axis_names[0]

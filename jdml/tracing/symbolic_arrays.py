@@ -83,7 +83,11 @@ class SymbolicArrayFactory:
         is_pure = kind in _PURE_KINDS or is_annotation or get_primitive_name(equation) == "iota"
         if not is_pure or None in operands or not all(map(_is_numeric_array, avals)):
             return []
-        key = (equation.primitive, *equation.params.items(), *operands)
+        params = dict(equation.params)
+        # The name of a scatter-add determines this jaxpr, whose identity differs between traces.
+        if get_primitive_name(equation).startswith("scatter-"):
+            del params["update_jaxpr"]
+        key = (equation.primitive, *params.items(), *operands)
 
         def make_node(index: int, aval: Any) -> SymbolicArray:
             return SymbolicArray(

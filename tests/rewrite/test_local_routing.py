@@ -1,6 +1,7 @@
 """A mixture loses its sort in every known spelling, and keeps its result in any other."""
 
 import collections
+import functools
 
 import jax
 import jax.numpy as jnp
@@ -81,7 +82,8 @@ def test_a_known_spelling_keeps_its_gradients(name):
 @pytest.mark.slow
 def test_scans_and_checkpoints_stay():
     policy = jax.checkpoint_policies.save_only_these_names("hidden")
-    layer = jax.checkpoint(Mixture(wrap_experts=lambda f: jax.checkpoint(f, policy=policy)))
+    inner = functools.partial(jax.checkpoint, policy=policy)
+    layer = jax.checkpoint(Mixture({"hidden": "scale"}, wrap_experts=inner))
 
     def loss_fn(w, x):
         x = jax.lax.scan(lambda x, w: (layer(w, x), None), x, w)[0]
@@ -90,7 +92,9 @@ def test_scans_and_checkpoints_stay():
         return jnp.mean(x**2)
 
     stacked = jax.tree.map(lambda x: np.stack([x, x[::-1]]), WEIGHTS)
-    jaxpr, remaining = route(loss_fn, stacked)
+    traced = jax.make_jaxpr(loss_fn)(stacked, X)
+    with jax.default_matmul_precision("highest"):  # JAX caches traces separately for this context.
+        jaxpr, remaining = route_locally(traced, "cpu")
     assert (count_sorts(jaxpr), remaining) == (0, [])
     policies = [x.params["policy"] for x in walk_equations(jaxpr) if is_checkpoint(x)]
     assert policies == [None, policy] * 3

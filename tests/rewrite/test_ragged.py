@@ -151,7 +151,12 @@ def test_inside_calls_loops_branches_and_regions():
             jnp.concatenate([x, layers(x, kernels)]), kernels
         )
 
-    assert_same(on_shards, "cpu", *drawn((24, 3), (2, 4, 3, 3)))
+    operands = drawn((24, 3), (2, 4, 3, 3))
+    assert_same(on_shards, "cpu", *operands)
+    # A checkpoint evaluates the replacement again, and JAX then checks its varying axes.
+    jax.make_jaxpr(jax.grad(lambda *xs: jax.checkpoint(group_ragged_dots(on_shards))(*xs).sum()))(
+        *operands
+    )
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ from jdml.rewrite.ragged.support import (
     make_grouped_dot,
 )
 from jdml.sharding.platforms import first_device
+from jdml.sharding.region import varying_axes
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.ragged import ROW, describe_ragged_matmul
 from jdml.tracing.walk import (
@@ -124,7 +125,18 @@ def _replace_ragged_dot(platform: str, equation: JaxprEqn) -> list[JaxprEqn]:
     grouped_dot = make_grouped_dot(equation, ragged, platform, is_sorted=True)
 
     def matmul(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-        positions = jnp.arange(left.shape[ragged.indices.left.index(ROW)], dtype=jnp.int32)
+        positions = _number_rows(left.shape[ragged.indices.left.index(ROW)], sizes)
         return grouped_dot(left, right, find_groups(positions, sizes))
 
     return trace_replacement(with_auto_axes(matmul, get_aval(equation.outvars[0])), equation)
+
+
+def _number_rows(num_rows: int, sizes: jax.Array) -> jax.Array:
+    """Returns ``arange(num_rows)``, with a type that varies over the same axes as ``sizes``."""
+    if not varying_axes(sizes):
+        return jnp.arange(num_rows, dtype=jnp.int32)
+    # The replacement is traced outside of its shard_map, where JAX would not cast a constant.
+    first = jax.lax.slice_in_dim(jax.lax.collapse(sizes, 0), 0, 1)
+    one = jax.lax.convert_element_type(jax.lax.eq(first, first), jnp.int32)
+    ones = jax.lax.broadcast_in_dim(one, (num_rows,), (0,))
+    return jax.lax.sub(jax.lax.cumsum(ones), ones)

@@ -4,8 +4,9 @@ Local routing must know that a constant such as ``arange(n) // k`` or ``repeat(a
 each token ``k`` times in a row, however the model spells it.
 """
 
+import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import numpy as np
@@ -144,6 +145,37 @@ def evaluate_constant(constant: SymbolicArray) -> np.ndarray:
 
 def count_repeats(indices: SymbolicArray) -> int | None:
     """Returns k if the flattened array is the constant ``repeat(arange(n), k)``, or else None."""
+    if not indices.is_constant:
+        return None
+    try:
+        return _count_repeats_cached(_Constant(_describe(indices), indices))
+    except UnknownValuesError:  # The expression has a NumPy array, which must not be kept alive.
+        return _count_repeats(indices)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Constant:
+    """A constant that is equal to those of other traces with the same ``description``."""
+
+    description: Hashable
+    array: SymbolicArray = dataclasses.field(compare=False)
+
+
+def _describe(x: SymbolicArray) -> Hashable:
+    if x.equation is None and x.aval.shape:
+        raise UnknownValuesError
+    if x.equation is None:
+        return x.aval, x.value.tobytes()
+    return x.equation.primitive, x.index, *x.equation.params.items(), *map(_describe, x.operands)
+
+
+# A loss is traced many times while it is planned, and its indices have millions of elements.
+@functools.lru_cache(maxsize=32)
+def _count_repeats_cached(indices: _Constant) -> int | None:
+    return _count_repeats(indices.array)
+
+
+def _count_repeats(indices: SymbolicArray) -> int | None:
     try:
         values = evaluate_constant(indices).ravel()
     except UnknownValuesError:

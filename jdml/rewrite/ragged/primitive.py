@@ -60,8 +60,16 @@ def find_groups(positions: jax.Array, sizes: jax.Array) -> jax.Array:
 
     ``sizes`` has the shape ``[..., groups]``. Positions after the last group get their number.
     """
-    ends = jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[..., None]
-    return jnp.sum(positions >= ends, axis=-2, dtype=jnp.int32)
+    # Traced outside of its shard_map, a jitted function of jax.numpy would lose the varying axes.
+    shape, dim = (*sizes.shape, len(positions)), sizes.ndim - 1
+    ends = jax.lax.cumsum(jax.lax.convert_element_type(sizes, jnp.int32), dim)
+    is_past = jax.lax.ge(
+        jax.lax.broadcast_in_dim(
+            jax.lax.convert_element_type(positions, jnp.int32), shape, (dim + 1,)
+        ),
+        jax.lax.broadcast_in_dim(ends, shape, range(sizes.ndim)),
+    )
+    return jax.lax.reduce_sum(jax.lax.convert_element_type(is_past, jnp.int32), (dim,))
 
 
 def look_up_groups(

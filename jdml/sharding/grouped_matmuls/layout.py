@@ -78,8 +78,10 @@ def choose_row_layout(
     expert_axes: Axes = ()
     if kernel is not None:
         names = matmul.params["indices"][get_kernel_position(matmul)]
-        group = estimate.dim_groups.get_groups(kernel)[names.index(GROUP)]
-        expert_axes = estimate.get_stored_axes(group)
+        position = names.index(GROUP)
+        stored = estimate.get_stored_axes(estimate.dim_groups.get_groups(kernel)[position])
+        # A kernel that FSDP's codec has gathered is related to no weight, but has a constraint.
+        expert_axes = stored or estimate.get_layout(kernel)[position]
     if matmul.params["num_groups"] % math.prod(estimate.sizes[x] for x in expert_axes):
         expert_axes = ()
     # The rows are tokens, so the axis of context parallelism can shard them too.

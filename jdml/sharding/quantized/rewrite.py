@@ -33,12 +33,13 @@ from jdml.sharding.xla_workarounds.sharding_estimate import Axes, ShardingEstima
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode, GraphScope
 from jdml.tracing.interpret import bind, evaluate, get_constants, is_plain_call
 from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.ragged import GROUPED_DOT
 from jdml.tracing.walk import AnyJaxpr, EquationBody, JaxprT, get_bodies, open_jaxpr, replace_body
 
 _ELEMENT_PRESERVING_OPS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
 """The operations that can be moved after a gather or before a sum."""
 
-_CONTRACTIONS = ("dot_general", "conv_general_dilated")
+_CONTRACTIONS = ("dot_general", "conv_general_dilated", GROUPED_DOT)
 
 _EquationPath = tuple[int, ...]
 """The ``id`` of each enclosing call or loop equation, followed by the equation's ``id``."""

@@ -22,7 +22,7 @@ from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.kernel_exchange import is_sequence_sharded
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import first_device
-from jdml.train.step.assembly import WORKERS
+from jdml.train.step.assembly import get_batch_axes
 from jdml.trainer.task.loss_task import LossTask
 
 _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
@@ -64,7 +64,7 @@ def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]
             f"{positions.max_length_line}; use "
             f"{positions.max_length + -positions.max_length % num_shards:,}",
         )
-    placement = ArrayPlacement(graph, flat_specs, mesh.shape, (WORKERS, "fsdp"))
+    placement = ArrayPlacement(graph, flat_specs, mesh.shape, get_batch_axes(mesh))
     summary = (
         f"{SEQ!r} splits the {positions.max_length:,} positions, "
         f"{positions.max_length // num_shards:,} for each device"

@@ -10,6 +10,7 @@ import pytest
 
 import jdml
 from jdml.aggregate import average_params, mean_gradients
+from jdml.communicate.codecs import int8
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.programs.flops import program_flops
 from tests.support.sharded import assert_trainer_split
@@ -154,3 +155,12 @@ def test_a_line_says_what_stays_dense():
 
     lines = jdml.Trainer(LAYERS, quantized, SGD, X, mesh={"data": 1}).explain().lines
     assert any(x.endswith("with all 8 kernels, because it has the dtype int8") for x in lines)
+
+
+def test_fsdp_codec_gathers_the_experts_of_a_device(monkeypatch):
+    monkeypatch.setattr("jdml.trainer.planning.codec.MIN_SIZE", 2048)
+    options = {"mesh": {"fsdp": 2, "expert": 4}, "fsdp_codec": int8()}
+    # int8 rounds weights and gradients to 1/254 of a block's range. The router stays exact.
+    trainer = stepped(make_loss(route=ROUTERS["unbalanced"]), tolerance=0.1, **options)
+    gathers = [x for x in list_collectives(trainer) if x.kind == "all-gather"]
+    assert {(x.axes, x.dtype) for x in gathers if x.payload_bytes > 256} == {(("fsdp",), "u8")}
