@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -123,7 +124,7 @@ def drop_out(s, h):
     return jnp.where(jax.random.bernoulli(jax.random.key(0), 0.5, h.shape), h, 0)
 
 
-OTHER_SIZES, NO_RULE = "its group sizes are not", "jdml has no rule for the "
+OTHER_SIZES, NO_RULE = "has group sizes that are no", "jdml has no rule for the "
 UNKNOWN = {
     "halved sizes": ({"count": lambda s: jnp.bincount(s.keys, length=4) // 2}, OTHER_SIZES),
     "capped sizes": ({"count": lambda s: jnp.bincount(s.keys, length=4).clip(0, 6)}, OTHER_SIZES),
@@ -159,6 +160,11 @@ UNKNOWN = {
     ),
     "wrong inverse": ({"combine": lambda s, y: y[s.order][::2]}, NO_RULE + "gather"),
     "descending": ({"sort": lambda s: jnp.argsort(s.keys)[::-1]}, NO_RULE + "rev"),
+    "other tokens": ({"dispatch": lambda s: s.x[s.order % len(s.x)]}, "does not keep the choices"),
+    "matmul in a branch": (
+        {"matmul": lambda *xs: jax.lax.cond(True, *[lambda: jax.lax.ragged_dot(*xs)] * 2)},
+        NO_RULE + "cond",
+    ),
     "no sort": ({"sort": lambda s: jnp.roll(jnp.arange(30), s.keys[0])}, "do not come from an"),
 }
 
@@ -171,10 +177,10 @@ def test_an_unknown_spelling_keeps_its_gradients_and_is_reported(name):
     assert_same_gradients(loss_fn := squared(Mixture(spelled)))
     (found,) = route(loss_fn)[1]
     assert reason in found.reason
-    assert "sorted_experts.py:" in found.line
+    assert re.search(r"(sorted_experts|test_local_routing).py:\d+$", found.line)
     # If the tokens stay in place, only the keys and perhaps a mask move.
     keeps_tokens = reason == OTHER_SIZES or "combines" in reason
-    assert (found.moved_bytes < 2 * 2 * X.nbytes) == keeps_tokens
+    assert found.moved_bytes < 4 * X.nbytes if keeps_tokens else found.moved_bytes >= 2 * X.nbytes
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ is left as it is if an unknown operation needs the experts' results in sorted or
 loops, branches and checkpoints. It skips a ``shard_map``, whose sort is local already.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
@@ -27,7 +27,6 @@ from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.walk import (
-    AnyJaxpr,
     Atom,
     JaxprT,
     describe_location,
@@ -56,10 +55,10 @@ class GlobalRouting(NamedTuple):
 
 def route_locally(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRouting]]:
     """Returns the rewritten jaxpr, and the mixtures whose routing is still global."""
-    if not any(map(is_nonempty_ragged_dot, walk_equations(jaxpr, _is_skipped))):
+    if not _find_ragged_dot(jaxpr.eqns):
         return jaxpr, []
     jaxpr, remaining = _route_nested(jaxpr, platform)
-    if not any(map(is_nonempty_ragged_dot, _walk_inlined(jaxpr))):
+    if not _find_ragged_dot(jaxpr.eqns):
         return jaxpr, remaining
     editor = JaxprEditor(jaxpr)
     attempt = SortCancellation(editor, platform)
@@ -70,21 +69,25 @@ def route_locally(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRout
     numbers = [i for i, sort in enumerate(attempt.sorts) if sort in cancelled]
     if len(numbers) < len(attempt.sorts):
         SortCancellation(editor := JaxprEditor(jaxpr), platform, numbers)
-    if reason:
-        live = editor.find_live_equations()
-        first = next(filter(is_nonempty_ragged_dot, (*live, *editor.equations)))
-        if moved_bytes := _count_moved_bytes(live, first):
-            remaining.append(GlobalRouting(describe_location(first), reason, moved_bytes))
+    live = editor.find_live_equations()
+    if reason and (matmul := _find_ragged_dot([*live, *editor.equations])):
+        lengths = {get_shape(matmul.invars[0])[0], *(x.num_rows for x in attempt.sorts if x)}
+        if moved_bytes := _count_moved_bytes(live, lengths, get_size(matmul.invars[2])):
+            remaining.append(GlobalRouting(describe_location(matmul), reason, moved_bytes))
     return (editor.finish() if numbers else jaxpr), remaining
+
+
+def _find_ragged_dot(equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
+    """Returns the first ``ragged_dot`` in these equations or their bodies."""
+    for equation in equations:
+        nested = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
+        if found := next(filter(is_nonempty_ragged_dot, (equation, *nested)), None):
+            return found
+    return None
 
 
 def _is_skipped(equation: JaxprEqn) -> bool:
     return has_custom_rules(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
-
-
-def _walk_inlined(jaxpr: AnyJaxpr) -> Iterator[JaxprEqn]:
-    """Yields the equations that a ``JaxprEditor`` of this jaxpr would see."""
-    return walk_equations(jaxpr, lambda x: bool(get_bodies(x)) and not can_inline(x))
 
 
 def _route_nested(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRouting]]:
@@ -104,24 +107,21 @@ def _route_nested(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRout
 
 def _describe_obstacle(attempt: SortCancellation, live: list[JaxprEqn]) -> str:
     """Names the first equation that needs the global order; returns "" if there is none."""
+    has_own_matmuls = any(map(is_nonempty_ragged_dot, live))
     routing_sorts, computed = set(attempt.matmuls.values()), set(collect_outputs(live))
     for equation in live:
-        is_matmul = is_nonempty_ragged_dot(equation)
-        sort = attempt.unknown_uses.get(equation)
-        if sort is not None and (is_matmul or sort in routing_sorts or not routing_sorts):
-            return f"jdml has no rule for {_describe(equation)} on sorted rows"
+        if sort := attempt.unknown_uses.get(equation):
+            # An unknown operation before the first matmul hides that the sort belongs to it.
+            is_routing = sort in routing_sorts or (has_own_matmuls and not routing_sorts)
+            if is_routing or _find_ragged_dot([equation]):
+                return f"jdml has no rule for {_describe(equation)} on sorted rows"
+        is_unmatched = is_nonempty_ragged_dot(equation) and equation not in attempt.matmuls
         # With one vector of sizes for each example, the model sorts within the examples.
-        if (
-            is_matmul
-            and equation not in attempt.matmuls
-            and len(get_shape(equation.invars[2])) == 1
-        ):
-            return "its rows do not come from an argsort of the experts in the same loop or branch"
-    for equation, sort, variable in attempt.obstacles:
+        if is_unmatched and len(get_shape(equation.invars[2])) == 1:
+            return "its rows do not come from an argsort of the experts"
+    for equation, sort, variable, problem in attempt.obstacles:
         if variable in computed and sort in routing_sorts:
-            if is_nonempty_ragged_dot(equation):
-                return "its group sizes are not a bincount or a one-hot sum of the sorted keys"
-            return f"{_describe(equation)} combines sorted rows with an array that is not sorted"
+            return f"{_describe(equation)} {problem}"
     return ""
 
 
@@ -129,20 +129,19 @@ def _describe(equation: JaxprEqn) -> str:
     return f"the {get_primitive_name(equation)} at {describe_location(equation)}"
 
 
-def _count_moved_bytes(equations: Sequence[JaxprEqn], matmul: JaxprEqn) -> int:
-    """Adds up the sorts, gathers and scatters that move as many rows as a ragged matmul has."""
-    num_rows, num_groups = get_shape(matmul.invars[0])[0], get_size(matmul.invars[2])
+def _count_moved_bytes(
+    equations: Sequence[JaxprEqn], lengths: Collection[int], num_groups: int
+) -> int:
+    """Adds up the sorts, gathers and scatters that move one of these numbers of rows."""
 
-    def has_all_rows(vector: Atom) -> bool:
-        # The rows of the matmul may be padded. Indices have a last dim of size 1.
-        shape = get_shape(vector)
-        return shape[1:] in ((), (1,)) and num_rows / 2 <= get_size(vector) <= num_rows
+    def has_all_rows(vector: Atom) -> bool:  # Indices have a last dim of size 1.
+        return get_shape(vector)[1:] in ((), (1,)) and get_size(vector) in lengths
 
     total = 0
     for equation in equations:
         kind, operands = get_op_kind(equation), equation.invars
         if has_custom_rules(equation):
-            total += _count_moved_bytes(get_bodies(equation)[0].jaxpr.eqns, matmul)
+            total += _count_moved_bytes(get_bodies(equation)[0].jaxpr.eqns, lengths, num_groups)
         elif get_primitive_name(equation) == "sort" and has_all_rows(operands[0]):
             total += sum(map(num_bytes, equation.outvars))
         elif kind in (OpKind.GATHER, OpKind.SCATTER) and has_all_rows(operands[1]):

@@ -43,9 +43,9 @@ from jdml.rewrite.ragged.row_order import (
     repeat_rows,
 )
 from jdml.rewrite.ragged.support import find_obstacle, make_grouped_dot
-from jdml.rewrite.ragged.twins import Twins
+from jdml.rewrite.ragged.twins import Obstacle, Twins
 from jdml.tracing.interpret import bind
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.ragged import RAGGED_DOT, ROW, describe_ragged_matmul
 from jdml.tracing.row_wise import find_row_use
 from jdml.tracing.symbolic_arrays import SymbolicArray
@@ -254,9 +254,13 @@ class SortCancellation:
         if use is None or any(x and not y for x, y in zip(facts, use.has_rows, strict=True)):
             return False
         pairs = zip(equation.invars, use.has_rows, strict=True)
-        twins = self._editor.copy(
-            equation, [self._twins.unsort(x, sort, equation) if y else x for x, y in pairs]
-        )
+        operands = [self._twins.unsort(x, sort, equation) if y else x for x, y in pairs]
+        twins = self._editor.copy(equation, operands)
+        is_indexing = get_op_kind(equation) in (OpKind.GATHER, OpKind.SCATTER) and position == 1
+        # Constant indices, as in x[order % len(x)], select tokens and not experts.
+        if is_indexing and self._editor.get_symbol(operands[1]).is_constant:
+            problem = "does not keep the choices of a token together, as x[order // k] does"
+            self._twins.obstacles.append(Obstacle(equation, sort, twins[0], problem))
         if use.is_reduction:
             return self._replace(equation, twins)
         return self._mark(equation, [Sorted(x, sort) for x in twins])

@@ -35,11 +35,15 @@ _POSITION_COMPARISONS = {"lt": 0, "ge": 0, "gt": 1, "le": 1}
 
 
 class Obstacle(NamedTuple):
-    """An equation that leaves the tokens in place, but needs the sort to compute ``variable``."""
+    """An equation whose twin needs ``variable``, which depends on the order of the global batch.
+
+    ``problem`` completes a sentence about the equation.
+    """
 
     equation: JaxprEqn
     sort: Sort
     variable: Var
+    problem: str
 
 
 class Twins:
@@ -47,7 +51,7 @@ class Twins:
 
     Attributes:
       facts: What is known of each array that depends on a sort.
-      obstacles: The places where a rule had to use the sort.
+      obstacles: The places where a twin is not local.
     """
 
     def __init__(self, editor: JaxprEditor, platform: str) -> None:
@@ -69,7 +73,8 @@ class Twins:
         if rows := self.find(atom, sort):
             return rows
         rows = self._editor.emit(lambda x, keys: x[invert_sort(keys)], atom, sort.keys)
-        self.obstacles.append(Obstacle(user, sort, rows))
+        problem = "combines sorted rows with an array that is not sorted"
+        self.obstacles.append(Obstacle(user, sort, rows, problem))
         return rows
 
     def find(self, atom: Atom, sort: Sort, depth: int = 0) -> Atom | None:
@@ -107,7 +112,8 @@ class Twins:
                 self._groups[key] = sort.groups
             else:
                 self._groups[key] = self._editor.emit(by_position, sort.keys, sizes)
-                self.obstacles.append(Obstacle(matmul, sort, self._groups[key]))
+                problem = "has group sizes that are no bincount or one-hot sum of the sorted keys"
+                self.obstacles.append(Obstacle(matmul, sort, self._groups[key], problem))
         return self._groups[key]
 
     def look_up_groups(self, gather: JaxprEqn, indices: Atom, sort: Sort) -> Var | None:
