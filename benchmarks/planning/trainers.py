@@ -19,4 +19,8 @@ def get_costs(trainer: Trainer) -> TaskCosts:
 def predict(trainer: Trainer) -> Prediction:
     """Predicts the step of a Trainer that was given ``remat=`` and ``accumulate=``."""
     layout = plan_to_layout(trainer._state.planner.current.plan)
-    return get_costs(trainer).model.case(layout, memory=1).predict(layout)
+    model = get_costs(trainer).model
+    if (count := model.base_case.accumulate) == 1:
+        return model.case(layout, memory=1).predict(layout)
+    # As for a count that the planner chooses, include the forward passes that exactness takes.
+    return model._case_for_split(model._split_report(1, count), layout, 1, count).predict(layout)

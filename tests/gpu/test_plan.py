@@ -6,8 +6,11 @@ import pytest
 
 from benchmarks.planning.plan import GPUS, listed_flops
 from benchmarks.planning.traffic import STEPS, compare_bytes, compile_step
+from benchmarks.planning.trainers import make_trainer
+from benchmarks.scaling.jobs import JOBS
 from jdml.plan import Compiled, DoesNotFit, Layout, make_plan, parse_topology
 from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
+from jdml.sharding import gpu_devices
 from tests.gpu.programs import SMALL
 
 
@@ -25,11 +28,20 @@ def test_memory_bytes_and_products_are_as_predicted(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["loop", "8B-seq", "70B-model"])
+@pytest.mark.parametrize("name", ["loop", "8B-seq", "70B-model", "moe-expert"])
 def test_the_bytes_of_an_unchanged_model_are_within_a_tenth(name):
     trainer = STEPS[name].make_trainer()
     predicted, compiled = compare_bytes(trainer, compile_step(trainer))
     assert predicted == pytest.approx(compiled, rel=0.10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["moe-planned", "moe-16"])
+def test_the_experts_of_an_unchanged_qwen_are_sharded_within_a_node(name):
+    job = JOBS[name]
+    arguments = job.create_model, job.loss_fn, job.make_optimizer(), job.batch
+    trainer = make_trainer(*arguments, devices=gpu_devices("h100", job.num_gpus))
+    assert trainer.mesh.shape["expert"] == 8
 
 
 @pytest.mark.slow

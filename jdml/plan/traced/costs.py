@@ -87,19 +87,23 @@ class TracedCostModel:
         return self._case_for_split(split, layout, memory, count)
 
     def find_best_accumulation(
-        self, layout: Layout, memory: float, above: int = 0
+        self, layout: Layout, memory: float, above: int = 0, keeps_headroom: bool = True
     ) -> PredictedAccumulation | None:
-        """Returns the fastest micro-batch count greater than ``above`` that fits, or None."""
-        ideal = self.find_ideal_accumulation(layout, memory, above)
+        """Returns the fastest micro-batch count greater than ``above`` that fits, or None.
+
+        With ``keeps_headroom``, counts that leave some of the memory free are preferred.
+        """
+        ideal = self.find_ideal_accumulation(layout, memory, above, keeps_headroom)
         if ideal is None or ideal.num_micro_batches == self.base_case.accumulate:
             return ideal
-        return self._find_best_for_split(self._get_typical_split(layout), layout, memory, above)
+        split = self._get_typical_split(layout)
+        return self._find_best_for_split(split, layout, memory, above, keeps_headroom)
 
     def find_ideal_accumulation(
-        self, layout: Layout, memory: float, above: int = 0
+        self, layout: Layout, memory: float, above: int = 0, keeps_headroom: bool = True
     ) -> PredictedAccumulation | None:
         """Bounds :meth:`find_best_accumulation` without tracing, by assuming a free split."""
-        return self._find_best_for_split(_IDEAL_SPLIT, layout, memory, above)
+        return self._find_best_for_split(_IDEAL_SPLIT, layout, memory, above, keeps_headroom)
 
     def list_micro_batch_counts(self, layout: Layout) -> list[int]:
         """Returns the numbers of micro-batches above 1 that may be chosen, ascending."""
@@ -129,7 +133,7 @@ class TracedCostModel:
         return self._split_report(self._num_workers(layout), count).is_exact
 
     def _find_best_for_split(
-        self, split: CutReport, layout: Layout, memory: float, above: int
+        self, split: CutReport, layout: Layout, memory: float, above: int, keeps_headroom: bool
     ) -> PredictedAccumulation | None:
         """Returns the best count greater than ``above`` given the costs in ``split``, or None.
 
@@ -142,7 +146,7 @@ class TracedCostModel:
         # Only predicted times can show that micro-batches are cheaper than rematerialization.
         if fitting and not (self.knows_speed and self._could_recompute_less(base)):
             return base
-        for fraction in _MEMORY_FRACTIONS:
+        for fraction in _MEMORY_FRACTIONS if keeps_headroom else (1.0,):
             fitting += self._fitting_counts(split, layout, fraction * memory, above)
             if fitting:
                 fastest = min(x.prediction.seconds for x in fitting)

@@ -59,7 +59,9 @@ class TracedMeshCosts:
                 if model.knows_speed
                 else (model.find_best_accumulation,)
             ):
-                best = choose(layout, memory)
+                # Sizes of `expert` differ little in memory. If only the leaner ones had room for
+                # headroom, they would take more micro-batches for it, and so lose to the others.
+                best = choose(layout, memory, keeps_headroom=not self.expert_sizes)
                 # Restore the full capacity; the count may have been chosen for a fraction of it.
                 yield dataclasses.replace(best.prediction, capacity=int(memory)) if best else None
         if layout.stage > 1 and not self.has_exact_pipelines:

@@ -87,6 +87,7 @@ def estimate_exchange_buffers(
     """Returns the per-chip bytes that a mixture's backward pass needs on the experts' devices.
 
     It holds the rows of all matmuls with their gradients, and the gradients of all kernels.
+    The later rounds of the exchange have their own kernel gradients, even if they never run.
     """
     assert activations.sharded_experts is not None
     if not mixture.is_grouped:  # The buffers of batched matmuls are residuals like any others.
@@ -96,4 +97,4 @@ def estimate_exchange_buffers(
     # On CPUs the all-to-all has more slots than the matmuls.
     slots = max(overheads[0].factor, overheads[0].sent_slots)
     row_bytes = slots * sum(map(activations.shard_bytes, rows))
-    return 2 * row_bytes + sum(x.gradient_bytes for x in overheads)
+    return 2 * (row_bytes + sum(x.gradient_bytes for x in overheads))
