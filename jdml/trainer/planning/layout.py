@@ -18,6 +18,7 @@ from jax.sharding import Mesh, PartitionSpec
 from jdml._typing import PyTree
 from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
 from jdml.plan.traced.analysis import get_loss_analysis
+from jdml.rewrite.ragged.group import find_ragged_dots
 from jdml.runtime.wording import counted
 from jdml.sharding import specs as specs_by_rules
 from jdml.sharding.auto.experts import EXPERT, check_expert_axis
@@ -30,6 +31,7 @@ from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.planning import attention, codec
 from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.experts import recommend_expert_axis
 from jdml.trainer.planning.local_steps import with_local_steps
 from jdml.trainer.planning.memory import compute_available_budget, find_unestimated_operation
 from jdml.trainer.planning.mesh import mesh_to_layout, plan_mesh, resolve_mesh
@@ -95,6 +97,7 @@ def choose_sharding(
 
     # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.
     precision_notes = describe_precision(task)
+    has_ragged_dots = any(find_ragged_dots(task.jaxpr))
     task, ragged_notes = apply_grouped_matmuls(task, device, len(devices))
     task, fusion = attention.with_shardable_cudnn(
         task, attention.choose_fusion(task, device), given
@@ -108,6 +111,8 @@ def choose_sharding(
     # 2. Choose the mesh.
     mesh = mesh or _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value))
     notes = [*precision_notes, *_describe_dtype_costs(costs, mesh.value), *ragged_notes]
+    if has_ragged_dots:
+        notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))
 
     # 3. Choose the sharding of the weights and of the sequence dimension.
     specs = _choose_specs(task, mesh.value)

@@ -25,8 +25,8 @@ from jdml.plan.traced.costs import TIME_TOLERANCE
 from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import make_mesh
-from jdml.sharding.auto.experts import check_expert_axis
 from jdml.trainer.planning.costs import TaskCosts
+from jdml.trainer.planning.experts import list_expert_sizes
 from jdml.trainer.planning.memory_errors import make_no_mesh_error
 
 AXES = ("data", "fsdp", "model")
@@ -145,7 +145,7 @@ def plan_mesh(
         is_allowed=lambda x: x.has_sizes(fixed),
         accumulates=False,
         allows_stages=task.allows_stages and fixed.get("stage") != 1,
-        expert_sizes=_list_expert_sizes(costs, fixed),
+        expert_sizes=list_expert_sizes(costs, fixed),
     )
     layouts = baseline.layouts()
     # If no layout without a pipeline is allowed, fall back to pipelines, provided they are exact.
@@ -196,27 +196,6 @@ def _iter_cost_models(
             else:
                 yield model
                 yield dataclasses.replace(model, accumulates=True, allows_stages=False)
-
-
-def _list_expert_sizes(costs: TaskCosts, fixed: Mapping[str, int]) -> list[int]:
-    """Returns the sizes above 1 that the search may give to the axis ``expert``.
-
-    Raises:
-      ValueError: the user's size does not suit the experts.
-    """
-    task, case = costs.task, costs.model.base_case
-    if (size := fixed.get("expert")) == 1:
-        return []
-    if size is not None:
-        if not case.has_given_specs:
-            check_expert_axis(task.caller, case.mixtures.graph, size)
-        return [size]
-    has_conflict = task.options.privacy is not None or task.options.fsdp_codec is not None
-    if has_conflict or case.has_given_specs or not task.auto_shards_activations:
-        return []
-    # A batched matmul need not belong to a mixture, and can keep its weights sharded over `fsdp`.
-    is_wanted = case.mixtures.has_grouped or task.options.mesh is not None
-    return case.mixtures.axis_sizes if is_wanted else []
 
 
 def format_mesh(mesh: Mesh) -> str:

@@ -147,6 +147,13 @@ def test_one_line_gives_the_place_and_the_cost_of_a_global_sort():
     assert X.nbytes < least < sum(bytes_per_axis(list_collectives(trainer)).values())
 
 
+@pytest.mark.parametrize(("copies", "is_recommended"), [(1, True), (8, False)])
+def test_fsdp_with_few_tokens_recommends_the_axis_expert(copies, is_recommended):
+    x = np.tile(X, (1, copies, 1))
+    lines = jdml.Trainer(LAYERS, make_loss(), SGD, x, mesh={"fsdp": 8}).explain().lines
+    assert any("mesh={'expert': 8} would send the tokens" in x for x in lines) == is_recommended
+
+
 def test_a_line_says_what_stays_dense():
     def quantized(w, x):
         sizes = jnp.full(EXPERTS, 2)
