@@ -17,9 +17,9 @@ import tyro
 from rich.console import Console
 
 import jdml
+from benchmarks.maxtext.roofline import kernels
 from jdml.rewrite import mixed_precision
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
-from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.planning.mesh import format_mesh
@@ -55,8 +55,8 @@ def needed_flops(num_tokens: int) -> int:
     return 3 * 2 * num_tokens * (WIDTH * EXPERTS + CHOSEN * 3 * WIDTH * HIDDEN)
 
 
-def trainer_for(num_gpus: int, num_tokens: int) -> jdml.Trainer:
-    """A Trainer that plans its own mesh."""
+def trainer_for(num_gpus: int, num_tokens: int, **options: Any) -> jdml.Trainer:
+    """A Trainer that plans its own mesh, unless the options have one."""
     return jdml.Trainer(
         create,
         loss_fn,
@@ -65,6 +65,7 @@ def trainer_for(num_gpus: int, num_tokens: int) -> jdml.Trainer:
         precision="bfloat16",
         devices=gpu_devices("h100", num_gpus),
         console=Console(quiet=True),
+        **options,
     )
 
 
@@ -95,9 +96,9 @@ class Figures(NamedTuple):
 
 
 def figures(compiled: jax.stages.Compiled, num_gpus: int, num_tokens: int) -> Figures:
-    return Figures(
-        peak_bytes(compiled), num_gpus * program_flops(compiled) / needed_flops(num_tokens)
-    )
+    # This leaves out the later rounds of sharded experts, which only an unbalanced router needs.
+    flops = sum(kernel.flops for kernel in kernels(compiled.as_text()))
+    return Figures(peak_bytes(compiled), num_gpus * flops / needed_flops(num_tokens))
 
 
 def main(num_tokens: int = 16384) -> None:

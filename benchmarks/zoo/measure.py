@@ -14,8 +14,9 @@ from jax.sharding import PartitionSpec as P
 
 from benchmarks.zoo.model import Model
 from jdml._typing import PyTree
+from jdml.rewrite import group_ragged_dots
 from jdml.sharding import collectives, compiling_without_gpus, infer_specs
-from jdml.sharding.platforms import platform
+from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.programs import gpus
 from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.memory import peak_bytes
@@ -59,12 +60,13 @@ def lower(model: Model, mesh: Mesh, variant: Variant) -> jax.stages.Lowered:
                 model.loss_by_hand or model.loss_fn, model, model.specs_by_hand, mesh
             )
     options = {"sample_dims": model.sample_dims}
-    specs = infer_specs(model.loss_fn, model.shapes, model.batch, mesh, **options)
+    loss_fn = group_ragged_dots(model.loss_fn, device=first_device(mesh))
+    specs = infer_specs(loss_fn, model.shapes, model.batch, mesh, **options)
     if variant == "jit":
         return _lower_plain(model.loss_fn, model, specs, mesh)
     tx = optax.sgd(LEARNING_RATE)
     init_state, step = make_step(
-        model.loss_fn, tx, mesh, None, specs, batch_axes=("data", "fsdp"), **options
+        loss_fn, tx, mesh, None, specs, batch_axes=("data", "fsdp"), **options
     )
     return step.lower(init_state.abstract(model.shapes), _placed_batch(model, mesh))
 

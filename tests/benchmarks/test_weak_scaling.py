@@ -14,8 +14,6 @@ MAX_GROWTH = {"flops": 1.02, "sent_bytes": 1.4, "memory": 1.05}
 EXCEPTIONS = {
     # This one sends a quarter of what plain FSDP does on eight CPUs, and half of it on 32.
     "tied_vocabulary": {"sent_bytes": 2.2},
-    # This one does not scale, because it sorts the tokens of all devices.
-    "ragged_experts": {"sent_bytes": 4.2, "memory": 4.0},
 }
 
 

@@ -101,9 +101,30 @@ def test_a_users_ragged_dot_fits_within_twice_its_operations(num_gpus):
     compiled = compile_quickly(trainer.lower())
     memory, work = ragged.figures(compiled, num_gpus, 16384)
     assert 1 <= work <= 2
-    assert not launches(compiled).waits
+    assert all("experts_overflow" in wait.source for wait in launches(compiled).waits)
     assert memory <= 24e9 / num_gpus
     layout = mesh_to_layout(trainer.mesh)
     estimate = trainer._state.planner._costs.model.case(layout, 64e9).estimate(layout)
     # The planner adds up gradients and activations, which do not all exist at one time.
     assert memory <= estimate.memory.total <= 1.5 * memory
+
+
+@pytest.mark.slow
+def test_a_users_ragged_dot_gets_the_exchange_of_the_decoder():
+    mesh, tokens = {"fsdp": 2, "expert": 8}, 16 * 4096
+    trainer = ragged.trainer_for(16, tokens, mesh=mesh, remat="none")
+    compiled = compile_quickly(trainer.lower())
+    # The first round has 1.5 slots per row. The backward pass repeats two of the three matmuls.
+    flops = 16 * sum(x.flops for x in kernels(compiled.as_text()))
+    assert flops == pytest.approx(1.5 * 11 / 9 * ragged.needed_flops(tokens), rel=0.01)
+    assert len([x for x in launches(compiled).waits if not x.loops]) == 2
+    always = [x for x in collectives(compiled, trainer.mesh) if not x.conditional]
+    assert {x.axes for x in always if x.kind == "ragged-all-to-all"} == {("expert",)}
+    # FSDP gathers and reduce-scatters only a device's own experts, in bfloat16.
+    large = [x for x in always if x.axes == ("fsdp",) and x.whole_bytes > 2**24]
+    assert {(x.kind, x.dtype) for x in large} == {
+        ("all-gather", "bf16"),
+        ("reduce-scatter", "bf16"),
+    }
+    own_bytes = 3 * 2 * ragged.EXPERTS // 8 * ragged.WIDTH * ragged.HIDDEN
+    assert sum(x.whole_bytes for x in large) <= 3 * own_bytes

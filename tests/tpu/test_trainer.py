@@ -4,10 +4,12 @@ import jax
 import optax
 import pytest
 
+import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
-from tests.tpu.lowering import SPLASH
+from tests.support.sorted_experts import Mixture, draw_layer
+from tests.tpu.lowering import SPLASH, kernels
 from tests.tpu.transformer import assert_rewritten, lower
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tpus")]
@@ -64,3 +66,19 @@ def test_a_pipeline_with_both_rewrites():
 def test_muon_exchanges_whole_matrices():
     text = lower(optax.contrib.muon(0.1), mesh={"data": 2, "fsdp": 4}).as_text()
     assert "stablehlo.all_to_all" in text
+
+
+@pytest.mark.parametrize("tpus", ["v6e"], indirect=True)
+@pytest.mark.parametrize(("axis", "exchanges"), [("data", 0), ("expert", 4)])
+def test_sorted_experts_keep_the_native_ragged_dot(axis, exchanges):
+    def loss_fn(w, x):
+        return (Mixture()(w, x) ** 2).mean()
+
+    x = jax.ShapeDtypeStruct((2, 64, 16), "float32")
+    trainer = jdml.Trainer(draw_layer(), loss_fn, optax.sgd(0.1), x, mesh={axis: 2}, remat="none")
+    lowered = trainer.lower()
+    # With two devices, one round is enough. The tokens have no gradient, which saves an exchange
+    # and two matmuls; sharded experts recompute two matmuls.
+    found = kernels(lowered)
+    assert (found["ragged_dot"], found["ragged_all_to_all"]) == (9 if exchanges else 7, exchanges)
+    assert not any("sorts the global batch" in line for line in trainer.explain().lines)
