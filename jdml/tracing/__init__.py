@@ -11,6 +11,9 @@ Nothing here depends on the choice of a mesh. The modules, in reading order:
 - ``graph`` defines a dataflow graph that groups the dims that must be sharded together.
   ``graph_rules`` builds that graph, and ``batch_dims`` marks the dims that index examples.
   ``drawn_samples`` finds random arrays that are sharded like the batch.
+  ``capacity_dims`` finds the buffers of experts with a capacity limit.
+- ``row_wise`` tests whether an equation treats each row separately, and ``expert_regions`` groups
+  such equations with the grouped matmuls around them.
 - ``call`` traces a function, ``trace`` also builds its graph, and ``trace_cache`` reuses a trace.
 - ``mixing`` and ``batch_size_dependence`` detect results that change when the batch is split.
 - ``batch_splitting`` evaluates a jaxpr one chunk of the batch at a time, with unchanged results.
