@@ -25,7 +25,7 @@ class RaggedOverhead(NamedTuple):
       factor: The ratio of executed FLOPs to useful FLOPs.
       row_bytes: The per-chip bytes of the padded rows of its operand and result.
       gradient_bytes: The per-chip bytes of the kernels' gradient, before it is summed and cast.
-      sent_slots: The slots per row that an all-to-all over ``expert`` sends; 1 if it is ragged.
+      sent_slots: The slots per row that an all-to-all over ``expert`` sends.
     """
 
     factor: float = 1.0
@@ -66,6 +66,10 @@ def estimate_ragged_overhead(
     if topology.is_gpu and parts > 1:
         sizes = sizes_of(rows, 1, groups, parts, SLACK)
         padded_rows, kernel_copies = sizes.num_places, sizes.num_early / sizes.num_own
+        if (num_nodes := layout.spans(topology)["expert"][1]) > 1:
+            # XLA keeps a ragged all-to-all within a node, and sends whole buffers to each other
+            # node: those of all rows, and those of the overflow blocks.
+            sent_slots = num_nodes * (1 + sizes.num_early * sizes.further / rows)
     elif topology.is_gpu:
         blocks = blocks_of(rows, 1, groups)
         padded_rows, kernel_copies = blocks.num_places, blocks.num_further / groups
@@ -94,7 +98,10 @@ def estimate_exchange_buffers(
         return 0.0
     overheads = [estimate_ragged_overhead(op, activations, topology) for op in mixture.matmuls]
     rows = {x for op in mixture.matmuls for x in op.arrays} - activations.sharded_experts.kernels
-    # On CPUs the all-to-all has more slots than the matmuls.
-    slots = max(overheads[0].factor, overheads[0].sent_slots)
-    row_bytes = slots * sum(map(activations.shard_bytes, rows))
-    return 2 * (row_bytes + sum(x.gradient_bytes for x in overheads))
+    factor, sent_slots = overheads[0].factor, overheads[0].sent_slots
+    # CPUs skip the empty slots that they receive, but keep space for them.
+    row_bytes = (sent_slots if topology.is_cpu else factor) * sum(
+        map(activations.shard_bytes, rows)
+    )
+    in_transit = (sent_slots - 1) * sum(map(activations.shard_bytes, mixture.inputs))
+    return 2 * (row_bytes + sum(x.gradient_bytes for x in overheads)) + in_transit

@@ -92,6 +92,12 @@ def test_the_bytes_over_expert_are_those_of_the_program(remat):
     assert predicted == pytest.approx(sent, rel=0.01)
 
 
+def test_rows_cross_nodes_in_whole_buffers(case):
+    within, across = Layout(fsdp=2, expert=8), Layout(expert=8, model=2)
+    first, second = (sent_by(case.predict(x), "rows")["expert"] for x in (within, across))
+    assert second == 2 * 2 * first  # twice the rows on a chip, for each of two nodes
+
+
 def test_the_sizes_that_divide_the_experts_are_tried(case):
     assert {x.expert for x in case.layouts()} == {1, 2, 4, 8}
     assert {x.expert for x in dataclasses.replace(case, more_axes=()).layouts()} == {1}
