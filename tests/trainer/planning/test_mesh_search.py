@@ -85,4 +85,4 @@ def test_work_grows_neither_with_the_layouts_nor_with_the_layers():
     assert (traces.call_count, divisions.call_count, gradients.call_count) == (1, 0, 0)
     assert choices.call_count == len({x.model for x in layouts})
     assert estimates.call_count < len(layouts) / 10
-    assert [x.repeats for x in case._analysis.merged(8, None, False).matmuls] == [12, 12]
+    assert [x.repeats for x in case._analysis.merged(8, None, False, None).matmuls] == [12, 12]
