@@ -52,7 +52,7 @@ def _without_empty_slots(ragged: Collective, output_bytes: int) -> Collective:
 
     Two ragged all-to-alls together move each row once. One connects the rows with blocks of 1.25
     slots per row, and the other with overflow blocks of 0.25. The first is charged for all rows.
-    If the experts span nodes, XLA enlarges the buffers, and this overstates the bytes within a node.
+    If the experts span nodes, XLA enlarges the buffers, and the bytes within nodes are too high.
     """
     smaller, larger = sorted((ragged.payload_bytes, output_bytes))
     is_overflow = larger > 2 * smaller
