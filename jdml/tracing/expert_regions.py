@@ -12,6 +12,10 @@ and the row-wise equations between these::
 
 In a backward pass, it also has the kernels' gradients, which are sums over the rows of each group.
 
+A region skips the rows that have no group, such as masked tokens, and returns zeros for them. So
+it returns only the matmuls' results and their sums. If the rest of the program needs any other
+array of a region, such as ``relu(h)``, it computes that again from these.
+
 A region runs as one operation, so no path may leave it and enter it again. To ensure that, each
 array has a *level*: the largest number of regions on a path to it. A region has only one level.
 """
@@ -41,6 +45,13 @@ from jdml.tracing.walk import Atom, get_dtype
 
 _DROPPED_ANNOTATIONS = ("sharding_constraint", "name", "CheckpointName", "CheckpointNameFwd")
 """The annotations that a region may contain. They have no effect there."""
+
+_KEEP_ZEROS = (
+    *("add", "add_any", "sub", "neg", "convert_element_type", "copy"),
+    *("broadcast_in_dim", "concatenate", "reshape", "slice", "squeeze", "transpose"),
+    *_DROPPED_ANNOTATIONS,
+)
+"""Primitives whose result is zero if all of their operands are."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -131,6 +142,7 @@ class _RegionFinder:
         self._keys: dict[JaxprEqn, Hashable] = {}
         self._levels: dict[JaxprEqn, int] = {}
         self._row_positions: dict[JaxprEqn, Sequence[int]] = {}
+        self._exportable: set[JaxprEqn] = set()  # The candidates that a region may return.
         lowest = highest = 0
         for equation in equations:
             if is_routed_matmul(equation):
@@ -164,8 +176,7 @@ class _RegionFinder:
         if self._admits_calls and get_primitive_name(equation) in CUSTOM_DERIVATIVES:
             self._add_candidate(equation, self._keys[producer], [i for i, x in producers if x])
         elif (use := find_row_use(equation, position)) and not use.is_reduction:
-            positions = [i for i, has_rows in enumerate(use.has_rows) if has_rows]
-            self._add_candidate(equation, self._keys[producer], positions)
+            self._add_candidate(equation, self._keys[producer], use.positions)
 
     def _add_candidate(
         self, equation: JaxprEqn, key: Hashable, positions: Sequence[int], lowest: int = 0
@@ -181,6 +192,18 @@ class _RegionFinder:
         if is_routed_matmul(equation) or max(outside) <= max(inside):
             self._keys[equation], self._levels[equation] = key, max(*inside, *outside)
             self._row_positions[equation] = positions
+            if is_routed_matmul(equation) or self._keeps_zeros(equation):
+                self._exportable.add(equation)
+
+    def _keeps_zeros(self, equation: JaxprEqn) -> bool:
+        """Checks whether a candidate's result is zero in the rows that have no group."""
+        return get_primitive_name(equation) in _KEEP_ZEROS and all(
+            x in self._exportable and self._get_region_id(x) == self._get_region_id(equation)
+            for x in map(self._get_row_producer, equation.invars)
+        )
+
+    def _get_region_id(self, candidate: JaxprEqn) -> tuple[Hashable, int]:
+        return self._keys[candidate], self._levels[candidate]
 
     def list_sinks(self) -> list[list[JaxprEqn]]:
         """Returns the equations that each region must have, starting with a grouped matmul.
@@ -188,18 +211,14 @@ class _RegionFinder:
         Besides the matmuls, these are the sums of its own rows, which leave it as one array.
         """
         sinks: dict[Hashable, list[JaxprEqn]] = collections.defaultdict(list)
-        for equation, level in self._levels.items():
-            key, producers = self._keys[equation], map(self._get_row_producer, equation.invars)
-            is_sum = get_primitive_name(equation) in ("add", "add_any") and all(
-                x and (self._keys[x], self._levels[x]) == (key, level) for x in producers
-            )
-            if is_sum or is_routed_matmul(equation):
-                sinks[key, level].append(equation)
+        for equation in filter(self._exportable.__contains__, self._levels):
+            if get_primitive_name(equation) in (GROUPED_DOT, "add", "add_any"):
+                sinks[self._get_region_id(equation)].append(equation)
         return list(sinks.values())
 
     def make_region(self, sinks: Sequence[JaxprEqn], recomputes: bool) -> ExpertRegion:
         """Returns the region with these equations. Its results include those that are not used."""
-        key, level = self._keys[sinks[0]], self._levels[sinks[0]]
+        key, level = self._get_region_id(sinks[0])
         members: dict[JaxprEqn, Sequence[int]] = {}
         stack = [(x, self._row_positions[x]) for x in sinks]
         while stack:
@@ -213,12 +232,12 @@ class _RegionFinder:
                     if recomputes or self._levels[producer] == level:
                         stack.append((producer, self._row_positions[producer]))
                 elif (broadcast := self._find_broadcast(operand)) is not None:
-                    stack += broadcast
+                    stack.append(broadcast)
         members = {x: members[x] for x in sorted(members, key=self._positions.__getitem__)}
-        own = (x for x in members if (self._keys.get(x), self._levels.get(x)) == (key, level))
+        own = (x for x in members if x in self._exportable and self._levels[x] == level)
         return ExpertRegion(members, collect_outputs(own))
 
-    def _find_broadcast(self, rows: Var) -> list[tuple[JaxprEqn, Sequence[int]]] | None:
+    def _find_broadcast(self, rows: Var) -> tuple[JaxprEqn, Sequence[int]] | None:
         """Returns the equation of rows that are cheaper to broadcast again than to move."""
         source = producer = self.producers.get(rows)
         while source is not None and get_primitive_name(source) in _DROPPED_ANNOTATIONS:
@@ -226,7 +245,7 @@ class _RegionFinder:
         if producer is None or source is None or get_primitive_name(source) != "broadcast_in_dim":
             return None
         use = find_row_use(producer, len(producer.invars))
-        return use and [(producer, [i for i, has_rows in enumerate(use.has_rows) if has_rows])]
+        return None if use is None else (producer, use.positions)
 
 
 def _is_supported(equation: JaxprEqn) -> bool:

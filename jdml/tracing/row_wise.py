@@ -39,6 +39,11 @@ class RowUse(NamedTuple):
     has_rows: tuple[bool, ...]
     is_reduction: bool = False
 
+    @property
+    def positions(self) -> list[int]:
+        """The positions of the operands that have rows."""
+        return [i for i, has_rows in enumerate(self.has_rows) if has_rows]
+
 
 def find_row_use(equation: JaxprEqn, position: int) -> RowUse | None:
     """Returns how an equation uses the rows of one of its arrays; None if their order matters.

@@ -201,3 +201,43 @@ def test_a_sort_that_belongs_to_no_mixture_stays():
     jaxpr, remaining = route(loss_fn)
     assert (count_sorts(jaxpr), remaining) == (1, [])
     assert_same_gradients(loss_fn)
+
+
+def bias_by_own_ids(s, h):
+    return h + s.w["bias"][jnp.zeros(len(h), int).at[s.sizes.cumsum()[:-1]].add(1).cumsum()]
+
+
+def add_constant_rows(fill):
+    return lambda s, y: y[jnp.argsort(s.order)] + jnp.exp(fill(jnp.ones(y.shape).at[s.order]))
+
+
+LOOKALIKES = {
+    "complex table": {"hidden": lambda s, h: h + jnp.exp(1j * s.w["bias"])[s.keys[s.order]].imag},
+    "scatter with a function": {"combine": add_constant_rows(lambda at: at.apply(jnp.tanh))},
+    "infinite constant": {"combine": add_constant_rows(lambda at: at.set(-jnp.inf))},
+    "ids from float counts": {"count": "float one-hot", "hidden": bias_by_own_ids},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.core
+@pytest.mark.parametrize("name", LOOKALIKES)
+def test_what_only_resembles_a_known_spelling_keeps_its_gradients(name):
+    assert_same_gradients(squared(Mixture(LOOKALIKES[name], k=1)))
+
+
+@pytest.mark.slow
+def test_unsorted_indices_lose_the_promise_that_they_are_sorted():
+    def center(s, h):
+        return h - jax.ops.segment_sum(h, s.keys[s.order], 4, indices_are_sorted=True)[0]
+
+    jaxpr, _ = route(squared(Mixture({"hidden": center})))
+    assert count_sorts(jaxpr) == 0
+    assert not any(x.params.get("indices_are_sorted") for x in walk_equations(jaxpr))
+
+
+@pytest.mark.slow
+def test_an_unknown_layer_does_not_keep_the_sort_of_the_next():
+    unknown = Mixture(UNKNOWN["neighbors"][0])
+    jaxpr, _ = route(lambda w, x: Mixture()(w, unknown(w, x)).sum())
+    assert count_sorts(jaxpr) == count_sorts(jax.make_jaxpr(unknown)(WEIGHTS, X))

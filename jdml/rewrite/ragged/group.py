@@ -56,7 +56,8 @@ def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
     device multiplies only its own rows. Loss and gradients change only by rounding.
 
     It covers ``ragged_dot_general`` of floats with 16 bits or more, also inside ``jit``, ``scan``,
-    ``cond``, ``shard_map`` and ``jax.checkpoint``, but not inside a custom derivative.
+    ``cond``, ``shard_map`` and ``jax.checkpoint``, but not inside a custom derivative. A sort
+    inside a ``shard_map`` is local already, and stays.
 
     >>> import jax, jax.numpy as jnp
     >>> from jdml.rewrite import group_ragged_dots

@@ -9,6 +9,7 @@ import functools
 from collections.abc import Callable, Hashable
 from typing import Any
 
+import jax.numpy as jnp
 import numpy as np
 
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
@@ -145,7 +146,7 @@ def evaluate_constant(constant: SymbolicArray) -> np.ndarray:
 
 def count_repeats(indices: SymbolicArray) -> int | None:
     """Returns k if the flattened array is the constant ``repeat(arange(n), k)``, or else None."""
-    if not indices.is_constant:
+    if not indices.is_constant or not jnp.issubdtype(indices.aval.dtype, jnp.integer):
         return None
     try:
         return _count_repeats_cached(_Constant(_describe(indices), indices))

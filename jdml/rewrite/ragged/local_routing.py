@@ -66,15 +66,15 @@ def route_locally(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRout
     reason = _describe_obstacle(attempt, live)
     # Keep a sort that belongs to no mixture, or whose matmuls would run in both orders.
     cancelled = set(attempt.matmuls.values()).difference(map(attempt.matmuls.get, live))
-    numbers = [i for i, sort in enumerate(attempt.sorts) if sort in cancelled]
-    if len(numbers) < len(attempt.sorts):
-        SortCancellation(editor := JaxprEditor(jaxpr), platform, numbers)
+    positions = {position for sort, position in attempt.sorts.items() if sort in cancelled}
+    if len(positions) < len(attempt.sorts):
+        SortCancellation(editor := JaxprEditor(jaxpr), platform, positions)
     live = editor.find_live_equations()
     if reason and (matmul := _find_ragged_dot([*live, *editor.equations])):
-        lengths = {get_shape(matmul.invars[0])[0], *(x.num_rows for x in attempt.sorts if x)}
+        lengths = {get_shape(matmul.invars[0])[0], *(x.num_rows for x in attempt.sorts)}
         if moved_bytes := _count_moved_bytes(live, lengths, get_size(matmul.invars[2])):
             remaining.append(GlobalRouting(describe_location(matmul), reason, moved_bytes))
-    return (editor.finish() if numbers else jaxpr), remaining
+    return (editor.finish() if positions else jaxpr), remaining
 
 
 def _find_ragged_dot(equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
@@ -146,8 +146,7 @@ def _count_moved_bytes(
             total += sum(map(num_bytes, equation.outvars))
         elif kind in (OpKind.GATHER, OpKind.SCATTER) and has_all_rows(operands[1]):
             rows = equation.outvars[0] if kind is OpKind.GATHER else operands[2]
-            is_per_expert = (
-                get_shape(operands[0])[0] == num_groups
-            )  # Every device has such a table.
+            # Every device has a table with one row per expert.
+            is_per_expert = get_shape(operands[0])[0] == num_groups
             total += 0 if is_per_expert else num_bytes(rows)
     return total

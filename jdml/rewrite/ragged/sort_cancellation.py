@@ -58,29 +58,30 @@ class SortCancellation:
     Args:
       editor: The jaxpr, before any iteration over it.
       platform: The platform of the grouped matmuls.
-      sort_numbers: The sorts to cancel, by their index in :attr:`sorts`; None means all.
+      positions: The sorts to cancel, by their values in :attr:`sorts`; None means all.
 
     Attributes:
-      sorts: The sorts of vectors of integers, in program order; None for those left alone.
+      sorts: Each sort of a vector of integers that was followed → its position in the equations.
       matmuls: The sort of each ``ragged_dot`` that has a twin.
       unknown_uses: The equations that take a sorted array and have no rule, with its sort.
       obstacles: See :class:`Twins`.
     """
 
     def __init__(
-        self, editor: JaxprEditor, platform: str, sort_numbers: Collection[int] | None = None
+        self, editor: JaxprEditor, platform: str, positions: Collection[int] | None = None
     ) -> None:
-        self._editor, self._platform, self._sort_numbers = editor, platform, sort_numbers
-        self._sort_by_keys: dict[SymbolicArray, Sort | None] = {}
+        self._editor, self._platform, self._wanted = editor, platform, positions
+        self._sort_by_keys: dict[SymbolicArray, Sort] = {}
         self._twins = Twins(editor, platform)
+        self.sorts: dict[Sort, int] = {}
         self.matmuls: dict[JaxprEqn, Sort] = {}
         self.unknown_uses: dict[JaxprEqn, Sort] = {}
-        for equation in editor:
+        for position, equation in enumerate(editor):
+            self._position = position
             facts: list[Any] = list(map(self._twins.get_fact, equation.invars))
             if not self._apply_rule(equation, facts) and any(facts):
                 self.unknown_uses[equation] = next(filter(None, facts)).sort
         self.obstacles = self._twins.obstacles
-        self.sorts = list(self._sort_by_keys.values())
 
     def _is_order(self, fact: Sorted | Inverse | None) -> bool:
         return (
@@ -140,20 +141,22 @@ class SortCancellation:
             return False
         symbol = self._editor.get_symbol(equation.invars[0])
         if symbol not in self._sort_by_keys:
-            numbers = self._sort_numbers
-            is_wanted = numbers is None or len(self._sort_by_keys) in numbers
+            if self._wanted is not None and self._position not in self._wanted:
+                return False
             groups = self._editor.emit(_to_groups, equation.invars[0])
-            sort = Sort(equation, equation.invars[0], groups)
-            self._sort_by_keys[symbol] = sort if is_wanted else None
-        if (known := self._sort_by_keys[symbol]) is None:
-            return False
-        if not equation.params["is_stable"]:
-            # The stable order is one of the valid results, and all remaining uses must agree.
-            stable = equation.replace(params=equation.params | {"is_stable": True})
-            results = self._editor.copy(stable, equation.invars)
-            self._replace(equation, results)
-            equation = stable.replace(outvars=results)
-        return self._mark(equation, [Sorted(x, known) for x in equation.invars])
+            self._sort_by_keys[symbol] = Sort(equation, equation.invars[0], groups)
+            self.sorts[self._sort_by_keys[symbol]] = self._position
+        sorted_arrays = [Sorted(x, self._sort_by_keys[symbol]) for x in equation.invars]
+        return self._mark(self._make_stable(equation), sorted_arrays)
+
+    def _make_stable(self, sort: JaxprEqn) -> JaxprEqn:
+        """Returns the stable sort. Its order is a valid result, and all uses must agree on one."""
+        if sort.params["is_stable"]:
+            return sort
+        stable = sort.replace(params=sort.params | {"is_stable": True})
+        results = self._editor.copy(stable, sort.invars)
+        self._replace(sort, results)
+        return stable.replace(outvars=results)
 
     def _apply_inverse(self, operand: Atom, result: Var, sort: Sort) -> None:
         """Records that ``result == operand[inverse]``."""
@@ -230,9 +233,10 @@ class SortCancellation:
             add = functools.partial(add_repeated_rows, repeats)
             result = self._editor.emit(add, table, self._twins.unsort(updates, sort, equation))
             return self._replace(equation, [result])
-        if repeats == 1:
+        # `.at[order].apply(f)` is the same primitive as `.set`, but has a function.
+        if is_inverse := repeats == 1 and equation.params["update_jaxpr"] is None:
             self._apply_inverse(updates, equation.outvars[0], sort)
-        return repeats == 1
+        return is_inverse
 
     def _inverse_rule(self, equation: JaxprEqn, facts: list[Any]) -> bool:
         """Follows the inverse permutation until it indexes an array."""
@@ -246,19 +250,18 @@ class SortCancellation:
             return self._mark(equation, [facts[0]])
         if name in ("transpose", "slice", "reshape"):
             return self._mark(equation, [facts[0]._replace(steps=(*facts[0].steps, equation))])
-        return name in ("lt", "add")  # These only matter if the select_n above has no rule.
+        # These feed the select_n above. If that has no rule, it is reported instead of them.
+        return name in ("lt", "add")
 
     def _row_wise_rule(self, equation: JaxprEqn, facts: list[Any]) -> bool:
         position, sort = next((i, fact.sort) for i, fact in enumerate(facts) if fact)
         use = find_row_use(equation, position)
         if use is None or any(x and not y for x, y in zip(facts, use.has_rows, strict=True)):
             return False
-        pairs = zip(equation.invars, use.has_rows, strict=True)
-        operands = [self._twins.unsort(x, sort, equation) if y else x for x, y in pairs]
-        twins = self._editor.copy(equation, operands)
+        twins = self._twins.apply_to_twins(equation, use.has_rows, sort)
         is_indexing = get_op_kind(equation) in (OpKind.GATHER, OpKind.SCATTER) and position == 1
         # Constant indices, as in x[order % len(x)], select tokens and not experts.
-        if is_indexing and self._editor.get_symbol(operands[1]).is_constant:
+        if is_indexing and self._editor.get_symbol(facts[1].rows).is_constant:
             problem = "does not keep the choices of a token together, as x[order // k] does"
             self._twins.obstacles.append(Obstacle(equation, sort, twins[0], problem))
         if use.is_reduction:
@@ -286,10 +289,7 @@ class SortCancellation:
             return is_sort and self._mark(equation, [Sorted(operand, sort)])
         if not is_row_wise(equation, has_rows, _cancel):
             return False
-        pairs = zip(equation.invars, has_rows, strict=True)
-        twins = self._editor.copy(
-            equation, [self._twins.unsort(x, sort, equation) if y else x for x, y in pairs]
-        )
+        twins = self._twins.apply_to_twins(equation, has_rows, sort)
         return self._mark(equation, [Sorted(x, sort) for x in twins])
 
 

@@ -13,7 +13,7 @@ from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.ragged import RAGGED_DOT, ROW, RaggedMatmul
 from jdml.tracing.walk import get_dtype, get_size
 
-_FLOATS = (jnp.bfloat16, jnp.float16, jnp.float32, jnp.float64)
+SUPPORTED_DTYPES = (jnp.bfloat16, jnp.float16, jnp.float32, jnp.float64)
 
 _SUPPORTED_PARAMS = (
     "ragged_dot_dimension_numbers",
@@ -42,7 +42,7 @@ def find_obstacle(equation: JaxprEqn) -> str:
     if isinstance(equation.params["precision"], jax.lax.DotAlgorithm):
         return "its precision is a DotAlgorithm rather than a preset"
     dtypes = map(get_dtype, (*equation.invars[:2], *equation.outvars))
-    return next((f"it has the dtype {x}" for x in dtypes if x not in _FLOATS), "")
+    return next((f"it has the dtype {x}" for x in dtypes if x not in SUPPORTED_DTYPES), "")
 
 
 def make_grouped_dot(

@@ -10,7 +10,7 @@ Any other array, such as a dropout mask, is unsorted by a real gather, which nee
 """
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import jax
@@ -21,11 +21,12 @@ from jdml.rewrite.ragged import group_counts, primitive
 from jdml.rewrite.ragged.editor import JaxprEditor
 from jdml.rewrite.ragged.index_arithmetic import count_repeats, get_operation
 from jdml.rewrite.ragged.row_order import Inverse, Sort, Sorted, invert_sort, moves_whole_rows
+from jdml.rewrite.ragged.support import SUPPORTED_DTYPES
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.row_wise import find_row_use
 from jdml.tracing.symbolic_arrays import SymbolicArray
-from jdml.tracing.walk import Atom, get_shape, get_size, is_float
+from jdml.tracing.walk import Atom, get_dtype, get_shape, get_size
 
 _MAX_DEPTH = 32
 """The number of equations through which an array is traced back to the group sizes."""
@@ -77,6 +78,17 @@ class Twins:
         self.obstacles.append(Obstacle(user, sort, rows, problem))
         return rows
 
+    def apply_to_twins(self, equation: JaxprEqn, has_rows: Sequence[bool], sort: Sort) -> list[Var]:
+        """Returns the results of a row-wise equation for the twins of its operands with rows."""
+        pairs = zip(equation.invars, has_rows, strict=True)
+        operands = [self.unsort(x, sort, equation) if is_rows else x for x, is_rows in pairs]
+        return self._copy_unsorted(equation, operands)
+
+    def _copy_unsorted(self, equation: JaxprEqn, operands: Sequence[Atom]) -> list[Var]:
+        if equation.params.get("indices_are_sorted"):  # That promise was about the sorted rows.
+            equation = equation.replace(params=equation.params | {"indices_are_sorted": False})
+        return self._editor.copy(equation, operands)
+
     def find(self, atom: Atom, sort: Sort, depth: int = 0) -> Atom | None:
         """Returns the twin of an array, or None if computing it would need the sort."""
         if isinstance(fact := self.get_fact(atom), Sorted):
@@ -99,7 +111,7 @@ class Twins:
             return twin
         # If all rows are equal, the array is its own twin.
         is_same = all(x is y for x, y in zip(operands, producer.invars, strict=True))
-        return atom if is_same else self._editor.copy(producer, operands)[index]
+        return atom if is_same else self._copy_unsorted(producer, operands)[index]
 
     def find_groups(self, sizes: Atom, sort: Sort, matmul: JaxprEqn) -> Var:
         """Returns the group of each unsorted row in a ``ragged_dot`` with these sizes."""
@@ -124,7 +136,7 @@ class Twins:
         """
         table = gather.invars[0]
         has_one_per_row = moves_whole_rows(gather) and get_size(indices) == sort.num_rows
-        if not has_one_per_row or not is_float(table.aval):
+        if not has_one_per_row or get_dtype(table) not in SUPPORTED_DTYPES:
             return None
         symbol, groups = map(self._editor.get_symbol, (indices, sort.groups))
         if not group_counts.are_valid_groups(symbol, groups, get_shape(table)[0]):
@@ -170,7 +182,8 @@ class Twins:
             return any(editor.get_symbol(x.outvars[0]) is symbol for x in editor.equations[start:])
 
         vectors = (x for x in self._list_ancestors(variable) if len(get_shape(x)) == 1)
-        candidates = (x for x in vectors if self._are_group_sizes(x, sort))
+        integers = (x for x in vectors if jnp.issubdtype(get_dtype(x), jnp.integer))
+        candidates = (x for x in integers if self._are_group_sizes(x, sort))
         if (sizes := next(filter(is_repeated_by, candidates), None)) is None:
             return None
         last, dtype = get_size(sizes) - 1, symbol.aval.dtype

@@ -106,6 +106,20 @@ def test_empty_slots_add_nothing_even_if_a_zero_row_gives_nan(monkeypatch, platf
     stepped(make_loss(hidden="norm"), mesh={"expert": 2, "model": 2})
 
 
+@pytest.mark.core
+@pytest.mark.parametrize("mesh", [{"data": 8}, {"fsdp": 2, "expert": 4}], ids=str)
+def test_rows_without_an_expert_still_count_in_the_loss(mesh):
+    def loss_fn(layers, x):  # Each term is nonzero for a masked token.
+        w, tokens = jax.tree.map(lambda w: w[0], layers), x.reshape(-1, WIDTH)
+        keys = jnp.where(tokens[:, 0] > 0, (tokens @ w["router"]).argmax(1), EXPERTS)
+        order, sizes = jnp.argsort(keys), jnp.bincount(keys, length=EXPERTS)
+        hidden = jax.nn.sigmoid(jax.lax.ragged_dot(tokens[order], w["up"], sizes) + w["norm"])
+        rows = hidden[:, :WIDTH] + jax.lax.ragged_dot(hidden, w["down"], sizes)
+        return jnp.mean((rows[jnp.argsort(order)] - tokens) ** 2) + jnp.log(hidden).mean()
+
+    stepped(loss_fn, mesh=mesh)
+
+
 @pytest.mark.parametrize(("remat", "backward"), [("none", 3), ("dots", 4), ("full", 4)])
 def test_only_inputs_outputs_and_their_gradients_go_to_the_experts(remat, backward):
     loss_fn = make_loss(hidden="bias")
