@@ -82,8 +82,9 @@ def check_expert_axis(caller: str, graph: DataflowGraph, size: int) -> None:
     if not (found := find_experts(graph)):
         raise ValueError(
             f"{caller}: the mesh has {EXPERT}={size}, but the loss has no experts, which are "
-            "stacked weights in a ragged_dot or a batched matmul. Give these devices to 'fsdp', or "
-            "pass rules=, such as presets.expert_parallel(...) for jdml's own decoder."
+            "stacked weights in a ragged_dot or a batched matmul, outside of any shard_map. Give "
+            "these devices to 'fsdp', or pass specs= or rules=, such as "
+            "presets.expert_parallel(...) for jdml's own decoder."
         )
     if number := next((x.number for x in found if x.number % size), None):
         divisor = math.gcd(size, *(x.number for x in found))

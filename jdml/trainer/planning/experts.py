@@ -50,7 +50,7 @@ def recommend_expert_axis(costs: TaskCosts, layout: Layout) -> list[str]:
         return []
     mesh = {axis: size for axis, size in best.sizes.items() if size > 1}
     return [
-        f"FSDP gathers the experts, and a device sends about {format_bytes(count_bytes(layout))} "
-        f"per step; mesh={mesh} would send the tokens instead, for about "
+        f"on this mesh, a device sends about {format_bytes(count_bytes(layout))} per step; "
+        f"mesh={mesh} would send the tokens to their experts instead, for about "
         f"{format_bytes(count_bytes(best))}"
     ]
