@@ -64,35 +64,42 @@ class DifferentiatedLoss:
         ``count / mean count`` over this axis, so that its gradients are already weighted during the
         backward pass (see ``worker_weighting.py``).
       rewrite: Transforms the loss before differentiation, as a function of the weights, the batch
-        and other arguments.
+        and other arguments; or None.
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
     join: Callable[[PyTree, tuple[jax.Array, ...]], PyTree]
     takes_state: bool
     weighting_axis: WorkerAxis | None = None
-    rewrite: LossRewrite = lambda function: function
+    rewrite: LossRewrite | None = None
 
     def __call__(
         self, weights: LossWeights, batch: PyTree, key: jax.Array, scale: jax.Array | None
     ) -> GradientResult:
         # The new scales of fp8 layers are returned as the "gradients" of the old scales.
         variables = filter_trainable(weights.params), get_fp8_scales(weights.model_state)
-        scaled_loss = self.rewrite(self._scaled_loss)
+        scaled_loss = self._scaled_loss if self.rewrite is None else self._rewritten_loss
         (_, (loss, metrics, new_state)), (gradients, fp8_scales) = jax.value_and_grad(
-            lambda variables: scaled_loss((variables, weights), batch, key, scale), has_aux=True
-        )(variables)
+            scaled_loss, has_aux=True
+        )(variables, weights, batch, key, scale)
         return gradients, loss, metrics, with_fp8_scales(new_state, fp8_scales)
+
+    def _rewritten_loss(self, variables: PyTree, weights: LossWeights, *others: Any) -> Any:
+        """Calls the rewritten :meth:`_scaled_loss`. A rewrite takes all weights as one argument."""
+        assert self.rewrite is not None
+        rewritten = self.rewrite(lambda arrays, *rest: self._scaled_loss(*arrays, *rest))
+        return rewritten((variables, weights), *others)
 
     def _scaled_loss(
         self,
-        arrays: tuple[tuple[PyTree, PyTree], LossWeights],
+        variables: tuple[PyTree, PyTree],
+        weights: LossWeights,
         batch: PyTree,
         key: jax.Array,
         scale: jax.Array | None,
     ) -> tuple[jax.Array, Any]:
-        """Returns ``(scaled loss, aux)``; ``arrays`` are the differentiated and all weights."""
-        (trained, fp8_scales), weights = arrays
+        """Returns ``(scaled loss, aux)``; ``variables`` replace the differentiated ``weights``."""
+        trained, fp8_scales = variables
         params = self.join(merge_trainable(trained, weights.params), weights.frozen)
         model_state = with_fp8_scales(weights.model_state, fp8_scales)
         # Copy the containers, because NNX lets only the trace that created a variable change it.
