@@ -39,7 +39,8 @@ def make_admm(rho=0.3):
 
 
 def save_after_three_steps(saver, *args, pack=tuple, **options):
-    state = train(*start(*args, **options), range(3))
+    step, initial = start(*args, **options)  # The state is only recognized while its step exists.
+    state = train(step, initial, range(3))
     saver.save(3, pack(state), wait=True)
     return state
 
