@@ -81,7 +81,9 @@ class InlinedJaxpr:
                 constants.get(x, x) if isinstance(x, Var) else x for x in results or self.outputs
             ],
         )
-        return new if old is self.source else ClosedJaxpr(new, self.source.consts)
+        return (
+            new if old is self.source else ClosedJaxpr(new, [*get_constants(self.source).values()])
+        )
 
     def _add_constant(self, atom: Atom, value: Any) -> Var:
         self.constants[variable := Var(atom.aval)] = value

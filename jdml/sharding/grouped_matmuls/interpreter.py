@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.sharding.grouped_matmuls.layout import get_kernel_position
@@ -105,6 +106,7 @@ class RegionInterpreter:
             operands = []
             for position, target in enumerate(self._operand_shardings[equation]):
                 atom: Any = equation.invars[position]
+                x: Any
                 if position in positions:
                     x = _reshard(values[atom], self.shardings[atom], target)
                     if is_routed_matmul(equation) and atom not in entered:
@@ -113,7 +115,8 @@ class RegionInterpreter:
                 elif equation in kernels:
                     x = kernels[equation]
                 elif isinstance(atom, Literal):
-                    x = atom.val
+                    # A literal's type can name the mesh outside of the region's shard_map.
+                    x = np.asarray(atom.val, get_dtype(atom))
                 else:
                     x = _reshard(shared[atom], Sharding(((),) * len(target.layout)), target)
                 operands.append(x)

@@ -139,6 +139,22 @@ def test_with_precision_micro_batches_and_recomputation():
     stepped(loss_fn, tolerance=0.03, mesh={"fsdp": 2, "expert": 2}, **options)
 
 
+@pytest.mark.core
+@pytest.mark.parametrize("axis", ["fsdp", "expert"])
+def test_in_a_custom_step_with_workers(axis):
+    loss_fn = make_loss(hidden=lambda s, h: jax.nn.gelu(h))  # Its constants are literals.
+
+    def train_step(layers, state, x):
+        updates, state = WORKERS.update(jdml.value_and_grad(loss_fn)(layers, x)[1], state, layers)
+        return optax.apply_updates(layers, updates), state
+
+    step = jdml.jit(train_step, mesh={"data": 2, axis: 4}, workers="data")
+    layers, _ = step(*step.init(lambda: (LAYERS, WORKERS.init(LAYERS)), X), X)
+    for name, wanted in jax.jit(jax.grad(loss_fn))(LAYERS, X).items():
+        found = LAYERS[name] - layers[name][0]
+        np.testing.assert_allclose(found, wanted, atol=1e-4 * np.abs(wanted).max() + 1e-7)
+
+
 def test_in_a_pipeline(monkeypatch):
     plan_experts_as_for("gpu", monkeypatch)
     assert_trainer_split(stepped(make_loss(), mesh={"stage": 2, "fsdp": 2}, micro_batches=2))
