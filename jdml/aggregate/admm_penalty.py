@@ -27,8 +27,6 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jdml._typing import PyTree
-
 PULL = 1 / 4
 """Target for ``ρ H η``. Larger values slow neural networks, smaller ones convex problems."""
 
@@ -47,8 +45,8 @@ class ChosenPenaltyState(NamedTuple):
 
     Attributes:
       is_used: bool; False in a run that was started with a fixed ρ and keeps that value.
-      sizes: f32 ``[3]``, the first three results of :func:`measure`, summed over the workers and
-        accumulated over the rounds with exponential decay.
+      sizes: f32 ``[3]``, the sums of :func:`rate_terms` over all workers, accumulated over the
+        rounds with exponential decay.
       factor: f32, a power of 2: the ratio of ρ to the base value derived from the learning rate.
     """
 
@@ -63,35 +61,25 @@ def init_penalty() -> ChosenPenaltyState:
     return ChosenPenaltyState(jnp.ones((), bool), jnp.zeros(3, jnp.float32), one)
 
 
-def measure(updates: PyTree, gradients: PyTree, x: PyTree, z: PyTree, z_old: PyTree) -> jax.Array:
-    """Computes one worker's statistics for :func:`choose_penalty` at the end of a round.
+def rate_terms(update: jax.Array, gradient: jax.Array) -> tuple[jax.Array, ...]:
+    """The elements of three sums from which :func:`choose_penalty` estimates the learning rate.
+
+    They are the L1 norm of the updates; the L1 norm of the gradients where the update is nonzero;
+    and ``sum(-sign(update) * gradient)``, which measures their alignment.
 
     Args:
-      updates: The inner optimizer's last updates.
-      gradients: The gradients from which it computed these updates.
-      x: The worker's parameters.
-      z: The new consensus model.
-      z_old: The previous consensus model.
-
-    Returns:
-      f32 ``[4]``: the L1 norm of the updates; the L1 norm of the gradients where the update is
-      nonzero; ``sum(-sign(updates) * gradients)``, which measures their alignment; and ``|x - z|²``
-      over the elements in which z has changed.
+      update: The inner optimizer's last update of one parameter in a round.
+      gradient: The gradient from which it computed this update.
     """
+    # Elements with a zero update are excluded, because frozen parameters would lower the estimate.
+    descent = -jnp.sign(update) * gradient
+    return jnp.abs(update), jnp.abs(descent), descent
 
-    def of_leaf(
-        update: jax.Array, gradient: jax.Array, x: jax.Array, z: jax.Array, z_old: jax.Array
-    ) -> jax.Array:
-        # Elements with a zero update are excluded, because frozen parameters would lower the
-        # estimated learning rate.
-        descent = -jnp.sign(update) * gradient
-        # Where a constraint holds z in place, even noise would seem to keep the workers apart.
-        apart = jnp.where(z == z_old, 0, x - z).astype(jnp.float32)
-        terms = jnp.abs(update), jnp.abs(descent), descent, jnp.square(apart)
-        return jnp.stack([jnp.sum(term, dtype=jnp.float32) for term in terms])
 
-    of_leaves = jax.tree.leaves(jax.tree.map(of_leaf, updates, gradients, x, z, z_old))
-    return sum(of_leaves, start=jnp.zeros(4, jnp.float32))
+def spread_term(x: jax.Array, z: jax.Array, z_old: jax.Array) -> jax.Array:
+    """The elements of ``|x - z|²``, for a worker's parameter x and the new and old consensus."""
+    # Where a constraint holds z in place, even noise would seem to keep the workers apart.
+    return jnp.square(jnp.where(z == z_old, 0, x - z).astype(jnp.float32))
 
 
 def choose_penalty(
@@ -107,7 +95,8 @@ def choose_penalty(
     Args:
       state: The state after the previous round.
       rho: The current penalty; 0 until the inner optimizer has made a nonzero update.
-      measured: The sum of :func:`measure` over the workers.
+      measured: f32 ``[4]``, the sums of :func:`rate_terms` and :func:`spread_term` over all
+        parameters and workers.
       moved: ``√K |z - z_old|``.
       every: H, the number of steps per round.
       num_workers: K, the number of workers.

@@ -1,21 +1,14 @@
 """Consensus ADMM: workers fit their own data, with a penalty for leaving a common model.
 
 Without ``rho`` the penalty ρ follows from the inner optimizer's learning rate; see
-:mod:`jdml.aggregate.admm_penalty`.
-
-With ``adaptive=True`` it is adapted so that the primal and the dual residual decrease equally fast.
-The primal residual has the unit of the parameters, and the dual residual that of their gradient.
-Their ratio would therefore depend on the units of the data. To avoid this, each residual is divided
-by the norm of its iterates, as in the stopping criterion.
-
-References: Boyd et al., "Distributed Optimization and Statistical Learning via the Alternating
-Direction Method of Multipliers", 2011, sections 3.3.1 and 3.4.1; Wohlberg, "ADMM Penalty Parameter
-Selection by Residual Balancing", 2017.
+:mod:`jdml.aggregate.admm_penalty`. With ``adaptive=True`` it balances the residuals; see
+:mod:`jdml.aggregate.admm_residuals`.
 """
 
 import functools
 import math
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,25 +16,53 @@ import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
-from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, measure
+from jdml.aggregate.admm_inner import find_frozen, is_memory_bound
+from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, rate_terms, spread_term
+from jdml.aggregate.admm_residuals import METRICS, compute_residuals, penalty_factor, residual_terms
 from jdml.aggregate.admm_state import ConsensusADMMState, resume_admm
 from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.proximal import Proximal
-from jdml.aggregate.transformation import if_due, transformation, updates_to
+from jdml.aggregate.sums import sum_over_workers, sum_terms
+from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
-from jdml.communicate.branch import first_branch
+from jdml.communicate.branch import choose, choose_update, first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
+from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
 from jdml.communicate.wire import note_new_params
-
-RATIO = 10.0
-"""The penalty changes if one relative residual is more than this many times the other one."""
 
 NOTE_ON_DEFAULTS = (
     "consensus_admm chooses rho from the optimizer's updates (the metric admm_rho), and starts "
     "each round from the consensus"
 )
+
+
+class _LocalStep(NamedTuple):
+    """A step of the inner optimizer on the local problem.
+
+    Attributes:
+      gradients: The gradients of the local problem, which include the penalty's.
+      moves: The inner optimizer's updates.
+      x: The worker's parameters after them.
+      inner_state: The inner optimizer's new state.
+    """
+
+    gradients: PyTree
+    moves: PyTree
+    x: PyTree
+    inner_state: Any
+
+
+class _Iterate(NamedTuple):
+    """A worker's state and parameters ``x``, with the updates that have led to ``x``."""
+
+    state: ConsensusADMMState
+    moves: PyTree
+    x: PyTree
+
+
+_Finish = Callable[[_Iterate, _LocalStep], _Iterate]
 
 
 def consensus_admm(
@@ -70,7 +91,8 @@ def consensus_admm(
 
     The result is the consensus model ``z``, which the last round has computed. A ``Trainer``
     evaluates and exports it. The workers' own parameters differ from it; the metric
-    ``admm_primal`` measures by how much.
+    ``admm_primal`` measures by how much. If a later part of the chain projects or freezes a weight,
+    the trained model has the workers' mean of that weight instead, which obeys it.
 
     Args:
       inner: Optax optimizer for the local problem.
@@ -83,9 +105,11 @@ def consensus_admm(
         local problem, the default is 1.
       every: Number >= 1 of inner steps in a round. More steps solve the local problem more
         accurately.
-      prox: Proximal operator of g (``prox_l1(...)``, ``prox_l2(...)``, …); ``None``: g = 0.
-      over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds. It does not affect the default
-        of ``rho``.
+      prox: Proximal operator of g (``prox_l1(...)``, ``prox_l2(...)``, …); ``None``: g = 0. It
+        does not change the weights that ``inner`` freezes.
+      over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds on convex problems. For
+        networks, 1.3 offsets how the penalty slows training. It does not affect the default of
+        ``rho``.
       adaptive: Whether to adapt rho. It doubles if the primal residual is over 10 times the dual
         one, and halves in the opposite case, until both are within their tolerances. The residuals
         are relative to the norms of the iterates, so the units of data and loss do not matter.
@@ -102,8 +126,8 @@ def consensus_admm(
         ``rho`` is chosen automatically.
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
-    parameters than the inner optimizer alone, 3 with error feedback. To choose ``rho``, a step
-    holds two more temporary copies after its backward pass.
+    parameters than the inner optimizer alone, 3 with error feedback. To choose ``rho``, the
+    last step of a round holds two more temporary copies after its backward pass.
 
     Raises:
       ValueError: an argument is out of range, or ``codec`` or ``topology`` is invalid.
@@ -131,7 +155,9 @@ def consensus_admm(
         return ConsensusADMMState(
             steps=jnp.zeros((), jnp.int32),
             z=jax.tree.map(jnp.copy, params),  # the parameters' own buffers are donated
-            dual=jax.tree.map(lambda p: jnp.zeros_like(p, dtype=_wide(p)), params),
+            dual=jax.tree.map(
+                lambda p: jnp.zeros_like(p, dtype=jnp.promote_types(p.dtype, jnp.float32)), params
+            ),
             inner=inner.init(params),
             rho=jnp.asarray(rho or 0, jnp.float32),
             residual=init_exchange(codec, params),
@@ -142,103 +168,107 @@ def consensus_admm(
     def update(
         updates: PyTree, state: ConsensusADMMState, params: PyTree, wire: Wire, **extra: Any
     ) -> tuple[PyTree, ConsensusADMMState]:
-        # Every step applies the inner optimizer to the local problem, which gives the worker's
-        # parameters x. The last step of a round then also runs round_.
-        penalized_grads = jax.tree.map(
-            lambda g, x, z, u: (g + state.rho * (x - z + u)).astype(g.dtype),
-            updates,
-            params,
-            state.z,
-            state.dual,
-        )
-        # The barrier makes XLA compute this once. Otherwise it would be recomputed at each use, and
-        # z and the dual could not be updated in place.
-        penalized_grads = jax.lax.optimization_barrier(penalized_grads)
-        moves, inner_state = inner.update(penalized_grads, state.inner, params, wire=wire, **extra)
-        steps: jax.Array = optax.safe_increment(state.steps)
-        x = optax.apply_updates(params, moves)
+        inner_update = functools.partial(inner.update, wire=wire, **extra)
+        frozen = jax.tree.map(lambda _: False, params)
+        if has_masks(state.inner):
+            frozen = find_frozen(inner_update, updates, state.inner, params)
 
-        def round_() -> tuple[Any, ...]:
-            """Ends a round: updates z, then the dual, then the residual metrics and rho.
+        def take_local_step(state: ConsensusADMMState, params: PyTree) -> _LocalStep:
+            gradients = jax.tree.map(
+                lambda g, x, z, u: (g + state.rho * (x - z + u)).astype(g.dtype),
+                updates,
+                params,
+                state.z,
+                state.dual,
+            )
+            moves, inner_state = inner_update(gradients, state.inner, params)
+            return _LocalStep(gradients, moves, optax.apply_updates(params, moves), inner_state)
 
-            Returns:
-              ``(state, start)``. ``start`` has the step's ``(updates, new parameters)``, from which
-              the next round starts. It is ``()`` unless ``may_start_from_z``.
-            """
-            relaxed = x
-            if over_relaxation != 1:
-                relaxed = jax.tree.map(
-                    lambda x, z: over_relaxation * x + (1 - over_relaxation) * z, x, state.z
-                )
-            # The distance to z decreases during training, and so does a codec's error on it. The
-            # order of the terms differs from that of the dual below; otherwise XLA would keep this
-            # sum in memory to use it again there.
-            distance = jax.tree.map(
-                lambda v, u, z: (v.astype(u.dtype) - z) + u, relaxed, state.dual, state.z
-            )
-            mean, residual = exchange_mean(
-                distance, state.residual, axis, codec, topology, wire, is_round=every != 1
-            )
-            num_workers = jax.lax.axis_size(axis)
-            z = jax.tree.map(lambda z, d: (z + d).astype(z.dtype), state.z, mean)
-            if prox is not None:
-                # Until rho has been measured it is 0, and only a constraint has an effect.
-                z = prox(z, jnp.where(state.rho > 0, 1 / (num_workers * state.rho), 0))
-            dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
-            local_sums = [_squares(_difference(x, z)), _squares(x), _squares(dual)]
-            if state.chosen is not None:  # the state of the automatic choice of rho
-                local_sums += [*measure(moves, penalized_grads, x, z, state.z)]
-            # One all-reduce serves the residuals (the first three sums) and the choice of rho.
-            totals = jax.lax.psum(jnp.stack(local_sums), axis)
-            metrics, norms = _residuals(
-                totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
-            )
-            # The old z and x have now been read for the last time. The barrier lets XLA overwrite
-            # them only afterwards; without it, XLA copies them in every step between two rounds.
-            metrics, norms, z = jax.lax.optimization_barrier((metrics, norms, z))
-            new_rho, chosen = state.rho, state.chosen
-            if adaptive:
-                # After convergence residuals may be 0, and rho would change without bound.
-                factor = jnp.where(metrics["admm_converged"] > 0, 1.0, penalty_factor(*norms))
-                new_rho = state.rho * factor
-                dual = jax.tree.map(lambda u: u / factor, dual)
-            if chosen is not None:
-                z_change = norms[1]
-                new_rho, chosen = choose_penalty(
-                    chosen, state.rho, totals[3:], z_change, int(every), num_workers
-                )
-                # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
-                # because the old rho is far too large if the learning rate has jumped.
-                growth = jnp.where(new_rho > 0, (state.rho - new_rho) / new_rho, -1)
-                dual = jax.tree.map(lambda new, old: new + growth * old, dual, state.dual)
-            metrics["admm_rho"] = new_rho
-            next_inner_state = inner.init(x) if restart_inner else inner_state
-            new = ConsensusADMMState(
-                steps, z, dual, next_inner_state, new_rho, residual, metrics, chosen
-            )
+        def continue_round(old: _Iterate, local: _LocalStep) -> _Iterate:
+            return _Iterate(old.state._replace(inner=local.inner_state), local.moves, local.x)
+
+        def end_round(old: _Iterate, local: _LocalStep) -> _Iterate:
+            new = update_consensus(old.state, local, frozen, wire)
             if not may_start_from_z:
-                return new, ()
-            start = updates_to(z, params, moves), z
-            if chosen is not None and from_consensus is None:
+                return _Iterate(new, local.moves, local.x)
+            start = updates_to(new.z, old.x, local.moves), new.z
+            if new.chosen is not None and from_consensus is None:
                 # In a run that was started when the default was a fixed rho, each worker continues
                 # from its local parameters.
-                start = optax.tree.where(chosen.is_used, start, (moves, x))
-            return new, start
+                start = optax.tree.where(new.chosen.is_used, start, (local.moves, local.x))
+            return _Iterate(new, *start)
 
-        metrics = {name: state.metrics[name] for name in METRICS}
-        local_state = state._replace(steps=steps, inner=inner_state, metrics=metrics)
-        without_exchange: tuple[Any, ...] = local_state, ((moves, x) if may_start_from_z else ())
-        (new, start), branch_metrics = if_due(
-            "consensus_admm", every, steps % every == 0, round_, without_exchange
+        steps: jax.Array = optax.safe_increment(state.steps)
+        state = state._replace(steps=steps, metrics={name: state.metrics[name] for name in METRICS})
+        (new, moves, x), taken = _step(
+            take_local_step, continue_round, end_round, every, state, params
         )
-        new = new._replace(metrics=new.metrics | branch_metrics)
-        if not may_start_from_z:
-            return moves, new
-        moves, x = start
-        # Passing the new parameters directly makes them bitwise equal to z after a round, so
-        # evaluation does not need to average them.
+        new = new._replace(metrics=new.metrics | taken)
+        # Passing the new parameters directly saves a pass over them. It also makes them bitwise
+        # equal to z after a round, so evaluation does not need to average them.
         note_new_params(wire, moves, x)
         return moves, new
+
+    def update_consensus(
+        state: ConsensusADMMState, local: _LocalStep, frozen: PyTree, wire: Wire
+    ) -> ConsensusADMMState:
+        """Ends a round: updates z, then the dual, then the residual metrics and rho."""
+        num_workers = jax.lax.axis_size(axis)
+        relaxed = x = local.x
+        if over_relaxation != 1:
+            relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
+        # The distance to z decreases during training, and so does a codec's error on it. The order
+        # of the terms differs from that of the dual below; otherwise XLA would keep this sum in
+        # memory to use it again there.
+        distance = jax.tree.map(
+            lambda v, u, z: (v.astype(u.dtype) - z) + u, relaxed, state.dual, state.z
+        )
+        mean, residual = exchange_mean(
+            distance, state.residual, axis, codec, topology, wire, is_round=every != 1
+        )
+        z = jax.tree.map(lambda z, d: (z + d).astype(z.dtype), state.z, mean)
+        if prox is not None:
+            # Until rho has been measured it is 0, and only a constraint has an effect.
+            z = prox(z, jnp.where(state.rho > 0, 1 / (num_workers * state.rho), 0))
+        # Neither prox nor a codec's error may change what the inner optimizer freezes.
+        z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
+        dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
+
+        # One collective serves the residuals (the first three sums) and the choice of rho. It
+        # cannot be part of the exchange above, because the sums depend on the new z.
+        if state.chosen is None:
+            sums = sum_terms(residual_terms, 3, x, z, dual)
+        else:
+            sums = sum_terms(_all_terms, 7, x, z, dual, state.z, local.moves, local.gradients)
+        totals = sum_over_workers(sums, axis)
+        metrics, norms = compute_residuals(
+            totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
+        )
+        # The norms are the last readers of the old z and x. XLA overwrites these arrays only with
+        # values that depend on the norms; otherwise it copies them in every step between rounds.
+        # The condition is never true. A barrier would do the same, but JAX 0.10 ignores it on CPUs.
+        is_negative = sum(norms) < 0
+        z = jax.tree.map(lambda z: jnp.where(is_negative, 0, z), z)
+        new_rho, chosen = state.rho, state.chosen
+        if adaptive:
+            # After convergence residuals may be 0, and rho would change without bound.
+            factor = jnp.where(metrics["admm_converged"] > 0, 1.0, penalty_factor(*norms))
+            new_rho = state.rho * factor
+            dual = jax.tree.map(lambda u: u / factor, dual)
+        if chosen is not None:
+            z_change = norms[1]
+            new_rho, chosen = choose_penalty(
+                chosen, state.rho, totals[3:], z_change, int(every), num_workers
+            )
+            # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
+            # because the old rho is far too large if the learning rate has jumped.
+            growth = jnp.where(new_rho > 0, (state.rho - new_rho) / new_rho, -1)
+            dual = jax.tree.map(lambda new, old: new + growth * old, dual, state.dual)
+        metrics["admm_rho"] = new_rho
+        inner_state = inner.init(x) if restart_inner else local.inner_state
+        return ConsensusADMMState(
+            state.steps, z, dual, inner_state, new_rho, residual, metrics, chosen
+        )
 
     settings = {
         "rho": rho,
@@ -268,89 +298,49 @@ def consensus_admm(
     return described(method, description)
 
 
-METRICS = (
-    "admm_primal",
-    "admm_primal_tolerance",
-    "admm_dual",
-    "admm_dual_tolerance",
-    "admm_rho",
-    "admm_converged",
-)
+def _step(
+    take_local_step: Callable[[ConsensusADMMState, PyTree], _LocalStep],
+    continue_round: _Finish,
+    end_round: _Finish,
+    every: int,
+    state: ConsensusADMMState,
+    params: PyTree,
+) -> tuple[_Iterate, dict[str, jax.Array]]:
+    """Takes a local step, and ends the round if it is due; also returns the branch's metric."""
+    old, is_due = _Iterate(state, None, params), state.steps % every == 0
+    if every == 1:
+        return end_round(old, take_local_step(state, params)), {}
+    cached = jax.jit(take_local_step, inline=True)  # JAX traces it only once for both branches
+    traced = cached.trace(state, params)
+    if not is_memory_bound(traced.jaxpr):
+        local = take_local_step(state, params)
+        branches = lambda: continue_round(old, local), lambda: end_round(old, local)
+        return choose("consensus_admm", is_due, branches)
 
+    # A conditional's operands are stored in memory. With the local step inside both branches, only
+    # the end of a round stores its gradients and updates, which it needs to choose rho.
+    def after_local_step(finish: _Finish) -> Callable[[_Iterate], _Iterate]:
+        return lambda old: finish(old, cached(old.state, old.x))
 
-def _residuals(
-    totals: jax.Array,
-    z: PyTree,
-    z_old: PyTree,
-    rho: jax.Array,
-    axis: Axis,
-    absolute: float,
-    relative: float,
-) -> tuple[dict[str, jax.Array], tuple[jax.Array, ...]]:
-    """Residual norms over all workers, and their tolerances (section 3.3.1 of the reference).
-
-    ``totals`` are the sums over the workers of ``|x - z|²``, ``|x|²`` and ``|u|²``.
-
-    Returns:
-      The metrics, and the arguments of ``penalty_factor``.
-    """
-    num_workers = jax.lax.axis_size(axis)
-    primal, norm_x, norm_u = jnp.sqrt(totals)
-    root_k = math.sqrt(num_workers)
-    distance = root_k * jnp.sqrt(_squares(_difference(z, z_old)))
-    dual_residual = rho * distance
-    norm = jnp.maximum(norm_x, root_k * jnp.sqrt(_squares(z)))
-    size = sum(leaf.size for leaf in jax.tree.leaves(z))
-    floor = math.sqrt(num_workers * size) * absolute
-    primal_tolerance = floor + relative * norm
-    dual_tolerance = floor + relative * rho * norm_u
-    converged = (primal <= primal_tolerance) & (dual_residual <= dual_tolerance)
-    metrics = {
-        "admm_primal": primal,
-        "admm_primal_tolerance": primal_tolerance,
-        "admm_dual": dual_residual,
-        "admm_dual_tolerance": dual_tolerance,
-        "admm_converged": converged.astype(jnp.float32),
-    }
-    return metrics, (primal, distance, norm, norm_u)
-
-
-def _squares(tree: PyTree) -> jax.Array:
-    """f32, the squared norm of all leaves."""
-    return sum(
-        (jnp.sum(jnp.square(x.astype(jnp.float32))) for x in jax.tree.leaves(tree)),
-        start=jnp.zeros((), jnp.float32),
+    old = old._replace(
+        moves=jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), traced.out_info.moves)
     )
+    updates = after_local_step(continue_round), after_local_step(end_round)
+    return choose_update("consensus_admm", is_due, updates, old)
 
 
-def _difference(a: PyTree, b: PyTree) -> PyTree:
-    return jax.tree.map(lambda a, b: a.astype(_wide(a)) - b, a, b)
+def _relax(factor: float, x: jax.Array, z: jax.Array) -> jax.Array:
+    """``factor x + (1 - factor) z``; rounding does not move a weight that is equal to z."""
+    return jnp.where(x == z, x, factor * x + (1 - factor) * z)
 
 
-def _wide(x: jax.Array) -> Any:
-    """The dtype of x, but at least f32."""
-    return jnp.promote_types(x.dtype, jnp.float32)
-
-
-def penalty_factor(
-    primal: jax.Array, moved: jax.Array, size: jax.Array, dual: jax.Array
-) -> jax.Array:
-    """The factor for ρ: 2, 1/2 or 1. The scaled dual variable must be divided by it.
-
-    The residuals are ``r = x - z`` and ``s = ρ (z - z_before)``. The relative residuals are
-    ``|r| / max(|x|, |z|)`` and ``|s| / |ρ u|``, in which ρ cancels. Norms are over all workers.
-
-    Args:
-      primal: ``|x - z|``.
-      moved: ``|z - z_before|``.
-      size: ``max(|x|, |z|)``.
-      dual: ``|u|``, of the scaled dual variable.
-    """
-    # Comparing products instead of quotients avoids division by 0.
-    primal_side, dual_side = primal * dual, moved * size
-    factor = jnp.where(
-        primal_side > RATIO * dual_side, 2.0, jnp.where(dual_side > RATIO * primal_side, 0.5, 1.0)
-    )
-    # After convergence both residuals are rounding errors, and their ratio is meaningless.
-    rounding = 100 * jnp.finfo(primal.dtype).eps * size
-    return jnp.where(primal > rounding, factor, 1.0).astype(primal.dtype)
+def _all_terms(
+    x: jax.Array,
+    z: jax.Array,
+    dual: jax.Array,
+    z_old: jax.Array,
+    update: jax.Array,
+    gradient: jax.Array,
+) -> tuple[jax.Array, ...]:
+    """The terms of the residuals, followed by those of ``choose_penalty``."""
+    return *residual_terms(x, z, dual), *rate_terms(update, gradient), spread_term(x, z, z_old)

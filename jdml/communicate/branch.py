@@ -13,6 +13,8 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.communicate.wire import mark_varying, varying_axes
+from jdml.sharding.constrain import automatic_axes
+from jdml.sharding.platforms import platform
 
 __all__ = ["branch", "choose", "first_branch"]
 
@@ -51,6 +53,32 @@ def choose(
     with jax.named_scope(f"branch.{name}"):
         result = jax.lax.switch(index, typed)
     return result, {f"branch.{name}": index.astype(jnp.float32)}
+
+
+def choose_update(
+    name: str, index: jax.Array, updates: tuple[Callable[[T], T], Callable[[T], T]], state: T
+) -> tuple[T, dict[str, jax.Array]]:
+    """Runs :func:`choose` on two functions that each overwrite parts of ``state``.
+
+    Args:
+      name: As in :func:`choose`.
+      index: bool scalar, the same on every worker.
+      updates: The functions for False and True. Only the second may communicate between workers.
+      state: Their argument, which has the structure, shapes and dtypes of their results.
+    """
+    if_false, if_true = updates
+    # On CPUs, the XLA of JAX 0.10 copies each array that one branch overwrites and a later branch
+    # reads. It copies nothing for two conditionals whose first branches are empty. A sharded
+    # worker keeps one conditional, because bytes are only counted in those of `choose`.
+    if jax.__version_info__ >= (0, 11) or not is_one_cpu_device():
+        return choose(name, index, (lambda: if_false(state), lambda: if_true(state)))
+    updated = branch(~index, lambda: if_false(state), lambda: state)
+    return choose(name, index, (lambda: updated, lambda: if_true(updated)))
+
+
+def is_one_cpu_device() -> bool:
+    """Whether this worker is a single CPU device, which therefore holds its arrays unsharded."""
+    return platform() == "cpu" and not automatic_axes()
 
 
 def first_branch(name: str) -> dict[str, jax.Array]:

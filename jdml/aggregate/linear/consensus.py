@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
 
 from jdml._checks import check_number
-from jdml.aggregate.consensus_admm import penalty_factor
+from jdml.aggregate.admm_residuals import penalty_factor
 from jdml.aggregate.linear.newton import Curvature, minimise, no_curvature
 from jdml.optimize.base import Method, Params, divided_refusal, proximal_refusal
 

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._checks import check_number
-from jdml.aggregate.consensus_admm import penalty_factor
+from jdml.aggregate.admm_residuals import penalty_factor
 from jdml.aggregate.linear.by_feature import FeatureMethod
 from jdml.optimize.base import Params, divided_refusal
 

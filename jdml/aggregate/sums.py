@@ -1,0 +1,53 @@
+"""Sums over all parameters and over the workers, for the statistics of a method."""
+
+from collections.abc import Callable, Sequence
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jdml._typing import PyTree
+from jdml.communicate.branch import is_one_cpu_device
+from jdml.communicate.transport import Axis, gather_rows
+from jdml.communicate.wire import mark_varying, varying_axes
+
+_ROW_LENGTHS = range(32, 1 << 16)
+"""The last dims along which several terms are summed together.
+
+Shorter rows leave too many partial sums. Longer ones would lose precision, because this kind of
+reduction adds the elements in sequence.
+"""
+
+
+def sum_terms(
+    terms: Callable[..., Sequence[jax.Array]], num_terms: int, *trees: PyTree
+) -> jax.Array:
+    """Returns f32 ``[num_terms]``: the sums of ``terms(*leaves)`` over all elements and leaves."""
+    of_leaves = jax.tree.map(lambda *leaves: _sum_each(terms(*leaves)), *trees)
+    return sum(jax.tree.leaves(of_leaves), start=jnp.zeros(num_terms, jnp.float32))
+
+
+def _sum_each(terms: Sequence[jax.Array]) -> jax.Array:
+    """Returns the sum of each of these arrays, which have the same shape."""
+    terms, shape = [x.astype(jnp.float32) for x in terms], terms[0].shape
+    # XLA's CPU backend stores each term in memory before it sums it, unless a single reduction has
+    # several operands. Along a sharded dim, that would need a collective for the sums of all rows.
+    if len(shape) > 1 and shape[-1] in _ROW_LENGTHS and is_one_cpu_device():
+        axes = tuple(sorted(frozenset[str]().union(*map(varying_axes, terms))))
+        terms, zeros = mark_varying((terms, [np.float32(0)] * len(terms)), axes)
+        terms = jax.lax.reduce(terms, zeros, _add_pairs, dimensions=(len(shape) - 1,))
+    return jnp.stack([jnp.sum(x) for x in terms])
+
+
+def _add_pairs(a: list[jax.Array], b: list[jax.Array]) -> list[jax.Array]:
+    """This is not a lambda, because the Trainer compares two traces, and thus their functions."""
+    return list(map(jnp.add, a, b))
+
+
+def sum_over_workers(values: jax.Array, axis: Axis) -> jax.Array:
+    """``jax.lax.psum`` for a short vector, whose time is all latency."""
+    # Gloo's all-reduce sends two messages in sequence. Two workers get the same sum, bit for bit,
+    # from one message of the same total size.
+    if jax.lax.axis_size(axis) == 2 and is_one_cpu_device():
+        return jnp.sum(gather_rows(values[None], axis), axis=0)
+    return jax.lax.psum(values, axis)
