@@ -6,10 +6,12 @@ Processes are identified by their rank (see :mod:`.numbering`).
 
 A message costs the coordinator a few operations for each process, so these functions are for rare
 events: startup, a checkpoint, an error. Values that are compared in every step go through the
-devices (:func:`jdml.runtime.vote.vote`), except in small jobs on accelerators.
+devices (:func:`jdml.runtime.vote.vote`), except in small jobs on accelerators. Small jobs also send
+one message before each round of local steps, which :func:`expect_all_gather` speeds up.
 """
 
 import contextlib
+import functools
 import json
 import math
 import time
@@ -24,6 +26,7 @@ from jdml._checks import abridged
 from jdml._internals.errors import Failure, late_processes
 from jdml._internals.processes import connection
 from jdml.runtime import fingerprint, order
+from jdml.runtime.background_requests import BackgroundRequests
 from jdml.runtime.exit_on_failure import DisagreementError, JobError
 from jdml.runtime.numbering import published_numbers, this_host
 
@@ -110,6 +113,24 @@ def all_gather(value: Any, what: str = "a message") -> list[Any]:
         if entry.where != entries[0].where:
             raise ValueError(order.out_of_step((0, entries[0].where), (number, entry.where)))
     return [entry.value for entry in entries]
+
+
+def expect_all_gather() -> None:
+    """Asks the coordinator for the result of the next :func:`all_gather` now, without waiting.
+
+    That call then takes one trip over the network between two processes, and two among more,
+    instead of up to four. The processes need not agree on calling this, and any message may follow.
+    """
+    me, num_processes = this_host()
+    if me == 0 and num_processes != 2:  # it collects the entries
+        return
+    number = order.position().messages + 1
+    key = _result_key(_folder(number))
+    _background().start_reading(
+        key,
+        functools.partial(receive, coordinator(), key, order.PAUSE),
+        is_needed=lambda: order.position().messages <= number,
+    )
 
 
 def all_sum(values: Sequence[int], what: str = "a sum") -> list[int]:
@@ -279,13 +300,26 @@ class _Entry(NamedTuple):
 def _exchange(
     what: str, value: Any, error: BaseException | None = None, deadline: float = math.inf
 ) -> list[_Entry]:
-    """Every process sends its entry to process 0, which publishes all of them."""
+    """Every process sends its entry to process 0, which publishes all of them.
+
+    Two processes read each other's entry instead, which saves a trip.
+    """
     me, num_processes = this_host()
     folder = _next_folder(what if error is None else _with_origin(error))
     where = f"{what} (after {order.position().steps} programs on the devices)"
-    _send(f"{folder}/{me}", [where, value, "" if error is None else describe_error(error)])
+    own = _encode([where, value, "" if error is None else describe_error(error)])
+    send = functools.partial(coordinator().key_value_set_bytes, f"{folder}/{me}", own)
+    result_key = _result_key(folder)
+    # A process that has failed may exit right after its message.
+    if num_processes == 2 and error is None and _background().is_reading(result_key):
+        _background().start_writing(send)
+    else:
+        send()
+    if num_processes == 2:
+        pair = [_Entry(*json.loads(own)), _Entry(*_wait_for(result_key, deadline))]
+        return pair if me == 0 else pair[::-1]
     if me != 0:
-        entries = _wait_for(f"{folder}/all", deadline)
+        entries = _wait_for(result_key, deadline)
         return [_Entry(*x) for x in entries] * (num_processes // len(entries))
     entries = [_wait_for(f"{folder}/{number}", deadline) for number in range(num_processes)]
     # Equal entries are sent once, so that an agreement has the same size in any job.
@@ -309,20 +343,42 @@ def _next_folder(what: str) -> str:
     """Returns the key prefix for the next message, and deletes the keys of an old message."""
     number = order.count_message(what)
     if number > _KEPT_MESSAGES and this_host().process_id == 0:
-        coordinator().key_value_delete(f"jdml/messages/{number - _KEPT_MESSAGES}/")
+        coordinator().key_value_delete(f"{_folder(number - _KEPT_MESSAGES)}/")
+    return _folder(number)
+
+
+def _folder(number: int) -> str:
     return f"jdml/messages/{number}"
 
 
+def _result_key(folder: str) -> str:
+    """Returns the key that completes an all-gather for this process."""
+    me, num_processes = this_host()
+    return f"{folder}/{1 - me if num_processes == 2 else 'all'}"
+
+
+@functools.cache
+def _background() -> BackgroundRequests:
+    return BackgroundRequests()
+
+
+def _encode(value: Any) -> bytes:
+    return json.dumps(value, default=_plain).encode()
+
+
 def _send(key: str, value: Any) -> None:
-    coordinator().key_value_set_bytes(key, json.dumps(value, default=_plain).encode())
+    coordinator().key_value_set_bytes(key, _encode(value))
 
 
 def _wait_for(key: str, deadline: float = math.inf) -> Any:
     """Returns the key's JSON value; raises ``TimeoutError`` after the monotonic ``deadline``."""
+    wait: Callable[[float], bytes | None] = functools.partial(receive, coordinator(), key)
+    if _background().is_reading(key):
+        wait = _background().wait_for_read
     # Wait briefly first, so that only a long wait is announced to the other processes.
-    if (message := receive(coordinator(), key, order.PAUSE)) is None:
+    if (message := wait(order.PAUSE)) is None:
         order.note_waiting()
-        message = receive(coordinator(), key, min(deadline - time.monotonic(), LONGEST_WAIT))
+        message = wait(min(deadline - time.monotonic(), LONGEST_WAIT))
     if message is None:
         raise TimeoutError(f"process {this_host().process_id} timed out waiting for the others")
     return json.loads(message)

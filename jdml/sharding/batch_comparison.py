@@ -24,7 +24,7 @@ from jdml._checks import abridged
 from jdml.runtime import fingerprint
 from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import all_gather
-from jdml.runtime.vote import vote
+from jdml.runtime.vote import Attachment, vote
 
 
 class BatchSummary(NamedTuple):
@@ -54,6 +54,7 @@ class BatchComparison:
       unchecked: The batches that this process has used since the last comparison.
       num_invalid: After a failed comparison, the number of batches that this process has used,
         counting from the first mismatch. Their steps must be undone.
+      attachment: Values that travel with every comparison. All processes set it at the same point.
     """
 
     def __init__(self, caller: str) -> None:
@@ -61,6 +62,7 @@ class BatchComparison:
         self._host_names: list[str] = []
         self.unchecked: list[BatchSummary] = []
         self.num_invalid = 0
+        self.attachment: Attachment | None = None
 
     def start(
         self,
@@ -137,7 +139,9 @@ class BatchComparison:
         local = [*self.unchecked, *upcoming]
         self.unchecked = []
         is_unanimous = (
-            vote((num_used, local), self._description, not is_early) if votes else lambda: False
+            vote((num_used, local), self._description, not is_early, self.attachment)
+            if votes
+            else lambda: False
         )
 
         def wait() -> list[list[BatchSummary]] | None:

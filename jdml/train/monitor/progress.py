@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -21,6 +22,9 @@ FIRST_LINE_STEPS = 4
 
 MAX_METRICS = 6
 """The maximum number of the loss function's metrics to display. The log has all of them."""
+
+REFRESH_SECONDS = 0.1
+"""The interval at which Rich redraws the bar."""
 
 
 class ProgressDisplay:
@@ -46,6 +50,7 @@ class ProgressDisplay:
         self._eval_every, self._eval_seconds, self._step_seconds = eval_every, 0.0, 0.0
         self._num_evaluations = 0
         self._progress: Progress | None = None
+        self._shown_at = -math.inf  # when the bar last got a new text
 
     def __enter__(self) -> "ProgressDisplay":
         if self._console.is_terminal:
@@ -62,6 +67,27 @@ class ProgressDisplay:
             )
         return self
 
+    def would_show(self, step: int) -> bool:
+        """Returns whether anyone would see this step's metrics. If not, :meth:`count` suffices."""
+        if self._progress is None:
+            return self._is_line_due(step)
+        return time.perf_counter() - self._shown_at >= REFRESH_SECONDS
+
+    def _is_line_due(self, step: int) -> bool:
+        first_line = self._first_step + FIRST_LINE_STEPS
+        return step % self._every == 0 or step in (first_line, self._num_steps)
+
+    def count(
+        self, row: Mapping[str, Any], samples_per_second: float, has_evaluated: bool = False
+    ) -> float:
+        """Adds a step to the estimates without displaying it, and returns the seconds left."""
+        # Times are averaged, because one short step would dominate a mean of rates.
+        if speed := row.get("tokens_per_second", samples_per_second):
+            self._weight = 0.9 * self._weight + 1
+            self._weighted_seconds = 0.9 * self._weighted_seconds + 1 / speed
+            self._speed = self._weight / self._weighted_seconds
+        return self._seconds_left(row["step"], has_evaluated)
+
     def update(
         self,
         row: Mapping[str, Any],
@@ -74,22 +100,14 @@ class ProgressDisplay:
 
         Args:
           row: The step's record in the metrics log.
-          is_local_loss: Whether the loss covers only this process's workers.
+          is_local_loss: Whether the loss and the metrics cover only this process's workers.
           evaluated: The keys of ``row`` that come from an evaluation, or None if there was none.
           metrics: The keys of ``row`` that come from the loss function.
           samples_per_second: The throughput to display if ``row`` has no ``tokens_per_second``.
         """
         speed, step = row.get("tokens_per_second", samples_per_second), row["step"]
-        if speed:  # times are averaged, because one short step would dominate a mean of rates
-            self._weight = 0.9 * self._weight + 1
-            self._weighted_seconds = 0.9 * self._weighted_seconds + 1 / speed
-            self._speed = self._weight / self._weighted_seconds
-        seconds_left = self._seconds_left(step, evaluated is not None)
-        is_due = step % self._every == 0 or step in (
-            self._first_step + FIRST_LINE_STEPS,
-            self._num_steps,
-        )
-        prints_line = evaluated is not None or (is_due and self._progress is None)
+        seconds_left = self.count(row, samples_per_second, evaluated is not None)
+        prints_line = evaluated is not None or (self._progress is None and self._is_line_due(step))
         if not prints_line and self._progress is None:
             return
         parts = [f"loss {format_value(row['loss'])}" + (" (this process)" if is_local_loss else "")]
@@ -112,6 +130,7 @@ class ProgressDisplay:
         text = "  ".join(parts)
         if self._progress is not None:
             self._progress.update(self._task, completed=step, text=text)
+            self._shown_at = time.perf_counter()
         if prints_line:
             line = f"{self._name}  {step}/{self._num_steps}  {text}"
             self._console.print(line, markup=False, soft_wrap=True)

@@ -6,6 +6,9 @@ With methods such as local SGD, workers only communicate at the end of a *round*
 holds its own metrics until then. Averaging them in every step would make all processes wait for the
 slowest, so calls are buffered until a round ends. The exchange is in a named conditional branch of
 the program, and the metric ``branch.<name>`` shows which branch ran.
+
+The buffered metrics usually travel with the message that precedes the exchange (see
+``running/round_attachment.py``). The calls after that message then stay buffered for another round.
 """
 
 import contextlib
@@ -16,21 +19,20 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import Mesh
 
 from jdml.runtime import sent_bytes
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding import bytes_per_axis, collectives
-from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
+from jdml.train.monitor.step_traffic import StepTraffic
 from jdml.train.running.recovery import NotFiniteError
 from jdml.train.running.settings import MonitorSettings
 from jdml.train.running.skips import SkipCounter
 from jdml.train.step.consensus import spans_processes
 from jdml.train.step.diagnostics import is_diagnostic
-from jdml.train.step.local_metrics import fetch_local_shards
+from jdml.train.step.local_metrics import LocalMetrics, fetch_local_shards
 from jdml.train.step.make import TrainStep
 
 _Evaluate = Callable[[], dict[str, Any]]
@@ -44,68 +46,14 @@ MIN_BUFFERED_STEPS = 10
 FALLBACK_BUFFERED_STEPS = 100
 """The number of steps to buffer if the metrics do not show when the workers exchange."""
 
+MAX_ATTACHED_BYTES = 32_000
+"""More metrics than this go through the devices, because the coordinator keeps its messages."""
+
+MAX_ATTACHED_SECONDS = 20.0
+"""A longer round is logged completely at its end, where an all-gather then costs little."""
+
 _RESERVED_KEYS = {"step", "seconds", "bytes_sent"}
 """Keys that a resumed run reads from its log, so no metric may overwrite them."""
-
-
-class StepTraffic:
-    """The collectives of a compiled step over the worker axes and ``counted_axes``.
-
-    If the program takes several steps per call, each collective runs in every step, and the counts
-    are those of one step.
-
-    Attributes:
-      collectives: The collectives over those axes.
-      unconditional_bytes: Bytes sent outside named branches (``jdml.communicate.branch.choose``).
-      max_bytes: Bytes sent if every branch runs.
-      is_local: Whether the workers along some axis communicate only inside of branches.
-    """
-
-    def __init__(
-        self,
-        compiled: Any,
-        mesh: Mesh,
-        workers: str | tuple[str, ...],
-        per_call: int,
-        counted_axes: Sequence[str] = (),
-    ) -> None:
-        self._per_call = per_call
-        axes = {*entry_to_axes(workers), *counted_axes}
-        self.collectives = [c for c in collectives(compiled, mesh) if axes & set(c.axes or ())]
-        self._branch_names = {name for c in self.collectives for name, _ in c.branches}
-        self._bytes_cache: dict[tuple[tuple[str, int], ...], int] = {}
-        self.max_bytes = self._sum_bytes({})
-        # No branch has the index -1, so this excludes all named branches.
-        self.unconditional_bytes = self._sum_bytes(dict.fromkeys(self._branch_names, -1))
-        worker_axes = {axis for axis in entry_to_axes(workers) if mesh.shape[axis] > 1}
-        cross_worker = [c for c in self.collectives if worker_axes & set(c.axes or ())]
-        # The path to each conditional exchange: (name, branch index) per enclosing conditional.
-        self._rounds = {c.branches for c in cross_worker if c.branches}
-        every_step_axes = {axis for c in cross_worker if not c.conditional for axis in c.axes or ()}
-        self.is_local = not worker_axes or not worker_axes <= every_step_axes
-
-    def count_bytes_sent(self, metrics: Mapping[str, Any]) -> int:
-        """Returns the bytes sent in a step, given metrics that show which branches ran."""
-        reported = [name for name in sorted(self._branch_names) if f"branch.{name}" in metrics]
-        taken = {name: round(metrics[f"branch.{name}"]) for name in reported}
-        key = tuple(taken.items())
-        if key not in self._bytes_cache:
-            self._bytes_cache[key] = self._sum_bytes(taken)
-        return self._bytes_cache[key]
-
-    def had_round(self, metrics: Mapping[str, Any]) -> bool | None:
-        """Returns whether the workers exchanged in a step; None if its metrics do not show it."""
-        rounds = [[(f"branch.{name}", index) for name, index in path] for path in self._rounds]
-        # For each path, whether each branch on it was taken; unreported branches are left out.
-        matches = [
-            [metrics[key] == index for key, index in path if key in metrics] for path in rounds
-        ]
-        is_reported = any(matches)  # true if any list is nonempty
-        return any(all(taken) for taken in matches if taken) if is_reported else None
-
-    def _sum_bytes(self, taken: dict[str, int]) -> int:
-        total = sum(bytes_per_axis(self.collectives, unknown_count=1, taken=taken).values())
-        return round(total / self._per_call)
 
 
 class CallRecord(NamedTuple):
@@ -130,6 +78,13 @@ class CallRecord(NamedTuple):
     seconds: float = 0.0
 
 
+class _StepMeans(NamedTuple):
+    """One step's metrics, averaged over the workers, and the bytes that were sent for them."""
+
+    metrics: dict[str, Any]
+    bytes_sent: int
+
+
 class StepLogger:
     """A logger that times each call, checks its loss, and updates the log and the progress bar.
 
@@ -139,7 +94,8 @@ class StepLogger:
     :meth:`add` puts a call into ``_running``. :meth:`finish` waits for the devices, times the call,
     and moves it to ``_buffered``. When the buffer is flushed, its metrics are averaged over the
     workers and logged. That happens after every call, unless workers in several processes take
-    local steps (``_uses_buffer``).
+    local steps (``_uses_buffer``). Then :meth:`receive_metrics` may bring the means of the buffered
+    calls, which the next :meth:`finish` logs without any communication.
     """
 
     def __init__(
@@ -162,11 +118,41 @@ class StepLogger:
         self._has_written = False
         self.skips = SkipCounter(self._name, step, metrics_log.lazy_rows)
         self._metrics_bytes = 0  # bytes sent to average metrics, not yet added to a record
+        self._shown_bytes = self._bytes_sent  # includes the buffered calls
+        self._encoded: LocalMetrics | None = None  # from the last `encode_metrics`
+        self._received: list[_StepMeans] = []  # for the first of the buffered calls
+        # The calls that directly follow received metrics need no flush at the end of a round.
+        self._follows_metrics, self._no_flush_until = False, 0
         self.restart_clock()
+
+    @property
+    def total_seconds(self) -> float:
+        """The time of all finished calls, whether logged or buffered."""
+        return self._seconds + sum(call.seconds for call in self._buffered)
 
     def add(self, call: CallRecord) -> None:
         """Queues a call that the devices may still be computing."""
         self._running.append(call)
+        if self._follows_metrics:
+            self._no_flush_until = call.number
+
+    def encode_metrics(self) -> str | None:
+        """Returns this process's part of the buffered metrics, or None to gather them later."""
+        self._encoded = None
+        is_long = self.total_seconds - self._seconds > MAX_ATTACHED_SECONDS
+        if not self._uses_buffer or not self._has_written or is_long:
+            return None
+        if not self._buffered:
+            return ""
+        calls = [call.metrics for call in self._buffered]
+        self._encoded = LocalMetrics(calls, self._step.program, self._step.steps_per_call)
+        return self._encoded.encode() if self._encoded.nbytes <= MAX_ATTACHED_BYTES else None
+
+    def receive_metrics(self, texts: Sequence[Any]) -> None:
+        """Takes what :meth:`encode_metrics` has just returned in every process, in rank order."""
+        self._follows_metrics = None not in texts
+        if self._follows_metrics and self._encoded is not None:
+            self._received = self._share_bytes(*self._encoded.decode_means(texts))
 
     def finish(self, flush: bool, evaluate: _Evaluate | None = None, ahead: int = 0) -> None:
         """Waits for the running calls, and logs those that need not stay buffered.
@@ -180,7 +166,7 @@ class StepLogger:
           NotFiniteError: a loss is not finite, or too many steps were skipped. The failing step is
             the last one logged.
         """
-        count = len(self._running) - ahead
+        count, self._follows_metrics = len(self._running) - ahead, False
         if count > 0:
             jax.block_until_ready(self._running[count - 1].metrics)
         # Calls that ran without a wait between them get equal shares of their time.
@@ -189,31 +175,48 @@ class StepLogger:
             start, call = time.perf_counter(), self._running.popleft()
             self._buffered.append(call)
             is_last = flush and not self._running
-            step_metrics = self._mean_metrics() if is_last or self._should_flush() else []
+            branches = self._read_branches(call) if self._uses_buffer else []
+            self._shown_bytes += sum(map(call.traffic.count_bytes_sent, branches))
+            flushes = is_last or self._should_flush(branches)
+            step_metrics = self._mean_metrics() if flushes else self._take_received()
             call = self._buffered[-1] = call._replace(
                 seconds=seconds_per_call + time.perf_counter() - start
             )
             self.restart_clock()
             if step_metrics:
                 self._write(step_metrics, evaluate if is_last else None)
-            else:
+            if not flushes:
                 self._show_local_progress(call)
             if not self._running:  # otherwise the devices have been computing the next call
                 self.restart_clock()
         if flush and self._buffered:  # an error has ended the run between two rounds
             self._write(self._mean_metrics(), None)
 
-    def _mean_metrics(self) -> list[dict[str, Any]]:
+    def _mean_metrics(self) -> list[_StepMeans]:
+        """Returns the means for all buffered calls, and gathers those that were not received."""
         before = sent_bytes.total()
-        means = self._step.mean_metrics([call.metrics for call in self._buffered])
-        self._metrics_bytes += sent_bytes.total() - before
-        return means
+        self._step.placer.check_used_batches()  # this comparison may bring metrics too
+        received = self._take_received()
+        others = self._buffered[len(received) // self._step.steps_per_call :]
+        means = self._step.mean_metrics([call.metrics for call in others])
+        return received + self._share_bytes(means, sent_bytes.total() - before)
+
+    def _take_received(self) -> list[_StepMeans]:
+        received, self._received = self._received, []
+        return received
+
+    def _share_bytes(self, means: list[dict[str, Any]], sent: int) -> list[_StepMeans]:
+        """Divides a message's bytes among its steps, so that no record depends on the batching."""
+        share = sent // max(len(means), 1)
+        self._metrics_bytes += sent - share * len(means)
+        return [_StepMeans(metrics, share) for metrics in means]
 
     def rewind_to(self, number: int) -> None:
         """Discards the records and calls after step ``number``. Earlier calls stay buffered."""
         share = (time.perf_counter() - self._clock) / max(len(self._running), 1)
         calls = *self._buffered, *(call._replace(seconds=share) for call in self._running)
         self._buffered = [call for call in calls if call.number <= number]
+        self._received, self._follows_metrics, self._no_flush_until = [], False, 0
         self._metrics_log.back_to(number)
         self.skips = SkipCounter(self._name, self._step, self._metrics_log.lazy_rows)
         self._running.clear()
@@ -230,7 +233,13 @@ class StepLogger:
         yield
         self._clock += time.perf_counter() - start
 
-    def _should_flush(self) -> bool:
+    def _read_branches(self, call: CallRecord) -> list[dict[str, Any]]:
+        """Returns the ``branch.*`` metrics of each step of a call."""
+        names = [name for name in call.metrics if name.startswith("branch.")]
+        taken = {name: np.ravel(call.metrics[name]).tolist() for name in names}
+        return [{k: x[i] for k, x in taken.items()} for i in range(self._step.steps_per_call)]
+
+    def _should_flush(self, branches: list[dict[str, Any]]) -> bool:
         """Returns whether to log the buffered calls now. All processes get the same answer."""
         # The first average also sets up connections. On CPU, all processes must do that within 30
         # s, so it is not delayed.
@@ -238,21 +247,19 @@ class StepLogger:
             return True
         per_call, call = self._step.steps_per_call, self._buffered[-1]
         num_buffered = len(self._buffered) * per_call
-        if num_buffered < MIN_BUFFERED_STEPS:
+        if num_buffered < MIN_BUFFERED_STEPS or call.number <= self._no_flush_until:
             return False
-        taken = {k: np.ravel(x) for k, x in call.metrics.items() if k.startswith("branch.")}
-        rounds = [
-            call.traffic.had_round({k: x[i] for k, x in taken.items()}) for i in range(per_call)
-        ]
+        rounds = [call.traffic.had_round(taken) for taken in branches]
         return num_buffered >= FALLBACK_BUFFERED_STEPS if rounds[0] is None else any(rounds)
 
-    def _write(self, steps: list[dict[str, Any]], evaluate: _Evaluate | None) -> None:
-        """Logs a record for each buffered step, given the metrics averaged over the workers."""
-        calls, self._buffered, self._has_written = self._buffered, [], True
-        per_call = self._step.steps_per_call
-        for n, metrics in enumerate(steps):
+    def _write(self, steps: list[_StepMeans], evaluate: _Evaluate | None) -> None:
+        """Logs a record for each of the first buffered steps, given their means."""
+        per_call, self._has_written = self._step.steps_per_call, True
+        calls, newest = self._buffered[: len(steps) // per_call], self._buffered[-1]
+        del self._buffered[: len(calls)]
+        for n, (metrics, metrics_bytes) in enumerate(steps):
             call, steps_left = calls[n // per_call], per_call - 1 - n % per_call
-            is_last = n == len(steps) - 1
+            is_last = call is newest and not steps_left
             elapsed = call.seconds / per_call
             values = _flatten_metrics(metrics)
             for name in sorted(values.keys() & _RESERVED_KEYS):
@@ -267,7 +274,8 @@ class StepLogger:
             if not steps_left:
                 row |= call.row
                 sent += call.bytes_sent
-            if is_last:
+            self._metrics_bytes += metrics_bytes
+            if self._metrics_bytes and (is_last or call.traffic.had_round(values)):
                 sent, self._metrics_bytes = sent + self._metrics_bytes, 0
             self._bytes_sent += sent
             row |= {"bytes_per_step": sent, "bytes_sent": self._bytes_sent}
@@ -285,7 +293,8 @@ class StepLogger:
                 self._bytes_sent += eval_bytes
                 row |= {"bytes_per_step": sent + eval_bytes, "bytes_sent": self._bytes_sent}
             self._metrics_log.append(row)
-            if call is calls[-1]:  # earlier calls were displayed when they were buffered
+            if call is newest:  # earlier calls were displayed when they were buffered
+                self._shown_bytes = self._bytes_sent
                 shown = [x for x in values if x not in self._not_shown and not is_diagnostic(x)]
                 rate = call.num_samples / elapsed
                 self._bar.update(row, evaluated=evaluated, metrics=shown, samples_per_second=rate)
@@ -293,18 +302,32 @@ class StepLogger:
                 raise NotFiniteError(failure)
 
     def _show_local_progress(self, call: CallRecord) -> None:
-        """Displays a buffered call, using the loss of this process's workers only."""
+        """Displays a buffered call, using the metrics of this process's workers only."""
         per_call = self._step.steps_per_call
-        for i, losses in enumerate(fetch_local_shards(call.metrics["loss"]).reshape(per_call, -1)):
-            finite = losses[np.isfinite(losses)]
-            row = {"step": call.number - per_call + 1 + i, "bytes_sent": self._bytes_sent}
-            loss = {"loss": float(finite.mean()) if finite.size else np.nan}
-            elapsed = call.seconds / per_call
-            extra = self._extra_entries(row["step"]) if self._extra_entries else {}
-            shown = {**row, **loss, **self._speed(elapsed), **extra, **call.row}
-            self._bar.update(
-                shown, is_local_loss=True, samples_per_second=call.num_samples / elapsed
-            )
+        elapsed = call.seconds / per_call
+        for i, number in enumerate(range(call.number - per_call + 1, call.number + 1)):
+            extra = self._extra_entries(number) if self._extra_entries else {}
+            row = {"step": number, "bytes_sent": self._shown_bytes, **self._speed(elapsed)}
+            row, rate = {**row, **extra, **call.row}, call.num_samples / elapsed
+            if self._bar.would_show(number):
+                means = self._get_local_means(call, i)
+                shown = [x for x in means if x != "loss"]
+                self._bar.update(means | row, True, metrics=shown, samples_per_second=rate)
+            else:
+                self._bar.count(row, rate)
+
+    def _get_local_means(self, call: CallRecord, index: int) -> dict[str, float]:
+        """Averages the loss and its scalar metrics in one step over this process's workers."""
+        metrics, loss = split_count(call.metrics)[0], call.metrics["loss"]
+        hidden = self._not_shown | _RESERVED_KEYS
+        shown = {k: x for k, x in metrics.items() if k not in hidden and not is_diagnostic(k)}
+        means = {}
+        for name, x in leaves_with_paths(shown | {"loss": loss}):
+            if x.shape == loss.shape:
+                values = fetch_local_shards(x).reshape(self._step.steps_per_call, -1)[index]
+                finite = values[np.isfinite(values)]
+                means[name] = float(finite.mean()) if finite.size else np.nan
+        return means
 
     def _speed(self, seconds: float) -> dict[str, float]:
         """Returns the throughput entries for a step that took ``seconds``."""

@@ -40,19 +40,28 @@ class GroupSizeTuner:
 
     Attributes:
       calls: The maximum number of calls in a group; the same in all processes.
+      proposal: The size that suits this process. ``calls`` is the smallest that was shared.
     """
 
     def __init__(self, steps_per_call: int) -> None:
-        self.calls = 1
+        self.calls = self.proposal = 1
         self._per_call, self._interval = steps_per_call, MIN_TUNING_INTERVAL
         self._last: TimingTotals | None = None
         self._reading = 0.0
 
     def update(self, now: TimingTotals) -> None:
-        """Retunes the group size if that is due. The first call only starts the measurement."""
+        """Retunes the group size if that is due, which takes an all-gather."""
+        if self.propose(now):
+            self.calls = min(all_gather(self.proposal, "the time of its steps"))
+
+    def propose(self, now: TimingTotals) -> bool:
+        """Renews ``proposal`` if that is due, and returns whether it was. Sends nothing.
+
+        The first call only starts the measurement.
+        """
         last = self._last = self._last or now
         if now.steps - last.steps < self._interval:
-            return
+            return False
         self._last, self._interval = now, min(2 * self._interval, MAX_TUNING_INTERVAL)
         calls = (now.steps - last.steps) / self._per_call
         seconds = (now.seconds - last.seconds) / calls
@@ -61,4 +70,5 @@ class GroupSizeTuner:
         budget_per_call = max(
             seconds / GROUP_SECONDS, self._reading / READING_SECONDS, 1 / MAX_CALLS
         )
-        self.calls = min(all_gather(max(int(1 / budget_per_call), 1), "the time of its steps"))
+        self.proposal = max(int(1 / budget_per_call), 1)
+        return True

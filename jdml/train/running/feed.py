@@ -54,14 +54,16 @@ class PlacedBatch(NamedTuple):
     Attributes:
       arrays: The global batch, or one for each step of the call, stacked along a new leading dim.
       epoch: The fractional number of epochs read up to this batch; None if the data has no length.
+      is_copy: Whether the feed has copied all arrays, so that no loader can overwrite them.
     """
 
     arrays: PyTree
     epoch: float | None
+    is_copy: bool
 
 
-_PendingBatches = list[tuple[Callable[[], PyTree], float | None]]
-"""For each batch that was read: a function that finishes placing it, and its epoch."""
+_PendingBatches = list[tuple[Callable[[], PyTree], float | None, bool]]
+"""For each batch that was read: a function that finishes placing it, ``epoch`` and ``is_copy``."""
 
 
 class BatchFeed:
@@ -148,8 +150,8 @@ class BatchFeed:
             self._prefetched = []
         group: list[PlacedBatch] = []
         try:
-            for finish, epoch in pending:
-                group.append(PlacedBatch(finish(), epoch))
+            for finish, epoch, is_copy in pending:
+                group.append(PlacedBatch(finish(), epoch, is_copy))
         except (Exception, SystemExit) as error:
             if not group:
                 raise
@@ -270,10 +272,12 @@ class BatchFeed:
                         raise
                     error = caught
                 epochs.append(None if self._loader is None else self._loader.epochs_read)
+        leaves = jax.tree.leaves(batches)
         if batches:
-            self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batches)))
+            self._has_host_arrays = not all(map(is_global, leaves))
+        are_copies = all(isinstance(x, np.ndarray) for x in leaves)  # see `copy_buffers`
         finishers = self._placer.start_placing(batches, error, must_vote, is_early, are_copies=True)
-        return list(zip(finishers, epochs, strict=True))
+        return [(*pair, are_copies) for pair in zip(finishers, epochs, strict=True)]
 
     def _bookmark(self) -> Callable[[], Any]:
         """Captures the source's current position, and returns a function that retrieves it."""

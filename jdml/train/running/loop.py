@@ -15,7 +15,7 @@ import dataclasses
 import functools
 import os
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -23,8 +23,9 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.runtime.garbage import collecting_only_new
-from jdml.runtime.messages import agree, all_gather, report_failure
+from jdml.runtime.messages import agree, all_gather, expect_all_gather, report_failure
 from jdml.runtime.stopping import stop_on_signals
+from jdml.runtime.vote import MAX_ON_COORDINATOR
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.platforms import platform
@@ -43,6 +44,7 @@ from jdml.train.running.positions import DataProgress
 from jdml.train.running.programs import CompiledSteps
 from jdml.train.running.recovery import NotFiniteError, Rollback, check_params
 from jdml.train.running.replay import ReplayLog
+from jdml.train.running.round_attachment import RoundAttachment
 from jdml.train.running.round_messages import RoundMessages
 from jdml.train.running.rounds import RoundTracker
 from jdml.train.running.schedule import DueActions, RunSchedule, check_length
@@ -188,26 +190,8 @@ class TrainingLoop:
                 self.step, self.metrics_log, bar, self.monitoring, last_record
             )
             try:
-                while True:
-                    group_start, num_steps = live.number, len(group) * self.step.steps_per_call
-                    status = f"step {group_start + num_steps} of {name}"
-                    set_status(status, step=True, rare=group_start == first_step)
-                    hook_stops = self._call_steps(group)
-                    stop_signal = self._stop_signal()
-                    due = self._get_due_actions(
-                        group_start, num_steps, bool(stop_signal), hook_stops
-                    )
-                    try:
-                        due = self._log_and_check(due)
-                    except NotFiniteError as error:
-                        self._roll_back(error, is_stopping=bool(stop_signal))
-                        due = DueActions()
-                    self._save_if_due(due)
-                    if due.end:
-                        # A signal may also have arrived during the last evaluation.
-                        return stop_signal or self._stop_signal()
-                    self._tune_group_size(tuner, group_start)
-                    group = self._next_group(tuner)
+                with self._attaching_to_comparisons(tuner):
+                    return self._loop(group, tuner)
             except (Exception, SystemExit) as error:
                 # After local steps, another process may have unsaved steps even if this one has
                 # none.
@@ -218,6 +202,28 @@ class TrainingLoop:
                     self._save_after_error(error)
                 raise
 
+    def _loop(self, group: list[PlacedBatch], tuner: GroupSizeTuner) -> int:
+        """Trains on ``group`` and those after it; returns the number of a stop signal, or 0."""
+        live, first_step, name = self.live, self.live.number, self.monitoring.name
+        while True:
+            group_start, num_steps = live.number, len(group) * self.step.steps_per_call
+            status = f"step {group_start + num_steps} of {name}"
+            set_status(status, step=True, rare=group_start == first_step)
+            hook_stops = self._call_steps(group)
+            stop_signal = self._stop_signal()
+            due = self._get_due_actions(group_start, num_steps, bool(stop_signal), hook_stops)
+            try:
+                due = self._log_and_check(due)
+            except NotFiniteError as error:
+                self._roll_back(error, is_stopping=bool(stop_signal))
+                due = DueActions()
+            self._save_if_due(due)
+            if due.end:
+                # A signal may also have arrived during the last evaluation.
+                return stop_signal or self._stop_signal()
+            self._tune_group_size(tuner, group_start)
+            group = self._next_group(tuner)
+
     def _prepare_local_steps(self) -> None:
         """Lets processes take local steps without comparing their batches first."""
         if not self.step.placer.is_active or self.step.placer.may_wait:
@@ -227,6 +233,19 @@ class TrainingLoop:
         self._local_steps = tracker if tracker.has_local_steps else None
         if tracker.has_local_steps and self.checkpointer is not None:
             self._replay = ReplayLog(self.live, self.checkpointer)
+
+    @contextlib.contextmanager
+    def _attaching_to_comparisons(self, tuner: GroupSizeTuner) -> Iterator[None]:
+        """Lets one message before each exchange carry all that the processes share in a round."""
+        comparison = self.step.placer.comparison
+        if self._local_steps is not None and jax.process_count() <= MAX_ON_COORDINATOR:
+            comparison.attachment = RoundAttachment(
+                self._step_logger, self._save_clock, tuner, self._can_delay_nan_check
+            )
+        try:
+            yield
+        finally:  # after an error, the processes may be at different steps
+            comparison.attachment = None
 
     def _agree_on_options(self) -> None:
         """Compares the processes' options, because a difference would make them deadlock."""
@@ -266,14 +285,22 @@ class TrainingLoop:
         number = self.live.number
         calls = self._schedule.calls_in_group(number, tuner.calls) if self._runs_in_groups else 1
         is_last = number + calls * self.step.steps_per_call >= self.num_steps
-        return self._feed.next(calls, is_last, self._local_steps)
+        group = self._feed.next(calls, is_last, self._local_steps)
+        if self.step.placer.comparison.attachment is not None:
+            expect_all_gather()  # the next comparison, whose request travels during these steps
+        return group
 
     def _tune_group_size(self, tuner: GroupSizeTuner, before: int) -> None:
-        # Tuning needs an all-gather. New log records show that the processes have just
-        # synchronized, so it adds no waiting, even with local steps.
-        if self._runs_in_groups and (row := self.metrics_log.lazy_rows[-1])["step"] > before:
-            reading = self._times.seconds["waiting for batches"]
-            tuner.update(TimingTotals(row["step"], row["seconds"], reading))
+        if not self._runs_in_groups:
+            return
+        reading = self._times.seconds["waiting for batches"]
+        totals = TimingTotals(self.live.number, self._step_logger.total_seconds, reading)
+        if self.step.placer.comparison.attachment is not None:
+            tuner.propose(totals)
+        # This needs an all-gather. New log records show that the processes have just synchronized,
+        # so it adds no waiting for a slower process, even with local steps.
+        elif self.metrics_log.lazy_rows[-1]["step"] > before:
+            tuner.update(totals)
 
     def _compile(self, batch: PyTree) -> None:
         with self._times.measure("compiling"):
@@ -287,7 +314,7 @@ class TrainingLoop:
         waits = len(group) == 1 or len(self.mesh.local_devices) > 1
         advance = functools.partial(self._advance, waits=waits, takes_flat=True)
         try:
-            for i, (batch, epoch) in enumerate(group):
+            for i, (batch, epoch, is_copy) in enumerate(group):
                 if not programs.select(batch):
                     live.wait_on_cpus()  # the checks of a new program have collectives
                     with logger.clock_paused():
@@ -299,7 +326,7 @@ class TrainingLoop:
                 if self._local_steps is not None:
                     self._local_steps.count_call(batch)
                 if self._replay is not None:
-                    self._replay.add(batch, self._feed.position_before_last_call)
+                    self._replay.add(batch, is_copy, self._feed.position_before_last_call)
                 result = None
                 try:
                     result = self._call_hook(metrics, self._stop_signal)

@@ -26,7 +26,7 @@ from jdml.sharding.host_arrays import format_array_type, get_canonical_dtype
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.monitor.progress import log_if_slow
-from jdml.train.monitor.step_logger import StepTraffic
+from jdml.train.monitor.step_traffic import StepTraffic
 from jdml.train.running.flat_state import FlatState, FlatStep
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.settings import MonitorSettings

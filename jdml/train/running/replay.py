@@ -73,13 +73,17 @@ class ReplayLog:
         elif self._is_small and (self._is_closed or len(self._batches) >= CALLS_PER_COPY):
             self.restart(is_saved=False)
 
-    def add(self, batch: PyTree, position: Bookmark) -> None:
-        """Records the batch of the last call, and the data position before that batch."""
+    def add(self, batch: PyTree, is_copy: bool, position: Bookmark) -> None:
+        """Records the batch of the last call, and the data position before that batch.
+
+        ``is_copy`` is whether the batch shares no memory with the loader.
+        """
         if self._is_closed:
             return
         step = self._live.step
         # On CPUs, an array may share its memory with a buffer that the loader fills again.
-        self._batches.append(offload_to_host(batch) if platform(step.mesh) == "cpu" else batch)
+        may_change = not is_copy and platform(step.mesh) == "cpu"
+        self._batches.append(offload_to_host(batch) if may_change else batch)
         self._positions.append(position)
         self._bytes += tree_nbytes(batch)
         is_too_long = self._bytes > self._max_bytes or len(self._batches) > MAX_CALLS

@@ -14,7 +14,7 @@ import jax
 
 from jdml.aggregate.description import MethodDescription
 from jdml.train.monitor.metrics_log import MetricsLog
-from jdml.train.monitor.step_logger import StepTraffic
+from jdml.train.monitor.step_traffic import StepTraffic
 from jdml.train.step.make import TrainStep
 
 

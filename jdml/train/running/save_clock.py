@@ -27,7 +27,12 @@ FIRST_SAVE_MESSAGE = (
 
 
 class SaveClock:
-    """The timer for the next checkpoint. All processes must make the same calls."""
+    """The timer for the next checkpoint. All processes must make the same calls.
+
+    Attributes:
+      received_fraction: Process 0's :meth:`elapsed_fraction`, if another message has just brought
+        it to all processes. The next check then needs no all-gather.
+    """
 
     def __init__(self) -> None:
         self.num_due = 0  # the checkpoints that the clock has asked for
@@ -37,6 +42,11 @@ class SaveClock:
     def _start(self, seconds: float) -> None:
         self._start_time, self._seconds = monotonic(), seconds
         self._steps, self._next_check = 0, _MIN_CHECK_STEPS
+        self.received_fraction: float | None = None
+
+    def elapsed_fraction(self) -> float:
+        """Returns how much of the current interval has passed, by this process's clock."""
+        return (monotonic() - self._start_time) / self._seconds
 
     def is_due_after(self, num_steps: int, may_sync: Callable[[], bool] = lambda: True) -> bool:
         """Counts ``num_steps`` more steps, and returns whether a checkpoint is due.
@@ -44,11 +54,12 @@ class SaveClock:
         Checking the clock synchronizes the processes, so it is done only if ``may_sync()`` is true.
         """
         self._steps += num_steps
-        if self._steps < self._next_check or not may_sync():
+        checks_clock = self._steps >= self._next_check and may_sync()
+        elapsed_fraction, self.received_fraction = self.received_fraction, None
+        if not checks_clock:
             return False
-        elapsed_fraction = all_gather(
-            (monotonic() - self._start_time) / self._seconds, "a look at the clock"
-        )[0]
+        if elapsed_fraction is None:
+            elapsed_fraction = all_gather(self.elapsed_fraction(), "a look at the clock")[0]
         if elapsed_fraction >= 1:
             self.num_due += 1
             self._interval = min(2 * self._interval, MAX_SECONDS)

@@ -48,7 +48,7 @@ from jdml.train.step.layers.stacked import (
     StateStacker,
     get_unstacked_part,
 )
-from jdml.train.step.local_metrics import fetch_local_shards, mean_over_workers
+from jdml.train.step.local_metrics import LocalMetrics
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.method_results import find_result_paths, with_results
 from jdml.train.step.program import GradientReportingProgram, StepProgram
@@ -484,23 +484,16 @@ class TrainStep:
         if not calls:
             return []
         self.placer.check_used_batches()
-        if self.steps_per_call == 1 and not self.local_steps:
+        if self.local_steps:
+            means, sent = LocalMetrics(calls, self._program, self.steps_per_call).gather_means()
+            self.metrics_bytes += sent
+            return means
+        if self.steps_per_call == 1:
             # device_get starts all transfers at once, which only costs time on CPUs.
             on_host = list(calls) if platform(self.mesh) == "cpu" else jax.device_get(list(calls))
             return jax.tree.map(lambda x: np.array(x)[()], on_host)  # [()] unwraps 0-d arrays
-        # Join the calls along a leading step dim, average over workers if needed, and split by
-        # step.
-        join = np.stack if self.steps_per_call == 1 else np.concatenate
-        local = (
-            jax.tree.map(fetch_local_shards, calls) if self.local_steps else jax.device_get(calls)
-        )
-        steps = jax.tree.map(lambda *xs: join(xs), *local)
-        if self.local_steps:
-            unweighted = self._program.get_unweighted_metrics()
-            steps, sent = mean_over_workers(steps, unweighted, self.mesh, self.workers)
-            self.metrics_bytes += sent
-            if self._config.skip_not_finite:  # a step counts as skipped if any worker skipped it
-                steps["skipped"] = np.ceil(steps["skipped"])
+        # Join the calls along their leading step dim, and split by step.
+        steps = jax.tree.map(lambda *xs: np.concatenate(xs), *jax.device_get(calls))
         indices = range(len(calls) * self.steps_per_call)
         return [jax.tree.map(operator.itemgetter(i), steps) for i in indices]
 

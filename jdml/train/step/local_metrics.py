@@ -1,4 +1,4 @@
-"""Averages per-worker metrics on the host, using one all-gather for many steps.
+"""Averages per-worker metrics on the host, using one message for many steps.
 
 With ``local_steps=True``, workers (data-parallel replicas) do not communicate in every step, so
 each keeps its metrics. ``TrainStep.mean_metrics`` later calls this module to compute the same means
@@ -7,6 +7,7 @@ tokens, the means are weighted by it. A process that has a device of every worke
 directly and sends nothing.
 """
 
+import base64
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -16,13 +17,14 @@ import numpy as np
 import numpy.typing as npt
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jdml._typing import PyTree
 from jdml.runtime import sent_bytes
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.counts import split_count
-from jdml.sharding.divisibility import count_shards
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.train.step.consensus import spans_processes
+from jdml.train.step.loss.gradients import Metrics
+from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import WorkerAxis
 
 Array = npt.NDArray[Any]
@@ -38,63 +40,114 @@ def fetch_local_shards(x: jax.Array) -> Array:
     return full
 
 
-def mean_over_workers(
-    metrics: dict[str, Any], unweighted_flags: dict[str, PyTree], mesh: Mesh, workers: WorkerAxis
-) -> tuple[dict[str, Any], int]:
-    """Returns the mean metrics, ``[steps, ...]``, and the bytes that each device sent for them.
+class LocalMetrics:
+    """The per-worker metrics of consecutive calls, as far as this process holds them.
+
+    There are two ways to their means, with bitwise equal results. :meth:`gather_means` runs an
+    all-gather on the devices. Alternatively the caller sends the result of :meth:`encode` to all
+    processes, which pass the texts to :meth:`decode_means`.
 
     Args:
-      metrics: Results of :func:`fetch_local_shards`, ``[steps, workers, ...]``, with or without a
-        count.
-      unweighted_flags: A tree of flags for each metric that does not come from the loss, and is
-        therefore not weighted by the count. A leaf whose flag is False has no worker dim, and is
-        returned unchanged.
-      mesh: The step's mesh.
-      workers: Its worker axis or axes.
+      calls: What the step has returned, at least once.
+      program: The step's program.
+      steps_per_call: If above 1, each metric has a leading dim of this size.
     """
-    metrics, counts = split_count(metrics)
-    weighted = {name: x for name, x in metrics.items() if name not in unweighted_flags}
-    unweighted = {name: x for name, x in metrics.items() if name in unweighted_flags}
-    flags = {name: unweighted_flags[name] for name in unweighted}
-    with np.errstate(all="ignore"):  # a loss may be infinite
+
+    def __init__(self, calls: Sequence[Metrics], program: StepProgram, steps_per_call: int) -> None:
+        self._mesh, self._config = program.mesh, program.config
+        self._num_steps = len(calls) * steps_per_call
+        join = np.stack if steps_per_call == 1 else np.concatenate
+        steps = jax.tree.map(lambda *xs: join([fetch_local_shards(x) for x in xs]), *calls)
+        # All of these are [steps, workers, ...], except that a leaf whose flag is False has no
+        # worker dim. Metrics with flags do not come from the loss, so the count has no bearing.
+        metrics, counts = split_count(steps)
+        flags = program.get_unweighted_metrics()
+        weighted = {name: x for name, x in metrics.items() if name not in flags}
+        self._unweighted = {name: x for name, x in metrics.items() if name in flags}
         if counts is not None:  # as in multiply_by_weight, a count of 0 turns even NaN into 0
             # Transposing puts the step and worker dims last, where the counts broadcast.
             weights = counts.T
-            weighted = jax.tree.map(
-                lambda x: np.where(weights == 0, 0, _to_float(x).T * weights).T, weighted
-            )
-        per_worker = jax.tree.map(lambda x, flag: x if flag else None, unweighted, flags)
-        (weighted, total, per_worker), sent = _sum_over_workers(
-            (weighted, counts, per_worker), mesh, workers
+            with np.errstate(all="ignore"):  # a loss may be infinite
+                weighted = jax.tree.map(
+                    lambda x: np.where(weights == 0, 0, _to_float(x).T * weights).T, weighted
+                )
+        per_worker = jax.tree.map(
+            lambda x, flag: x if flag else None,
+            self._unweighted,
+            {name: flags[name] for name in self._unweighted},
         )
-        num_workers = np.float32(count_shards(workers, mesh))
+        leaves, self._structure = jax.tree.flatten((weighted, counts, per_worker))
+        self._terms = [_to_float(x) for x in leaves]  # to be summed over the workers
+
+    @functools.cached_property
+    def _rows(self) -> Array:
+        """All terms in one array, ``[workers, n]``."""
+        rows = [x.swapaxes(0, 1).reshape(x.shape[1], -1) for x in self._terms]
+        return np.concatenate(rows, axis=1)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of all workers' values, which is the same in every process."""
+        return self._rows.nbytes
+
+    def gather_means(self) -> tuple[list[dict[str, Any]], int]:
+        """Returns the means of each step, and the bytes that each device sent for them."""
+        mesh, workers = self._mesh, self._config.workers
+        if not spans_processes(mesh, workers):
+            with np.errstate(all="ignore"):
+                return self._divide([x.sum(axis=1) for x in self._terms]), 0
+        rows, sharding = self._rows, NamedSharding(mesh, PartitionSpec(workers))
+        program, sent = _compile_all_gather(rows.shape, rows.dtype, sharding)
+        sent_bytes.add(sent)
+        placed = jax.make_array_from_callback(rows.shape, sharding, rows.__getitem__)
+        return self._means_of(np.asarray(call_on_auto_axes(program, mesh, placed))), sent
+
+    def encode(self) -> str:
+        """Returns the values of the workers whose first device belongs to this process."""
+        own = self._rows[_find_senders(self._mesh, self._config.workers) == jax.process_index()]
+        return base64.b64encode(own.tobytes()).decode()
+
+    def decode_means(self, texts: Sequence[str]) -> tuple[list[dict[str, Any]], int]:
+        """Like :meth:`gather_means`, given the result of :meth:`encode` in every process."""
+        rows, senders = np.empty_like(self._rows), _find_senders(self._mesh, self._config.workers)
+        for rank, text in enumerate(texts):
+            values = np.frombuffer(base64.b64decode(text), rows.dtype)
+            rows[senders == rank] = values.reshape(-1, rows.shape[1])
+        return self._means_of(rows), rows[1:].nbytes  # as much as an all-gather sends
+
+    def _means_of(self, rows: Array) -> list[dict[str, Any]]:
+        """Returns the means of each step, given the complete ``_rows``."""
+        ends = np.cumsum([x[:, 0].size for x in self._terms])
+        with np.errstate(all="ignore"):
+            # `sum` would add in an order that depends on the number of steps.
+            parts = np.split(functools.reduce(np.add, rows), ends[:-1])
+            pairs = zip(parts, self._terms, strict=True)
+            return self._divide([part.reshape(x[:, 0].shape) for part, x in pairs])
+
+    def _divide(self, sums: list[Array]) -> list[dict[str, Any]]:
+        """Returns the means of each step, given each term's sum over the workers."""
+        weighted, total, per_worker = jax.tree.unflatten(self._structure, sums)
+        num_workers = np.float32(self._config.num_workers)
         total = num_workers if total is None else np.where(total == 0, np.float32(1), total)
-        weighted = jax.tree.map(lambda x: (x.T / total).T, weighted)
-    unweighted = jax.tree.map(
-        lambda x, sums: x if sums is None else sums / num_workers, unweighted, per_worker
-    )
-    return weighted | unweighted, sent
+        means = jax.tree.map(lambda x: (x.T / total).T, weighted) | jax.tree.map(
+            lambda x, sums: x if sums is None else sums / num_workers, self._unweighted, per_worker
+        )
+        if self._config.skip_not_finite:  # a step counts as skipped if any worker skipped it
+            means["skipped"] = np.ceil(means["skipped"])
+        leaves, structure = jax.tree.flatten(means)
+        return [structure.unflatten([x[i] for x in leaves]) for i in range(self._num_steps)]
 
 
 def _to_float(x: Array) -> Array:
     return x if x.dtype == np.float64 else x.astype(np.float32)
 
 
-def _sum_over_workers(tree: PyTree, mesh: Mesh, workers: WorkerAxis) -> tuple[PyTree, int]:
-    """Returns each leaf's sum over dim 1 (the workers), and the bytes that each device sent."""
-    leaves, treedef = jax.tree.flatten(jax.tree.map(_to_float, tree))
-    if not spans_processes(mesh, workers):
-        return jax.tree.unflatten(treedef, [x.sum(axis=1) for x in leaves]), 0
-    # Pack all leaves into one [workers, n] array, gather it, sum it on the host, and unpack it.
-    rows = [x.swapaxes(0, 1).reshape(x.shape[1], -1) for x in leaves]
-    joined, sharding = np.concatenate(rows, axis=1), NamedSharding(mesh, PartitionSpec(workers))
-    program, sent = _compile_all_gather(joined.shape, joined.dtype, sharding)
-    sent_bytes.add(sent)
-    placed = jax.make_array_from_callback(joined.shape, sharding, joined.__getitem__)
-    summed = np.asarray(call_on_auto_axes(program, mesh, placed)).sum(axis=0)
-    parts = np.split(summed, np.cumsum([row.shape[1] for row in rows])[:-1])
-    sums = [part.reshape(len(x), *x.shape[2:]) for part, x in zip(parts, leaves, strict=True)]
-    return jax.tree.unflatten(treedef, sums), sent
+@functools.cache
+def _find_senders(mesh: Mesh, workers: WorkerAxis) -> Array:
+    """Returns for each worker the rank of the process that has its first device."""
+    dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
+    grid = np.moveaxis(mesh.devices, dims, range(len(dims)))
+    return np.array([x.process_index for x in grid.reshape(count_shards(workers, mesh), -1)[:, 0]])
 
 
 @functools.cache
