@@ -36,8 +36,8 @@ DEFAULT_SECONDS = 1800.0
 STEP_LIMITS = 4
 """A training step, with the evaluation after it, may take this many times the limit."""
 
-REPORTS_PER_SECOND = 50
-"""Maximum number of reports by the thread of one process."""
+REPORTS_PER_SECOND = 5
+"""Maximum number of reports by the thread of one process. Each takes about 1 ms of a processor."""
 
 MOST_TIME = 0.005
 """Maximum fraction of a process's time that steps may spend waiting for reports to be sent."""
@@ -72,8 +72,7 @@ def set_status(what: str, *, step: bool = False, rare: bool = False) -> None:
 
     This call normally blocks until the coordinator has the report, because a process that is
     suspended during the operation could not report it later. If steps are so short that blocking
-    would take more than 0.5% of the time, a background thread reports some of them, within about 20
-    ms.
+    would take more than 0.5% of the time, a background thread reports some of them, within 0.2 s.
 
     Args:
       what: Description of the operation, for error messages.

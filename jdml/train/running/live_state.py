@@ -183,4 +183,6 @@ class LiveState:
         need, and processes may start their collectives in different orders.
         """
         if self.step.mesh.size > 1 and platform(self.step.mesh) == "cpu":
-            jax.block_until_ready(self._leaves)
+            # A flat state comes from one program, whose results all become ready together.
+            is_flat = isinstance(self._state, FlatState)
+            jax.block_until_ready(self._step_counter if is_flat else self._leaves)
