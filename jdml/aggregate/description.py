@@ -65,7 +65,8 @@ class MethodDescription:
       period: The number of steps between two exchanges; None if it varies.
       first_exchange: The step of the first exchange, counted from 1; by default ``period``.
       result: The state field that holds the trained model, with the pytree structure of the
-        parameters. By default the trained model is the mean of the workers' models.
+        parameters. By default the trained model is the mean of the workers' models. That also
+        holds for parameters that a later part of the chain projects or freezes.
       settings: The method's arguments, saved in checkpoints. Objects that JSON cannot represent are
         recorded by their ``repr`` or name.
       convert: ``(state, resume) -> state``. Adapts the restored state to a new number of workers or

@@ -57,7 +57,8 @@ def elastic_average(
     gradients are computed, while the elastic force acts on ``x_k``.
 
     The trained model, as ``Trainer.model`` or ``step.consensus`` gives it, is the center after the
-    last exchange. The workers' own models explore its surroundings.
+    last exchange. The workers' own models explore its surroundings. If a later part of the chain
+    projects or freezes a weight, the trained model has the workers' mean of that weight instead.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.

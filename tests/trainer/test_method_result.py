@@ -4,6 +4,7 @@ import jax
 import numpy as np
 import optax
 import pytest
+import scipy.optimize
 from flax import nnx
 from rich.console import Console
 
@@ -105,3 +106,61 @@ def test_a_resumed_run_names_another_penalty(tmp_path, capsys):
         jdml.Trainer(create, loss_fn, optimizer, BATCH).fit([BATCH], tmp_path, steps, plot=False)
     said = capsys.readouterr().out
     assert "prox from the penalty l1=0.4, l2=0 to the penalty l1=0.8, l2=0" in said
+
+
+def read_everywhere(trainer, run):
+    """The trained model from the Trainer, its checkpoint and its export."""
+    return trainer.model, *(jdml.load(create, x) for x in (run, trainer.export(run / "out")))
+
+
+@pytest.mark.slow
+def test_a_projection_after_admm_gives_the_constrained_solution(tmp_path):
+    admm = consensus_admm(optax.sgd(0.1), "data", every=PERIOD)
+    trainer = trainer_with(optax.chain(admm, optax.keep_params_nonnegative()))
+    trainer.fit([BATCH], tmp_path, 1000, plot=False)
+    exact, norm = scipy.optimize.nnls(np.c_[X, np.ones(len(X))], BATCH[1])
+    assert (exact == 0).any()
+    for model in read_everywhere(trainer, tmp_path):
+        assert kernel(model).min() == 0
+        np.testing.assert_allclose(kernel(model)[:, 0], exact[:-1], atol=1e-3)  # not yet converged
+    assert trainer.evaluate(BATCH)["loss"] == pytest.approx(norm**2 / 2 / len(X), rel=1e-4)
+
+
+FREEZE = optax.masked(optax.set_to_zero(), lambda tree: jax.tree.map(lambda x: x.ndim > 1, tree))
+FREEZING = {
+    "after": lambda: optax.chain(lasso(), FREEZE),
+    "before": lambda: optax.chain(
+        FREEZE, consensus_admm(optax.adam(0.1), "data", every=PERIOD, over_relaxation=1.7)
+    ),
+    "inside": lambda: consensus_admm(
+        optax.chain(FREEZE, optax.sgd(0.1, 0.5)), "data", every=PERIOD, prox=prox_l1(0.1)
+    ),
+    "after elastic averaging": lambda: optax.chain(
+        optax.sgd(0.1), elastic_average("data", PERIOD, 0.1), FREEZE
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", FREEZING)
+def test_frozen_weights_keep_their_bits(place, tmp_path):
+    # The mean of seven equal numbers is often rounded to another one.
+    options = {"mesh": {"data": 7}, "devices": jax.devices()[:7], "console": Console(quiet=True)}
+    batch, first = jax.tree.map(lambda x: x[:56], BATCH), create()
+    trainer = jdml.Trainer(create, loss_fn, FREEZING[place](), batch, **options)
+    trainer.fit([batch], tmp_path, 4 * PERIOD, plot=False)
+    for model in trainer.model, jdml.load(create, trainer.export(tmp_path / "out")):
+        np.testing.assert_array_equal(kernel(model), kernel(first))
+        assert model.bias[0] != first.bias[0]
+
+
+@pytest.mark.slow
+def test_a_mask_tree_spares_weights_from_the_penalty_and_is_compared_at_a_resume(tmp_path, capsys):
+    for steps, spared in ((4, "bias"), (8, "kernel")):
+        prox = prox_l1(1e3, {name: name != spared for name in ("kernel", "bias")})
+        optimizer = consensus_admm(optax.sgd(0.1), "data", 1.0, 2, prox)
+        trainer = jdml.Trainer(create, loss_fn, optimizer, BATCH)
+        trainer.fit([BATCH], tmp_path, steps, plot=False)
+        weights = nnx.to_pure_dict(nnx.state(trainer.model))
+        assert [name for name, x in weights.items() if x.any()] == [spared]
+    assert "on bias to the penalty l1=1000, l2=0 except on kernel" in capsys.readouterr().out

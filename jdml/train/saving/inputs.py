@@ -13,6 +13,7 @@ The checkpoint's metadata therefore has an optional entry ``inputs``:
 - ``settings``: the initial values of the hyperparameters and float scalars in the optimizer state;
 - ``per_worker``: the paths of the leaves that have a leading dim with one entry per worker;
 - ``results``: the paths of the subtrees in which distributed training methods store the model;
+- ``overridden``: the parameters, if any, that are not read from these subtrees;
 - ``rules``: for a Trainer's run, its behavior version; 1 if missing.
 """
 
@@ -52,6 +53,9 @@ class PreparedStep(Protocol):
 
     @property
     def methods(self) -> tuple[PlacedMethod, ...]: ...
+
+    @property
+    def overridden_results(self) -> frozenset[str]: ...
 
     @property
     def mesh(self) -> Mesh: ...
@@ -130,7 +134,7 @@ class ScriptInputs:
     def as_json(self) -> Json:
         """Returns the ``inputs`` entry of a checkpoint's metadata."""
         settings = {path: _to_floats(x) for path, x in self.settings.items()}
-        version = self.step.rules_version
+        version, overridden = self.step.rules_version, sorted(self.step.overridden_results)
         return {
             **({} if version is None else {"rules": version}),
             "frozen": self._frozen,
@@ -139,6 +143,7 @@ class ScriptInputs:
             "settings": settings,
             "per_worker": [path for path, flag in leaves_with_paths(self.step.per_worker) if flag],
             "results": result_trees(self.step.methods),
+            **({"overridden": overridden} if overridden else {}),
         }
 
     def describe_trainable_mismatch(self, metadata: Json) -> str | None:

@@ -12,6 +12,7 @@ training step calls ``WorkerChain.update``.
 import contextlib
 import dataclasses
 import functools
+import itertools
 import weakref
 from collections.abc import Hashable
 
@@ -28,6 +29,7 @@ from jdml.communicate.exchange import find_ignored, has_masks
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
 from jdml.communicate.wire import OneMessage
 from jdml.sharding.divisibility import count_shards, entry_to_axes
+from jdml.sharding.paths import leaves_with_paths
 from jdml.train.state import WorkerRegion, check_stable, find_per_worker_leaves, strip_weak_type
 from jdml.train.step.chain_order import warn_of_wrong_order
 from jdml.train.step.config import StepConfig
@@ -163,9 +165,14 @@ class WorkerChain:
             )
         return tuple(methods)
 
-    def check_order(self, caller: str, shapes: PyTree) -> None:
-        """Warns if a method is at the wrong position in the chain."""
+    def check_order(self, caller: str, shapes: PyTree) -> frozenset[str]:
+        """Warns if a method is at the wrong position in the chain.
+
+        Returns:
+          The paths of the parameters for which the chain overrides a method's result.
+        """
         num_workers = count_shards(self.region.axis, self.region.mesh)
+        is_overridden: list[bool] = []
 
         def on_worker(gradients: PyTree, params: PyTree) -> None:
             opt_state, loss, key = self.init_state(params), jnp.zeros(()), jax.random.key(0)
@@ -173,12 +180,14 @@ class WorkerChain:
             def chain(gradients: PyTree, params: PyTree) -> PyTree:
                 return self.update(gradients, params, opt_state, loss, key)[0]
 
-            warn_of_wrong_order(caller, chain, gradients, params, num_workers)
+            is_overridden.extend(warn_of_wrong_order(caller, chain, gradients, params, num_workers))
 
         # The check replaces the methods by markers that do not average, so it must be traced with
         # inputs that are equal on all workers.
         arguments = filter_trainable(unwrap_lookahead(shapes)), shapes
         self.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))
+        paths = (path for path, _ in leaves_with_paths({"params": shapes}))
+        return frozenset(itertools.compress(paths, is_overridden))
 
     def find_lockstep(self, shapes: PyTree, params_flags: PyTree) -> LockstepWorkers:
         """Finds the worker axes along which at least some parameters stay equal.
@@ -217,6 +226,7 @@ class TracedChain:
       params_flags, opt_flags: True for each leaf that differs between workers.
       lockstep: The worker axes along which parameters stay equal.
       methods: The methods in the chain that have a ``MethodDescription``.
+      overridden: The paths of the parameters for which the chain overrides a method's result.
     """
 
     chain: WorkerChain
@@ -227,6 +237,7 @@ class TracedChain:
     opt_flags: PyTree
     lockstep: LockstepWorkers
     methods: tuple[PlacedMethod, ...]
+    overridden: frozenset[str]
 
     def is_valid_for(self, shapes: PyTree, wire_specs: WireSpecs) -> bool:
         """Checks whether the chain was traced for these shapes and specs."""
@@ -263,10 +274,9 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         opt_state, params_flags, opt_flags = chain.find_per_worker_leaves(shapes)
     lockstep = chain.find_lockstep(shapes, params_flags)
     methods = chain.find_methods(shapes)
-    if methods:
-        chain.check_order(config.caller, shapes)
+    overridden = chain.check_order(config.caller, shapes) if methods else frozenset()
     return TracedChain(
-        chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods
+        chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods, overridden
     )
 
 

@@ -28,6 +28,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom
+from jdml.train.step.result_flow import ResultFlow, trace_results
 
 # The labels of jaxpr variables. Each string only documents what its label means.
 _GRADIENT = "computed from the gradients"
@@ -73,8 +74,13 @@ def warn_of_wrong_order(
     gradients: PyTree,
     params: PyTree,
     num_workers: int,
-) -> None:
-    """Warns of each method that ``chain(gradients, params)`` runs out of order."""
+) -> list[bool]:
+    """Warns of each method that ``chain(gradients, params) -> params`` runs out of order.
+
+    Returns:
+      For each leaf of the new parameters, whether the chain overrides a method's result for it; see
+      ``result_flow.py``. All are False if no method has a result.
+    """
     methods: list[MethodDescription] = []
 
     def mark(description: MethodDescription, updates: PyTree) -> PyTree:
@@ -98,8 +104,25 @@ def warn_of_wrong_order(
         )
         for index, method in enumerate(methods)
     )
-    for problem in dict.fromkeys(filter(None, problems)):
+
+    def find_marked(equation: JaxprEqn) -> MethodDescription | None:
+        return None if (index := _get_marker(equation)) is None else methods[index]
+
+    results = ResultFlow([False] * len(jaxpr.out_avals), [])
+    if any(method.result for method in methods):
+        results = trace_results(jaxpr, len(jax.tree.leaves(gradients)), find_marked)
+    # A wrong order is the more basic mistake, and may be what overrides the result.
+    for problem in dict.fromkeys(filter(None, problems)) or results.warnings:
         warn_once_per_job(f"{caller}: {problem}")
+    return results.overridden
+
+
+def _get_marker(equation: JaxprEqn) -> int | None:
+    """Returns the index of the method for which the equation is a marker, or None."""
+    # "name" is the primitive of `checkpoint_name`.
+    if get_primitive_name(equation) == "name" and equation.params["name"].startswith(_MARKER):
+        return int(equation.params["name"].removeprefix(_MARKER))
+    return None
 
 
 def _describe_order_error(
@@ -166,11 +189,8 @@ class _GradientFlow:
         primitive, including one label for each method that they have already passed.
         """
         name, labels = get_primitive_name(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
-        # "name" is the primitive of `checkpoint_name`, which marks the methods.
-        if name == "name" and equation.params["name"].startswith(_MARKER):
-            return self._label_method_outputs(
-                int(equation.params["name"].removeprefix(_MARKER)), labels
-            )
+        if (method := _get_marker(equation)) is not None:
+            return self._label_method_outputs(method, labels)
         # Ignore finiteness checks, as in loss scaling: they do not affect steps with finite values.
         if name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
             return NO_LABELS

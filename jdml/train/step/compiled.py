@@ -252,7 +252,14 @@ class TrainStep:
         """
         if not any(x.description.result for x in self.methods):
             return {}
-        return find_result_paths(self.methods, dict(leaves_with_paths(self.per_worker)))
+        paths = dict(leaves_with_paths(self.per_worker)).keys() - self.overridden_results
+        return find_result_paths(self.methods, paths)
+
+    @property
+    def overridden_results(self) -> frozenset[str]:
+        """The parameters that :attr:`results` omits because the chain projects or freezes them."""
+        self._check_prepared("overridden_results")
+        return self._program.layout.traced.overridden
 
     @property
     def program(self) -> StepProgram:
@@ -462,8 +469,8 @@ class TrainStep:
         """Returns the trained model as ``(params, model_state)``, without worker dims.
 
         If the method stores a trained model, such as the consensus of ADMM or the center of elastic
-        averaging, its value after the last round is used. All other leaves are averaged over the
-        workers.
+        averaging, its value after the last round is used, unless the rest of the chain projects or
+        freezes that weight. All other leaves are averaged over the workers.
         """
 
         def trained(state: TrainState) -> tuple[PyTree, PyTree]:
@@ -471,7 +478,8 @@ class TrainStep:
             per_worker = self.per_worker._replace(params=flags)
             if any(jax.tree.leaves((flags, per_worker.model_state))):  # a mean over the workers
                 self.placer.check_used_batches()
-            return average_workers(self._config.region, per_worker, state._replace(params=params))
+            state = state._replace(params=params)
+            return average_workers(self._config.region, per_worker, state, self.overridden_results)
 
         return self.for_caller(self._on_auto_axes(trained, state))
 

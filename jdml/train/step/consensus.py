@@ -7,6 +7,7 @@ rounds, so workers in different processes first compare checksums.
 """
 
 import functools
+from collections.abc import Container
 
 import jax
 import jax.numpy as jnp
@@ -17,14 +18,20 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.train.state import TrainState, WorkerRegion
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.validate import WorkerAxis
 
 
-def average_workers(region: WorkerRegion, per_worker: TrainState, state: TrainState) -> PyTree:
-    """Returns ``(params, model_state)``, averaged over dim 0 wherever ``per_worker`` is True."""
+def average_workers(
+    region: WorkerRegion, per_worker: TrainState, state: TrainState, exact: Container[str] = ()
+) -> PyTree:
+    """Returns ``(params, model_state)``, averaged over dim 0 wherever ``per_worker`` is True.
+
+    The parameters at the paths ``exact`` are averaged by :func:`mean_keeping_equal_values`.
+    """
     mesh, workers = region
     flags = jax.tree.leaves((per_worker.params, per_worker.model_state))
     leaves, treedef = jax.tree.flatten((state.params, state.model_state))
@@ -36,7 +43,9 @@ def average_workers(region: WorkerRegion, per_worker: TrainState, state: TrainSt
             functools.partial(find_equal_leaves, mesh, workers), mesh, stacked
         )
     if rest := {i: x for i, x in stacked.items() if i not in averaged}:
-        averaged |= call_and_count_bytes(_average_leaves, mesh, rest)
+        paths = (path for path, _ in leaves_with_paths({"params": state.params}))
+        indices = frozenset(i for i, path in enumerate(paths) if path in exact)
+        averaged |= call_and_count_bytes(_average_leaves, mesh, rest, indices)
     means = [averaged.get(i, x) for i, x in enumerate(leaves)]
     params, model_state = jax.tree.unflatten(treedef, means)
     return params, with_step_number(model_state, state.step)
@@ -47,6 +56,16 @@ def mean_over_dim_0(x: jax.Array) -> jax.Array:
     if jnp.issubdtype(x.dtype, jnp.floating):
         return jnp.mean(x, axis=0, dtype=jnp.promote_types(x.dtype, jnp.float32)).astype(x.dtype)
     return x[0]
+
+
+def mean_keeping_equal_values(x: jax.Array) -> jax.Array:
+    """Averages over the worker dim, without rounding a value that all workers share.
+
+    A frozen weight thus keeps its bits. It takes more collectives than :func:`mean_over_dim_0`.
+    """
+    if not jnp.issubdtype(x.dtype, jnp.floating):
+        return x[0]
+    return jnp.where((x == x[0]).all(axis=0), x[0], mean_over_dim_0(x))
 
 
 def find_equal_leaves(
@@ -65,9 +84,12 @@ def find_equal_leaves(
     return _take_local_copies(chosen, mesh, workers) if chosen else {}
 
 
-@jax.jit
-def _average_leaves(tree: PyTree) -> PyTree:
-    return jax.tree.map(mean_over_dim_0, tree)
+@functools.partial(jax.jit, static_argnums=1)
+def _average_leaves(stacked: dict[int, jax.Array], exact: frozenset[int]) -> dict[int, jax.Array]:
+    return {
+        i: mean_keeping_equal_values(x) if i in exact else mean_over_dim_0(x)
+        for i, x in stacked.items()
+    }
 
 
 @functools.partial(jax.jit, static_argnums=(1, 2))

@@ -31,9 +31,9 @@ def find_result_paths(methods: Iterable[PlacedMethod], paths: Collection[str]) -
 
 def find_saved_result_paths(record: Json) -> dict[str, str]:
     """Returns the map of :func:`find_result_paths` for a checkpoint, given its JSON metadata."""
-    paths = record["leaves"]
-    if (recorded := record.get("inputs", {}).get("results")) is not None:
-        return _match_param_paths(recorded, paths)
+    paths, inputs = record["leaves"], record.get("inputs", {})
+    if (recorded := inputs.get("results")) is not None:
+        return _match_param_paths(recorded, set(paths).difference(inputs.get("overridden", ())))
     # Checkpoints of jdml 0.5 and earlier do not record their results. Only ADMM and elastic
     # averaging had one, and each is recognized by a sibling field in its state.
     result_by_sibling = {"metrics/admm_rho": "z", "steps": "center"}
@@ -48,7 +48,7 @@ def find_saved_result_paths(record: Json) -> dict[str, str]:
 
 def _match_param_paths(trees: Iterable[str], paths: Collection[str]) -> dict[str, str]:
     """Maps ``params/x`` to ``tree/x`` for each path prefix in ``trees``, where both paths exist."""
-    param_paths = [path for path in paths if path.split("/")[0] == "params"]
+    param_paths = sorted(path for path in paths if path.split("/")[0] == "params")
     pairs = ((path, tree + path.removeprefix("params")) for tree in trees for path in param_paths)
     return {path: result for path, result in pairs if result in paths}
 
