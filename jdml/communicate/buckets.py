@@ -22,36 +22,39 @@ BUCKET_ELEMENTS = 1 << 20
 
 
 def map_in_buckets(
-    exchange: Callable[..., tuple[jax.Array, ...]],
-    trees: Sequence[Sequence[jax.Array]],
+    exchange: Callable[[int, jax.Array], tuple[jax.Array, ...]],
+    leaves: Sequence[jax.Array],
     codec: Codec,
     bucket_elements: int = BUCKET_ELEMENTS,
+    num_results: int = 1,
 ) -> tuple[list[jax.Array], ...]:
     """Joins leaves into 1-D f32 vectors, and applies a function to each vector.
 
     Args:
-      exchange: A function of the bucket's index and of one f32 vector per entry of ``trees``. It
-        returns vectors of the same length.
-      trees: Lists of leaves; the shapes are the same in all lists.
+      exchange: A function of the bucket's index and of its f32 vector. It returns vectors of the
+        same length.
+      leaves: Float arrays of any shape.
       codec: Each leaf is padded to a length that the codec supports, usually whole blocks, so that
         no block contains elements of two leaves.
       bucket_elements: Largest length of a bucket with more than one leaf.
+      num_results: Number of vectors that ``exchange`` returns.
 
     Returns:
       One list of f32 leaves for each vector that ``exchange`` returns. Empty leaves stay empty.
     """
     # With a width, matrices are flattened in the memory order of TPUs if possible; see _flat.
     width = tile_width(codec) if platform() == "tpu" else None
-    outputs = [[jnp.zeros(x.shape, jnp.float32) for x in leaves] for leaves in trees]
-    for number, members in enumerate(_leaf_buckets(trees, codec, bucket_elements)):
-        vectors = [_join([leaves[i] for i in members], codec, width) for leaves in trees]
-        results = exchange(number, *vectors)
+    outputs = [[jnp.zeros(x.shape, jnp.float32) for x in leaves] for _ in range(num_results)]
+    # Only leaves that vary over the same mesh axes are joined. Otherwise JAX's types would no
+    # longer show that a replicated leaf is replicated.
+    kinds, lengths = list(map(varying_axes, leaves)), [codec.padded_length(x.size) for x in leaves]
+    for number, members in enumerate(group_into_buckets(kinds, lengths, bucket_elements)):
+        results = exchange(number, _join([leaves[i] for i in members], codec, width))
         for out, vector in zip(outputs, results, strict=True):
             start = 0
             for i in members:
-                leaf = trees[0][i]
-                out[i] = _unflatten(vector[start:], leaf.shape, width)
-                start += codec.padded_length(_length(leaf.shape, width))
+                out[i] = _unflatten(vector[start:], leaves[i].shape, width)
+                start += codec.padded_length(_length(leaves[i].shape, width))
     return tuple(outputs)
 
 
@@ -72,22 +75,6 @@ def group_into_buckets(
         members.append(i)
         open_groups[kind] = (members, filled + length)
     return groups
-
-
-def _leaf_buckets(
-    trees: Sequence[Sequence[jax.Array]], codec: Codec, bucket_elements: int
-) -> list[list[int]]:
-    """Groups leaf indices into buckets of leaves that vary over the same mesh axes.
-
-    If a replicated leaf were joined to a varying one, JAX's types would no longer show that it is
-    replicated.
-    """
-    kinds = [
-        frozenset[str]().union(*map(varying_axes, leaves)) for leaves in zip(*trees, strict=True)
-    ]
-    return group_into_buckets(
-        kinds, [codec.padded_length(leaf.size) for leaf in trees[0]], bucket_elements
-    )
 
 
 def _join(leaves: Sequence[jax.Array], codec: Codec, width: int | None) -> jax.Array:

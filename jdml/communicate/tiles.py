@@ -16,7 +16,7 @@ from typing import Any
 import jax
 
 from jdml.communicate.codecs.base import Codec, Payload
-from jdml.sharding.platforms import platform
+from jdml.sharding.platforms import platform, stored_on_cpu
 
 LANES = 128
 """Number of elements in a row of a tile."""
@@ -106,11 +106,14 @@ def in_tiles(exchange: Exchange) -> Exchange:
             # The codec can send short blocks, and the matrix does not split into whole blocks per
             # worker. Padding it would enlarge the payload, so the vector is sent as it is.
             return exchange(vector, axis, codec, key, feedback)
+        # The residual can then overwrite the values, because both have the same shape.
+        matrix = stored_on_cpu(matrix) if feedback else matrix
         out = exchange(matrix, axis, InTiles(codec, width, multiple), key, feedback)
-        if platform() == "tpu":
+        if platform() != "gpu":
             # Without the barrier, XLA would reshape every operand of the last decoding step to the
-            # shape of the leaf. There is one barrier per array: with a common one, jax 0.10 would
-            # mark the mean as varying over the workers, like the error.
+            # shape of the leaf. A CPU would also decode again in each kernel of the optimizer.
+            # There is one barrier per array: with a common one, jax 0.10 would mark the mean as
+            # varying over the workers, like the error.
             out = jax.tree.map(jax.lax.optimization_barrier, out)
         mean, error = out
         return mean.reshape(-1), None if error is None else error.reshape(-1)

@@ -155,18 +155,28 @@ def gather_rows(rows: jax.Array, axis: Axis) -> jax.Array:
         to = "invarying" if varies(rows, axis) else "varying"
         return jax.lax.all_gather(rows, axis, tiled=True, to=to)
 
-    # Gloo's all-gather is a ring, so workers send to each other only if there are exactly two.
-    if jax.lax.axis_size(axis) != 2 or not worth_duplex(rows):
+    if not gathers_by_swap(rows, axis):
         return by_jax(rows)
 
     @jax.custom_jvp
     def by_swap(own: jax.Array) -> jax.Array:
-        other, first = swap(own, axis), jax.lax.axis_index(axis) == 0
-        both = jnp.concatenate([jnp.where(first, own, other), jnp.where(first, other, own)])
-        return claim_equal(both, axis)
+        return in_worker_order(own, swap(own, axis), axis)
 
     by_swap.defjvp(lambda primals, tangents: (by_swap(*primals), by_jax(*tangents)))
     return by_swap(rows)
+
+
+def gathers_by_swap(rows: jax.Array, axis: Axis) -> bool:
+    """Whether an all-gather of these rows should be a :func:`swap`."""
+    # Gloo's all-gather is a ring, so workers send to each other only if there are exactly two.
+    return jax.lax.axis_size(axis) == 2 and worth_duplex(rows)
+
+
+def in_worker_order(own: jax.Array, other: jax.Array, axis: Axis) -> jax.Array:
+    """Concatenates the rows of two workers after a :func:`swap`, as an all-gather would."""
+    first = jax.lax.axis_index(axis) == 0
+    both = jnp.concatenate([jnp.where(first, own, other), jnp.where(first, other, own)])
+    return claim_equal(both, axis)
 
 
 def _before_own(rows: jax.Array, axis: Axis) -> jax.Array:

@@ -54,6 +54,15 @@ def row_major_on_gpus(x: jax.Array) -> jax.Array:
     return with_layout_constraint(x, Layout(tuple(range(x.ndim)))) if platform() == "gpu" else x
 
 
+def stored_on_cpu(x: jax.Array) -> jax.Array:
+    """Makes a CPU program store ``x`` in its present shape; a no-op on other platforms.
+
+    XLA's CPU kernels have a single result, so a fused value is computed again for each of its uses.
+    A kernel that ends in a reshape also cannot overwrite its operand.
+    """
+    return jax.lax.optimization_barrier(x) if platform() == "cpu" else x
+
+
 def on_gpus(function: Callable[..., Any], *args: Any, elsewhere: Callable[..., Any]) -> Any:
     """Calls ``function(*args)`` in a GPU program, and ``elsewhere(*args)`` on other platforms.
 

@@ -97,7 +97,7 @@ def test_on_tpu_blocks_are_taken_in_the_order_in_which_tiles_hold_them(shape, ro
 
     # The padding of the first leaf must not be confused with the start of the next one.
     behind = -np.ones(256, np.float32)
-    run = jax.jit(lambda *leaves: (map_in_buckets(exchange, [[*leaves]], int8()), seen[0]))
+    run = jax.jit(lambda *leaves: (map_in_buckets(exchange, leaves, int8()), seen[0]))
     ((back, back_behind),), sent = jax.device_get(run(leaf, behind))
     np.testing.assert_array_equal(back, leaf)
     np.testing.assert_array_equal(back_behind, behind)

@@ -27,6 +27,7 @@ from jdml.communicate.codecs.lifting import Lift, lift, lift_for, lift_one, lowe
 from jdml.communicate.codecs.packing import cut, join_planes, split_planes
 from jdml.communicate.codecs.reductions import bits_of, largest, total
 from jdml.communicate.kernels import blocks as kernel
+from jdml.sharding.platforms import platform
 
 Grid = Any
 """Parameters that map between codes and values: a pytree of f32 arrays, one number per block."""
@@ -131,7 +132,8 @@ class BlockCodes(Codec):
 
     def _sum(self, payload: dict[str, jax.Array], length: int) -> jax.Array:
         num_rows = payload["codes"].shape[0]
-        if num_rows > 32:
+        # A GPU fuses the sum with the decoding in any case, and one decoder is less to compile.
+        if num_rows > 32 or platform() == "gpu":
             return sum_rows(self.decode_rows(payload, length))
         # Rows are sliced before decoding (see the class docstring), and summed run by run.
         rows = [jax.tree.map(lambda x, k=k: x[k : k + 1], payload) for k in range(num_rows)]

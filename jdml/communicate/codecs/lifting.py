@@ -7,7 +7,8 @@ numbers from their integer bits. :func:`lower` divides by it and writes them as 
 is 1 for blocks of ordinary size. After scaling, the largest element of a block lies between 2^-80
 and 2^80, or is zero.
 
-The results do not depend on whether a device flushes subnormal numbers to zero.
+GPUs compute with subnormal numbers, so a plain multiplication gives the same results there. That
+makes the kernels much shorter, and faster to compile.
 """
 
 from typing import NamedTuple
@@ -16,6 +17,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.communicate.codecs.reductions import SIGN, bits_of, float_of, magnitude
+from jdml.sharding.platforms import platform
 
 _SMALLEST_NORMAL = 1 << 23  # bits of 2^-126; integers below it are multiples of 2^-149
 _TINY = 47 << 23  # bits of 2^-80
@@ -24,7 +26,7 @@ _INFINITE = 255 << 23
 
 
 class Lift(NamedTuple):
-    """The scaling of blocks: four f32 numbers for each block.
+    """The scaling of blocks: f32 numbers for each block. On GPUs, the last two are None.
 
     Attributes:
       factor: The power of two by which a block is multiplied: 2^100, 1 or 2^-100.
@@ -35,14 +37,21 @@ class Lift(NamedTuple):
 
     factor: jax.Array
     inverse: jax.Array
-    unit: jax.Array
-    limit: jax.Array
+    unit: jax.Array | None = None
+    limit: jax.Array | None = None
 
 
 def lift_for(largest: jax.Array) -> Lift:
     """The scaling for blocks with this absolute maximum."""
     bits = magnitude(largest)
     small, huge = bits < _TINY, (bits >= _HUGE) & (bits < _INFINITE)
+
+    if platform() == "gpu":
+        up, down = jnp.float32(2.0**100), jnp.float32(2.0**-100)
+        return Lift(
+            jnp.where(small, up, jnp.where(huge, down, 1)),
+            jnp.where(small, down, jnp.where(huge, up, 1)),
+        )
 
     def one_over(if_small: float, if_huge: float, otherwise: float) -> jax.Array:
         value = jnp.where(huge, jnp.float32(if_huge), jnp.float32(otherwise))
@@ -62,17 +71,23 @@ def lift_for(largest: jax.Array) -> Lift:
 
 def lift(x: jax.Array, by: Lift) -> jax.Array:
     """``x * factor``; exact down to 2^-40 of the block's largest element, smaller ones may be 0."""
+    if by.unit is None:
+        return x * by.factor
     return jnp.where(_is_subnormal(x), _count(x) * by.unit, x * by.factor)
 
 
 def lift_one(x: jax.Array, by: Lift) -> jax.Array:
     """:func:`lift` for one number per block, computed as a quotient (see :func:`lift_for`)."""
+    if by.unit is None:
+        return x * by.factor
     subnormal = _is_subnormal(x)
     return jnp.where(subnormal, _count(x), x) / jnp.where(subnormal, 1 / by.unit, by.inverse)
 
 
 def lower(y: jax.Array, by: Lift) -> jax.Array:
     """``y / factor``; subnormal results are rounded to the nearest multiple of 2^-149."""
+    if by.limit is None:
+        return y * by.inverse
     size = jnp.abs(y)
     # Only blocks with the factor 2^100 use the subnormal result, and for them size * 2^49 is that
     # result in units of 2^-149. Adding 2^23, whose last bit has the value 1, rounds it to an

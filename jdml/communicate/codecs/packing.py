@@ -16,6 +16,7 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Payload
+from jdml.sharding.platforms import stored_on_cpu
 
 _LONG = 1 << 16
 _LANES = 128
@@ -86,7 +87,10 @@ def _planes(x: jax.Array) -> list[jax.Array]:
 
 
 def _joined(arrays: list[jax.Array]) -> jax.Array:
-    return arrays[0] if len(arrays) == 1 else jnp.concatenate(arrays, axis=1)
+    if len(arrays) == 1:
+        return arrays[0]
+    # On a CPU, a concatenation is a bulk copy only if it is not fused with its operands.
+    return jnp.concatenate(list(map(stored_on_cpu, arrays)), axis=1)
 
 
 def _read(buffer: jax.Array, start: int, size: int, like: jax.Array) -> tuple[jax.Array, int]:

@@ -80,7 +80,7 @@ def _reduce(
     reduce: Callable[..., jax.Array],
     x: jax.Array,
 ) -> jax.Array:
-    if platform() == "tpu":  # a TPU reduces whole tiles, and would copy the data to add halves
+    if platform() != "cpu":  # a TPU would copy the data to add halves, and a GPU gains nothing
         return reduce(x, axis=-1)
     length = x.shape[-1]
     if length > 256 and length % 256 == 0:

@@ -1,8 +1,10 @@
 """All-reduce: the mean over all workers, exact or compressed, for use inside any ``shard_map``."""
 
+import dataclasses
 import functools
 from collections.abc import Mapping
 from types import MappingProxyType
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -10,14 +12,17 @@ import jax.numpy as jnp
 from jdml._typing import PyTree
 from jdml.communicate import transport
 from jdml.communicate.buckets import BUCKET_ELEMENTS, joined_mean, map_in_buckets
-from jdml.communicate.codecs.base import Payload, Reducer, sum_rows
+from jdml.communicate.codecs.base import Codec, Payload, Reducer, sum_rows
+from jdml.communicate.codecs.block_codes import BlockCodes
 from jdml.communicate.collectives.checks import check_call, check_codec, check_names
 from jdml.communicate.collectives.payloads import Axis as Axis
-from jdml.communicate.collectives.payloads import Uncompressed, gather
+from jdml.communicate.collectives.payloads import Uncompressed, gather, key_of
 from jdml.communicate.collectives.topologies import gather_sum, hierarchical, ring, tree, two_phase
 from jdml.communicate.compression import Compression, default_topology, split_feedback
+from jdml.communicate.error_feedback import ErrorFeedback
 from jdml.communicate.summed_gradients import warn_if_summed
 from jdml.communicate.tiles import Exchange, in_tiles
+from jdml.sharding.platforms import platform, stored_on_cpu
 
 TOPOLOGIES: Mapping[str, Exchange] = MappingProxyType(
     {
@@ -154,12 +159,12 @@ def mean_carrying(
     base_codec, feedback = split_feedback(codec)
     leaves, treedef = jax.tree.flatten(x)
     residuals = jax.tree.leaves(residual)
+    values = [a.astype(jnp.float32) for a in leaves]
+    if feedback:
+        # Stored in the leaf's shape, the sum overwrites one of its terms.
+        values = [stored_on_cpu(a + e) for a, e in zip(values, residuals, strict=True)]
     carried: list[jax.Array] = []  # receives the mean of ``exact``, if that is sent
     if num_workers == 1 or (base_codec is None and topology == "two_phase"):
-        # The exact mean has no compression error, but an old residual must still be added.
-        values = [a.astype(jnp.float32) for a in leaves]
-        if feedback:
-            values = [a + e for a, e in zip(values, residuals, strict=True)]
         join_threshold = (
             bucket_elements if bucket_elements and transport.between_processes() else SMALL
         )
@@ -168,31 +173,65 @@ def mean_carrying(
         errors = [jnp.zeros_like(e) for e in residuals]
     else:
         encoder = base_codec or Uncompressed()
+        algorithm = _BucketAllReduce(
+            axis, encoder, feedback, topology, (platform(), transport.between_processes())
+        )
         # Without a codec, the payload would have to be packed into bytes just to append ``exact``.
-        sends_exact = exact is not None and base_codec is not None and topology in _END_IN_A_GATHER
+        sends_exact = base_codec is not None and topology in _END_IN_A_GATHER
 
-        def gather_with_exact(payload: Payload, axis: Axis) -> Payload:
-            assert exact is not None
-            payload, rows = gather((payload, exact[None]), axis)
-            carried.append(sum_rows(rows) / num_workers)
-            return payload
-
-        def exchange(number: int, *vectors: jax.Array) -> tuple[jax.Array, ...]:
-            """Averages bucket ``number``, given its values and, with feedback, its residual."""
-            bucket_key = None if key is None else jax.random.fold_in(key, number)
-            vector = vectors[0] + vectors[1] if feedback else vectors[0]
-            reduce = TOPOLOGIES[topology]
-            if sends_exact and number == 0:
-                reduce = functools.partial(reduce, gather=gather_with_exact)
-            mean, error = in_tiles(reduce)(vector, axis, encoder, bucket_key, feedback)
+        def exchange(number: int, vector: jax.Array) -> tuple[jax.Array, ...]:
+            """Returns the mean of bucket ``number`` and, with feedback, its new residual."""
+            extra = exact if sends_exact and number == 0 else None
+            mean, error, extra_means = algorithm(vector, key_of(key, number), extra)
+            carried.extend(extra_means)
             return (mean,) if error is None else (mean, error)
 
-        trees = [leaves, residuals] if feedback else [leaves]
-        results = map_in_buckets(exchange, trees, encoder, bucket_elements or BUCKET_ELEMENTS)
+        limit = bucket_elements or BUCKET_ELEMENTS
+        results = map_in_buckets(exchange, values, encoder, limit, 2 if feedback else 1)
         means, errors = results[0], results[-1]
     means = [m.astype(leaf.dtype) for m, leaf in zip(means, leaves, strict=True)]
     new_residual = jax.tree.unflatten(treedef, errors) if feedback else ()
     return jax.tree.unflatten(treedef, means), new_residual, next(iter(carried), None)
+
+
+@dataclasses.dataclass(frozen=True)
+class _BucketAllReduce:
+    """The all-reduce of one bucket, with everything besides the arrays that its trace depends on.
+
+    Attributes:
+      target: The platform, and whether the devices belong to several CPU processes.
+    """
+
+    axis: Axis
+    codec: Codec
+    feedback: ErrorFeedback | None
+    topology: str
+    target: tuple[str, bool]
+
+    def __call__(self, vector: jax.Array, key: jax.Array | None, exact: jax.Array | None) -> Any:
+        """Returns the mean, the residual or None, and a list with the mean of ``exact``, if any."""
+        # A Trainer traces its optimizer several times, and many buckets have equal lengths. Only
+        # jdml's own quantizers are sure to be hashable and free of side effects.
+        run = _run_cached if isinstance(self.codec, BlockCodes) else _BucketAllReduce.run
+        return run(self, vector, key, exact)
+
+    def run(self, vector: jax.Array, key: jax.Array | None, exact: jax.Array | None) -> Any:
+        exact_means: list[jax.Array] = []
+
+        def gather_with_exact(payload: Payload, axis: Axis) -> Payload:
+            assert exact is not None
+            payload, rows = gather((payload, exact[None]), axis)
+            exact_means.append(sum_rows(rows) / len(rows))
+            return payload
+
+        reduce = TOPOLOGIES[self.topology]
+        if exact is not None:
+            reduce = functools.partial(reduce, gather=gather_with_exact)
+        mean, error = in_tiles(reduce)(vector, self.axis, self.codec, key, self.feedback)
+        return mean, error, exact_means
+
+
+_run_cached = jax.jit(_BucketAllReduce.run, static_argnums=0, inline=True)
 
 
 def check_exchange(name: str, axis: Axis, codec: Compression, topology: str | None) -> None:

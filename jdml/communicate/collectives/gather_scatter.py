@@ -27,6 +27,7 @@ from jdml.communicate.collectives.payloads import (
     key_of,
     mask_rows,
     scatter,
+    store_for,
     sum_scattered,
 )
 from jdml.communicate.collectives.rows import exchange_rows
@@ -203,7 +204,7 @@ class Sent(NamedTuple):
 
 
 def scatter_sum(
-    rows: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None
+    rows: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None, keeps_error: bool = True
 ) -> tuple[jax.Array, Sent]:
     """Reduce-scatters with compression: worker k gets the sum of all workers' row k.
 
@@ -214,6 +215,7 @@ def scatter_sum(
       axis: The worker axis or axes.
       codec: The codec; it encodes each row independently.
       key: Random key, the same on every worker; each worker derives its own from it.
+      keeps_error: Whether the caller uses the compression error.
 
     Returns:
       ``(sum [length], the rows that were sent)``. The exact sum of worker k is its result plus the
@@ -227,12 +229,12 @@ def scatter_sum(
     if len(rows) > 1 and not codec.needs_key and worth_duplex(rows, len(rows)):
         return _row_by_row(rows, axis, codec, own)
     # The worker's own row is replaced by zeros, which decode to zeros, so that all payloads can be
-    # summed. The barriers keep XLA from fusing an array into each of its users, which would compute
-    # it several times.
-    others, mine = jax.lax.optimization_barrier(
+    # summed.
+    store = store_for(codec, keeps_error)
+    others, mine = store(
         (jnp.where(own, 0, rows), jax.lax.dynamic_index_in_dim(rows, me, keepdims=False))
     )
-    payload = jax.lax.optimization_barrier(codec.encode_rows(others, key_of(key, me)))
+    payload = store(codec.encode_rows(others, key_of(key, me)))
     total = codec.decode_sum(scatter(payload, axis), rows.shape[1]) + mine
     return total, Sent(others, payload)
 

@@ -7,6 +7,7 @@ message. Its arrays are packed into one buffer, so that a single collective send
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -17,8 +18,19 @@ from jdml.communicate.codecs.packing import pack, unpack
 from jdml.communicate.codecs.plain import Identity
 from jdml.communicate.tiles import LANES, InTiles
 from jdml.communicate.transport import Axis as Axis
-from jdml.communicate.transport import gather_rows, permute, scatter_rows, worth_duplex
+from jdml.communicate.transport import (
+    gather_rows,
+    gathers_by_swap,
+    in_worker_order,
+    permute,
+    scatter_rows,
+    swap,
+    worth_duplex,
+)
+from jdml.communicate.wire import mark_varying
 from jdml.sharding.platforms import platform
+
+T = TypeVar("T")
 
 TILE = 8 * LANES
 """Number of elements in an f32 tile of a TPU."""
@@ -40,7 +52,16 @@ def scatter(payload: Payload, axis: Axis) -> Payload:
 
 def gather(payload: Payload, axis: Axis) -> Payload:
     """All-gathers the workers' rows; the result is replicated in JAX's types."""
-    return carried(payload, lambda x: gather_rows(x, axis))
+    if not _needs_packing(payload):
+        return jax.tree.map(lambda x: gather_rows(x, axis), payload)
+    packed = mark_varying(pack(payload), axis)
+    if not gathers_by_swap(packed, axis):
+        return unpack(gather_rows(packed, axis), payload)
+    # Each array is concatenated after unpacking. XLA then cancels the concatenation against the
+    # slices of a decoder that reads row by row, and both messages are decoded where they are.
+    packed = jax.lax.optimization_barrier(packed)
+    own, other = unpack(packed, payload), unpack(swap(packed, axis), payload)
+    return jax.tree.map(lambda a, b: in_worker_order(a, b, axis), own, other)
 
 
 def send(payload: Payload, axis: Axis, pairs: Sequence[tuple[int, int]]) -> Payload:
@@ -53,11 +74,15 @@ def carried(payload: Payload, collective: Callable[[jax.Array], jax.Array]) -> P
 
     The result may have a different number of rows.
     """
-    leaves, treedef = jax.tree.flatten(payload)
-    # A single array of 32-bit words needs no packing, because collectives do not widen it.
-    if len(leaves) == 1 and leaves[0].dtype.itemsize >= 4:
-        return jax.tree.unflatten(treedef, [collective(leaves[0])])
+    if not _needs_packing(payload):
+        return jax.tree.map(collective, payload)
     return unpack(collective(pack(payload)), payload)
+
+
+def _needs_packing(payload: Payload) -> bool:
+    """A single array of 32-bit words needs none, because collectives do not widen it."""
+    leaves = jax.tree.leaves(payload)
+    return len(leaves) != 1 or leaves[0].dtype.itemsize < 4
 
 
 def sum_scattered(rows: jax.Array, axis: Axis) -> jax.Array:
@@ -98,6 +123,22 @@ def mask_rows(mask: jax.Array, rows: jax.Array) -> jax.Array:
     return mask.reshape(-1, *[1] * (rows.ndim - 1))
 
 
+def store_for(codec: Codec, keeps_error: bool) -> Callable[[T], T]:
+    """Returns the barrier to put before and after an encoder, which may be the identity.
+
+    A barrier keeps XLA from fusing an array into each of its users. That would compute it several
+    times, perhaps with different rounding, so a compression error would not be that of the payload.
+    A block-wise quantizer without error feedback tolerates this, and a GPU then runs fewer kernels.
+    """
+    if platform() == "gpu" and not keeps_error and isinstance(_untiled(codec), BlockCodes):
+        return lambda x: x
+    return jax.lax.optimization_barrier
+
+
+def _untiled(codec: Codec) -> Codec:
+    return codec.codec if isinstance(codec, InTiles) else codec
+
+
 def decoded(codec: Codec, payload: Payload, length: int) -> jax.Array:
     """Calls ``codec.decode_rows``, and prevents slow fusions with the consumers of the result.
 
@@ -105,7 +146,7 @@ def decoded(codec: Codec, payload: Payload, length: int) -> jax.Array:
     takes five times as long, in which the links between processes are idle.
     """
     rows = codec.decode_rows(payload, length)
-    inner = codec.codec if isinstance(codec, InTiles) else codec
+    inner = _untiled(codec)
     if isinstance(inner, BlockCodes) and inner.width < 8 and worth_duplex(rows):
         return jax.lax.optimization_barrier(rows)
     return rows
@@ -113,9 +154,8 @@ def decoded(codec: Codec, payload: Payload, length: int) -> jax.Array:
 
 def sum_decoded(codec: Codec, payload: Payload, length: int, divisor: int = 1) -> jax.Array:
     """The sum of the decoded rows, divided by ``divisor``, f32 ``[length]``; saves memory."""
-    inner = codec.codec if isinstance(codec, InTiles) else codec
     # Use the codec's decode_sum if it overrides the default. Otherwise decode one row at a time.
-    if type(inner).decode_sum is not Codec.decode_sum:
+    if type(_untiled(codec)).decode_sum is not Codec.decode_sum:
         return codec.decode_sum(payload, length, divisor)
 
     def row(k: int | jax.Array) -> jax.Array:

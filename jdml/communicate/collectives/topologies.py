@@ -26,12 +26,13 @@ from jdml.communicate.collectives.payloads import (
     in_one,
     key_of,
     send,
+    store_for,
     sum_decoded,
     sum_scattered,
 )
 from jdml.communicate.error_feedback import ErrorFeedback
 from jdml.communicate.wire import claim_equal, mark_varying
-from jdml.sharding.platforms import platform
+from jdml.sharding.platforms import platform, stored_on_cpu
 
 Feedback = ErrorFeedback | None
 
@@ -59,7 +60,7 @@ def two_phase(
     """
     num_workers = jax.lax.axis_size(axis)
     rows = in_chunks(vector, num_workers, codec)
-    total, sent = scatter_sum(rows, axis, codec, key_of(key, 0))
+    total, sent = scatter_sum(rows, axis, codec, key_of(key, 0), feedback is not None)
     chunk = jax.lax.optimization_barrier(total / num_workers)
     mean, own_error = gather_means(chunk, axis, codec, key_of(key, 1), feedback, gather)
     if feedback is None:
@@ -70,7 +71,7 @@ def two_phase(
         # all-gather only with matmuls, so the all-gather would block everything else.
         mean, sent = jax.lax.optimization_barrier((mean, sent))
         mean = claim_equal(mean, axis)  # jax 0.10 gives all results of a barrier the same type
-    error = own_row(sent.error(codec), own_error, axis)
+    error = stored_on_cpu(own_row(sent.error(codec), own_error, axis))
     return in_one(mean, vector), in_one(error, vector)
 
 
@@ -101,7 +102,8 @@ def gather_means(
     Bytes each of K workers sends: ``(K-1) c``, where c is the payload of the chunk.
     """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
-    payload = jax.lax.optimization_barrier(codec.encode_rows(chunk[None], key_of(key, me)))
+    store = store_for(codec, feedback is not None)
+    payload = store(codec.encode_rows(chunk[None], key_of(key, me)))
     means = decoded(codec, gather(payload, axis), len(chunk))
     error = jnp.zeros_like(chunk)
     if feedback is not None and feedback.two_sided:
@@ -317,10 +319,10 @@ def gather_sum(
     Bytes each of K workers sends: ``(K-1) c``, where c is the payload of the whole vector.
     """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
-    # The vector is reshaped to a row before the barrier; after it, a reshape would be a copy.
-    row = jax.lax.optimization_barrier(vector[None])
-    payload = jax.lax.optimization_barrier(codec.encode_rows(row, key_of(key, me)))
+    store = store_for(codec, feedback is not None)
+    vector = store(vector)
+    payload = store(codec.encode_rows(vector[None], key_of(key, me)))
     mean = sum_decoded(codec, gather(payload, axis), len(vector), num_workers)
     if feedback is None:
         return mean, None
-    return mean, finite(row - codec.decode_rows(payload, len(vector)))[0]
+    return mean, finite(vector - codec.decode_rows(payload, len(vector))[0])

@@ -109,7 +109,7 @@ def neighbour_sum(
         return jax.tree.map(jnp.zeros_like, sent), sent
     me = jax.lax.axis_index(axis)
 
-    def exchange(bucket_index: int, vector: jax.Array, _: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def exchange(bucket_index: int, vector: jax.Array) -> tuple[jax.Array, jax.Array]:
         payload: Any = vector
         if codec is not None:
             codec_key = key_of(key, bucket_index, me) if codec.needs_key else None
@@ -149,9 +149,8 @@ def neighbour_sum(
         sent = payload if codec is None else codec.decode_rows(payload, vector.size)[0]
         return received, sent
 
-    # ``exchange`` returns two vectors per bucket, so ``map_in_buckets`` needs two lists of leaves.
     limit = SMALL if codec is None else BUCKET_ELEMENTS
-    received, sent = map_in_buckets(exchange, [leaves, leaves], codec or _Whole(), limit)
+    received, sent = map_in_buckets(exchange, leaves, codec or _Whole(), limit, num_results=2)
     return jax.tree.unflatten(treedef, received), jax.tree.unflatten(treedef, sent)
 
 

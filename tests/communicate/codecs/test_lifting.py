@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from jdml.communicate.codecs import lifting
 from jdml.communicate.codecs.lifting import lift, lift_for, lower
 from jdml.communicate.codecs.reductions import ends, larger, largest, total
 
@@ -30,6 +31,20 @@ def test_lifted_and_lowered_is_the_same():
     lifted, factor, back = there_and_back(x)
     np.testing.assert_array_equal(lifted, x.astype(np.float64) * np.asarray(factor, np.float64))
     np.testing.assert_array_equal(back.view(np.int32), x.view(np.int32))
+
+
+def test_the_multiplications_of_gpus_give_the_same_bits(monkeypatch):
+    x = np.concatenate([of_all_sizes((500, 1)).ravel(), SUBNORMAL, -SUBNORMAL])
+
+    def there_and_back(by):
+        lifted = lift(x, by)
+        return lifted, lower(lifted * np.float32(0.7), by)
+
+    expected = jax.jit(lambda: there_and_back(lift_for(jnp.abs(x))))()
+    monkeypatch.setattr(lifting, "platform", lambda: "gpu")
+    # With NumPy's factors, NumPy multiplies. Like a GPU, it keeps subnormal numbers.
+    found = there_and_back(jax.device_get(jax.jit(lift_for)(np.abs(x))))
+    np.testing.assert_array_equal(np.stack(found).view(np.int32), np.stack(expected).view(np.int32))
 
 
 @pytest.mark.slow
