@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml import aggregate
+from jdml._typing import PyTree
 from jdml.communicate import codecs, error_feedback
 from jdml.communicate import topology as graphs
 from jdml.communicate.arrivals import log_normal
@@ -46,7 +47,7 @@ def build_optimizer(
     """
     method, every = options.method, options.interval
     rate = learning_rate(options.schedule, num_steps)
-    clip = optax.clip_by_global_norm(options.clip)
+    clip = clip_by_scaling(options.clip)
     if log_norm and method in ("dgc", "server"):  # these clip inside their exchange
         return optax.chain(
             _logging_norm(), build_optimizer(options, num_steps, workers, num_workers)
@@ -91,6 +92,21 @@ class GradientNormState(NamedTuple):
     """The latest gradient norm. The training step logs any state field named ``metrics``."""
 
     metrics: dict[str, jax.Array]
+
+
+def clip_by_scaling(max_norm: float) -> optax.GradientTransformation:
+    """``optax.clip_by_global_norm`` as a multiplication by one scalar, with the same state.
+
+    Optax divides each gradient by the norm. XLA's CPU backend stores such a quotient, whereas it
+    fuses a product into the optimizer's kernels.
+    """
+
+    def clip(gradients: PyTree, params: PyTree) -> PyTree:
+        norm = global_norm(gradients)
+        factor = jnp.where(norm < max_norm, 1.0, max_norm / norm)
+        return jax.tree.map(lambda g: g * factor.astype(g.dtype), gradients)
+
+    return optax.stateless(clip)
 
 
 def _logging_norm() -> optax.GradientTransformation:

@@ -13,6 +13,7 @@ from jdml.aggregate import mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.recipes.methods import MethodOptions, ScheduleConfig, build_optimizer, learning_rate
+from jdml.recipes.methods.optimizer import clip_by_scaling
 from jdml.recipes.methods.table import METHODS
 from jdml.sharding import make_mesh
 from jdml.train import decay_mask, make_step
@@ -144,3 +145,12 @@ def test_the_logged_norm_is_that_of_the_mean_gradient_before_clipping():
     batch = np.random.default_rng(1).normal(size=(8, 8)).astype("f4")
     expected = optax.tree.norm(jax.grad(loss_fn, has_aux=True)(start(), batch, None)[0])
     np.testing.assert_allclose(step(init(start(), 0), batch)[1]["grad_norm"], expected, rtol=1e-5)
+
+
+def test_the_clipping_has_the_result_and_the_state_of_optax():
+    ours, theirs = clip_by_scaling(2.0), optax.clip_by_global_norm(2.0)
+    assert ours.init({}) == theirs.init({})
+    both = jax.jit(lambda g: [tx.update(g, tx.init(g))[0] for tx in (ours, theirs)])
+    for size in (0, 0.1, 10, np.inf, np.nan):
+        found, expected = both({"a": np.float32([3, size]) / 2, "b": np.float32(size)})
+        jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=3e-7), found, expected)
