@@ -11,7 +11,7 @@ from pathlib import Path
 
 FOLDERS = {
     "asynchronous": ("pace",),
-    "communication": ("codecs", "link_limit", "links", "overlap", "wire_audit"),
+    "communication": ("codecs", "link_limit", "links", "overlap", "passes", "wire_audit"),
     "linear_models": ("cocoa", "linear", "objectives", "sdca"),
     "memory": ("context", "precision", "ragged"),
     "planning": ("plan", "planning_time"),

@@ -5,7 +5,7 @@ processes in network namespaces, with one thread each.
 
 jdml has the command's defaults. PyTorch has fused Adam, and exchanges its buckets during the
 backward pass: in float32 beside ``--codec none``, and through its fp16 hook beside any other codec.
-The two programs take turns, a step each, and need up to 17 GB together when they train all weights.
+The two programs take turns, and need up to 17 GB together when they train all weights.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class Options:
     task: Task = field(default_factory=Task)
     codecs: tuple[str, ...] = ("none", "int8")
     """Values of the command's --codec."""
-    rate: float = 1000.0
-    """Bandwidth of a worker's link, in Mbit/s."""
+    rates: tuple[float, ...] = (1000.0, 200.0)
+    """Bandwidths of a worker's link, in Mbit/s."""
     rounds: int = 5
-    """Timed steps of each program, for each codec."""
+    """Timed steps of each program, for each codec and rate."""
     out: Path = Path("runs/benchmark_fine_tune")
     """Folder for the weights and the batches."""
 
@@ -59,20 +59,31 @@ def started(
 
 
 def in_turns(crews: Sequence[Crew], rounds: int) -> tuple[np.ndarray, np.ndarray]:
-    """Seconds, and bytes that a worker sent: ``[crews, rounds]`` each."""
+    """Seconds, and bytes that a worker sent: ``[crews, rounds]`` each.
+
+    A turn has two steps, and the second one is timed. While a program waits, a virtual machine may
+    return its free memory to the host. Getting it back can take a second, unlike in training.
+    """
     seconds, sent = np.zeros((2, len(crews), rounds))
     for round in range(rounds):
         for number, crew in enumerate(crews):
-            (seconds[number, round],), _, sent[number, round] = train(crew, 1)
+            (_, seconds[number, round]), _, sent[number, round] = train(crew, 2)
     return seconds, sent
 
 
+def summarize(seconds: np.ndarray, sent: np.ndarray) -> list[str]:
+    """The medians of jdml, of DDP and of their ratio, and the ratio's range."""
+    ratios = seconds[1] / seconds[0]
+    medians = np.median([seconds[0], sent[0] / 1e6, seconds[1], sent[1] / 1e6, ratios], 1)
+    return [*(f"{x:.2f}" for x in medians), f"{ratios.min():.2f} to {ratios.max():.2f}"]
+
+
 def measure(options: Options) -> Table:
-    """One row for each codec; the speed is the median of the ratios within a round."""
+    """One row per codec and rate; the speed is the median of the ratios within a round."""
     table = Table(
-        "--codec", "DDP sends", "jdml, s", "MB a step", "DDP, s", "MB a step", "speed / DDP's",
-        "least to most",
-        title=f"A step over {options.rate:g} Mbit/s, medians",
+        "--codec", "DDP sends", "Mbit/s", "jdml, s", "MB per step", "DDP, s", "MB per step",
+        "speed / DDP's", "range",
+        title="A step, medians",
         caption=machine("jax", "torch"),
     )  # fmt: skip
     with linked_workers(options.task.num_workers) as workers:
@@ -83,12 +94,10 @@ def measure(options: Options) -> Table:
                 started("torch", hook, workers, options) as theirs,
                 started("recipe", codec, workers, options) as ours,
             ):
-                shape(workers, options.rate)
-                seconds, sent = in_turns([ours, theirs], options.rounds)
-            ratios = seconds[1] / seconds[0]
-            medians = np.median([seconds[0], sent[0] / 1e6, seconds[1], sent[1] / 1e6, ratios], 1)
-            spread = f"{ratios.min():.2f} to {ratios.max():.2f}"
-            table.add_row(codec, hook, *(f"{x:.2f}" for x in medians), spread)
+                for rate in options.rates:
+                    shape(workers, rate)
+                    cells = summarize(*in_turns([ours, theirs], options.rounds))
+                    table.add_row(codec, hook, f"{rate:g}", *cells)
     return table
 
 

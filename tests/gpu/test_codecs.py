@@ -5,12 +5,13 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec as P
 
+from benchmarks.communication import passes
 from benchmarks.communication.exchange_jdml import exchange, workers_mesh
 from benchmarks.communication.wire_audit import formula
 from benchmarks.harness.methods import NUM_MATRICES, PATTERNS, method, sending_codecs
 from jdml.communicate import codecs
 from jdml.communicate.codecs.base import Reducer
-from jdml.sharding import bytes_per_axis, collectives, gpu_devices
+from jdml.sharding import bytes_per_axis, collectives, gpu_devices, make_mesh
 from tests.gpu.programs import compile_quickly, placed, repeated_waits
 
 SIDE = 256
@@ -53,3 +54,20 @@ def test_a100_sends_the_same(name):
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_a_pattern_on_two_nodes_sends_the_bytes_of_its_formula(pattern):
     check_exchange(f"int8 {pattern}", "h100", 16)
+
+
+def test_an_update_with_int8_moves_few_bytes_more_than_it_must():
+    update = passes.UPDATES["int8"]
+    assert passes.count_bytes(update, gpu_devices("h100", 2)) < 1.2 * update.minimum
+
+
+def test_the_kernels_keep_subnormal_numbers(tmp_path):
+    """The codecs rely on this, because they emulate such numbers only on CPUs and TPUs."""
+    mesh, codec = make_mesh({"data": 1}, devices=gpu_devices("h100", 1)), codecs.int8()
+    x = placed(jax.ShapeDtypeStruct((1024,), jnp.float32), mesh)
+    with jax.set_mesh(mesh):
+        lowered = jax.jit(lambda x: codec.decode(codec.encode(x))).lower(x)
+    lowered.compile({"xla_dump_to": str(tmp_path), "xla_dump_emitter_re": ".*"})
+    ptx = "".join(file.read_text() for file in tmp_path.rglob("*.ptx"))
+    assert "mul.rn.f32" in ptx
+    assert ".ftz" not in ptx
